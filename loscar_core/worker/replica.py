@@ -11,12 +11,7 @@ import numpy as np
 from loscar_core.array_pool import ArrayPool
 from loscar_core.compression.checksum import crc32
 from loscar_core.errors import ReplicaDivergedError
-from loscar_core.protocol.global_model_replica import (
-    Floats,
-    GlobalModelReplica,
-    as_bytes,
-    state_checksum,
-)
+from loscar_core.protocol.global_model_replica import Floats, GlobalModelReplica, as_bytes, state_checksum
 from loscar_core.protocol.inclusion_table import InclusionTable
 from loscar_core.protocol.messages import Commit
 from loscar_core.protocol.round_plan import RoundHistory

@@ -23,11 +23,7 @@ from dataclasses import replace
 import numpy as np
 
 from loscar_core.array_pool import ArrayPool
-from loscar_core.errors import (
-    MalformedMessageError,
-    ProtocolError,
-    RunMismatchError,
-)
+from loscar_core.errors import MalformedMessageError, ProtocolError, RunMismatchError
 from loscar_core.protocol.blocks import count_values
 from loscar_core.protocol.config import PROTOCOL_VERSION, FinalRound
 from loscar_core.protocol.global_model_replica import Floats, as_bytes, read_only_view

@@ -15,12 +15,7 @@ import grpc
 from google.protobuf.message import DecodeError, Message
 from grpc_health.v1 import health_pb2
 
-from loscar_core.errors import (
-    AuthenticationError,
-    LoscarError,
-    MalformedMessageError,
-    RejectedError,
-)
+from loscar_core.errors import AuthenticationError, LoscarError, MalformedMessageError, RejectedError
 from loscar_core.server.membership.member import CallerIdentity
 from loscar_proto.rpc.auth import check_token
 from loscar_proto.rpc.errors import to_status

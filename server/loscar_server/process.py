@@ -16,12 +16,7 @@ import grpc
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
 
-from loscar_core.errors import (
-    InterruptedRunError,
-    PortInUseError,
-    ResourceError,
-    ServerLostError,
-)
+from loscar_core.errors import InterruptedRunError, PortInUseError, ResourceError, ServerLostError
 from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.config import run_id_from_name
 from loscar_core.server import effects as fx

@@ -9,11 +9,7 @@ from itertools import count
 from loscar_core.errors import ConfigError, MalformedMessageError, RejectedError, SupersededError
 from loscar_core.protocol.inclusion_table import EVICTED_ENTRIES_KEY
 from loscar_core.protocol.messages import Hello, LeaveReason, RosterChange, SlotAssignment
-from loscar_core.protocol.worker_identity import (
-    INCARNATION_ID_BYTES,
-    RESUMABLE_ID_PREFIX,
-    worker_id_of,
-)
+from loscar_core.protocol.worker_identity import INCARNATION_ID_BYTES, RESUMABLE_ID_PREFIX, worker_id_of
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.membership.member import CallerIdentity, Member, MemberState, MemberStats
 

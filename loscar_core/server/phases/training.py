@@ -26,13 +26,7 @@ from loscar_core.server.missing_final_updates import MissingFinalUpdateTracker, 
 from loscar_core.server.phases import split_run
 from loscar_core.server.phases.base import PhaseHandler, ServerPhase, ServerState
 from loscar_core.server.replication.catch_up import CatchUpSender
-from loscar_core.server.rounds.barrier import (
-    AggregateBuckets,
-    NoWorkers,
-    RestartRound,
-    RoundBarrier,
-    WaitForWorkers,
-)
+from loscar_core.server.rounds.barrier import AggregateBuckets, NoWorkers, RestartRound, RoundBarrier, WaitForWorkers
 from loscar_core.server.rounds.straggler_aggregator import (
     StragglerAggregator,
     find_straggler,
