@@ -169,13 +169,15 @@ class ServerGroup:
                 wait_for_change(versions, poll_interval_s)
                 on_poll()
 
+        def follow_primary(connection: Connection) -> None:
+            connection.engine.restrict_to_run(primary.status.run_id, primary.status.slot)
+
         is_resumed = primary.status.config is not None
         accepts_any_run = not primary.status.run_id
         for sync, connection in zip(self.model_syncs, self.connections, strict=True):
             if sync is not self.primary:
                 wait_until(lambda: primary.status.welcome is not None, WELCOME_POLL_INTERVAL_S)
-                status = primary.status
-                call_on_io_thread(partial(connection.engine.restrict_to_run, status.run_id, status.slot))
+                call_on_io_thread(partial(follow_primary, connection))
             connection.start(sync.communicator.deliver_to_training_thread, sync.mailbox.fail)
         if not is_resumed:
             wait_until(lambda: all(mailbox.initialized for mailbox in mailboxes))

@@ -279,7 +279,7 @@ class FlatModel:
         selected = slice(0, self.layout.num_parameters) if indices is None else indices
         offset = self._first_coordinate
         is_in_order = len(self._storage_map.span_storage) == self._storage_map.span_kernels.max() == 1
-        if isinstance(selected, slice):
+        if isinstance(selected, slice | range):
             shifted = range(offset + selected.start, offset + selected.stop)
             if is_in_order:
                 return PreparedSelection(len(shifted), (Segment(0, slice(shifted.start, shifted.stop)),))
