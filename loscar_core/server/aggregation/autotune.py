@@ -159,11 +159,11 @@ class WorkerSpeedEstimator:
             return
         steps, sent = report.steps - start.steps, report.sent - start.sent
         is_window_full = steps >= STEP_TIME_WINDOW_STEPS
-        if steps and (is_window_full or self.step_s is None):
+        if steps and (is_window_full or self.step_s is None or start.steps < STEP_TIME_WINDOW_STEPS):
             self.step_s = max(0.0, (report.elapsed_s - start.elapsed_s) - (report.idle_s - start.idle_s)) / steps
-        if is_window_full:
-            if sent > 0:
-                self.overhead_s = max(0.0, report.overhead_s - start.overhead_s) / sent
+        if is_window_full and sent > 0:
+            self.overhead_s = max(0.0, report.overhead_s - start.overhead_s) / sent
+        if is_window_full or (steps and not start.steps):  # The first step includes the start-up.
             self._window_start = report
 
 

@@ -121,6 +121,13 @@ def test_run_that_splits_work_averages_less_often_on_a_fast_link() -> None:
     assert 2.5 < link.sweep_s / link.step_s < 4.5
 
 
+def test_slow_first_step_is_forgotten_at_the_next_report() -> None:
+    speed = WorkerSpeedEstimator()
+    for steps, elapsed_s in ((0, 0.0), (1, 30.0), (3, 32.0)):
+        speed.on_report(WorkerReport(steps=steps, elapsed_s=elapsed_s))
+    assert speed.step_s == 1
+
+
 def test_very_large_model_gets_small_rounds_while_its_sweep_stays_short() -> None:
     link = Link(dimension=124_000_000, rate=25e6, step_s=0.3)
     link.run(120)
