@@ -18,7 +18,7 @@ class Stopwatch:
         self._cpu_times_s: list[float] = []
         self._passes_s: list[float] = []
         self._probes_s: list[float] = []
-        self._matrix = torch.ones(256, 256)
+        self._inputs, self._weights = torch.ones(32, 1024), torch.ones(1024, 1024)  # Larger than a core's cache.
         self._started_s = 0.0
 
     def on_step(self) -> None:
@@ -31,7 +31,7 @@ class Stopwatch:
     def end_pass(self) -> None:
         ended_s = time.thread_time()
         self._passes_s.append(ended_s - self._started_s)
-        torch.mm(self._matrix, self._matrix)  # Only the host can change how long this takes.
+        torch.mm(self._inputs, self._weights.T)  # Only the host can change how long this takes.
         self._probes_s.append(time.thread_time() - ended_s)
 
     def write(self, **results: float) -> None:

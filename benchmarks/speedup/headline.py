@@ -107,8 +107,9 @@ TIME_PARTS = {
     "Training thread's share of the core": ".1%",
     "Micro-batches": ".0f",
     "CPU time per micro-batch (s)": ".3f",
+    "Matrix product beside it (ms)": ".2f",
     "Sent (MB)": ".0f",
-    "Repeated pairs": ".1f",
+    "Repetitions per pair": ".1f",
 }
 """The heading and the format of each value of `time_parts`."""
 
@@ -260,15 +261,18 @@ class ImageExperiment:
         return run
 
 
-def measure_pair(measure: Callable[[str], Run], setup: str, max_repeats: int) -> list[Run]:
-    """Return a run of the script alone and one of `setup`, at the same speed of the host if that is possible."""
+def measure_pair(measure: Callable[[str], Run], setup: str, max_repeats: int, baselines: list[Run]) -> list[Run]:
+    """Return a run of the script alone and one of `setup`, at the same speed of the host if that is possible.
+
+    The first attempt reuses the last of `baselines`, which are earlier runs of the script alone.
+    """
     for num_repeats in range(max_repeats + 1):
-        alone, run = measure("alone"), measure(setup)
+        alone, run = baselines[-1] if baselines and not num_repeats else measure("alone"), measure(setup)
         change, host_change = (run[key] / alone[key] - 1 for key in ("pass_cpu_s", "probe_cpu_s"))
         is_disturbed = abs(change) > MAX_CPU_TIME_CHANGE and host_change / change > 0.5
         run |= {"speedup": alone["seconds"] / run["seconds"], "repeats": num_repeats, "is_disturbed": is_disturbed}
         print(json.dumps([alone, run]), file=sys.stderr, flush=True)
-        if not is_disturbed:
+        if not is_disturbed or setup == "ddp":  # The micro-batches of DDP include its communication.
             break
     return [alone, run]
 
@@ -323,6 +327,7 @@ def time_parts(run: Run) -> tuple[float, ...]:
         run["training_cpu_s"][0] / training_s,
         run["micro_batches"][0],
         run["pass_cpu_s"],
+        1000 * run["probe_cpu_s"],
         run["sent_bytes"][0] / 1e6,
         run.get("repeats", 0),
     )
@@ -341,7 +346,7 @@ def main() -> int:
     seeds = _bench.parse_seeds(arguments)
     jobs = [*((*case, seed) for seed in seeds for case in TARGETS), ("lora", "ddp", seeds[0])]
     arguments.runs.mkdir(parents=True, exist_ok=True)
-    runs = []
+    runs: list[Run] = []
     with tempfile.TemporaryDirectory(prefix="loscar-headline-") as scratch:
 
         @functools.cache
@@ -357,9 +362,10 @@ def main() -> int:
         for workload, setup, seed in (job for job in jobs if arguments.workload in (None, job[0])):
             saved = arguments.runs / f"{workload}-{setup}-{seed}-{arguments.steps}.json"
             if not saved.exists():
-                pair = measure_pair(functools.partial(measure, workload, seed), setup, arguments.max_repeats)
+                baselines = [run for run in select(runs, workload, "alone") if run["seed"] == seed]
+                pair = measure_pair(functools.partial(measure, workload, seed), setup, arguments.max_repeats, baselines)
                 saved.write_text(json.dumps(pair), encoding="utf-8")
-            runs += json.loads(saved.read_text(encoding="utf-8"))
+            runs += [run for run in json.loads(saved.read_text(encoding="utf-8")) if run not in runs]
 
     summary = summarize(runs)
     headings = ["Model", "Setup", "Seeds", "Time (s)", "Speedup", "Validation loss", "Loss change"]
