@@ -43,6 +43,25 @@ def headline_sentence() -> str:
     )
 
 
+def overview_cases() -> list[tuple[str, float, float]]:
+    """Return the label, the speedup and the relative loss change of each script on two machines."""
+    labels = {
+        "lora equal": "SmolLM2-135M with LoRA",
+        "lora half": "The same, second machine at half speed",
+        "full equal": "Pythia-14M, all weights",
+        "images equal": "ResNet on JPEG files",
+    }
+    cases = {label: load("headline")["cases"][key] for key, label in labels.items()}
+    emulated = sorted(load("quality_two")["cases"].values(), key=lambda case: -case["loss_change"])
+    cases |= {f"{case['label']} †": case for case in emulated}
+    return [(label, case["speedup"], case["loss_change"]) for label, case in cases.items()]
+
+
+def overview() -> str:
+    rows = [[label, f"{speedup:.2f}×", f"{change:+.1%}"] for label, speedup, change in overview_cases()]
+    return markdown_table(["Script", "Speedup", "Validation loss"], rows)
+
+
 def provenance() -> str:
     """Return a table of all results, with the date and commit of their measurement and their verdict."""
     rows = []
@@ -61,7 +80,7 @@ def result_table(name: str, verdict: bool = True) -> str:
         name: NAME for the main table of a result, or NAME.TABLE for an additional one.
         verdict: Whether to add a sentence that says if the benchmark met its targets.
     """
-    generators = {"provenance": provenance, "headline_sentence": headline_sentence}
+    generators = {"provenance": provenance, "overview": overview, "headline_sentence": headline_sentence}
     if name in generators:
         return generators[name]()
     name, _, table_name = name.partition(".")

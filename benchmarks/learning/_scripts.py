@@ -201,13 +201,14 @@ class Machine:
     def __init__(self, model: nn.Module, pass_s: float) -> None:
         self.num_passes = 0
         self._pass_s = pass_s
-        self._due_s = 0.0
+        self.started_s = self._due_s = 0.0
         last_layer = [module for module in model.modules() if isinstance(module, nn.Linear)][-1]
         last_layer.register_forward_hook(lambda *_: self._on_pass())
 
     def _on_pass(self) -> None:
         if torch.is_grad_enabled():
             self.num_passes += 1
+            self.started_s = self.started_s or time.monotonic()
             time.sleep(max(0.0, self._due_s - time.monotonic()))
             self._due_s = time.monotonic() + self._pass_s
 
@@ -273,7 +274,8 @@ def main(name: str, data: Path, seed: int, duration_s: float) -> None:
     total_passes = recipe.steps * recipe.accumulation
     machine = Machine(recipe.model, duration_s / total_passes)
     loss = train_with_trainer(recipe, seed) if name == "classifier" else train_in_loop(recipe, seed)
-    Path("result.json").write_text(json.dumps({"loss": loss, "share": machine.num_passes / total_passes}))
+    result = {"loss": loss, "share": machine.num_passes / total_passes, "seconds": time.monotonic() - machine.started_s}
+    Path("result.json").write_text(json.dumps(result))
 
 
 if __name__ == "__main__":

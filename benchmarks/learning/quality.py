@@ -11,7 +11,7 @@ Each run saves its result in `--runs`, and is not repeated while that file exist
 MNIST, tiny Shakespeare and Pythia-14M.
 
     python benchmarks/learning/quality.py      about 90 minutes
-    python benchmarks/learning/quality.py --fleets two --output FILE      ten minutes
+    python benchmarks/learning/quality.py --fleets two      ten minutes; the result is quality_two
 """
 
 from __future__ import annotations
@@ -184,6 +184,13 @@ def compare(results: Results, script: str, fleet: str) -> tuple[float, bool]:
     return difference / statistics.fmean(alone), not difference <= max(alone) - min(alone)
 
 
+def summarize(results: Results, script: str, fleet: str) -> dict[str, Any]:
+    """Return the change of the loss, and the time from the first pass to the end of the validation."""
+    seconds = statistics.fmean(run["seconds"] for run in results[script, fleet])
+    label, change = str(SCRIPTS[script].__doc__).partition(",")[0], compare(results, script, fleet)[0]
+    return {"label": label, "seconds": seconds, "speedup": ALONE_S / seconds, "loss_change": change}
+
+
 def make_table(results: Results, scripts: Sequence[str], fleets: Sequence[str]) -> list[list[str]]:
     rows = []
     for label, is_held_out in (("Mean of the scripts above", False), ("Mean of the held-out scripts", True)):
@@ -241,8 +248,9 @@ def main() -> int:
     targets = [target for fleet in fleets for target in make_targets(results, scripts, fleet)]
     headings = ["Script", "Loss alone", *(FLEETS[fleet].label for fleet in fleets)]
     losses = {" ".join(case): [round(run["loss"], 5) for run in runs] for case, runs in results.items()}
-    record = {"seeds": seeds, "losses": losses}
-    return _bench.finish("quality", arguments, record, headings, make_table(results, scripts, fleets), targets)
+    record = {"seeds": seeds, "losses": losses, "cases": {s: summarize(results, s, fleets[0]) for s in scripts}}
+    name = "quality" if fleets == list(FLEETS) else "_".join(["quality", *fleets])
+    return _bench.finish(name, arguments, record, headings, make_table(results, scripts, fleets), targets)
 
 
 if __name__ == "__main__":
