@@ -42,6 +42,7 @@ class RunMonitor:
         self.status = status
         self.own_names: list[str] = []
         self._client = client
+        self._request_lock = asyncio.Lock()
         self._has_seen_other_run = False
         self._log = ProgressLog()
 
@@ -56,11 +57,12 @@ class RunMonitor:
 
     async def refresh(self) -> None:
         """Update the status if the server answers. The workers report outages and decide when to give up."""
-        try:
-            status = await self._client.status()
-        except LoscarError:
-            await self._client.close()
-            return
+        async with self._request_lock:  # Closing the channel would cancel a concurrent request.
+            try:
+                status = await self._client.status()
+            except LoscarError:
+                await self._client.close()
+                return
         if status.run_id != self.status.run_id and self.status.elapsed_s >= 0:
             if not (self.is_finished or self._has_seen_other_run):
                 self._has_seen_other_run = True
