@@ -199,6 +199,11 @@ class MicroBatchAssignment:
         if not 0 < self.largest_share <= 1 <= self.cells_per_step or not isfinite(self.loss or 0.0):
             raise MalformedMessageError("a micro-batch assignment has values that are out of range")
 
+    @property
+    def fastest_stride(self) -> float:
+        """Number of the script's steps that pass for each one in which the fastest worker has a micro-batch."""
+        return max(1.0, 1 / (self.largest_share * self.cells_per_step))
+
 
 class MicroBatchCursor:
     """A worker's side of the assignment. It is not thread-safe.

@@ -104,12 +104,14 @@ class OuterStep:
         max_gain: Largest factor by which a row is lengthened (b), at least 1.
         strength: Weight of the whitened update, in [0, 1]. The rest of the weight goes to the unchanged update.
         total_speed: Sum of the workers' speeds relative to the fastest (k).
+        momentum_strength: Factor for the momentum that is added, in [0, 1].
     """
 
     matrices: tuple[MatrixSpan, ...]
     max_gain: float
     strength: float = 1.0
     total_speed: float = 1.0
+    momentum_strength: float = 1.0
 
     @classmethod
     def after(cls, steps: int, sweeps: float, matrices: tuple[MatrixSpan, ...], total_speed: float = 1.0) -> OuterStep:
@@ -126,7 +128,7 @@ class OuterStep:
             cosines = safe_ratio(products, lengths * old_lengths)
             momentum += np.float32(MOMENTUM_RATE) * (update - momentum)
             gains = gain * cosines.clip(0, 1) * safe_ratio(lengths, block_norms(momentum)).clip(max=1)
-        extra = np.nan_to_num(gains).repeat(QUANTIZATION_BLOCK_SIZE)[: update.size]
+        extra = np.nan_to_num(self.momentum_strength * gains).repeat(QUANTIZATION_BLOCK_SIZE)[: update.size]
         extra *= momentum
         extra *= update != 0
         self.whiten(update)

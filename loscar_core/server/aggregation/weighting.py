@@ -24,6 +24,8 @@ MIN_RELATIVE_WORKER_SPEED = 0.01
 MIN_TOTAL_SPEED_SPLIT_WORK = 1.1
 """Below this sum of relative speeds, a script counts as training alone, and stays as its author has tuned it."""
 
+MOMENTUM_WARMUP_STEPS = 256
+
 MAX_FLEET_GAIN = 4.0
 """The mean of k workers has less noise, so the outer step may lengthen it k times as much, up to this factor."""
 
@@ -43,12 +45,21 @@ class ContributionWeighting:
         self._seed = config.seed
         self._splits_work = config.split_work
         self._outer_sweeps = 0.0
+        self._momentum_strength = 1.0
         self._matrices = None if config.setting_without_outer_step else MatrixIndex(layout)
 
     def on_round_opened(self, plan: RoundPlan, names: Sequence[str]) -> None:
         """Advance to a new round, and forget all workers except the named ones."""
         self.work.on_round_opened(plan.count / self._num_parameters, names, is_final=plan.kind.ends_training)
         self.guard.retain_workers(names)
+
+    def on_script_progress(self, step: float, stride: float) -> None:
+        """Record the step of a script whose work is split, and that its fastest worker takes one in `stride` steps.
+
+        Where the momentum replaces no omitted steps, it acts like a higher learning rate. That harms a short
+        fine-tuning, so this part fades in.
+        """
+        self._momentum_strength = min(1.0, stride - 1 + step / MOMENTUM_WARMUP_STEPS)
 
     def work_fractions(self, workers: Sequence[str]) -> dict[str, float]:
         """Return each worker's fraction of the recent work, leaving out workers whose updates are being discarded."""
@@ -133,7 +144,7 @@ class ContributionWeighting:
         outer_step = OuterStep.after(steps, sweeps, matrices, total_speed)
         self._outer_sweeps += bucket.size / self._num_parameters
         if self._splits_work:  # The workers lengthen their steps themselves.
-            return outer_step
+            return replace(outer_step, momentum_strength=self._momentum_strength)
         return replace(outer_step, max_gain=outer_step.max_gain * min(max(1.0, total_speed), MAX_FLEET_GAIN))
 
     def _relative_speeds(self, workers: Sequence[str]) -> dict[str, float]:

@@ -449,12 +449,6 @@ class WorkSplitter:
         if plan is not None and plan.kind.ends_training:
             self._connection.request_heartbeat()  # The server is about to log the final counts.
 
-    @property
-    def _steps_per_update(self) -> float:
-        """Number of the script's steps that pass for each one in which the fastest worker has a micro-batch."""
-        assignment = self._cursor.assignment
-        return max(1.0, 1 / (assignment.largest_share * assignment.cells_per_step))
-
     def scale_step(self, optimizer: Optimizer, undo: ExitStack) -> None:
         """Let the optimizer make up for the steps that this worker omits, until `undo` is closed."""
         if optimizer not in self._scalers:
@@ -462,7 +456,7 @@ class WorkSplitter:
             self._scalers[optimizer] = OptimizerScaler(optimizer, self._cursor.position // TICKS_PER_STEP)
         with self._mailbox.condition:
             own_stride = max(1.0, self._cursor.stride / self._cursor.assignment.cells_per_step)
-        self._scalers[optimizer].scale(optimizer, self._steps_per_update, own_stride, undo)
+        self._scalers[optimizer].scale(optimizer, self._cursor.assignment.fastest_stride, own_stride, undo)
 
     def on_interrupt(self) -> None:
         """Give the remaining micro-batches back before the others pass them, and save the optimizers."""
@@ -505,9 +499,9 @@ class WorkSplitter:
                 compute_s,
                 self.slow_skip_remedy and f". It also runs all code outside the trained model; {self.slow_skip_remedy}",
             )
-        if self._steps_per_update > MAX_STEPS_PER_UPDATE + 1:
+        if self._cursor.assignment.fastest_stride > MAX_STEPS_PER_UPDATE + 1:
             log.warning(
                 "even the fastest worker takes only one in %.1f steps, so the model learns less than on one machine. "
                 "Use a smaller micro-batch with more gradient accumulation",
-                self._steps_per_update,
+                self._cursor.assignment.fastest_stride,
             )
