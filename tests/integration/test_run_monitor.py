@@ -19,8 +19,8 @@ def test_poll_that_fails_does_not_cancel_the_summary(processes: Processes) -> No
         async with monitor_run(server.address, ClientSecurity(), 30) as monitor:
             server.signal(signal.SIGKILL)
             server.wait()
-            tasks = []
-            for _ in range(20):  # Each request begins one iteration of the event loop after the previous one.
+            tasks = [asyncio.create_task(monitor.refresh())]
+            while not tasks[0].done():  # A summary begins in each iteration of the event loop.
                 tasks.append(asyncio.create_task(monitor.summarize()))
                 await asyncio.sleep(0)
             return await asyncio.gather(*tasks, return_exceptions=True)
