@@ -181,7 +181,7 @@ def overview(_: Path) -> Figure:
     for axes, alone, title in ((left, 1, "Speedup on two machines"), (right, 0, "Loss change (lower is better)")):
         axes.axvline(alone, color=_charts.GRAY)
         axes.set_title(title, loc="left", fontsize=10, fontweight="bold")
-        axes.margins(x=0.3, y=0.02)
+        axes.margins(x=0.45, y=0.02)
         axes.grid(False)
     left.invert_yaxis()
     return figure
