@@ -31,8 +31,7 @@ class CpuCosts:
 
 
 DEFAULT_CPU_COSTS = CpuCosts(worker_ns=7.4, server_ns_per_contribution=5.3, outer_step_ns=7.0)
-"""The results of benchmarks/server/cpu_cost.py for 124 M parameters in int2. The outer step adds about two thirds to
-the server's time with two workers."""
+"""Optimistic costs for int2. On two shared cores, benchmarks/server/cpu_cost.py measures two to three times as much."""
 
 
 class Processor:
