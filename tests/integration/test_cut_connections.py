@@ -237,6 +237,36 @@ def test_status_survives_a_write_that_is_pending_when_the_stream_ends() -> None:
     asyncio.run(main())
 
 
+def test_write_that_is_pending_when_the_reader_gives_up_leaves_the_error_to_the_reader() -> None:
+    """In grpcio 1.85, cancelling a call makes its pending write raise CancelledError (`grpc/aio/_call.py`)."""
+
+    async def ignore(*_: object) -> None:
+        await asyncio.Event().wait()
+
+    async def main() -> None:
+        server = grpc.aio.server()
+        methods = {"m": grpc.stream_stream_rpc_method_handler(ignore)}
+        server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("s", methods)])
+        port = server.add_insecure_port("127.0.0.1:0")
+        await server.start()
+        async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
+            call = channel.stream_stream("/s/m")()
+            await call.wait_for_connection()
+
+            async def write_all(*_: object) -> None:
+                asyncio.get_running_loop().call_soon(call.cancel)
+                await call.write(bytes(32 << 20))  # It exceeds the window of a server that does not read.
+
+            connection: Any = SimpleNamespace(_outbox=SimpleNamespace(write_all=write_all), _send_snapshot_chunk=print)
+            may_write = asyncio.Event()
+            may_write.set()
+            outcomes = await asyncio.gather(Connection._write(connection, call, may_write), return_exceptions=True)
+        await server.stop(0)
+        assert not any(outcomes)
+
+    asyncio.run(main())
+
+
 @pytest.mark.slow
 def test_fetch_keeps_its_stream_while_growing_chunks_arrive(monkeypatch: pytest.MonkeyPatch) -> None:
     """On this line, the last chunks take longer than the timeout, but little longer than the ones before them."""

@@ -561,8 +561,8 @@ class Connection:
         try:
             await outbox.write_all(call.write, lambda _: None, partial(self._send_snapshot_chunk, outbox))
             await call.done_writing()
-        except (grpc.RpcError, asyncio.InvalidStateError):
-            return  # The reader raises the error.
+        except (grpc.RpcError, asyncio.InvalidStateError, asyncio.CancelledError):
+            return  # The reader raises the error. If it times out, it cancels the call, and with it a pending write.
 
     async def _send_heartbeats(self) -> None:
         while True:
