@@ -208,6 +208,21 @@ def test_fetch_starts_over_if_the_server_has_lost_its_copy_and_releases_the_copy
     asyncio.run(main())
 
 
+@contextlib.asynccontextmanager
+async def channel_to(handler: Callable[..., Any]) -> AsyncIterator[grpc.aio.Channel]:
+    """Yield a channel to a bare gRPC server whose streaming method /s/m calls `handler`."""
+    server = grpc.aio.server()
+    methods = {"m": grpc.stream_stream_rpc_method_handler(handler)}
+    server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("s", methods)])
+    port = server.add_insecure_port("127.0.0.1:0")
+    await server.start()
+    try:
+        async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
+            yield channel
+    finally:
+        await server.stop(0)
+
+
 def test_status_survives_a_write_that_is_pending_when_the_stream_ends() -> None:
     async def reject(_: object, context: Any) -> None:
         await context.read()
@@ -219,12 +234,7 @@ def test_status_survives_a_write_that_is_pending_when_the_stream_ends() -> None:
                 await call.write(bytes(1 << 20))
 
     async def main() -> None:
-        server = grpc.aio.server()
-        methods = {"m": grpc.stream_stream_rpc_method_handler(reject)}
-        server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("s", methods)])
-        port = server.add_insecure_port("127.0.0.1:0")
-        await server.start()
-        async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
+        async with channel_to(reject) as channel:
             for _ in range(10):
                 call = channel.stream_stream("/s/m")()
                 status = CallStatus(call)
@@ -232,7 +242,6 @@ def test_status_survives_a_write_that_is_pending_when_the_stream_ends() -> None:
                 with pytest.raises(grpc.aio.AioRpcError) as raised:
                     await call.read()
                 assert (await status.restore(call, raised.value)).details() == "the real reason"
-        await server.stop(0)
 
     asyncio.run(main())
 
@@ -244,12 +253,7 @@ def test_write_that_is_pending_when_the_reader_gives_up_leaves_the_error_to_the_
         await asyncio.Event().wait()
 
     async def main() -> None:
-        server = grpc.aio.server()
-        methods = {"m": grpc.stream_stream_rpc_method_handler(ignore)}
-        server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler("s", methods)])
-        port = server.add_insecure_port("127.0.0.1:0")
-        await server.start()
-        async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
+        async with channel_to(ignore) as channel:
             call = channel.stream_stream("/s/m")()
             await call.wait_for_connection()
 
@@ -261,7 +265,6 @@ def test_write_that_is_pending_when_the_reader_gives_up_leaves_the_error_to_the_
             may_write = asyncio.Event()
             may_write.set()
             outcomes = await asyncio.gather(Connection._write(connection, call, may_write), return_exceptions=True)
-        await server.stop(0)
         assert not any(outcomes)
 
     asyncio.run(main())
