@@ -25,6 +25,7 @@ MIN_TOTAL_SPEED_SPLIT_WORK = 1.1
 """Below this sum of relative speeds, a script counts as training alone, and stays as its author has tuned it."""
 
 MOMENTUM_WARMUP_STEPS = 256
+"""Steps of a script over which the outer momentum fades in, if the fastest worker takes all of them."""
 
 MAX_FLEET_GAIN = 4.0
 """The mean of k workers has less noise, so the outer step may lengthen it k times as much, up to this factor."""
