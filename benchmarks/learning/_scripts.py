@@ -2,8 +2,8 @@
 
     python _scripts.py NAME DATA_DIR SEED SECONDS
 
-A script sleeps in its forward passes, so that its whole training would take SECONDS. It keeps the completed fraction
-of its loop in the file `progress`, waits at the fraction in `limit`, and writes `result.json`.
+A script sleeps in its forward passes, so that its whole training would take SECONDS. It appends the completed fraction
+of its loop to the file `progress`, waits at the fraction in `limit`, and writes `result.json`.
 """
 
 from __future__ import annotations
@@ -215,7 +215,9 @@ class Machine:
 
 def report_progress(fraction: float) -> None:
     """Publish the completed fraction of the loop, and wait while the benchmark holds the script there."""
-    Path("progress").write_text(str(fraction))
+    # Overwriting a file can wait for the disk, which takes longer than a step of the smallest scripts.
+    with Path("progress").open("a") as file:
+        file.write(f"\n{fraction}")
     while fraction >= float(Path("limit").read_text() or 0):
         time.sleep(0.02)
 

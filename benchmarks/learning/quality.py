@@ -134,7 +134,10 @@ class Commands(ExitStack):
             (self._directory / name / "limit").write_text(str(fraction))
 
     def wait_for_progress(self, names: Sequence[str], fraction: float) -> None:
-        self.wait_until(lambda: all(float(self.read(f"{name}/progress") or -1) >= fraction for name in names))
+        def read_progress(name: str) -> float:
+            return float(self.read(f"{name}/progress").rpartition("\n")[2] or -1)
+
+        self.wait_until(lambda: min(map(read_progress, names)) >= fraction)
 
     def read(self, file: str) -> str:
         path = self._directory / file
