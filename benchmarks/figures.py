@@ -52,7 +52,7 @@ def overview_cases() -> list[tuple[str, float, float]]:
         "images equal": "ResNet on JPEG files",
     }
     cases = {label: load("headline")["cases"][key] for key, label in labels.items()}
-    emulated = sorted(load("quality_two")["cases"].values(), key=lambda case: -case["loss_change"])
+    emulated = sorted(load("quality")["cases"].values(), key=lambda case: -case["loss_change"])
     cases |= {f"{case['label']} †": case for case in emulated}
     return [(label, case["speedup"], case["loss_change"]) for label, case in cases.items()]
 

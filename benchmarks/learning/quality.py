@@ -10,8 +10,10 @@ no higher on average, and no script more than 5 %. The limit is 5 % behind a slo
 Each run saves its result in `--runs`, and is not repeated while that file exists. The benchmark downloads CIFAR-10,
 MNIST, tiny Shakespeare and Pythia-14M.
 
-    python benchmarks/learning/quality.py      about 90 minutes
-    python benchmarks/learning/quality.py --fleets two      ten minutes; the result is quality_two
+Simultaneous runs slow each other down, so first measure the fleet whose speedups are reported:
+
+    python benchmarks/learning/quality.py --fleets two --jobs 1 --output runs/two.json      30 minutes
+    python benchmarks/learning/quality.py      two more hours on two cores
 """
 
 from __future__ import annotations
