@@ -3,7 +3,7 @@
 All methods use the paper's recipe: four workers with batches of 128, a rate of 0.1 with cosine decay, momentum 0.9,
 weight decay 0.001, random crops and flips, and shards that are reshuffled in each epoch. Data parallelism averages at
 every step, and the others at every fourth. DPPF has α = 0.1 and the increasing schedule of λ. In place of ResNet-18,
-an 8-layer ResNet trains on 4,096 images of CIFAR-10 at half their size. The other images validate and test.
+an 8-layer ResNet trains on 1,536 images of CIFAR-10 at half their size. The other images validate and test.
 
 The first seed chooses λ by the validation error. The other seeds compare that λ with data parallelism in pairs. Workers
 that are far apart have other BatchNorm statistics than their mean, so each model is also tested with recomputed ones.
@@ -31,7 +31,7 @@ from loscar_lab.sharpness import measure_sharpness
 from loscar_lab.simulator.simulator import Simulation
 
 WORKERS, BATCH, PERIOD = 4, 128, 4
-NUM_TRAIN, NUM_VALIDATION, NUM_SHARPNESS = 4096, 2000, 1000
+NUM_TRAIN, NUM_VALIDATION, NUM_SHARPNESS = 1536, 2000, 1000
 BASELINE = "Data parallelism"
 DPPF = {f"DPPF, λ = {push}": f"dppf:lambda={push},schedule=increasing" for push in (0.1, 0.25, 0.5)}
 # SGD with momentum is linear in the gradients, so averaging the weights at every step equals averaging the gradients.
@@ -116,7 +116,7 @@ def make_row(runs: list[dict[str, Any]]) -> list[object]:
 
 def main() -> int:
     parser = _simulated.parser(__doc__, seeds="0,1,2,3,4,5")
-    parser.add_argument("--epochs", type=int, default=200, help="default: %(default)s")
+    parser.add_argument("--epochs", type=int, default=300, help="default: %(default)s")
     arguments = parser.parse_args()
     first, *seeds = _bench.parse_seeds(arguments)
     if len(seeds) < 2:
