@@ -396,7 +396,8 @@ def test_huggingface_trains_until_the_run_finishes(processes: Processes, hugging
     server = processes.server(*SERVER_FLAGS, "--min-workers", "2", "--rounds", "6")
     model, other = Net(), Net(1)
     with second_worker(server, other, other), LoscarCallback(server.address, name="huggingface") as callback:
-        trainer = huggingface_trainer(huggingface, tmp_path, model, callback)
+        # The last report can cover a single step, whose loss may lie outside of the means of several steps.
+        trainer = huggingface_trainer(huggingface, tmp_path, model, callback, logging_steps=1)
         trainer.optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
         trainer.lr_scheduler = loscar.lr_scheduler(
             trainer.optimizer, callback, shape="linear", warmup_ratio=0, min_lr_ratio=0
