@@ -12,6 +12,10 @@ because steps overrun their time on a busy host. Target: LOSCAR has the lowest f
 It needs Linux, root and `pip install '.[race]'`.
 
     sudo python benchmarks/speedup/compare_systems.py      20 runs for tuning, and 7 for each seed
+    sudo python benchmarks/speedup/compare_systems.py --reuse-peers      3 runs for each seed
+
+`--reuse-peers` keeps the recorded runs of torchft and Hivemind. The machine alone runs again, as a check that this host
+and its copy of the training text are comparable.
 """
 
 from __future__ import annotations
@@ -187,32 +191,45 @@ def make_tuning_table(tuning: dict[tuple[str, str], list[Run]]) -> dict[str, Any
     return {"headings": [*HEADINGS, "Settings"], "rows": rows}
 
 
-def main() -> int:
-    parser = _bench.parser(__doc__, seeds="0")
-    parser.add_argument("--seconds", type=float, default=60.0, help="duration of each run (default %(default)s)")
-    parser.add_argument("--link", default="rtt=50ms,rate=20mbit", help="link of each machine (default %(default)s)")
-    options = parser.parse_args()
-    if os.geteuid() != 0 or not all(map(find_spec, PEERS)):
-        parser.error("this benchmark needs root for its network namespaces, and `pip install '.[race]'`")
-    seeds = _bench.parse_seeds(options)
+def run_peers(seeds: Sequence[int], options: argparse.Namespace) -> dict[str, Any]:
+    """Tune and run the other systems, and return their part of the result file."""
     tuning = {(fleet, name): tune(fleet, name, options) for fleet in FLEETS for name in PEERS}
-    alone = [Trial("alone", DEFAULT_SETTINGS, [1], seed, options).run() for seed in seeds]
     runs: dict[str, dict[str, list[Run]]] = {fleet: {} for fleet in FLEETS}
-    targets = []
-    for fleet, slowdowns in FLEETS.items():
-        for name in ("loscar", *PEERS):
-            settings = min(tuning[fleet, name], key=final_loss)["settings"] if name in PEERS else DEFAULT_SETTINGS
-            runs[fleet][name] = [Trial(name, settings, slowdowns, seed, options).run() for seed in seeds]
-        runs[fleet]["alone"] = alone
-        ours, *others = (statistics.fmean(map(final_loss, system_runs)) for system_runs in runs[fleet].values())
-        targets.append(_bench.Target(f"loss against the best other system, {fleet}", ours / min(others), "at most", 1))
-    result = {
+    for (fleet, name), tried in tuning.items():
+        settings = min(tried, key=final_loss)["settings"]
+        runs[fleet][name] = [Trial(name, settings, FLEETS[fleet], seed, options).run() for seed in seeds]
+    return {
         "seconds": options.seconds,
         "link": options.link,
         "versions": {name: metadata.version(name) for name in PEERS},
         "runs": runs,
         "tables": {"tuning": make_tuning_table(tuning)},
     }
+
+
+def main() -> int:
+    parser = _bench.parser(__doc__, seeds="0,1")
+    parser.add_argument("--seconds", type=float, default=60.0, help="duration of each run (default %(default)s)")
+    parser.add_argument("--link", default="rtt=50ms,rate=20mbit", help="link of each machine (default %(default)s)")
+    parser.add_argument("--reuse-peers", action="store_true", help="keep the recorded runs of the other systems")
+    options = parser.parse_args()
+    if os.geteuid() != 0 or not (options.reuse_peers or all(map(find_spec, PEERS))):
+        parser.error("this benchmark needs root for its network namespaces, and `pip install '.[race]'`")
+    seeds = _bench.parse_seeds(options)
+    recorded = _bench.RESULTS / "race.json"
+    peers = json.loads(recorded.read_bytes()) if options.reuse_peers else run_peers(seeds, options)
+    peer_seeds = [run["seed"] for run in peers["runs"][next(iter(FLEETS))][PEERS[0]]]
+    if (peers["seconds"], peers["link"], peer_seeds) != (options.seconds, options.link, list(seeds)):
+        parser.error("--reuse-peers needs the same --seconds, --link and --seeds as the recorded runs")
+    alone = [Trial("alone", DEFAULT_SETTINGS, [1], seed, options).run() for seed in seeds]
+    runs = peers["runs"]
+    targets = []
+    for fleet, slowdowns in FLEETS.items():
+        own = [Trial("loscar", DEFAULT_SETTINGS, slowdowns, seed, options).run() for seed in seeds]
+        runs[fleet] = {"loscar": own, **{name: runs[fleet][name] for name in PEERS}, "alone": alone}
+        ours, *others = (statistics.fmean(map(final_loss, system_runs)) for system_runs in runs[fleet].values())
+        targets.append(_bench.Target(f"loss against the best other system, {fleet}", ours / min(others), "at most", 1))
+    result = {key: peers[key] for key in ("seconds", "link", "versions", "tables")} | {"runs": runs}
     rows = [make_row(fleet, name, runs[fleet][name]) for fleet in FLEETS for name in SYSTEMS]
     return _bench.finish("race", options, result, HEADINGS, rows, targets)
 
