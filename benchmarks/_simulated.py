@@ -12,7 +12,6 @@ import math
 import sys
 from collections.abc import Callable, Sequence
 from concurrent.futures import ProcessPoolExecutor, as_completed
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -32,21 +31,6 @@ from loscar_lab.netem.link_spec import LinkSpec
 from loscar_lab.simulator.simulator import Simulation, SimulationPlan, SimulationResult
 
 
-@dataclass(frozen=True, slots=True)
-class Outcome:
-    """The outcome of a simulated run. Metrics are for the average of the local models right after the last merge.
-
-    Attributes:
-        result: The complete simulation result.
-        loss: Test loss.
-        accuracy: Test accuracy, if the task has one.
-    """
-
-    result: SimulationResult
-    loss: float
-    accuracy: float | None
-
-
 def simulate(
     task: Task,
     *,
@@ -58,9 +42,8 @@ def simulate(
     seed: int = 0,
     merge: str = "delay-corrected",
     selection: str = "random",
-    partition: str = "iid",
-) -> Outcome:
-    """Simulate a run without a final round, and evaluate the average of the local models."""
+) -> SimulationResult:
+    """Simulate a run of identical workers without link delays and a final round."""
     config = RunConfig(
         seed=seed,
         density=density,
@@ -74,9 +57,7 @@ def simulate(
         final_round=FinalRound.NONE,
     )
     links = (LinkSpec.parse("none"),) * workers
-    result = Simulation(SimulationPlan(task, config, workers, links, (1.0,) * workers, partition)).run()
-    test = task.evaluate(load_average(task, result.vectors))
-    return Outcome(result, test.loss, test.accuracy)
+    return Simulation(SimulationPlan(task, config, workers, links, (1.0,) * workers)).run()
 
 
 def plan_method(task: Task, method: str, *, workers: int, seed: int, rounds: int, **settings: Any) -> SimulationPlan:

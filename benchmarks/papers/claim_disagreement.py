@@ -88,7 +88,7 @@ def main() -> int:
                 overlap_steps=overlap,
                 seed=seed,
             )
-            vectors = np.stack(outcome.result.vectors).astype(np.float64)
+            vectors = np.stack(outcome.vectors).astype(np.float64)
             measured.append(float(vectors.var(axis=0).mean()))
         mean = sum(measured) / len(measured)
         # If the predicted variance is zero, only float32 rounding errors may remain.
