@@ -108,6 +108,7 @@ def _has_torch_without_hook(pid: int) -> bool:
     try:
         process = psutil.Process(pid)
         has_hook = any(file.path.endswith(HOOK_PATH_SUFFIX) for file in process.open_files())
-        return not has_hook and any("libtorch_python" in mapping.path for mapping in process.memory_maps())
+        mappings = [] if has_hook else process.memory_maps()  # type: ignore[attr-defined,unused-ignore]
+        return any("libtorch_python" in mapping.path for mapping in mappings)
     except (psutil.Error, OSError, AttributeError):  # macOS does not list a process's libraries.
         return False
