@@ -111,7 +111,7 @@ test-extra: $(needs.$(NAME))
 	$(call check-name,$(SUITES))
 	$(suite.$(NAME))
 
-# Everything that an ordinary Linux machine can test; about an hour. Container tests are skipped without an engine.
+# Everything that an ordinary Linux machine can test; one to two hours. Without an engine, container tests are skipped.
 test-all: export LOSCAR_TEST_MINUTES ?= 90
 test-all: PYTEST += --hypothesis-profile=random
 test-all: test $(needs.slow)
