@@ -30,7 +30,7 @@ class MissingFinalUpdateTracker:
 
     def on_run_finished(self) -> dict[str, str]:
         """Return, by worker name, why the final model lacks a worker's last training. Call this when the run ends."""
-        complete, members = self._complete_workers(), self._aggregator.members
+        complete, members = self.complete_workers(), self._aggregator.members
         disconnected = self._disconnected | self._aggregator.disconnected.names_by_worker()
         reasons = {
             name: "it was disconnected"
@@ -58,9 +58,9 @@ class MissingFinalUpdateTracker:
         """Return whether a worker that joins the finished run had trained in it without contributing to its end."""
         position = member.hello.position
         is_behind = position.term > 0 and position != self._aggregator.replica.position
-        return is_behind and member.worker_id not in self._complete_workers()
+        return is_behind and member.worker_id not in self.complete_workers()
 
-    def _complete_workers(self) -> set[bytes]:
+    def complete_workers(self) -> set[bytes]:
         """Return the IDs of the workers whose local training is completely included in the final model."""
         if self._contributors is not None:
             return self._contributors | self.complete_stragglers

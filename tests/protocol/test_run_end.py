@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from cluster import Cluster, SimWorker
+from cluster import Cluster, SimWorker, make_cluster
 from scripted_server import RUN_ID, ScriptedServer
 from slow_link import FAST_S, ConstantSteps, SlowLink
 from small_sizes import POLICY_SIZES
@@ -281,3 +281,22 @@ def test_checkpoint_of_a_large_model_keeps_a_stragglers_update_that_arrived_duri
     assert saved is not None
     assert saved.residual is not None
     assert saved.residual.max() > 0.9
+
+
+@pytest.mark.parametrize("returns", [True, False])
+def test_disconnected_worker_loses_micro_batches_only_if_the_final_round_lacks_them(returns: bool) -> None:
+    run = make_cluster(2, rounds=3, steps=400, local_steps=8, density=0.2)
+    run.machine.limits = run.machine.handler.limits = replace(run.limits, round_timeout_s=5.0, recovery_timeout_s=5.0)
+    leaver, other = run.workers
+    while (current := run.machine.current_round) is None or current.plan.kind is not RoundKind.FINAL:
+        if run.random.random() < 0.03:
+            run.random.choice(run.workers).send_heartbeat()
+        run.step()
+    leaver.send_heartbeat()
+    run.drain(leaver)
+    assert run.machine.count_unsent_micro_batches(run.machine.members.names.by_name[leaver.name]) > 0
+    run.cut(leaver)
+    if returns:  # The run then ends before the worker's next heartbeat.
+        run.connect(leaver)
+    run.run(until=lambda: other.finished)
+    assert (run.machine.micro_batches.ledger.num_dropped == 0) == returns

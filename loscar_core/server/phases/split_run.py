@@ -19,6 +19,7 @@ from loscar_core.data.micro_batches import (
 )
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.messages import LogMessage
+from loscar_core.protocol.worker_identity import worker_id_of
 from loscar_core.server.membership.member import RECENT_LATENCY_SAMPLES, Member, OneTimeWarning
 from loscar_core.server.phases.base import ServerState
 
@@ -255,8 +256,15 @@ def find_reason_to_end(server: ServerState) -> str | None:
     return ", and ".join(hung) or ALL_BATCHES_DONE
 
 
-def report_counts(server: ServerState) -> None:
-    """Log the account of the run's micro-batches, on the server and on all workers."""
+def report_counts(server: ServerState, complete_workers: set[bytes]) -> None:
+    """Log the account of the run's micro-batches, on the server and on all workers.
+
+    Args:
+        complete_workers: IDs of the workers whose last update is in the model, even if they have disconnected since.
+    """
+    latest = {worker_id_of(incarnation): worker for incarnation, worker in server.micro_batches.workers.items()}
+    for worker_id in complete_workers & latest.keys():  # What an earlier process had not sent is still lost.
+        latest[worker_id].num_unsent = 0
     for worker in server.micro_batches.workers.values():
         server.micro_batches.drop_unsent(worker)
     for member in server.members.workers():

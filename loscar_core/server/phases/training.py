@@ -407,7 +407,7 @@ class Training(PhaseHandler):
             self._report_lost_progress(self._lost_progress.on_run_finished())
         if self.server.micro_batches.ledger.done and not self._has_reported_counts:
             self._has_reported_counts = True
-            split_run.report_counts(self.server)
+            split_run.report_counts(self.server, self._lost_progress.complete_workers())
 
     def _report_lost_progress(self, reasons: dict[str, str]) -> None:
         """Record and log that the final model lacks the last training steps of these workers, and notify them."""
