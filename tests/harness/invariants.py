@@ -232,6 +232,8 @@ class InvariantChecker:
             num_received = sum(len(current.contributors(bucket.index)) for bucket in current.buckets)
             if num_received > observed.num_received:
                 observed.since, observed.num_received = self.now, num_received
+            stragglers = (m for m in server.members.workers() if m.state is MemberState.STRAGGLER)
+            observed.since = max([observed.since, *(m.stats.last_contribution_s for m in stragglers)])
         deadline = max(observed.since, server.handler.aggregator.pause_end_s) + server.limits.round_timeout_s
         if self.now <= deadline:
             return deadline

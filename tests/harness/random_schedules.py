@@ -4,6 +4,9 @@ The schedules respect the protocol's fault assumption (`_Schedule._can_recover`)
 half of the initialized workers hold the latest round or the one before, and the workers further behind are too few
 to form a majority of the last round that they saw. The most advanced worker has then pruned nothing that could still
 be undone. Without this assumption, a recovery may lose progress, which it reports.
+
+A worker that is a majority by itself does not return to a stale server, because both servers would then continue the
+run ("A stale server" in proto/SPEC.md).
 """
 
 from __future__ import annotations
@@ -208,7 +211,9 @@ class _Schedule:
         if not self.kills:  # A new server only estimates `trained`, from the counts that the workers last heard.
             assert counts.trained + counts.never_trained == total, counts
         if not self.crashes:  # A crashed worker may not have reported its last micro-batches.
-            assert counts.never_trained == num_missing, (counts, num_missing)
+            # The count includes the steps that the server has dropped from late updates.
+            max_dropped = PER_STEP * sum(self.cluster.machine.ending.dropped_steps.values())
+            assert counts.never_trained <= num_missing + max_dropped, (counts, num_missing, max_dropped)
         if not self.cluster.faults:
             assert sorted(trained) == list(range(total)), counts
 
@@ -384,8 +389,9 @@ class _Schedule:
     def _reconnect(self, worker: SimWorker) -> None:
         """Reconnect a worker, sometimes to a stale server, which must reject a worker that has seen its successor."""
         cluster = self.cluster
+        is_majority = worker.engine.replica.members == 1  # An unconfirmed server would continue from its replica.
         for zombie in cluster.zombies:
-            if worker.last_server is cluster.machine and self.random.random() < 0.3:
+            if worker.last_server is cluster.machine and self.random.random() < 0.3 and not is_majority:
                 expected, cluster.expected_errors = cluster.expected_errors, (RoundMismatchError,)
                 cluster.connect(worker, zombie)
                 cluster.deliver_up(worker)
