@@ -436,3 +436,24 @@ def test_interrupt_does_not_wait_for_an_unresponsive_address(
             loscar.join(join_url, torch.nn.Linear(3, 2), network=loscar.NetworkOptions(connect_timeout_s=3600))
         assert "did not close" not in caplog.text
         accepted[0].close()
+
+
+def test_cancelled_connection_attempt_logs_no_error(processes: Processes, caplog: pytest.LogCaptureFixture) -> None:
+    """uvloop 0.23 logs a traceback if `open_connection(ssl=...)` is cancelled just as its handshake completes."""
+    url = parse_server(json.loads(processes.server("--advertise", "127.0.0.1").out)["join"])
+
+    def keep_loop_busy() -> None:
+        asyncio.get_running_loop().call_soon(time.sleep, 0.02)
+        asyncio.get_running_loop().call_later(0.001, keep_loop_busy)
+
+    async def cancel_at_each_iteration() -> None:
+        keep_loop_busy()
+        for num_iterations in range(10):
+            attempt = asyncio.create_task(channel.connect(url, ClientSecurity()))
+            for _ in range(num_iterations):
+                await asyncio.sleep(0)
+            attempt.cancel()
+            await asyncio.wait([attempt])
+
+    pytest.importorskip("uvloop").run(cancel_at_each_iteration())
+    assert not caplog.text

@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import ssl
-from functools import partial
 from typing import Any
 
 import grpc
@@ -203,22 +202,40 @@ def _explain_wrong_certificate(address: str, certificate: bytes) -> JoinUrlError
     ).with_hint(TERMINATING_PROXY_HINT)
 
 
-async def _fetch_certificate(address: str) -> bytes:
-    """Perform a TLS handshake without verification, and return the server's certificate in DER."""
+async def _perform_handshake(**destination: Any) -> bytes:
+    """Connect with these arguments of `open_connection`, and return the server's unverified certificate in DER."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE  # The caller verifies the fingerprint instead.
     context.set_alpn_protocols(["h2"])
-    host, port = parse_address(address, "server")
+    # The TLS transport of uvloop 0.23 logs a traceback if it is cancelled just as the handshake completes.
+    incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
     # Send the same server name as gRPC will, so that a proxy that routes by this name treats both connections alike.
-    open_tls = partial(asyncio.open_connection, ssl=context, server_hostname=CERTIFICATE_HOSTNAME)
+    tls = context.wrap_bio(incoming, outgoing, server_hostname=CERTIFICATE_HOSTNAME)
+    reader, writer = await asyncio.open_connection(**destination)
+    with contextlib.closing(writer):
+        while True:
+            try:
+                with contextlib.suppress(ssl.SSLWantReadError):
+                    tls.do_handshake()
+                    return tls.getpeercert(binary_form=True) or b""
+            finally:
+                if not writer.is_closing():
+                    writer.write(outgoing.read())
+            if not incoming.write(await reader.read(1 << 16)):
+                raise ssl.SSLEOFError
+
+
+async def _fetch_certificate(address: str) -> bytes:
+    """Return the unverified certificate of HOST:PORT in DER, through a proxy if one is configured."""
+    host, port = parse_address(address, "server")
     proxy = find_proxy(address)
     if proxy is None:
-        handshake = open_tls(host, port)
+        handshake = _perform_handshake(host=host, port=port)
     else:
-        handshake = open_tls(sock=await asyncio.to_thread(proxy.open_tunnel, host, port, HANDSHAKE_TIMEOUT_S))
+        handshake = _perform_handshake(sock=await asyncio.to_thread(proxy.open_tunnel, host, port, HANDSHAKE_TIMEOUT_S))
     try:
-        _, writer = await asyncio.wait_for(handshake, HANDSHAKE_TIMEOUT_S)
+        return await asyncio.wait_for(handshake, HANDSHAKE_TIMEOUT_S)
     except asyncio.TimeoutError:
         raise ConnectError(f"{address}: no reply in time") from None
     except (ssl.SSLEOFError, ssl.SSLZeroReturnError):  # A TCP proxy does this while the server is down.
@@ -229,9 +246,6 @@ async def _fetch_certificate(address: str) -> bytes:
         raise JoinUrlError(text).with_hint(f"check the address. If it is a proxy: {TERMINATING_PROXY_HINT}") from None
     except OSError as error:
         raise ConnectError(f"{address}: {describe_os_error(error) or 'the connection was closed'}") from None
-    certificate: bytes = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
-    writer.transport.abort()
-    return certificate
 
 
 def _client_options(address: str, *, has_heartbeats: bool) -> GrpcOptions:
