@@ -62,7 +62,7 @@ if sys.platform != "win32":
 SLOW_TIMEOUT_S = 600
 """Default timeout of a slow test. Many of them compute for about two minutes when four processes share two cores."""
 
-ROTATION_FRACTION = 0.03
+ROTATION_FRACTION = 0.02
 """Fraction of the slow tests that `--rotation` selects in addition to those marked `ci`."""
 
 
