@@ -216,10 +216,11 @@ async def _perform_handshake(**destination: Any) -> bytes:
     with contextlib.closing(writer):
         while True:
             try:
-                with contextlib.suppress(ssl.SSLWantReadError):
-                    tls.do_handshake()
-                    return tls.getpeercert(binary_form=True) or b""
-            finally:
+                tls.do_handshake()
+                return tls.getpeercert(binary_form=True) or b""
+            except ssl.SSLWantReadError:
+                pass
+            finally:  # A handshake that has finished or failed also has a last message for the server.
                 if not writer.is_closing():
                     writer.write(outgoing.read())
             if not incoming.write(await reader.read(1 << 16)):
