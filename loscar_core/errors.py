@@ -247,12 +247,12 @@ class LeadPendingError(RejectedError):
 
 
 class SupersededError(LoscarError):
-    """A newer process resumed from this worker's checkpoint and has replaced this one in the run."""
+    """A newer process with the same name has replaced a custom client that does not protect its name."""
 
     summary = "a newer worker took over the name"
     exit_code = 15
     grpc_status = "ABORTED"
-    hint = "another process resumed from this worker's checkpoint: save each worker's state in a file of its own"
+    hint = "give each worker a name of its own"
 
 
 class ReplicaDivergedError(LoscarError):

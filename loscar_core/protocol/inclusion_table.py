@@ -10,8 +10,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from loscar_core.protocol.worker_identity import INCARNATION_ID_BYTES, worker_id_of
-
+INCARNATION_ID_BYTES = 16
+"""Length of an incarnation, which is the ID of one worker process. A restarted worker has a new one."""
 MAX_SLOTS = 1 << 20
 """Maximum number of slots in a roster."""
 MIN_INCLUSION_TABLE_CAPACITY = 1024
@@ -109,10 +109,6 @@ class InclusionTable:
         self._apply_pending()
         return self._entries.get(incarnation, InclusionEntry())
 
-    def latest_for_worker(self, incarnation: bytes) -> InclusionEntry:
-        """Return the latest entry of the worker that owns `incarnation`; round 0 if unknown."""
-        return self.latest_by_worker().get(worker_id_of(incarnation), InclusionEntry())
-
     def knows_if_included(self, incarnation: bytes, round_: int) -> bool:
         """Return whether the table can tell if `round_` averaged an update of the worker process `incarnation`.
 
@@ -121,11 +117,11 @@ class InclusionTable:
         self._apply_pending()
         return incarnation in self._entries or round_ > self.entry_for(EVICTED_ENTRIES_KEY).round
 
-    def latest_by_worker(self) -> dict[bytes, InclusionEntry]:
-        """Return each worker's last averaged update among all of its processes, by worker ID."""
-        self._apply_pending()
-        by_age = sorted(self._entries.items(), key=lambda item: item[1].sort_key)
-        return {worker_id_of(incarnation): entry for incarnation, entry in by_age if incarnation != EVICTED_ENTRIES_KEY}
+    def worker_entries(self) -> dict[bytes, InclusionEntry]:
+        """Return a copy of the workers' entries, by incarnation, without the special entry for evicted workers."""
+        entries = self.entries()
+        entries.pop(EVICTED_ENTRIES_KEY, None)
+        return entries
 
     def entries(self) -> dict[bytes, InclusionEntry]:
         """Return a copy of all entries, by incarnation."""

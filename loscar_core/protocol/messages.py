@@ -19,12 +19,20 @@ from loscar_core.data.micro_batches import MicroBatchAssignment, MicroBatchRepor
 from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol.blocks import Blocks, count_values, merge_blocks
 from loscar_core.protocol.config import RunConfig
-from loscar_core.protocol.inclusion_table import InclusionEntry
+from loscar_core.protocol.inclusion_table import INCARNATION_ID_BYTES, InclusionEntry
 from loscar_core.protocol.model_layout import Layout
 from loscar_core.protocol.model_size_policy import MAX_FINAL_ROUNDS
 from loscar_core.protocol.round_plan import HistoryEntry, RoundPlan
 from loscar_core.protocol.shard import Shard
 from loscar_core.protocol.term_history import Position, TermHistory
+
+PROTECTED_NAME_PREFIX = b"\xf0OWN"
+"""Prefix of the incarnations whose name no other process can take while they are connected."""
+
+
+def make_incarnation_id(nonce: bytes) -> bytes:
+    """Return the 16-byte ID of a new worker process whose name is protected, from at least 12 random bytes."""
+    return (PROTECTED_NAME_PREFIX + nonce)[:INCARNATION_ID_BYTES]
 
 
 class LeaveReason(StrEnum):
@@ -35,7 +43,7 @@ class LeaveReason(StrEnum):
     LEFT = "left"
     """The worker left deliberately."""
     SUPERSEDED = "superseded"
-    """A newer process resumed from the same worker checkpoint."""
+    """A newer process took over the name, which the worker had not protected."""
     LEASE_EXPIRED = "lease-expired"
     """No message arrived within the worker timeout."""
     STREAM_CLOSED = "stream-closed"

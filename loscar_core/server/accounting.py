@@ -13,7 +13,6 @@ from typing import NamedTuple
 
 from loscar_core.protocol.checkpoint import RunAccount, WorkerAccount
 from loscar_core.protocol.messages import WorkerReport, WorkReport
-from loscar_core.protocol.worker_identity import worker_id_of
 
 MAX_ACCOUNTS = 1024
 MAX_WARNINGS = 16
@@ -90,7 +89,7 @@ class Accountant:
     Attributes:
         account: The account, without its `workers`.
         workers: The account of each worker that has trained, by name, including those that have left.
-        saved_names: The names of the workers in the checkpoint from which this server has started, by worker ID.
+        saved_names: The names of the workers in the checkpoint from which this server has started, by incarnation.
         progress_rate: The recent growth of the run's completed fraction.
         batch_rates: The recent batches per second of each worker in `workers`.
     """
@@ -99,7 +98,7 @@ class Accountant:
         self._max_outage_s = saved.outage_s + MAX_SPLIT_OUTAGE_S if splits_work else math.inf
         self.account = replace(saved, workers=())
         self.workers = {worker.name: worker for worker in saved.workers}
-        self.saved_names = {worker_id_of(worker.incarnation): worker.name for worker in saved.workers}
+        self.saved_names = {worker.incarnation: worker.name for worker in saved.workers}
         self.progress_rate = RecentRate()
         self.batch_rates: dict[str, RecentRate] = {}
         self._shared: dict[str, _SharedTime] = {}

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from loscar_core.protocol.model_size_policy import MAX_FINAL_ROUNDS
-from loscar_core.protocol.worker_identity import worker_id_of
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
 from loscar_core.server.membership.member import Member
 from loscar_core.server.rounds.sync_aggregator import SyncAggregator
@@ -24,7 +23,7 @@ class MissingFinalUpdateTracker:
 
     def on_final_round(self, final_round: RoundAccumulator) -> None:
         """Record the contributors of a committed final round."""
-        included = {worker_id_of(final_round.slots[slot]) for slot in final_round.fully_contributed_slots()}
+        included = {final_round.slots[slot] for slot in final_round.fully_contributed_slots()}
         self._contributors = included if self._contributors is None else self._contributors & included
         self._disconnected |= self._aggregator.disconnected.names_by_worker()
 
@@ -34,16 +33,16 @@ class MissingFinalUpdateTracker:
         disconnected = self._disconnected | self._aggregator.disconnected.names_by_worker()
         reasons = {
             name: "it was disconnected"
-            for worker_id, name in disconnected.items()
-            if worker_id not in complete and members.names.by_name.get(name) is None
+            for incarnation, name in disconnected.items()
+            if incarnation not in complete and members.names.by_name.get(name) is None
         }
         for member in members.workers():
             has_trained = (
-                member.stats.report.steps > 0 or member.hello.position.round > 0 or member.worker_id in disconnected
+                member.stats.report.steps > 0 or member.hello.position.round > 0 or member.incarnation in disconnected
             )
             if self._aggregator.weighting.guard.is_quarantined(member.name):
                 reasons[member.name] = "its updates were discarded as harmful"
-            elif has_trained and member.worker_id not in complete and not self._has_nothing_left(member):
+            elif has_trained and member.incarnation not in complete and not self._has_nothing_left(member):
                 reasons[member.name] = self._late_reason(member)
         return reasons
 
@@ -58,7 +57,7 @@ class MissingFinalUpdateTracker:
         """Return whether a worker that joins the finished run had trained in it without contributing to its end."""
         position = member.hello.position
         is_behind = position.term > 0 and position != self._aggregator.replica.position
-        return is_behind and member.worker_id not in self.complete_workers()
+        return is_behind and member.incarnation not in self.complete_workers()
 
     def complete_workers(self) -> set[bytes]:
         """Return the IDs of the workers whose local training is completely included in the final model."""
@@ -72,8 +71,8 @@ class MissingFinalUpdateTracker:
         if replica.position.round not in final_rounds:
             return self.complete_stragglers
         return {
-            worker_id
-            for worker_id, entry in replica.inclusion.latest_by_worker().items()
+            incarnation
+            for incarnation, entry in replica.inclusion.worker_entries().items()
             if entry.round == replica.position.round or (entry.async_round and entry.round + 1 in final_rounds)
         }
 

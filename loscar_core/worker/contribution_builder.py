@@ -27,7 +27,7 @@ class ContributionBuilder:
         rounder: Rounds values of the global model to the precision of the model's tensors.
         unsent_steps: Counts the optimizer steps that a contribution contains.
         run_steps: Places the worker's steps in the run's step count.
-        bytes_up: Payload bytes of all contributions, including those from before the worker was resumed.
+        bytes_up: Payload bytes of all contributions.
         loss, num_edits: The values of these fields in the next contribution.
         script_steps: In a run that splits work, the script's step count after each of the worker's own steps.
     """

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import replace
 from functools import cached_property
 
@@ -105,26 +104,6 @@ class WorkerRound:
             messages.append(replace(template, bucket=bucket.index, values=payload))
         return ContributionRecord(self.plan, self.candidate_indexer, self.buckets, tuple(messages))
 
-    def restore_record(self, messages: Sequence[Contribution]) -> ContributionRecord:
-        """Rebuild the record of a saved contribution from its messages.
-
-        Raises:
-            MalformedMessageError: If the messages do not match this round or are incomplete.
-            NonFiniteError: If they contain NaN or infinity.
-        """
-        for message in messages:
-            self.add_chunk(
-                AggregateChunk(message.round, message.bucket, message.values, b"", message.indices, message.count),
-                may_be_empty=True,
-            )
-        if not self.is_complete:
-            raise MalformedMessageError(f"the saved contribution to round {self.plan.round} is incomplete")
-        return ContributionRecord(self.plan, self.indexer, self._buckets_for(self.indexer), tuple(messages))
-
-    def _buckets_for(self, indexer: Indexer) -> tuple[Bucket, ...]:
-        """Return the round's buckets as ranges of positions in an update at the coordinates `indexer`."""
-        return self.buckets
-
     # --- Aggregate ------------------------------------------------------------------------------------------
 
     @property
@@ -217,6 +196,7 @@ class TopKWorkerRound(WorkerRound):
         return record
 
     def _buckets_for(self, indexer: Indexer) -> tuple[Bucket, ...]:
+        """Return the round's buckets as ranges of positions in an update at the coordinates `indexer`."""
         bounds = np.searchsorted(as_indices(indexer), [bucket.start for bucket in self.parameter_buckets]).tolist()
         bounds.append(indexer_size(indexer))
         return tuple(

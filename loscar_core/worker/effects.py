@@ -134,12 +134,10 @@ class ResetUpdate:
     """Overwrite the local model with the global model, which may already include changes that count as unsent.
 
     Attributes:
-        indices: Coordinates to overwrite, as K ascending int64 indices or a slice; None for all coordinates.
-        replica: Global model at `indices`, K float32.
+        replica: All parameters of the global model, flat float32.
         buffers: After a rollback of the run, the values that replace the model's buffers, float32; otherwise None.
     """
 
-    indices: Indexer | None
     replica: Floats
     buffers: Floats | None = None
 

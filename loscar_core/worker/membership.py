@@ -16,8 +16,6 @@ class Membership:
         incarnation: ID of this process, 16 bytes.
         requested_slot: Slot to request in the first hello, or None for any.
         slot: Slot that the server assigned; -1 before the first welcome.
-        predecessor_may_be_active: Whether the worker was resumed from a checkpoint, and the process that saved it may
-            have contributed to the open round or to a round that this process missed.
         withholds_ready: Whether the Ready message, after which rounds wait for this worker, is held back.
     """
 
@@ -25,7 +23,6 @@ class Membership:
     incarnation: bytes
     requested_slot: int | None
     slot: int = -1
-    predecessor_may_be_active: bool = False
     withholds_ready: bool = False
     _has_pending_ready: bool = False
 
@@ -33,13 +30,6 @@ class Membership:
     def preferred_slot(self) -> int | None:
         """The worker index to request on connecting: the last assigned one, or else the one that the user requested."""
         return self.slot if self.slot >= 0 else self.requested_slot
-
-    def resume(self, name: str, worker_id: bytes, slot: int) -> None:
-        """Take over a worker's name, ID and index from its checkpoint, and derive a new process ID for it."""
-        self.name = name
-        self.slot = slot
-        self.incarnation = worker_id + self.incarnation[len(worker_id) :]
-        self.predecessor_may_be_active = True
 
     def ready_messages(self, position: Position) -> list[WorkerMessage]:
         """Return the message that the worker can join rounds from `position` on, unless it is held back."""

@@ -10,38 +10,13 @@ rounds. If a recovery lost the residual, the worker adds back the coordinates th
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-
 import numpy as np
 
 from loscar_core.protocol.global_model_replica import Floats, selection_offsets_within
-from loscar_core.protocol.inclusion_table import InclusionEntry
 from loscar_core.protocol.round_plan import RoundKind
 from loscar_core.worker.contribution_log import ContributionLog, ContributionRecord
 from loscar_core.worker.effects import ContributionsResolved, CorrectionUpdate, ModelUpdate, ResetUpdate
 from loscar_core.worker.replica import WorkerReplica
-
-
-@dataclass(frozen=True, slots=True)
-class PreviousProcessState:
-    """What a resumed worker knew at its checkpoint, for detecting whether its previous process contributed afterwards.
-
-    Attributes:
-        last_common_round: Last round that the checkpoint and the downloaded global model have in common.
-        last_included: The worker's last update in the checkpoint's global model, and the term of that round.
-    """
-
-    last_common_round: int
-    last_included: tuple[InclusionEntry, int]
-
-
-def last_included_contribution(replica: WorkerReplica, incarnation: bytes) -> tuple[InclusionEntry, int]:
-    """Return a worker's last update that the global model `replica` includes, and the term that committed it.
-
-    `incarnation` is the ID of any process of that worker.
-    """
-    entry = replica.inclusion.latest_for_worker(incarnation)
-    return entry, replica.term_history.term_of(entry.round)
 
 
 def reconcile(
@@ -51,7 +26,6 @@ def reconcile(
     *,
     seed: int,
     residual_lost_round: int,
-    predecessor: PreviousProcessState | None,
 ) -> list[ModelUpdate]:
     """Return corrections for the local model after a download of the global model, so that each update counts once.
 
@@ -59,13 +33,12 @@ def reconcile(
 
     Args:
         residual_lost_round: Round after which a recovery last lost the server's error-feedback residual.
-        predecessor: Set if this worker was resumed and its previous process may have contributed since the checkpoint.
 
     Returns:
         Updates to apply in addition to the change of the global model itself.
     """
     in_flight = [record for record in contribution_log.all_records() if not record.decided]
-    entry = replica.inclusion.latest_for_worker(incarnation)
+    entry = replica.inclusion.entry_for(incarnation)
     known_entry = entry if entry.round > 0 or replica.inclusion.knows_if_included(incarnation, 1) else None
     is_ambiguous = known_entry is None and any(
         _is_inclusion_unknown(record, replica, incarnation) for record in contribution_log.all_records()
@@ -80,8 +53,6 @@ def reconcile(
             updates.append(CorrectionUpdate(record.indexer, -sent))
         if (sent := record.values_of_buckets(add_back)) is not None:
             updates.append(CorrectionUpdate(record.indexer, sent))
-    if predecessor is not None and _predecessor_contributed(contribution_log, replica, incarnation, predecessor):
-        return [*updates, *discard_local_progress(contribution_log, replica)]
     restored = _restore_lost_residual(contribution_log, replica, seed, residual_lost_round)
     if restored or any(correction.record.plan.kind is not RoundKind.FINAL for correction in corrections):
         contribution_log.mark_final_contributions_outdated()
@@ -101,22 +72,6 @@ def _is_inclusion_unknown(record: ContributionRecord, replica: WorkerReplica, in
     if round_ > replica.position.round or term in record.outcomes or term not in record.terms:
         return False
     return not replica.inclusion.knows_if_included(incarnation, round_)
-
-
-def _predecessor_contributed(
-    contribution_log: ContributionLog, replica: WorkerReplica, incarnation: bytes, predecessor: PreviousProcessState
-) -> bool:
-    """Return whether the global model may include updates that this worker's old process sent after the checkpoint.
-
-    The restored log lacks such updates, so it is unknown how much of the restored local training they contained.
-    """
-    last, term = last_included_contribution(replica, incarnation)
-    if (last, term) == predecessor.last_included:
-        return False
-    if not replica.inclusion.knows_if_included(incarnation, predecessor.last_common_round + 1):
-        return True
-    matching = next((record for record in contribution_log.all_records() if record.sort_key == last.sort_key), None)
-    return last.round > predecessor.last_common_round and (matching is None or term not in matching.terms)
 
 
 def _restore_lost_residual(
@@ -173,5 +128,5 @@ def discard_local_progress(
     for record in in_flight:
         contribution_log.record_outcome(record, 0)
     contribution_log.clear()
-    reset = ResetUpdate(None, replica.vector.copy(), buffers)
+    reset = ResetUpdate(replica.vector.copy(), buffers)
     return [reset, ContributionsResolved(max(record.plan.round for record in in_flight))] if in_flight else [reset]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field, fields
+from dataclasses import dataclass, field
 from enum import Enum
 
 import numpy as np
@@ -16,7 +16,6 @@ from loscar_core.protocol.inclusion_table import InclusionTable
 from loscar_core.protocol.messages import Commit
 from loscar_core.protocol.round_plan import RoundHistory
 from loscar_core.protocol.term_history import Position
-from loscar_core.protocol.worker_identity import worker_id_of
 from loscar_core.worker.catch_up import IncomingSnapshot
 from loscar_core.worker.current_round import WorkerRound
 from loscar_core.worker.roster import EMPTY_ROSTER, Roster
@@ -55,7 +54,7 @@ class WorkerReplica(GlobalModelReplica):
     Attributes:
         status: Whether the replica can be trusted to equal the global model.
         roster: ID of the worker process in each slot. Bit s of a round's bitmaps refers to the worker in slot s.
-        local_slots: Slots that this worker holds in this process or in an earlier one.
+        local_slots: Slots in which the roster lists this worker. A reconnection may have added a slot.
         unread: The worker's own parameters while `vector` is only a placeholder for them; otherwise None.
     """
 
@@ -64,11 +63,6 @@ class WorkerReplica(GlobalModelReplica):
     local_slots: tuple[int, ...] = ()
     unread: UnreadParameters | None = None
     _checksum: tuple[Position, int, int] | None = field(default=None, repr=False)
-
-    @classmethod
-    def from_replica(cls, replica: GlobalModelReplica) -> WorkerReplica:
-        """Create the worker's replica, which shares the arrays and tables of `replica`."""
-        return cls(**{spec.name: getattr(replica, spec.name) for spec in fields(GlobalModelReplica)})
 
     @classmethod
     def from_unread(cls, parameters: UnreadParameters, num_parameters: int, buffers: Floats) -> WorkerReplica:
@@ -104,9 +98,9 @@ class WorkerReplica(GlobalModelReplica):
     # --- Slots ----------------------------------------------------------------------------------------------
 
     def set_roster(self, roster: Roster, incarnation: bytes) -> None:
-        """Store the roster, and look up the slots of the worker to which the process `incarnation` belongs."""
+        """Store the roster, and look up the slots of this worker, whose ID is `incarnation`."""
         self.roster = roster
-        self.local_slots = roster.slots_by_worker.get(worker_id_of(incarnation), ())
+        self.local_slots = roster.slots_by_incarnation.get(incarnation, ())
 
     def mask_of_own_included_buckets(self, included: Sequence[bytes]) -> int:
         """Return a bit mask of the buckets whose bitmap in `included` has one of this worker's slots."""

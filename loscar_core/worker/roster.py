@@ -8,7 +8,6 @@ from functools import cached_property
 from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol.inclusion_table import MAX_SLOTS
 from loscar_core.protocol.messages import RosterChange
-from loscar_core.protocol.worker_identity import worker_id_of
 
 
 class Roster(tuple[bytes | None, ...]):
@@ -37,13 +36,12 @@ class Roster(tuple[bytes | None, ...]):
         return self._last_change[1]
 
     @cached_property
-    def slots_by_worker(self) -> Mapping[bytes, tuple[int, ...]]:
-        """The slots that the current and earlier processes of each worker hold, by worker ID."""
+    def slots_by_incarnation(self) -> Mapping[bytes, tuple[int, ...]]:
+        """The slots that list each incarnation. A worker that has moved stays in its old slot until that is reused."""
         slots: dict[bytes, tuple[int, ...]] = {}
         for slot, holder in enumerate(self):
             if holder is not None:
-                worker_id = worker_id_of(holder)
-                slots[worker_id] = (*slots.get(worker_id, ()), slot)
+                slots[holder] = (*slots.get(holder, ()), slot)
         return slots
 
 

@@ -76,9 +76,7 @@ from loscar_core.worker.effects import (
 )
 from loscar_core.worker.membership import Membership
 from loscar_core.worker.reconcile_contributions import (
-    PreviousProcessState,
     discard_local_progress,
-    last_included_contribution,
     reconcile,
 )
 from loscar_core.worker.replica import ReplicaStatus, UnreadParameters, WorkerReplica
@@ -309,11 +307,6 @@ class WorkerStateMachine:
 
     def _on_roster_change(self, change: RosterChange) -> None:
         self.replica.set_roster(self.replica.roster.with_change(change), self.membership.incarnation)
-        if not self.membership.predecessor_may_be_active or self.snapshot is not None:
-            return
-        # Once this incarnation holds a slot, the next round belongs to it.
-        if any(entry.incarnation == self.membership.incarnation for entry in change.slots):
-            self.membership.predecessor_may_be_active = False
 
     def _send_ready(self) -> list[WorkerEffect]:
         return [SendMessage(message) for message in self.membership.ready_messages(self.replica.position)]
@@ -352,8 +345,6 @@ class WorkerStateMachine:
         open_round = self.open_round
         if open_round is None:
             return [] if self.plan is None else self._end_run()
-        if self.membership.predecessor_may_be_active:
-            return []  # The previous process may have contributed to this round, so wait for the next one.
         plan = open_round.plan
         effects: list[WorkerEffect] = []
         if self.contribution_log.supersede_if_outdated(plan.round, self.progress.term):
@@ -488,10 +479,6 @@ class WorkerStateMachine:
             covered_indexer=covered_indexer,
         )
         effects: list[WorkerEffect] = [update]
-        if self.membership.predecessor_may_be_active:
-            self.membership.predecessor_may_be_active = False
-            if record is None and mask:  # The previous process has sent the progress that the checkpoint contains.
-                effects.append(ResetUpdate(open_round.indexer, after.copy()))
         if not all_included:
             effects += self._send_ready()  # The server may have stopped waiting for this worker.
         return effects
@@ -554,11 +541,6 @@ class WorkerStateMachine:
         catch_up = snapshot.catch_up
         self.snapshot = None
         missed_rounds = catch_up.position.round - self.last_round
-        predecessor = None
-        if self.membership.predecessor_may_be_active:
-            predecessor = PreviousProcessState(
-                catch_up.base_round, last_included_contribution(replica, self.membership.incarnation)
-            )
         before, after = replica.apply_snapshot(snapshot)
         if not ends_with_async_round(catch_up.recent_rounds):
             self.progress.global_round = 0
@@ -575,7 +557,6 @@ class WorkerStateMachine:
                 self.membership.incarnation,
                 seed=self.run.require_config().seed,
                 residual_lost_round=catch_up.residual_lost_round,
-                predecessor=predecessor,
             )
             if any(isinstance(update, ResetUpdate) for update in corrections):
                 self.builder.run_steps.reset()
@@ -586,8 +567,6 @@ class WorkerStateMachine:
                 effects.append(CatchUpUpdate(indices, before, after, replica.buffers, long_absence))
             effects += corrections
 
-        if self.membership.incarnation in replica.roster:
-            self.membership.predecessor_may_be_active = False
         if self._awaits_resync:  # The snapshot was partial, but a diverged replica needs a full one.
             return [*effects, SendMessage(ResyncRequest(replica.position.round))]
         return [*effects, *self._send_ready(), *self._enter_round()]

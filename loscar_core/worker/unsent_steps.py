@@ -23,7 +23,7 @@ class UnsentSteps:
 
     def __init__(self, num_parameters: int) -> None:
         self._num_parameters = num_parameters
-        self.restart(0)
+        self._queue = deque([_Portion(num_parameters, 0)])
 
     def steps_in(self, count: int, total_steps: int) -> int:
         """Return the mean number of unsent steps of the next `count` coordinates, at step count `total_steps`."""
@@ -40,10 +40,6 @@ class UnsentSteps:
         """Return the mean number of unsent steps of the whole model, once the next `count` coordinates are sent."""
         size = self._num_parameters
         return max(0, self.steps_in(size, total_steps) - ceil_div(self.steps_in(count, total_steps) * count, size))
-
-    def restart(self, total_steps: int) -> None:
-        """Treat all steps up to `total_steps` as sent."""
-        self._queue = deque([_Portion(self._num_parameters, total_steps)])
 
     def on_included(self, count: int, total_steps: int) -> None:
         """Record that a round has included `count` coordinates as of step count `total_steps`."""

@@ -50,7 +50,7 @@ EXPORTED = {
     "loscar": {*API.split(), *ERRORS.split()},
     "loscar_core": {"PROTOCOL_VERSION"},
 }
-SESSION = {"close", "finished", "state_dict", "step", "stop_run"}
+SESSION = {"close", "finished", "step", "stop_run"}
 """Members of `Session` that a custom training loop needs."""
 
 # --- Names and types ---
@@ -67,7 +67,7 @@ def test_exported_names(package: str) -> None:
 def test_documented_session_members_exist() -> None:
     pages = "".join(page.read_text(encoding="utf-8") for page in (ROOT / "docs").rglob("*.md"))
     named = set(re.findall(r"`session\.(\w+)", pages)) - {"py"}
-    assert {"step", "state_dict", "global_model"} <= named
+    assert {"step", "global_model"} <= named
     attributes = {"internals"}  # Instance attributes.
     missing = {name for name in SESSION | named if not hasattr(loscar.Session, name)}
     assert missing <= attributes

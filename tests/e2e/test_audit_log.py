@@ -108,10 +108,10 @@ def test_progress_discarded_after_a_long_absence_does_not_count(audited: Audited
 
 
 def test_reset_clears_the_audit_log(audited: AuditedModel) -> None:
-    audited.audit_log.earlier_ranges = [("former", 0, 3)]
+    audited.audit_log._num_recorded = 3
     audited.step(1.0)
-    audited.merge(ResetUpdate(None, EMPTY), -7.0)
-    assert audited.audit_log.earlier_ranges == []
+    audited.merge(ResetUpdate(EMPTY), -7.0)
+    assert audited.audit_log.first_counted == 3
     assert not audited.audit_log.learned.any()
     audited.step(0.5)
     np.testing.assert_allclose(audited.audit_log.learned, np.full(SIZE, 0.5), atol=1e-6)

@@ -161,7 +161,7 @@ def run(processes: Processes, tmp_path: Path) -> Checkpointed:
 @pytest.mark.parametrize(
     "how", ["round", *(pytest.param(how, marks=pytest.mark.slow) for how in ("file", "deleted checkpoints"))]
 )
-def test_rollback_wins_over_live_and_restarted_workers(
+def test_rollback_wins_over_live_and_returning_workers(
     how: str, run: Checkpointed, caplog: pytest.LogCaptureFixture
 ) -> None:
     dense = ["--density", "1", "--wire-dtype", "float32", "--divergence-factor", "off", "--sync-interval", "10ms"]
@@ -176,8 +176,7 @@ def test_rollback_wins_over_live_and_restarted_workers(
         tensor.fill_(5)
     step_until(live, lambda: live.round > good_round + 5)
     paused = loscar.join(run.address, other, name="paused")
-    later_state = paused.state_dict()
-    paused.close()
+    paused.set_address("127.0.0.1:1")  # It keeps its state, and does not find the next server.
     assert values_of(other) == {5}
 
     if how == "deleted checkpoints":
@@ -195,8 +194,9 @@ def test_rollback_wins_over_live_and_restarted_workers(
 
     # The rollback also holds if the server crashes, and a worker with the abandoned state is the first to return.
     run.restart("--resume", stop_signal=signal.SIGKILL)
-    with loscar.join(run.address, other, state_dict=later_state) as restarted:
-        assert restarted.finish()
+    paused.set_address(run.address)
+    with paused:
+        assert paused.finish()
     assert values_of(other) == {1}
 
 
@@ -288,7 +288,7 @@ def test_retention_keeps_a_checkpoint_not_much_older_than_any_moment(num_written
 
 @pytest.mark.slow
 @pytest.mark.parametrize("shards", [1, 2])
-def test_extension_and_resumed_worker_continue_the_step_count(
+def test_extension_and_restarted_worker_continue_the_step_count(
     shards: int, processes: Processes, tmp_path: Path
 ) -> None:
     def start_servers(max_steps: int, *other_shards: str) -> list[Server]:
@@ -317,12 +317,9 @@ def test_extension_and_resumed_worker_continue_the_step_count(
     session = loscar.join(address, model)
     assert session.progress == 0.4
     train(session, model, 10)
-    state = session.state_dict()
+    assert session.progress == 0.5  # No round has included these ten steps yet.
+    assert session.drain(timeout_s=60)
     session.close()
-    with loscar.join(address, model, state_dict=state) as session:
-        assert session.progress == 0.5  # No round has included these ten steps yet.
-        train(session, model, 10)
-        assert session.drain(timeout_s=60)
     session = loscar.join(address, model)
-    assert session.progress == 0.6
+    assert session.progress == 0.5
     session.close()

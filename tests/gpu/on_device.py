@@ -17,6 +17,7 @@ import pytest
 import torch
 from lone_worker import LoneWorker
 from processes import Process, Processes, status_of, wait_until
+from session_engine import merge_pending
 from torch import Tensor, nn
 
 import loscar
@@ -150,7 +151,7 @@ def test_merge_uploads_only_packed_bits_and_gives_the_bits_of_the_cpu(
     on_device.deliver()
     device.uploaded_bytes()
     reports.clear()
-    assert peak_memory(on_device.primary.merge_pending) < 4 * count
+    assert peak_memory(lambda: merge_pending(on_device.primary)) < 4 * count
     assert device.uploaded_bytes() == pytest.approx(2 * payload_size(dtype, count), rel=0.01)
     assert device.downloaded_bytes() == 0
     assert reports == []
@@ -172,7 +173,6 @@ def train(address: str, device: torch.device) -> np.ndarray:
             optimizer.zero_grad()
             session.step(loss=loss)
             if session.steps == 10:
-                assert session.state_dict()
                 with session.global_model():
                     pass
     return session.copy_local_values()

@@ -28,9 +28,8 @@ from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import LoscarError, RoundMismatchError
 from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.config import RunConfig
-from loscar_core.protocol.messages import Goodbye, WorkerMessage
+from loscar_core.protocol.messages import Goodbye, WorkerMessage, make_incarnation_id
 from loscar_core.protocol.transfer_sizes import TransferSizes
-from loscar_core.protocol.worker_identity import make_incarnation_id
 from loscar_core.server import effects as fx
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.state_machine import ServerStateMachine

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 import torch
+from session_engine import merge_pending
 from torch import nn
 
 from loscar._torch.flat_model import FlatModel
@@ -98,4 +99,4 @@ class LoneWorker(SimulatedSync):
         """Contribute to the open round, and merge its aggregate."""
         self.contribute()
         self.deliver()
-        self.primary.merge_pending()
+        merge_pending(self.primary)

@@ -21,10 +21,14 @@ from split_loop import PER_STEP
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import RejectedError, RoundMismatchError, SupersededError
 from loscar_core.protocol.config import FinalRound, RunConfig
-from loscar_core.protocol.messages import Commit, SnapshotChunk, SnapshotKind
+from loscar_core.protocol.messages import (
+    Commit,
+    SnapshotChunk,
+    SnapshotKind,
+    make_incarnation_id,
+)
 from loscar_core.protocol.round_plan import ends_with_async_round
 from loscar_core.protocol.transfer_sizes import TransferSizes
-from loscar_core.protocol.worker_identity import make_incarnation_id
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.phases.base import ServerPhase

@@ -113,7 +113,7 @@ def mixvr(server: str) -> None:
 def check_rank_mismatch(server: str) -> None:
     """Check that rank 1 detects when its model or its calls differ from those of rank 0."""
     model = model_of(0)
-    for act, message in ((drift, "with model"), (save_alone, "but rank 0 state_dict")):
+    for act, message in ((drift, "with model"), (save_alone, "but rank 0 global_model")):
         session = loscar.join(server, model)
         if RANK == 0:
             act(session, model)
@@ -137,7 +137,8 @@ def drift(session: loscar.Session, model: nn.Module) -> None:
 
 def save_alone(session: loscar.Session, model: nn.Module) -> None:
     if RANK == 0:
-        session.state_dict()
+        with session.global_model():
+            pass
     else:
         session.step()
 
@@ -160,14 +161,12 @@ def errors(server: str) -> None:
         assert same_on_all_ranks(zlib.crc32(session.copy_local_values().tobytes()))
     size = session.layout.num_parameters
     assert np.array_equal(session.copy_local_values()[:size], local_values[:size])
-    state = session.state_dict()
-    assert bool(state) == (RANK == 0)
     session.close()
     with pytest.raises(loscar.SessionFailedError, match="was closed"):
         session.step()
     model = Ddp(model_of(1))
-    session = loscar.join(server, model, state_dict=state)
-    assert (session.name, session.steps) == ("again", 10)
+    session = loscar.join(server, model, name="again")
+    assert (session.name, session.steps) == ("again", 0)
     train(session, model, 10)
     session.close()
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from loscar import Session
+from loscar._sync.model_sync import ModelSync
 from loscar_core.worker.state_machine import WorkerStateMachine
 
 
@@ -10,3 +11,11 @@ def engine_of(session: Session) -> WorkerStateMachine:
     """Return the state machine for the session's first server."""
     assert session.internals.servers is not None
     return session.internals.servers.primary_connection.engine
+
+
+def merge_pending(sync: ModelSync) -> None:
+    """Merge all queued updates into the model, even those that are not due yet."""
+    sync.continue_merge()
+    while sync.mailbox.updates:
+        sync._merge_in_progress = sync._merge_next_update()
+        sync.continue_merge()

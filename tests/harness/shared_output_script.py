@@ -1,4 +1,4 @@
-"""A trainer that saves a checkpoint and then waits to be killed, or resumes and reports who it is.
+"""A trainer that saves a checkpoint and then waits to be killed, or resumes and reports its directory.
 
 Usage: `shared_output_script.py huggingface|lightning SERVER|attached DIRECTORY start|resume`.
 """
@@ -18,11 +18,10 @@ from trainer_script import Net, Samples
 SAVE_STEP = 3
 
 
-def on_step(step: int, callbacks: list[Any], directory: str, *, resumes: bool) -> None:
-    """Report the worker's name and directory in the first step after the checkpoint, and stop there."""
+def on_step(step: int, directory: str, *, resumes: bool) -> None:
+    """Report the worker's directory in the first step after the checkpoint, and stop there."""
     if step > SAVE_STEP:
-        name = callbacks[0].session.name if callbacks else "attached"
-        print(f"{'resumed' if resumes else 'saved'} {name} in {Path(directory).name}.", flush=True)
+        print(f"{'resumed' if resumes else 'saved'} in {Path(directory).name}.", flush=True)
         signal.pause()
 
 
@@ -35,7 +34,7 @@ def huggingface(server: str, directory: Path, *, resumes: bool) -> None:
 
     class Reporter(TrainerCallback):
         def on_step_end(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
-            on_step(state.global_step, own, args.output_dir, resumes=resumes)
+            on_step(state.global_step, args.output_dir, resumes=resumes)
 
     arguments = TrainingArguments(str(directory), use_cpu=True, save_steps=SAVE_STEP, report_to="none")
     Trainer(Net(), arguments, train_dataset=Samples(), callbacks=[*own, Reporter()]).train(resumes)
@@ -60,7 +59,7 @@ def lightning(server: str, directory: Path, *, resumes: bool) -> None:
             return loss
 
         def on_train_batch_end(self, *_: Any) -> None:
-            on_step(self.global_step, own, str(saver.dirpath), resumes=resumes)
+            on_step(self.global_step, str(saver.dirpath), resumes=resumes)
 
         def configure_optimizers(self) -> Any:
             return torch.optim.SGD(self.parameters(), lr=0.05)

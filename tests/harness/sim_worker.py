@@ -12,6 +12,7 @@ from dataclasses import dataclass, field, replace
 import numpy as np
 import torch
 from oracle import ObservedContribution
+from session_engine import merge_pending
 from split_loop import SplitLoop
 from torch import nn
 
@@ -75,8 +76,7 @@ class SimWorker:
         link: Probability that the worker receives when the schedule picks it.
         malicious: Whether the worker has started to misbehave (see `random_schedules`).
         progress: Sum of the steps since the model was initialized, adjusted after long absences, float64.
-        joined_round: Round whose global model initialized this worker, or 0 for an initial or restored model.
-        resumed: Whether the worker resumed from a checkpoint.
+        joined_round: Round whose global model initialized this worker, or 0 for the initial model.
         posted: Callbacks queued for the I/O thread.
         loop: The script's loop, if the run splits work.
         history: Updates that the worker has merged.
@@ -97,7 +97,7 @@ class SimWorker:
         self.stream: Stream | None = None
         self.last_server: ServerStateMachine | None = None
         self.speed = self.link = 1.0
-        self.crashed = self.malicious = self.resumed = False
+        self.crashed = self.malicious = False
         self.error: LoscarError | None = None
         self.progress = np.zeros(view.layout.num_parameters)
         self.joined_round = 0
@@ -231,7 +231,7 @@ class SimWorker:
 
     def merge(self) -> None:
         """Merge all pending updates, regardless of the sync schedule."""
-        self.model_sync.merge_pending()
+        merge_pending(self.model_sync)
 
     def run_io_callbacks(self) -> None:
         """Run the callbacks queued for the I/O thread."""

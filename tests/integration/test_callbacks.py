@@ -23,7 +23,6 @@ import loscar
 from loscar._torch.flat_model import FlatModel
 from loscar.session import Session
 from loscar_core.errors import ConfigError
-from loscar_proto.formats.checkpoint import decode_worker_state
 from loscar_proto.formats.model_file import save_model
 
 pytestmark = [
@@ -99,13 +98,6 @@ def second_worker(server: Server, model: nn.Module, net: Net, step_s: float = 0.
             server.popen.kill()
             raise
         assert plain.result(60).finished
-
-
-def included_count(state: dict[str, Any]) -> int:
-    """Return the number of included contributions in a saved session. The worker sends more before it leaves."""
-    return decode_worker_state(
-        {name: tensor.numpy() for name, tensor in state["shards"][0].items()}
-    ).contribution_log.included
 
 
 SERVER_FLAGS = ["--density", "0.5", "--local-steps", "2"]
@@ -222,18 +214,16 @@ def test_lightning_validates_and_saves_the_global_model(processes: Processes, li
     server = processes.server(*SERVER_FLAGS, "--min-workers", "2", "--rounds", "12")
     module, other = lightning_net(lightning), lightning_net(lightning, seed=1)
     local_values: list[np.ndarray] = []
+    validated: dict[int, np.ndarray] = {}
 
     class Watch(lightning.Callback):  # type: ignore[name-defined, misc]
         def on_train_batch_end(self, *_: object) -> None:
             local_values.append(module.inner.vector())
 
         def on_validation_batch_start(self, trainer: Any, *_: object) -> None:
+            validated[trainer.global_step] = module.inner.vector()
             if local_values and not trainer.should_stop:
                 assert not np.array_equal(local_values[-1], module.inner.vector())
-
-        def on_save_checkpoint(self, trainer: Any, _: object, checkpoint: Any) -> None:
-            if state := checkpoint["callbacks"].get("LoscarCallback"):  # Saving merges the waiting averages.
-                local_values.append(state["local_parameters"].numpy())
 
         def on_train_batch_start(self, *_: object) -> None:
             assert not local_values or np.array_equal(local_values[-1], module.inner.vector())
@@ -249,17 +239,18 @@ def test_lightning_validates_and_saves_the_global_model(processes: Processes, li
     for file in (tmp_path / "saved").glob("*.ckpt"):
         saved = torch.load(file, weights_only=False)
         vector = torch.cat([p.reshape(-1) for p in saved["state_dict"].values()]).numpy()
-        state = saved["callbacks"].get("LoscarCallback")
-        if state is not None:
+        step = saved["global_step"]
+        if step < trainer.global_step:
             saved_during_run += 1
-            assert not np.array_equal(vector, state["local_parameters"].numpy())
+            assert np.array_equal(vector, validated[step])
+            assert not np.array_equal(vector, local_values[step * ACCUMULATE - 1])
         else:
             assert np.array_equal(vector, other.inner.vector())
     assert saved_during_run > 1
 
 
 def test_lightning_saves_during_validation(processes: Processes, lightning: Any, tmp_path: Path) -> None:
-    """The checkpoint holds the global model, and the session's state holds the local model."""
+    """The checkpoint holds the global model, and training continues with the local model."""
     from loscar.integrations.lightning import LoscarCallback
 
     server = processes.server(*SERVER_FLAGS, "--min-workers", "1")
@@ -272,13 +263,15 @@ def test_lightning_saves_during_validation(processes: Processes, lightning: Any,
 
     module.validation_step = lambda batch: None
     module.on_validation_epoch_end = save
+    local_values: list[np.ndarray] = []
+    module.on_train_batch_start = lambda *_: local_values.append(module.inner.vector())
     options = {"max_steps": 4, "val_check_interval": 3 * ACCUMULATE, "num_sanity_val_steps": 0}
     trainer = lightning_trainer(lightning, tmp_path, LoscarCallback(server.address), **options)
     trainer.fit(module, DataLoader(Samples(), 4), DataLoader(Samples(), 4 * BATCHES))
     saved = torch.load(tmp_path / "within.ckpt", weights_only=True)
     vector = torch.cat([p.reshape(-1) for p in saved["state_dict"].values()]).numpy()
     assert np.array_equal(vector, validated[0]), "validation continues with the global model"
-    assert not np.array_equal(vector, saved["callbacks"]["LoscarCallback"]["local_parameters"].numpy())
+    assert not np.array_equal(vector, local_values[3 * ACCUMULATE])
 
 
 def test_lightning_reports_the_loss(processes: Processes, lightning: Any, tmp_path: Path) -> None:
@@ -316,17 +309,18 @@ def test_lightning_reports_an_exception_to_the_server(processes: Processes, ligh
     assert [(d.reason, d.detail) for d in departures(server, "lightning")] == [
         ("failed", "ArithmeticError: the batch is broken")
     ]
-    # The worker can also resume from the checkpoint that Lightning saves on an exception.
+    # The trainer can also resume from the checkpoint that Lightning saves on an exception.
     module.inner.fails_at = None
     again = LoscarCallback(server.address)
     trainer = lightning_trainer(lightning, tmp_path, again, max_steps=10)
     trainer.fit(module, DataLoader(Samples(), 4), ckpt_path=tmp_path / "saved" / "failed.ckpt")
     assert again.session is not None
-    assert again.session.name == "lightning"
-    assert again.session.steps == 10
+    assert again.session.steps == 4, "the checkpoint has 6 of the 10 steps"
 
 
-def test_lightning_checkpoint_resumes_the_worker(processes: Processes, lightning: Any, tmp_path: Path) -> None:
+def test_lightning_resumes_its_checkpoint_as_a_new_worker_with_the_old_name(
+    processes: Processes, lightning: Any, tmp_path: Path
+) -> None:
     from loscar.integrations.lightning import LoscarCallback
 
     server = processes.server(*SERVER_FLAGS, "--min-workers", "1")
@@ -337,16 +331,14 @@ def test_lightning_checkpoint_resumes_the_worker(processes: Processes, lightning
     module.inner.fails_at = 6 * ACCUMULATE
     with pytest.raises(ArithmeticError):
         trainer.fit(module, DataLoader(Samples(), 4))
-    saved = torch.load(tmp_path / "saved" / "fifth.ckpt", weights_only=True)["callbacks"]["LoscarCallback"]
 
     resumed = lightning_net(lightning, seed=5)
-    callback = LoscarCallback(server.address)
+    callback = LoscarCallback(server.address, name="returning")
     trainer = lightning_trainer(lightning, tmp_path, callback, max_steps=12)
     trainer.fit(resumed, DataLoader(Samples(), 4), ckpt_path=tmp_path / "saved" / "fifth.ckpt", weights_only=True)
     session = callback.session
     assert session is not None
-    assert (session.name, session.slot, session.steps) == ("returning", 3, 12)
-    assert session.status.contributions["included"] > included_count(saved)
+    assert (session.name, session.slot, session.steps) == ("returning", 3, 7)
     assert resumed.optimizer_steps == 7
     assert [d.reason for d in departures(server, "returning", 2)] == ["failed", "finished"]
 
@@ -487,8 +479,6 @@ def test_huggingface_evaluates_saves_and_schedules_over_the_run(
     for step, values in evaluated.items():
         assert values.tobytes() == saved(step).tobytes()
         if step != last:
-            state = torch.load(tmp_path / f"checkpoint-{step}" / "loscar.pt", weights_only=True)
-            assert local_values[step].tobytes() == state["local_parameters"].numpy().tobytes()
             assert local_values[step].tobytes() != values.tobytes()
     assert evaluated[last].tobytes() == other.vector().tobytes(), "the last evaluation sees the final global model"
     assert trainer.state.best_global_step != last
@@ -541,8 +531,8 @@ def test_huggingface_reports_an_exception_to_the_server(processes: Processes, hu
     assert [d.reason for d in departures(server, "outside", 2)] == ["left", "finished"]
 
 
-def test_huggingface_checkpoint_resumes_the_worker(
-    processes: Processes, huggingface: Any, tmp_path: Path, caplog: pytest.LogCaptureFixture
+def test_huggingface_resumes_its_checkpoint_as_a_new_worker_with_the_old_name(
+    processes: Processes, huggingface: Any, tmp_path: Path
 ) -> None:
     from loscar.integrations.huggingface import LoscarCallback
 
@@ -572,21 +562,12 @@ def test_huggingface_checkpoint_resumes_the_worker(
     server = processes.server(*SERVER_FLAGS, "--min-workers", "1")
     with pytest.raises(ArithmeticError), FailsAfterSaving(server.address, name="returning", slot=3) as failing:
         trainer(failing, 12).train()
-    saved = torch.load(tmp_path / "checkpoint-5" / "loscar.pt", weights_only=True)
-    with LoscarCallback(server.address) as callback:
+    with LoscarCallback(server.address, name="returning") as callback:
         trainer(callback, 12).train(resume_from_checkpoint=True)
     session = callback.session
     assert session is not None
-    assert (session.name, session.slot, session.steps) == ("returning", 3, 12)
-    assert session.status.contributions["included"] > included_count(saved)
+    assert (session.name, session.slot, session.steps) == ("returning", 3, 7)
     assert [d.reason for d in departures(server, "returning", 2)] == ["failed", "finished"]
-
-    server = processes.server(*SERVER_FLAGS, "--min-workers", "1")  # The last checkpoint of a run has no session.
-    with caplog.at_level(logging.WARNING), LoscarCallback(server.address, name="new") as callback:
-        trainer(callback, 14).train(resume_from_checkpoint=True)
-    assert "loscar.pt does not exist, so this worker joins as a new one" in caplog.text
-    assert callback.session is not None
-    assert callback.session.steps == 2
 
 
 def test_huggingface_shuffle_order_depends_on_the_slot(processes: Processes, huggingface: Any, tmp_path: Path) -> None:

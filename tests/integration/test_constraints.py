@@ -88,7 +88,6 @@ def test_projection_keeps_the_global_model_within_the_bounds(processes: Processe
                 session.step()
             with session.global_model():
                 assert fit.variance.min() >= MINIMUM
-            session.state_dict()
             fit.step()
         return fit.variance
 

@@ -143,20 +143,3 @@ def test_workers_with_different_precisions_train_one_model(
     assert torch.equal(wide.head.weight.bfloat16(), narrow.head.weight)
     assert wide.loss() < Adapted(torch.float32).loss() / 10
     assert torch.equal(wide.scale, scale), "the other worker's rounding errors are no changes to average"
-
-
-@pytest.mark.parametrize("resumed_dtype", [torch.float32, torch.bfloat16], ids=str)
-def test_state_from_a_run_with_mixed_precisions_resumes_in_either(
-    processes: Processes, resumed_dtype: torch.dtype
-) -> None:
-    address = processes.server("--min-workers", "1").address
-    with closing(loscar.join(address, Adapted(torch.bfloat16), name="first")) as first:
-        session = loscar.join(address, Adapted(torch.float32), name="second")
-        state = session.state_dict()
-        session.close()
-        with pytest.raises(ModelMismatchError, match="frozen base"):
-            loscar.join(address, Adapted(resumed_dtype, seed=1), state_dict=state)
-        model = Adapted(resumed_dtype)
-        with closing(loscar.join(address, model, state_dict=state)) as resumed:
-            assert resumed.name == "second"
-            assert (resumed.copy_local_values() == first.copy_local_values()).all()

@@ -142,29 +142,6 @@ def test_the_saved_model_has_the_buffers(processes: Processes, tmp_path: Path) -
     worker.model.load_state_dict(saved)
 
 
-def test_resumed_worker_keeps_the_tensors_that_training_changed(processes: Processes) -> None:
-    """This includes a frozen parameter, as in a teacher model that follows its student."""
-    server = processes.server("--run-name", "again", "--min-workers", "1")
-    worker = Worker(0)
-    with loscar.join(server.address, worker.model, name="w") as session:
-        for _ in range(20):
-            worker.step(session)
-            with torch.no_grad():
-                worker.model.base.lerp_(worker.model.first.weight, 0.1)
-        state, model = session.state_dict(), worker.model.state_dict()
-        session.close()
-    resumed = Worker(1)
-    resumed.model.load_state_dict(model)
-    with loscar.join(server.address, resumed.model, state_dict=state) as session:
-        assert session.steps == 20
-        assert resumed.model.book.started
-        resumed.step(session)
-        session.close()
-    fresh = Worker(2)
-    loscar.join(server.address, fresh.model, state_dict=state).close()
-    assert torch.allclose(fresh.model.base, model["base"]), "the state restores a synchronized tensor"
-
-
 def test_different_base_model_is_rejected_with_the_tensor_name(processes: Processes) -> None:
     server = processes.server("--min-workers", "2")
     with ThreadPoolExecutor(1) as pool:

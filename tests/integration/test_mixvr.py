@@ -15,6 +15,7 @@ import torch
 from mixvr_reference import mixvr_iterates
 from paths import HARNESS
 from processes import Processes, status_of, wait_until
+from session_engine import merge_pending
 from torch import nn
 
 import loscar
@@ -199,7 +200,7 @@ def test_corrections_do_not_move_a_worker_that_ignores_catch_up(text: str) -> No
         CatchUpUpdate(None, replica, correction, None, long_absence=False),
     ):
         session.communicator.deliver_to_training_thread([update])
-        model_sync.merge_pending()
+        merge_pending(model_sync)
         np.testing.assert_array_equal(view.read_parameters(), before)
 
 

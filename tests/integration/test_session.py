@@ -78,16 +78,14 @@ class Trainer:
 SERVER_FLAGS = ["--density", "0.5", "--local-steps", "2", "--min-workers", "1"]
 
 
-def test_busy_event_loop_does_not_fail_state_dict_or_global_model(
-    processes: Processes, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_busy_event_loop_does_not_fail_global_model(processes: Processes, monkeypatch: pytest.MonkeyPatch) -> None:
     """With a large model on a slow machine, the event loop can be busy for a long time."""
     server, trainer = processes.server(*SERVER_FLAGS), Trainer()
     with join(server, trainer) as session:
         monkeypatch.setattr("loscar._sync.connection.CLOSE_TIMEOUT_S", 0.05)
-        for call in (session.state_dict, lambda: session.global_model().__enter__()):
-            get_shared_loop().call_soon_threadsafe(time.sleep, 0.3)
-            call()
+        get_shared_loop().call_soon_threadsafe(time.sleep, 0.3)
+        with session.global_model():
+            pass
         monkeypatch.undo()
         session.close()
 
@@ -298,7 +296,7 @@ def test_global_model_swaps_and_restores_the_local_weights(processes: Processes)
         local = state()
         with session.global_model():
             global_state = state()
-            for call in (session.step, session.state_dict, session.finish, session.global_model().__enter__):
+            for call in (session.step, session.finish, session.global_model().__enter__):
                 with pytest.raises(SessionFailedError, match="not allowed within global_model"):
                     call()
         counter = "norm.num_batches_tracked"  # This buffer is not averaged.
@@ -376,15 +374,14 @@ def test_taken_slot_is_rejected_with_the_name_of_its_owner(processes: Processes)
 
 
 def test_finished_run_rejects_new_workers(processes: Processes) -> None:
-    """The server still serves the final model to a participant that missed the end of the run."""
+    """The server still serves the final model to a worker that asks for this run."""
     server = processes.server(*SERVER_FLAGS, "--rounds", "3")
     trainer, late = Trainer(), Trainer(1)
     with join(server, trainer) as session:
-        state = session.state_dict()
         trainer.run(session)
     with pytest.raises(RunMismatchError, match=f"run {server.run_id} has finished after 4 rounds"):
         join(server, late, "late")
-    with join(server, late, state_dict=state) as session:
+    with join(server, late, run_name=session.status.run_id) as session:
         assert session.finished
     assert np.array_equal(late.vector(), trainer.vector())
 

@@ -242,20 +242,15 @@ def test_new_worker_gets_the_state_of_every_shard(processes: Processes) -> None:
         session.close()
 
 
-def test_restarted_worker_resumes_with_all_shards(processes: Processes) -> None:
+def test_restarted_worker_joins_all_shards_under_its_old_name(processes: Processes) -> None:
     servers = start(processes, 2, "--density", "0.5", "--local-steps", "2", workers=1)
     trainers = {"w0": Trainer(0)}
     sessions = join_all(servers, trainers)
     train(sessions, trainers, lambda: all(round_of(s) >= 3 for s in servers), "rounds advance")
-    state = sessions["w0"].state_dict()
-    sent, steps = sessions["w0"].status.contributions["sent"], sessions["w0"].steps
     sessions["w0"].close()
-    with pytest.raises(ConfigError, match="saved with 2 shards, but the run has 1"):
-        loscar.join(servers[0].address, Trainer(0).model, state_dict=state)
     trainers["w0"] = Trainer(5)
-    with loscar.join(addresses(servers), trainers["w0"].model, state_dict=state) as session:
-        assert (session.name, session.steps, session.slot) == ("w0", steps, 0)
-        assert session.status.contributions["sent"] == sent
+    with loscar.join(addresses(servers), trainers["w0"].model, name="w0") as session:
+        assert (session.name, session.steps, session.slot) == ("w0", 0, 0)
         sessions["w0"] = session
         goals = [round_of(s) + 3 for s in servers]
         train(

@@ -103,8 +103,8 @@ def test_trainers_with_one_directory_save_and_resume_separately(
     server = processes.server("--min-workers", "1")
     output = tmp_path / "output"
 
-    def run_two(mode: str, report: str) -> dict[str, str]:
-        """Run two workers until both report, kill them, and return the name of the worker of each directory."""
+    def run_two(mode: str, report: str) -> set[str]:
+        """Run two workers until both report, kill them, and return their directories."""
         script = [str(HARNESS / "shared_output_script.py"), library]
         if is_attached:
             command = ["join", server.address, "--", sys.executable, *script, "attached"]
@@ -118,11 +118,10 @@ def test_trainers_with_one_directory_save_and_resume_separately(
         for worker in workers:
             kill_tree(worker.popen)
         wait_until(lambda: not status_of(server.address).members, "the workers are gone")
-        found = re.findall(rf"{report} (\S+) in (\S+)\.", "".join(worker.out for worker in workers))
-        return {directory: name for name, directory in found}
+        return set(re.findall(rf"{report} in (\S+)\.", "".join(worker.out for worker in workers)))
 
     saved = run_two("start", "saved")
-    (second,) = saved.keys() - {"output"}  # `loscar join` names its workers after the host.
+    (second,) = saved - {"output"}  # `loscar join` names its workers after the host.
     assert second.startswith("_worker-") if is_attached else second == "_worker-2"
     checkpoint = "checkpoint-3/optimizer.pt" if library == "huggingface" else "last.ckpt"
     assert (output / checkpoint).exists()

@@ -47,7 +47,7 @@ def record_uses_by_this_thread(monkeypatch: pytest.MonkeyPatch) -> set[str]:
 def test_training_thread_does_not_use_the_engine(
     schedule: list[str], processes: Processes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The worker joins, resumes, trains and finishes with two shards."""
+    """The worker joins, leaves, joins again, trains and finishes with two shards."""
     options = ["--min-workers", "1", "--selection", "range", "--density", "0.25", "--run-name", "run", *schedule]
     address = ";".join(processes.server(*options, "--shard", f"{index}/2").address for index in range(2))
     uses = record_uses_by_this_thread(monkeypatch)
@@ -62,9 +62,8 @@ def test_training_thread_does_not_use_the_engine(
 
     session = loscar.join(address, model, name="w")
     train(session)
-    state = session.state_dict()
     session.close()
-    with loscar.join(address, model, state_dict=state) as session:
+    with loscar.join(address, model, name="w") as session:
         train(session)
         with session.global_model():
             session.stop_run()

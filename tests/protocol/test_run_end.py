@@ -15,11 +15,16 @@ from unstable_links import UnstableLinks
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import RejectedError, RoundMismatchError
 from loscar_core.protocol.config import PROTOCOL_VERSION, FinalRound, RunConfig
-from loscar_core.protocol.inclusion_table import InclusionEntry
-from loscar_core.protocol.messages import Heartbeat, Hello, LogMessage, StopRun, WorkerReport
+from loscar_core.protocol.inclusion_table import INCARNATION_ID_BYTES, InclusionEntry
+from loscar_core.protocol.messages import (
+    Heartbeat,
+    Hello,
+    LogMessage,
+    StopRun,
+    WorkerReport,
+)
 from loscar_core.protocol.round_plan import RoundKind
 from loscar_core.protocol.transfer_sizes import MemoryLimits, TransferSizes
-from loscar_core.protocol.worker_identity import INCARNATION_ID_BYTES
 from loscar_core.server import effects as fx
 from loscar_core.server.membership.member import CallerIdentity, MemberState
 from loscar_core.server.state_machine import ServerStateMachine
@@ -83,9 +88,7 @@ def test_final_round_waits_for_a_returning_straggler_whose_download_is_cut(downl
     run.turn(fast)
     run.connect(slow)
     run.run_until_finished()
-    assert (
-        run.replica.inclusion.latest_for_worker(slow.engine.membership.incarnation).round == run.replica.position.round
-    )
+    assert run.replica.inclusion.entry_for(slow.engine.membership.incarnation).round == run.replica.position.round
     assert not run.machine.ending.lost_progress
 
 

@@ -119,7 +119,7 @@ def test_new_straggler_that_the_previous_server_knew_counts_once_in_the_mean() -
     server.hello(2)
     aggregator = server.machine.handler.aggregator
     assert aggregator is not None
-    aggregator.disconnected.add(server.member(2).worker_id, "", server.round, server.now)
+    aggregator.disconnected.add(server.member(2).incarnation, "", server.round, server.now)
     assert aggregator.workers_counted_in_mean([server.member(2)]) == ["w1", "w2"]
 
 

@@ -16,10 +16,14 @@ from small_sizes import SMALL
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.protocol.blocks import count_values
 from loscar_core.protocol.config import Aggregation, FinalRound
-from loscar_core.protocol.messages import CatchUp, Leave, LeaveReason, WorkerReport
+from loscar_core.protocol.messages import (
+    CatchUp,
+    Leave,
+    LeaveReason,
+    WorkerReport,
+)
 from loscar_core.protocol.round_plan import RoundKind
 from loscar_core.protocol.transfer_sizes import MemoryLimits, TransferSizes
-from loscar_core.protocol.worker_identity import worker_id_of
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.effects import AsyncUpdateApplied, LogLine
 from loscar_core.server.membership.member import MemberState
@@ -294,7 +298,7 @@ def test_link_that_becomes_very_slow_delays_at_most_two_rounds(disconnects: bool
 def test_straggler_replica_is_freed_when_its_slot_expires_or_it_leaves() -> None:
     run = SlowLink()
     run.run_until_straggler()
-    stragglers, worker = run.machine.handler.stragglers, worker_id_of(run.slow_worker.engine.membership.incarnation)  # type: ignore[attr-defined]
+    stragglers, worker = run.machine.handler.stragglers, run.slow_worker.engine.membership.incarnation  # type: ignore[attr-defined]
     run.cut(run.slow_worker)
     run.run_for(run.limits.slot_ttl_s / 2)
     assert worker in stragglers

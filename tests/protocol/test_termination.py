@@ -454,7 +454,7 @@ def test_final_round_work_is_linear_in_the_number_of_disconnected_workers(
 ) -> None:
     count = 60
     server = ScriptedServer(limits={"min_workers": count}).start(*range(1, count + 1))
-    num_lookups, original = 0, Member.worker_id.__get__  # type: ignore[attr-defined]
+    num_lookups, original = 0, Member.incarnation.__get__  # type: ignore[attr-defined]
 
     def counted(member: Member) -> bytes:
         nonlocal num_lookups
@@ -466,7 +466,7 @@ def test_final_round_work_is_linear_in_the_number_of_disconnected_workers(
         server.drop(peer)
     for peer in range(1, count // 2):
         server.contribute(peer)
-    monkeypatch.setattr(Member, "worker_id", property(counted))
+    monkeypatch.setattr(Member, "incarnation", property(counted))
     for peer in range(1, count // 2):
         server.contribute(peer)
     assert server.machine.phase is ServerPhase.RUNNING

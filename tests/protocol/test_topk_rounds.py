@@ -38,10 +38,8 @@ from loscar_core.protocol.round_plan import RoundKind, RoundPlan, plan_round
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.aggregation.topk_accumulator import TopKAccumulator
-from loscar_core.worker.checkpoint import export_worker
 from loscar_core.worker.current_round import make_worker_round
 from loscar_core.worker.effects import AggregateUpdate
-from loscar_proto.formats.checkpoint import decode_worker_state, encode_worker_state
 
 D, K = 40, 7
 TOPK: dict[str, Any] = {"selection": SelectionKind.TOPK, "density": K / D}
@@ -486,24 +484,6 @@ def test_worker_that_missed_a_top_k_round_too_large_for_the_log_gets_a_full_snap
     run.check_end()
 
 
-def test_worker_checkpoint_preserves_the_selected_indices() -> None:
-    run = cluster_of(2, wire_dtype=WireDtype.INT8)
-    first = run.workers[0]
-    run.run(until=lambda: first.engine.replica.position.round >= 2 and bool(first.engine.contribution_log.outstanding))
-    arrays = encode_worker_state(export_worker(first.engine))
-    ours, theirs = (
-        first.engine.contribution_log.all_records(),
-        decode_worker_state(arrays, SIZES).contribution_log.all_records(),
-    )
-    assert ours
-    assert [r.messages for r in ours] == [r.messages for r in theirs]
-    assert [r.buckets for r in ours] == [r.buckets for r in theirs]
-    assert [r.sent_all_progress for r in ours] == [r.sent_all_progress for r in theirs]
-    for one, other in zip(ours, theirs, strict=True):
-        assert one.indices.tolist() == other.indices.tolist()
-        assert one.sent.tobytes() == other.sent.tobytes()
-
-
 def test_top_k_accumulator_is_empty_until_the_first_chunk() -> None:
     server = start_server(1)
     assert isinstance(server.machine.current_round, TopKAccumulator)
@@ -511,19 +491,6 @@ def test_top_k_accumulator_is_empty_until_the_first_chunk() -> None:
     good = contribution_messages(server, DELTA)
     server.send(1, good[0])
     assert not server.machine.current_round.is_empty
-
-
-@pytest.mark.parametrize("corrupt", [lambda m: m[:-1], lambda m: [*m, m[0]], lambda m: []])
-def test_checkpoint_with_an_inconsistent_contribution_is_rejected(
-    corrupt: Callable[[list[Contribution]], list[Contribution]],
-) -> None:
-    run = cluster_of(1)
-    first = run.workers[0]
-    run.run(until=lambda: first.engine.replica.position.round >= 1 and bool(first.engine.contribution_log.outstanding))
-    record = first.engine.contribution_log.all_records()[0]
-    record.messages = tuple(corrupt(list(record.messages)))
-    with pytest.raises(MalformedMessageError):
-        decode_worker_state(encode_worker_state(export_worker(first.engine)), SIZES)
 
 
 @pytest.mark.parametrize("wire_dtype", WireDtype)

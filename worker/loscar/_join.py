@@ -36,8 +36,8 @@ from loscar_core.compression.packed import load_kernels
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.config import run_id_from_name
 from loscar_core.protocol.inclusion_table import MAX_SLOTS
+from loscar_core.protocol.messages import make_incarnation_id
 from loscar_core.protocol.model_size_policy import MemoryPolicy
-from loscar_core.protocol.worker_identity import make_incarnation_id
 from loscar_core.units import parse_bandwidth_limit
 from loscar_proto.rpc.address import parse_servers
 from loscar_proto.rpc.auth import ClientSecurity, check_client_security
@@ -144,7 +144,6 @@ def join(
     sync_frozen: bool = True,
     network: NetworkOptions | None = None,
     on_round: Callable[[RoundRecord], None] | None = None,
-    state_dict: Mapping[str, Any] | None = None,
     process_group: ProcessGroup | str | None = "auto",
     optimizer: Optimizer | None = None,
     project: Callable[[], object] | None = None,
@@ -175,8 +174,6 @@ def join(
             adapters whose base model is quantized on only some machines. All workers must pass the same value.
         network: The token, TLS settings, timeouts and bandwidth limit of the connection.
         on_round: Called in the training thread with a `RoundRecord` after each round was merged.
-        state_dict: A result of `Session.state_dict`. The worker resumes with the saved name, index, weights and unsent
-            training.
         process_group: The `torch.distributed` ranks that form one worker, all of which must call this function. Rank 0
             joins with its arguments, and the other ranks mirror its model. "auto" uses the group of
             DistributedDataParallel, or else the default group. None makes this process a worker by itself.
@@ -196,7 +193,7 @@ def join(
         ConnectError: If no server was reachable within `network.connect_timeout_s`.
         RunFinishedError: If the run has already ended and `run_name` was not given.
         ModelMismatchError: If the model differs from that of the run.
-        RunMismatchError: If the server hosts another run than `run_name` or `state_dict` requires.
+        RunMismatchError: If the server hosts another run than `run_name` requires.
         VersionMismatchError: If the server uses another protocol version.
         AuthenticationError: If the token or certificate is not accepted.
         RejectedError: If the run is full or the requested index is taken.
@@ -250,17 +247,13 @@ def join(
         settings = {**model_metadata(model), **(metadata or {})}
         flat_model = FlatModel(model, extra_buffers, sync_frozen=sync_frozen, metadata=settings)
         ranks = None if group is None else RankBroadcast(group, flat_model, network.connect_timeout_s)
-        session = Session(flat_model, ranks, make_servers, overrides, state_dict, optimizer, project)
+        session = Session(flat_model, ranks, make_servers, overrides, optimizer, project)
     except BaseException:
         if name is None:
             del _default_names[servers_key, worker_name]
         raise
     if name is None:
         _default_names[servers_key, worker_name] = ref(session)
-    if state_dict:
-        for argument, given, saved in (("name", name, session.name), ("slot", slot, session.slot)):
-            if given not in (None, saved):
-                log.warning("ignoring %s %r: the saved state belongs to the worker with %r", argument, given, saved)
     flat_model.apply_constraints()
     if tune_allocator:
         tune_malloc_for_training()

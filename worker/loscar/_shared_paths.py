@@ -1,7 +1,7 @@
 """Gives workers that are started with the same output path a path each, so that none overwrites another's files.
 
 The first worker keeps the path that it was given, and the others take variants of it. Workers that restart claim the
-same paths again, and so find their saved states.
+same paths again, and so find their checkpoints.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ def _claim_first_free(
     return claimed
 
 
-def on_first_rank(world_size: int, function: Callable[[], T]) -> T:
+def _on_first_rank(world_size: int, function: Callable[[], T]) -> T:
     """Call `function` in the first of a trainer's `world_size` processes, and return its result in all of them."""
     if world_size == 1 or not dist.is_initialized():
         return function()
@@ -68,16 +68,12 @@ def on_first_rank(world_size: int, function: Callable[[], T]) -> T:
 def claim_output_dir(args: Any, name: str | None) -> str:
     """Return this worker's own directory within the `output_dir` of Transformers' `TrainingArguments`."""
     shared = Path(args.output_dir)
-    claimed = on_first_rank(args.world_size, lambda: claim_directory(shared, name))
+    claimed = _on_first_rank(args.world_size, lambda: claim_directory(shared, name))
     return args.output_dir if claimed == shared else str(claimed)
 
 
-def separate_lightning_checkpoints(trainer: Any, name: str | None) -> dict[Path, Path]:
-    """Give each `ModelCheckpoint` of a Lightning trainer a directory that no other worker writes the same files to.
-
-    Returns:
-        For each directory that another worker uses, this worker's replacement. All paths are resolved.
-    """
+def separate_lightning_checkpoints(trainer: Any, name: str | None) -> None:
+    """Give each `ModelCheckpoint` of a Lightning trainer a directory that no other worker writes the same files to."""
 
     def claim_all() -> dict[Path, Path]:
         directories = {shared: claim_directory(shared, name, pattern) for shared, pattern in patterns.items()}
@@ -90,13 +86,12 @@ def separate_lightning_checkpoints(trainer: Any, name: str | None) -> dict[Path,
     ]
     # Scripts whose workers have file names of their own keep their directory.
     patterns = {shared: "" if callback.save_last else callback.filename or "" for shared, callback in local}
-    replacements = on_first_rank(trainer.world_size, claim_all)
+    replacements = _on_first_rank(trainer.world_size, claim_all)
     for shared, callback in local:
         if shared in replacements:
             callback.dirpath = str(replacements[shared])
             if trainer.ckpt_path is not None:
                 _restore_own_files(trainer, callback)
-    return replacements
 
 
 def _restore_own_files(trainer: Any, callback: Any) -> None:

@@ -13,7 +13,7 @@ import logging
 import math
 import os
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from types import TracebackType
 from typing import Any, TypeVar
@@ -96,7 +96,7 @@ class Session:
     When a `with` block ends normally, the session calls `finish` and then `close`, so a run ends at the latest when the
     blocks of all its workers have ended. After an error or a call of `drain`, the session only closes.
 
-    If several ranks form one worker, all of them must call `step`, `sync`, `global_model`, `state_dict`, `drain`
+    If several ranks form one worker, all of them must call `step`, `sync`, `global_model`, `drain`
     and `finish`, and leave the `with` block, in the same order. A rank that deviates raises ConfigError. On all ranks,
     the properties hold the values of rank 0 as of the last such call.
 
@@ -126,7 +126,6 @@ class Session:
         ranks: RankBroadcast | None,
         make_servers: Callable[[], ServerGroup],
         overrides: SyncScheduleOverrides,
-        state_dict: Mapping[str, Any] | None,
         optimizer: Optimizer | None,
         project: Callable[[], object] | None,
     ) -> None:
@@ -151,8 +150,6 @@ class Session:
 
         def join() -> None:
             servers = self.internals.servers = make_servers()
-            if state_dict is not None:
-                self._load_state_dict(state_dict)
             for sync in servers.model_syncs:
                 sync.spreads_merges = ranks is None  # Every time slice would cost a broadcast of the model.
             servers.connect(WaitLogger(servers).log_if_due)
@@ -232,7 +229,7 @@ class Session:
 
     @property
     def steps(self) -> int:
-        """Number of optimizer steps that this worker has taken, including those before it was resumed.
+        """Number of optimizer steps that this worker has taken.
 
         Example:
             >>> session.step(train_step())
@@ -564,8 +561,7 @@ class Session:
             them must enter the block, and after an exception in the block their models differ.
 
         Raises:
-            SessionFailedError: If `step`, `state_dict`, `drain` or `finish` is called inside the block, or if blocks
-                are nested.
+            SessionFailedError: If `step`, `drain` or `finish` is called inside the block, or if blocks are nested.
             ModelChangedError: If a trainable parameter was added or replaced after `join`.
 
         Example:
@@ -593,39 +589,6 @@ class Session:
                 yield
         finally:
             self._holds_global_model = False
-
-    def state_dict(self) -> dict[str, Any]:
-        """Return the state with which `loscar.join(state_dict=...)` resumes this worker after a restart.
-
-        Call it between two steps and before `model.state_dict()`, because it first merges all waiting updates into the
-        model. It does not include the optimizer's state or the position in the data.
-
-        Returns:
-            The worker's identity, its local model, its replica and its recently sent updates. The
-            dictionary contains only tensors, numbers and strings, so `torch.load(weights_only=True)` accepts it. With
-            several ranks, all must call this method, and all but rank 0 receive an empty dictionary.
-
-        Raises:
-            SessionFailedError: If called inside `global_model`.
-            ModelChangedError: If a trainable parameter was added or replaced after `join`.
-
-        Example:
-            >>> torch.save({"loscar": session.state_dict(), "optimizer": optimizer.state_dict()}, "worker.pt")
-        """
-        state: dict[str, Any] = {}
-
-        def save() -> None:  # It returns nothing, because its result would be broadcast to the other ranks.
-            self._require_local_model()
-            state.update(self._servers.state_dict())
-
-        self._call("state_dict", save)
-        return state
-
-    def _load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
-        try:
-            self._servers.load_state_dict(state_dict)
-        except (AttributeError, LookupError, TypeError, ValueError) as error:
-            raise ConfigError(f"state_dict must be a result of Session.state_dict in this version: {error!r}") from None
 
     def copy_local_values(self) -> Floats:
         """Return a copy of the local model's trainable parameters, followed by its averaged buffers.
@@ -798,9 +761,7 @@ class Session:
         if servers is not None and servers.finished:
             self.internals.on_final_model()
             servers.free_final_model()  # First, because unflattening temporarily needs more memory.
-        # A later `state_dict`, which only a single rank allows, needs the flat model to merge the remaining updates.
-        if self._ranks is not None or servers is None or servers.is_fully_merged:
-            self._flat_model.unflatten()
+        self._flat_model.unflatten()
 
     def _release_model(self) -> None:
         """Let go of the model of a finished run. The session still reports validation losses and writes its file."""

@@ -18,7 +18,7 @@ MISSED_HEARTBEATS_UNTIL_SILENT = 3
 DEPARTURE_REASONS: dict[str, str] = {
     LeaveReason.FINISHED: "the run has finished",
     LeaveReason.LEFT: "its user or its script stopped it",
-    LeaveReason.SUPERSEDED: "a newer process resumed from its checkpoint",
+    LeaveReason.SUPERSEDED: "a newer process took over its name",
     LeaveReason.LEASE_EXPIRED: "it sent no message within the worker timeout",
     LeaveReason.STREAM_CLOSED: "the connection broke, or the process died; it may come back",
     LeaveReason.REJECTED: "the server rejected it",

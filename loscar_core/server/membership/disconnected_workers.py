@@ -30,7 +30,7 @@ class DisconnectedWorker:
 
 
 class DisconnectedWorkers:
-    """The workers that have dropped out. A restarted worker is recognized by its worker ID or by its name.
+    """The workers that have dropped out. A worker returns with its incarnation, or after a restart with its name.
 
     Args:
         timeout_s: Number of seconds for which a worker is expected to return.
@@ -41,26 +41,26 @@ class DisconnectedWorkers:
         self._absences: dict[bytes, DisconnectedWorker] = {}
         self._by_name: dict[str, bytes] = {}
 
-    def add(self, worker_id: bytes, name: str, round_: int, now: float) -> None:
+    def add(self, incarnation: bytes, name: str, round_: int, now: float) -> None:
         """Record that the rounds after `round_` continue without a worker, unless it is already recorded."""
-        if worker_id not in self._absences and name not in self._by_name:
-            self._absences[worker_id] = DisconnectedWorker(name, now, round_)
+        if incarnation not in self._absences and name not in self._by_name:
+            self._absences[incarnation] = DisconnectedWorker(name, now, round_)
             if name:
-                self._by_name[name] = worker_id
+                self._by_name[name] = incarnation
 
     def renew(self, member: Member, now: float) -> None:
         """Restart the time for which an absent worker is expected, because it was connected until `now`."""
-        for worker_id in self.matching_worker_ids(member):
-            self._absences[worker_id].since_s = now
+        for incarnation in self.matching_incarnations(member):
+            self._absences[incarnation].since_s = now
 
-    def matching_worker_ids(self, member: Member) -> set[bytes]:
-        """Return the IDs of the disconnected workers that have the same worker ID or name as the connected `member`."""
-        return {member.worker_id, self._by_name.get(member.name, b"")} & self._absences.keys()
+    def matching_incarnations(self, member: Member) -> set[bytes]:
+        """Return the incarnations of the disconnected workers that have the incarnation or name of `member`."""
+        return {member.incarnation, self._by_name.get(member.name, b"")} & self._absences.keys()
 
     def remove(self, member: Member) -> None:
         """Forget the absence of a member that participates again or has left permanently."""
-        for worker_id in self.matching_worker_ids(member):
-            self._by_name.pop(self._absences.pop(worker_id).name, None)
+        for incarnation in self.matching_incarnations(member):
+            self._by_name.pop(self._absences.pop(incarnation).name, None)
 
     def on_round_opened(self, workers: Collection[Member], round_: int, now: float) -> None:
         """Update the absences when the round after `round_` opens for the connected `workers`.
@@ -71,36 +71,36 @@ class DisconnectedWorkers:
         """
         expected = self.reconnect_deadlines(now)
         num_absent = len(self._absences)
-        connected = {worker_id for member in workers for worker_id in self.matching_worker_ids(member)}
+        connected = {incarnation for member in workers for incarnation in self.matching_incarnations(member)}
         for member in workers:
             if member.state is MemberState.ACTIVE:
                 self.remove(member)
         any_returned = len(self._absences) < num_absent
-        for worker_id in self._absences.keys() - connected - expected.keys():
-            self._by_name.pop(self._absences.pop(worker_id).name, None)
+        for incarnation in self._absences.keys() - connected - expected.keys():
+            self._by_name.pop(self._absences.pop(incarnation).name, None)
         if any_returned:
             for absence in self._absences.values():
                 absence.round = round_
 
     def reconnect_deadlines(self, now: float) -> dict[bytes, float]:
-        """Return the server time until which each worker may return, by worker ID, omitting expired ones."""
-        deadlines = {worker_id: absence.since_s + self._timeout_s for worker_id, absence in self._absences.items()}
-        return {worker_id: deadline_s for worker_id, deadline_s in deadlines.items() if now < deadline_s}
+        """Return the server time until which each worker may return, by incarnation, omitting expired ones."""
+        deadlines = {incarnation: absence.since_s + self._timeout_s for incarnation, absence in self._absences.items()}
+        return {incarnation: deadline_s for incarnation, deadline_s in deadlines.items() if now < deadline_s}
 
     def names_counted_in_mean(self, state: GlobalModelReplica, present: Collection[Member]) -> list[str]:
         """Return the names of the disconnected workers that still count in the divisor of the next round's mean.
 
         The members in `present` are omitted, since a worker that has returned stays recorded until a round opens.
         """
-        returned = {worker_id for member in present for worker_id in self.matching_worker_ids(member)}
-        absences = [absence for worker_id, absence in self._absences.items() if worker_id not in returned]
+        returned = {incarnation for member in present for incarnation in self.matching_incarnations(member)}
+        absences = [absence for incarnation, absence in self._absences.items() if incarnation not in returned]
         rounds = {absence.round for absence in absences}
         recent = {round_ for round_ in rounds if not _has_covered_model(state, round_)}
         return [absence.name for absence in absences if absence.round in recent]
 
     def names_by_worker(self) -> dict[bytes, str]:
-        """Return the known names of the disconnected workers, by worker ID."""
-        return {worker_id: name for name, worker_id in self._by_name.items()}
+        """Return the known names of the disconnected workers, by incarnation."""
+        return {incarnation: name for name, incarnation in self._by_name.items()}
 
 
 def _has_covered_model(state: GlobalModelReplica, round_: int) -> bool:

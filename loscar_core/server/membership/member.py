@@ -18,8 +18,12 @@ from enum import Enum, auto
 from loscar_core.backports import StrEnum
 from loscar_core.protocol.blocks import Blocks
 from loscar_core.protocol.global_model_replica import GlobalModelReplica
-from loscar_core.protocol.messages import Heartbeat, Hello, PartialSnapshot, WorkerReport
-from loscar_core.protocol.worker_identity import worker_id_of
+from loscar_core.protocol.messages import (
+    Heartbeat,
+    Hello,
+    PartialSnapshot,
+    WorkerReport,
+)
 from loscar_core.server.aggregation.aggregator import Aggregator
 from loscar_core.server.aggregation.autotune import WorkerSpeedEstimator
 from loscar_core.server.config import ServerLimits
@@ -255,13 +259,11 @@ class Member:
     stop_acked: bool = False
     name: str = field(init=False)
     incarnation: bytes = field(init=False)
-    worker_id: bytes = field(init=False)
     _logged: set[OneTimeWarning] = field(default_factory=set)
 
     def __post_init__(self) -> None:
         self.name = self.hello.name
         self.incarnation = self.hello.incarnation
-        self.worker_id = worker_id_of(self.incarnation)
         self.stats.joined_s = self.last_seen_s
         self.replication.partial_snapshot = self.hello.partial_snapshot
 

@@ -7,9 +7,14 @@ from dataclasses import dataclass, replace
 from itertools import count
 
 from loscar_core.errors import ConfigError, MalformedMessageError, RejectedError, SupersededError
-from loscar_core.protocol.inclusion_table import EVICTED_ENTRIES_KEY
-from loscar_core.protocol.messages import Hello, LeaveReason, RosterChange, SlotAssignment
-from loscar_core.protocol.worker_identity import INCARNATION_ID_BYTES, RESUMABLE_ID_PREFIX, worker_id_of
+from loscar_core.protocol.inclusion_table import EVICTED_ENTRIES_KEY, INCARNATION_ID_BYTES
+from loscar_core.protocol.messages import (
+    PROTECTED_NAME_PREFIX,
+    Hello,
+    LeaveReason,
+    RosterChange,
+    SlotAssignment,
+)
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.membership.member import CallerIdentity, Member, MemberState, MemberStats
 
@@ -43,7 +48,7 @@ class DepartureLog:
         self.recent: deque[Departure] = deque(maxlen=256)
         self.counts: dict[LeaveReason, int] = {}
         self.last_s = now
-        self.stats: dict[bytes, MemberStats] = {}  # By worker ID, oldest departure first.
+        self.stats: dict[bytes, MemberStats] = {}  # By incarnation, oldest departure first.
         self.superseded: deque[bytes] = deque(maxlen=MAX_REMEMBERED_REPLACED_WORKERS)
 
     def add(self, member: Member, reason: LeaveReason, detail: str, now: float, capacity: int) -> Departure:
@@ -51,7 +56,7 @@ class DepartureLog:
         self.last_s = now
         if reason is LeaveReason.SUPERSEDED:
             self.superseded.append(member.incarnation)
-        self.stats[member.worker_id] = member.stats
+        self.stats[member.incarnation] = member.stats
         while len(self.stats) > capacity:
             del self.stats[next(iter(self.stats))]
         departure = Departure(member.name, member.slot, reason, detail, now)
@@ -65,29 +70,29 @@ class NameRegistry:
 
     def __init__(self) -> None:
         self.by_name: dict[str, Member] = {}
-        self._by_worker_id: dict[bytes, Member] = {}
+        self._by_incarnation: dict[bytes, Member] = {}
         self._conflict_since_s: dict[bytes, float] = {}  # First attempt of each incarnation whose name was taken.
 
     def add(self, member: Member) -> None:
-        self.by_name[member.name] = self._by_worker_id[member.worker_id] = member
+        self.by_name[member.name] = self._by_incarnation[member.incarnation] = member
 
     def remove(self, member: Member) -> None:
-        del self.by_name[member.name], self._by_worker_id[member.worker_id]
+        del self.by_name[member.name], self._by_incarnation[member.incarnation]
 
     def resolve(self, hello: Hello, lease_s: float, now: float) -> str:
         """Return the name that a joining worker gets.
 
-        A name that is in use passes only to another process of the same worker. Any other process
+        A worker that reconnects keeps its name. If another worker holds and protects the name, the joining worker
         gets a numbered name such as `name~2`. A new process first waits for one lease, because the holder may be its
         own predecessor, whose exit the server has not noticed yet.
 
         Raises:
             RejectedError: If the worker has to wait and try again.
         """
-        if (same_worker := self._by_worker_id.get(worker_id_of(hello.incarnation))) is not None:
+        if (same_worker := self._by_incarnation.get(hello.incarnation)) is not None:
             return same_worker.name
         holder = self.by_name.get(hello.name)
-        if holder is None or not holder.incarnation.startswith(RESUMABLE_ID_PREFIX):
+        if holder is None or not holder.incarnation.startswith(PROTECTED_NAME_PREFIX):
             return hello.name
         since_s = self._conflict_since_s.setdefault(hello.incarnation, now)
         while len(self._conflict_since_s) > MAX_REMEMBERED_NAME_CONFLICTS:
@@ -256,7 +261,7 @@ class MemberTable:
     def add(self, peer: int, hello: Hello, now: float, caller: CallerIdentity = CallerIdentity()) -> Member:
         """Add a worker that `admit` has accepted. Any member of the same name must have been removed."""
         self.slots.expire_reservations(now)
-        previous = self.departures.stats.pop(worker_id_of(hello.incarnation), None)
+        previous = self.departures.stats.pop(hello.incarnation, None)
         member = Member(peer, hello, self.slots.assign(hello), last_seen_s=now, caller=caller)
         if previous is not None:
             member.stats.copy_from_previous_connection(previous)

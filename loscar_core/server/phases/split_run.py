@@ -19,7 +19,6 @@ from loscar_core.data.micro_batches import (
 )
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.messages import LogMessage
-from loscar_core.protocol.worker_identity import worker_id_of
 from loscar_core.server.membership.member import RECENT_LATENCY_SAMPLES, Member, OneTimeWarning
 from loscar_core.server.phases.base import ServerState
 
@@ -262,10 +261,9 @@ def report_counts(server: ServerState, complete_workers: set[bytes]) -> None:
     Args:
         complete_workers: IDs of the workers whose last update is in the model, even if they have disconnected since.
     """
-    latest = {worker_id_of(incarnation): worker for incarnation, worker in server.micro_batches.workers.items()}
-    for worker_id in complete_workers & latest.keys():  # What an earlier process had not sent is still lost.
-        latest[worker_id].num_unsent = 0
-    for worker in server.micro_batches.workers.values():
+    for incarnation, worker in server.micro_batches.workers.items():
+        if incarnation in complete_workers:
+            worker.num_unsent = 0
         server.micro_batches.drop_unsent(worker)
     for member in server.members.workers():
         if member.name in server.ending.lost_progress:

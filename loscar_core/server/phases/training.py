@@ -14,10 +14,16 @@ import numpy as np
 from loscar_core.errors import DivergedError, LoscarError
 from loscar_core.protocol.config import Aggregation, FinalRound, RunConfig
 from loscar_core.protocol.global_model_replica import Floats, GlobalModelReplica
-from loscar_core.protocol.messages import Contribution, Hello, LogMessage, Ready, ResyncRequest, WorkerMessage
+from loscar_core.protocol.messages import (
+    Contribution,
+    Hello,
+    LogMessage,
+    Ready,
+    ResyncRequest,
+    WorkerMessage,
+)
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan, resolve_selection
 from loscar_core.protocol.term_history import Position
-from loscar_core.protocol.worker_identity import worker_id_of
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server import effects as fx
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
@@ -163,7 +169,7 @@ class Training(PhaseHandler):
         hello = hello if self.stragglers.try_resume(member, hello) else member.hello
         if member.hello.position.term > 0 and member.straggler_aggregator is None:
             # However long the worker was away, it has progress for which the final round must wait.
-            self.aggregator.disconnected.add(member.worker_id, member.name, member.hello.position.round, self.now)
+            self.aggregator.disconnected.add(member.incarnation, member.name, member.hello.position.round, self.now)
         self.server.emit(*self._catch_up.on_join(member, hello, self.now))
 
     def on_member_left(self, member: Member, *, permanently: bool) -> None:
@@ -215,7 +221,7 @@ class Training(PhaseHandler):
         return True
 
     def is_straggler_replica(self, hello: Hello) -> bool:
-        return super().is_straggler_replica(hello) or worker_id_of(hello.incarnation) in self.stragglers
+        return super().is_straggler_replica(hello) or hello.incarnation in self.stragglers
 
     def should_adopt_worker_replica(self, hello: Hello) -> bool:
         # A new worker may have reached this server first, so that it started the run again or from an old checkpoint.
@@ -371,7 +377,7 @@ class Training(PhaseHandler):
             weights = tuple(accumulator.weights())
             server.emit(fx.AsyncUpdateApplied(position, accumulator.plan, weights, member.incarnation, previous_digest))
             if straggler.ended:
-                self._lost_progress.complete_stragglers.add(member.worker_id)
+                self._lost_progress.complete_stragglers.add(member.incarnation)
         if server.ending.stop_reason is None and straggler.can_return_to_sync_rounds:
             server.log(f"worker {member.name} is no longer a straggler; returning it to the synchronous rounds")
             self._promote(straggler)
@@ -488,8 +494,8 @@ class Training(PhaseHandler):
         self._open(plan, reopened=True)
         self._announce()
 
-    def _log_final_round_wait(self, worker_ids: Collection[bytes]) -> None:
-        text = f"the final round waits for {', '.join(self.aggregator.display_names(worker_ids))}"
+    def _log_final_round_wait(self, incarnations: Collection[bytes]) -> None:
+        text = f"the final round waits for {', '.join(self.aggregator.display_names(incarnations))}"
         if text != self._last_wait_message:
             self.server.log(text)
             self._last_wait_message = text

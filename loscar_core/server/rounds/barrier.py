@@ -16,7 +16,6 @@ from dataclasses import dataclass
 from operator import itemgetter
 
 from loscar_core.protocol.round_plan import RoundKind
-from loscar_core.protocol.worker_identity import worker_id_of
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.membership.disconnected_workers import DisconnectedWorkers
@@ -235,43 +234,45 @@ class RoundBarrier:
         return self._round.slots.get(member.slot) == member.incarnation
 
     def _participant_ids(self) -> set[bytes]:
-        return {worker_id_of(incarnation) for incarnation in self._round.slots.values()}
+        return set(self._round.slots.values())
 
     def _decide_on_absent_workers(self, now: float) -> RestartRound | WaitForWorkers | None:
         """Return whether the run's last round restarts or waits for absent workers, or None if it can proceed."""
         members = self._members.workers()
         # These workers have nothing more to send, whether or not they are connected.
-        done = {worker_id_of(self._round.slots[slot]) for slot in self._round.fully_contributed_slots()}
+        done = {self._round.slots[slot] for slot in self._round.fully_contributed_slots()}
         for member in filter(self._is_idle, members):
-            done |= {member.worker_id, *self._disconnected.matching_worker_ids(member)}
+            done |= {member.incarnation, *self._disconnected.matching_incarnations(member)}
         deadlines = self._absent_worker_deadlines(done, now)
         if self._round.has_aggregated_buckets:
             # The round cannot restart anymore, so only its participants can still contribute.
             participants = self._participant_ids()
-            deadlines = {worker_id: until_s for worker_id, until_s in deadlines.items() if worker_id in participants}
-        elif not any(member.worker_id in deadlines for member in members):
+            deadlines = {
+                incarnation: until_s for incarnation, until_s in deadlines.items() if incarnation in participants
+            }
+        elif not any(member.incarnation in deadlines for member in members):
             # A restart makes every worker send again, so it happens once, after all returning workers have caught up.
             outside = [member for member in members if member.is_ready and not self._is_participant(member)]
-            if returned := [member for member in outside if self._disconnected.matching_worker_ids(member) - done]:
+            if returned := [member for member in outside if self._disconnected.matching_incarnations(member) - done]:
                 return RestartRound(returned)
         return WaitForWorkers(deadlines) if deadlines else None
 
     def _absent_worker_deadlines(self, done: set[bytes], now: float) -> dict[bytes, float]:
         """Return until when to wait for each worker that may reconnect or is catching up, except the IDs in `done`."""
         deadlines = {
-            worker_id: min(self.hard_deadline_s, until_s)
-            for worker_id, until_s in self._disconnected.reconnect_deadlines(now).items()
-            if worker_id not in done
+            incarnation: min(self.hard_deadline_s, until_s)
+            for incarnation, until_s in self._disconnected.reconnect_deadlines(now).items()
+            if incarnation not in done
         }
         for member in self._members.workers():
-            former_ids = self._disconnected.matching_worker_ids(member)
-            for worker_id in former_ids:
-                deadlines.pop(worker_id, None)
+            former_ids = self._disconnected.matching_incarnations(member)
+            for incarnation in former_ids:
+                deadlines.pop(incarnation, None)
             was_suspended = member.state is MemberState.SUSPENDED and self._is_participant(member)
-            has_unsent_progress = (was_suspended and member.worker_id not in done) or former_ids - done
+            has_unsent_progress = (was_suspended and member.incarnation not in done) or former_ids - done
             if has_unsent_progress and not member.is_ready:
-                deadlines[member.worker_id] = self.hard_deadline_s
-        return {worker_id: until_s for worker_id, until_s in deadlines.items() if now < until_s}
+                deadlines[member.incarnation] = self.hard_deadline_s
+        return {incarnation: until_s for incarnation, until_s in deadlines.items() if now < until_s}
 
     def _decide_on_buckets(
         self, buckets: Sequence[int], active: list[Member], now: float, *, stopping: bool

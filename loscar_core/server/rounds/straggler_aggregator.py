@@ -141,10 +141,9 @@ class StragglerAggregator(Aggregator):
         self._open(now)
 
     def try_resume(self, member: Member, hello: Hello) -> bool:
-        """Attach a reconnected worker and return True, if it is the same process and its model state still matches."""
-        reported, previous = hello.partial_snapshot or hello, self.member
-        is_same_process = (member.incarnation, member.slot) == (previous.incarnation, previous.slot)
-        if not is_same_process or self.replica.digest_at_position(reported.position) != reported.digest:
+        """Attach a reconnected worker and return True, if it has the same slot and its model state still matches."""
+        reported = hello.partial_snapshot or hello
+        if member.slot != self.member.slot or self.replica.digest_at_position(reported.position) != reported.digest:
             return False
         self.member = member
         return True

@@ -15,11 +15,11 @@ class StragglerTable:
 
     def __init__(self, sync_aggregator: SyncAggregator) -> None:
         self._sync = sync_aggregator
-        self._aggregators: dict[bytes, StragglerAggregator] = {}  # By worker ID, including disconnected stragglers.
+        self._aggregators: dict[bytes, StragglerAggregator] = {}  # By incarnation, including disconnected stragglers.
 
-    def __contains__(self, worker_id: bytes) -> bool:
+    def __contains__(self, incarnation: bytes) -> bool:
         """Return whether the worker with this ID is a straggler, whether or not it is connected."""
-        return worker_id in self._aggregators
+        return incarnation in self._aggregators
 
     @property
     def connected(self) -> list[StragglerAggregator]:
@@ -28,7 +28,7 @@ class StragglerTable:
         ]
 
     def aggregator_for(self, member: Member) -> StragglerAggregator | None:
-        return None if member.straggler_aggregator is None else self._aggregators.get(member.worker_id)
+        return None if member.straggler_aggregator is None else self._aggregators.get(member.incarnation)
 
     def demote_to_straggler(self, member: Member, now: float) -> bool:
         """Switch a slow worker to asynchronous rounds. Return False if there is no space for its copy of the model."""
@@ -38,7 +38,7 @@ class StragglerTable:
         storage = np.empty(num_parameters, np.float32) if fits_in_memory else limits.file_allocator(num_parameters)
         if storage is None:
             return False
-        aggregator = self._aggregators[member.worker_id] = StragglerAggregator(sync, member, now, storage)
+        aggregator = self._aggregators[member.incarnation] = StragglerAggregator(sync, member, now, storage)
         member.become_straggler(aggregator)
         member.stats.num_demotions += 1
         sync.disconnected.remove(member)
@@ -46,9 +46,9 @@ class StragglerTable:
 
     def try_resume(self, member: Member, hello: Hello) -> bool:
         """Resume a reconnected straggler's asynchronous rounds and return True, or discard them if that fails."""
-        aggregator = self._aggregators.get(member.worker_id)
+        aggregator = self._aggregators.get(member.incarnation)
         if aggregator is None or not aggregator.try_resume(member, hello):
-            self._aggregators.pop(member.worker_id, None)
+            self._aggregators.pop(member.incarnation, None)
             return False
         member.become_straggler(aggregator)
         self._sync.disconnected.remove(member)
@@ -57,30 +57,30 @@ class StragglerTable:
     def promote_to_sync_rounds(self, member: Member, now: float) -> None:
         """Return a straggler to the synchronous rounds. The caller must send it the whole global model."""
         self.remove(member)
-        self._sync.disconnected.add(member.worker_id, member.name, self._sync.replica.position.round, now)
+        self._sync.disconnected.add(member.incarnation, member.name, self._sync.replica.position.round, now)
         member.become_joining()
 
     def remove(self, member: Member) -> None:
         """Discard the state of the worker's asynchronous rounds, if it is a straggler."""
         if member.straggler_aggregator is not None:
-            del self._aggregators[member.worker_id]
+            del self._aggregators[member.incarnation]
 
     def clear(self) -> None:
         self._aggregators.clear()
 
     def disconnected_deadlines(self) -> dict[bytes, float]:
-        """Return the server time until which each disconnected straggler may return, by worker ID."""
+        """Return the server time until which each disconnected straggler may return, by incarnation."""
         return {
-            worker_id: aggregator.member.last_seen_s + self._sync.limits.slot_ttl_s
-            for worker_id, aggregator in self._aggregators.items()
+            incarnation: aggregator.member.last_seen_s + self._sync.limits.slot_ttl_s
+            for incarnation, aggregator in self._aggregators.items()
             if aggregator.member.state is MemberState.GONE
         }
 
     def remove_expired(self, now: float) -> None:
         """Discard the state of the stragglers that have not reconnected in time."""
-        for worker_id, until_s in self.disconnected_deadlines().items():
+        for incarnation, until_s in self.disconnected_deadlines().items():
             if now >= until_s:
-                del self._aggregators[worker_id]
+                del self._aggregators[incarnation]
 
     @property
     def unfinished(self) -> list[StragglerAggregator]:

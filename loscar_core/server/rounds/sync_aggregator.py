@@ -225,13 +225,13 @@ class SyncAggregator(Aggregator):
 
         Args:
             elapsed_s: Run time of the recovered state in seconds.
-            names: The known names, by worker ID. A worker is not awaited once a new process has taken its name.
+            names: The known names, by incarnation. A worker is not awaited once a new process has taken its name.
         """
         last_round = self.replica.position.round
         if last_round == self.config.generation_round:
             return  # No round was committed since the run started, was rolled back or was extended.
         rounds_per_s = ROUND_RATE_MARGIN * last_round / elapsed_s if elapsed_s > 0 else 0.0
-        for worker, entry in self.replica.inclusion.latest_by_worker().items():
+        for worker, entry in self.replica.inclusion.worker_entries().items():
             window_s = self.limits.recovery_timeout_s
             if entry.async_round:
                 window_s = max(window_s, self.limits.slot_ttl_s)
@@ -252,7 +252,7 @@ class SyncAggregator(Aggregator):
         for member in self.members.workers():
             was_suspended = member.state is MemberState.SUSPENDED and self._is_participant(member)
             if was_suspended and member.stats.last_contribution_s >= cutoff_s:
-                self.disconnected.add(member.worker_id, member.name, round_, now)
+                self.disconnected.add(member.incarnation, member.name, round_, now)
 
     def autotune(self, now: float) -> str | None:
         """Adapt the size and frequency of rounds if that is due, and return a log line if the size has changed."""
@@ -326,7 +326,7 @@ class SyncAggregator(Aggregator):
         accumulator = self.aggregator_for(member).open_round
         if accumulator is not None and self._is_participant(member):
             round_ = self.replica.position.round if member.straggler_aggregator else accumulator.plan.round
-            self.disconnected.add(member.worker_id, member.name, round_, now)
+            self.disconnected.add(member.incarnation, member.name, round_, now)
         if permanently:
             self.disconnected.remove(member)
         else:
@@ -357,7 +357,7 @@ class SyncAggregator(Aggregator):
     def display_names(self, workers: Collection[bytes]) -> list[str]:
         """Return the sorted names of the workers with these IDs, whether they are connected or not."""
         names = self.disconnected.names_by_worker() | {
-            member.worker_id: member.name for member in self.members.workers()
+            member.incarnation: member.name for member in self.members.workers()
         }
         return sorted(names.get(worker, "a worker of the last server") for worker in workers)
 

@@ -1,3 +1,3 @@
 """Generated from proto/loscar/v1/parameter_server.proto: `make proto`."""
 
-SHA256 = "d8d0e5b794f3bb632eeb4f7976e70368686d781f2867b74fe0657bfe70f369f8"
+SHA256 = "22ba1e03b47eb9d97b51e1c906e1d87f24b482472013e152a4711d76d7cf0070"

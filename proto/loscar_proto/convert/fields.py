@@ -14,11 +14,10 @@ from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol import messages as m
 from loscar_core.protocol.blocks import Block
 from loscar_core.protocol.config import RunConfig
-from loscar_core.protocol.inclusion_table import InclusionEntry
+from loscar_core.protocol.inclusion_table import INCARNATION_ID_BYTES, InclusionEntry
 from loscar_core.protocol.model_layout import MAX_METADATA_ENTRIES, MAX_NUM_PARAMETERS, Layout, TensorSpec
 from loscar_core.protocol.round_plan import HistoryEntry, RoundKind, RoundPlan
 from loscar_core.protocol.term_history import Position, TermHistory
-from loscar_core.protocol.worker_identity import INCARNATION_ID_BYTES
 from loscar_core.selection.selectors import SelectionKind
 from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.convert.reflection import (
@@ -147,12 +146,12 @@ def inclusion_to_pb(table: dict[bytes, InclusionEntry]) -> pb.InclusionTable:
         incarnations=b"".join(table),
         rounds=[entry.round for entry in entries],
         mask_indices=[index_by_mask[entry.buckets] for entry in entries] if len(index_by_mask) > 1 else [],
-        masks=[mask_to_bytes(mask) for mask in index_by_mask],
+        masks=[_mask_to_bytes(mask) for mask in index_by_mask],
         async_rounds=[entry.async_round for entry in entries] if has_async_rounds else [],
     )
 
 
-def mask_to_bytes(mask: int) -> bytes:
+def _mask_to_bytes(mask: int) -> bytes:
     """Encode a bit mask in as few little-endian bytes as possible."""
     return mask.to_bytes((mask.bit_length() + 7) // 8, "little")
 

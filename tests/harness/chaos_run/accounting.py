@@ -24,7 +24,6 @@ from loscar_core.protocol.buckets import Bucket
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.protocol.transfer_sizes import TransferSizes
-from loscar_core.protocol.worker_identity import worker_id_of
 from loscar_core.selection.selectors import Indices, as_indices
 from loscar_core.server.aggregation.update_rule import BucketWeights, aggregate
 
@@ -169,8 +168,7 @@ class Accountant:
 
     def record(self, contribution: SentContribution) -> None:
         """Record a contribution. Contributions must be recorded in the order in which they were made."""
-        for key in {contribution.incarnation, worker_id_of(contribution.incarnation)}:
-            self._contributions[key, contribution.plan].append(contribution)
+        self._contributions[contribution.incarnation, contribution.plan].append(contribution)
 
     def indices_of(self, contribution: SentContribution) -> Indices:
         """Return the coordinates of a contribution."""
@@ -183,19 +181,16 @@ class Accountant:
     def find(self, incarnation: bytes, plan: RoundPlan, term: int) -> list[SentContribution]:
         """Return a member's contributions to a round, oldest first.
 
-        The last one is usually the one that the server included. A worker that resumed from a checkpoint may have
-        resent a contribution of its previous process.
+        The last one is usually the one that the server included.
 
         Raises:
             AccountingError: If no such contribution was recorded.
         """
-        for key in (incarnation, worker_id_of(incarnation)):
-            candidates = [
-                contribution for contribution in self._contributions.get((key, plan), ()) if contribution.term <= term
-            ]
-            if candidates:
-                return candidates
-        raise AccountingError(f"round {plan.round} has a contribution of {incarnation.hex()} that nobody took")
+        recorded = self._contributions.get((incarnation, plan), ())
+        candidates = [contribution for contribution in recorded if contribution.term <= term]
+        if not candidates:
+            raise AccountingError(f"round {plan.round} has a contribution of {incarnation.hex()} that nobody took")
+        return candidates
 
     def drop_residual(self, content: StateContent) -> None:
         """Discard the residual, as a server does when it recovers the state from a worker."""

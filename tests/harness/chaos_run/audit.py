@@ -9,8 +9,8 @@ and checks:
 - Rounds: each digest matches the contributions that the server reported, each included once.
 - Balance: a worker's unsent progress (x − a) plus its included contributions equal the sum of its steps.
 
-The checks hold for any settings, for stragglers, and for workers that resumed from a checkpoint. Steps that a killed
-process took after its last checkpoint are lost and are not in the audit log. The model must have no buffers.
+The checks hold for any settings and for stragglers. A killed process leaves no final record, so its contributions are
+replayed but it has no balance. The model must have no buffers.
 """
 
 from __future__ import annotations
@@ -101,8 +101,8 @@ class RunRecords:
         """Yield each contribution with `owner` set to the worker in whose final balance it counts."""
         owners: dict[tuple[str, int], str] = {}
         for final_record in self.final_records:
-            for file, first, end in final_record.values["lives"]:
-                owners |= dict.fromkeys(((file, number) for number in range(first, end)), final_record.name)
+            file, first, end = final_record.values["counted"]
+            owners |= dict.fromkeys(((file, number) for number in range(first, end)), final_record.name)
         for file, contributions in self.sent.items():
             for number, contribution in enumerate(contributions):
                 yield replace(contribution, owner=owners.get((file, number)))
@@ -223,7 +223,6 @@ def balance(
     values = final_record.values
     return {
         **{key: values[key] for key in ("name", "steps", "reconnects")},
-        "lives": len(values["lives"]),
         "sent": values["contributions"]["sent"],
         "in_consensus": sum(contribution in content.included for contribution in contributions),
         "lost": lost,

@@ -6,21 +6,19 @@ The log sums the optimizer steps in float64 and writes each contribution to a fi
 - `NAME.json`, written on exit: the position, the digest and the contributions that count.
 - `NAME.npz`, written on exit: the local model, the replica and the sum of the steps.
 
-The log is part of the worker's checkpoint, so it omits what a killed process did after its last checkpoint. If that
-progress may have been sent, the resumed worker is reset to the global model. The log then restarts from zero,
-because the discarded progress is unknown.
+A worker that cannot tell whether its progress was included is reset to the global model. The log then restarts from
+zero, because the discarded progress is unknown.
 """
 
 from __future__ import annotations
 
 import json
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import numpy as np
-import torch
 from event_log_reader import plan_from_fields
 from numpy.typing import NDArray
 from session_engine import engine_of
@@ -32,12 +30,8 @@ from loscar.session import Session
 from loscar_core.worker.contribution_log import ContributionRecord
 from loscar_core.worker.effects import CatchUpUpdate, ModelUpdate, ResetUpdate
 from loscar_core.worker.state_machine import WorkerStateMachine
-from loscar_proto.formats.checkpoint import decode_worker_state
 from loscar_proto.system.atomic_files import write_json
 from loscar_server.event_log import plan_to_fields
-
-RecordRanges = list[tuple[str, int, int]]
-"""For each process of a worker, its contribution file and the half-open range of records that count."""
 
 
 def read_sent(path: Path) -> Iterator[SentContribution]:
@@ -71,25 +65,20 @@ class AuditLog:
         directory: Output directory.
         name: Base name of the JSON and NPZ files.
         model: The worker's model. All its parameters must be trainable.
-        saved: Result of `export_state`, if the worker resumes from a checkpoint.
 
     Attributes:
         learned: Sum of the steps in float64, minus the progress discarded after long absences.
-        earlier_ranges: Contributions of the worker's earlier processes that count.
+        first_counted: Index of the first contribution that counts, which is the first one after the last reset.
     """
 
-    def __init__(self, directory: Path, name: str, model: nn.Module, saved: Mapping[str, Any] | None = None) -> None:
+    def __init__(self, directory: Path, name: str, model: nn.Module) -> None:
         self._directory = directory
         self._name = name
         self._model = model
         self._file, self._file_name = -1, ""
         self._num_recorded = 0  # Number of contributions made by this process.
-        self._first = 0  # Index of the first of them that counts.
-        self._sent_before = 0 if saved is None else saved["sent"]
-        self.earlier_ranges: RecordRanges = (
-            [] if saved is None else [(file, first, end) for file, first, end in saved["lives"]]
-        )
-        self.learned = np.zeros(self.live().size) if saved is None else saved["learned"].numpy().copy()
+        self.first_counted = 0
+        self.learned = np.zeros(self.live().size)
         self._step_offset = self._merge_offset = self.live()  # Model minus `learned`, before a step or merge.
 
     def live(self) -> NDArray[np.float64]:
@@ -110,38 +99,26 @@ class AuditLog:
     # --- events of the session ------------------------------------------------------------------------------
 
     def on_contribution(self, engine: WorkerStateMachine, record: ContributionRecord) -> None:
-        if self._file < 0:  # A resumed worker learns its name only when it joins.
+        if self._file < 0:  # The incarnation is known only after joining.
             self._file_name = f"{engine.membership.name}.{engine.membership.incarnation.hex()}.{os.getpid()}.sent"
             self._file = os.open(self._directory / self._file_name, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
         write_sent(self._file, record, engine.replica.digest)
         self._num_recorded += 1
 
     def before_merge(self, update: ModelUpdate) -> None:
-        if isinstance(update, CatchUpUpdate | ResetUpdate):
+        if isinstance(update, CatchUpUpdate):
             self._merge_offset = self.live() - self.learned
 
     def after_merge(self, update: ModelUpdate) -> None:
         match update:
-            case ResetUpdate(indices=None):
-                self.learned[:] = 0
-                self.earlier_ranges, self._first = [], self._num_recorded
             case ResetUpdate():
-                self.learned = self.live() - self._merge_offset
+                self.learned[:] = 0
+                self.first_counted = self._num_recorded
             case CatchUpUpdate(indices, replica, new_replica, long_absence=True):
                 self.learned = self.live() - self._merge_offset
                 self.learned[slice(None) if indices is None else indices] -= new_replica.astype(np.float64) - replica
 
     # --- records --------------------------------------------------------------------------------------------
-
-    def _all_ranges(self, sent: int) -> RecordRanges:
-        """Return the record ranges of all processes. `sent` is the count in the worker's contribution log."""
-        return [*self.earlier_ranges, (self._file_name, self._first, sent - self._sent_before)]
-
-    def export_state(self, session_state: Mapping[str, Any]) -> dict[str, Any]:
-        """Return the state to save alongside `session_state`, which must have been created just now."""
-        (shard,) = session_state["shards"]
-        sent = decode_worker_state({name: tensor.numpy() for name, tensor in shard.items()}).contribution_log.sent
-        return {"learned": torch.from_numpy(self.learned.copy()), "lives": self._all_ranges(sent), "sent": sent}
 
     def close(self, session: Session) -> None:
         """Write the worker's final JSON and NPZ files."""
@@ -154,7 +131,7 @@ class AuditLog:
         values: dict[str, Any] = {
             "name": self._name,
             "finished": session.finished,
-            "lives": self._all_ranges(sent),
+            "counted": (self._file_name, self.first_counted, sent),
             "position": [replica.position.term, replica.position.round],
             "digest": replica.digest,
             "steps": session.steps,

@@ -60,7 +60,6 @@ def _duration(rng: random.Random, kind: str) -> float:
 def killable_workers(options: ChaosOptions) -> range:
     """Return the indices of the workers that may be killed, which are the first half.
 
-    Every second one resumes from its checkpoint, and the others restart as new workers. The audit logs of the second
-    half cover the entire run.
+    They restart as new workers. The audit logs of the second half cover the entire run.
     """
     return range(max(1, options.workers // 2))

@@ -18,7 +18,7 @@ from typing import Any
 import psutil
 from controlled_link import ControlledLink
 
-from chaos_run.faults import LEASE_S, Fault, killable_workers
+from chaos_run.faults import LEASE_S, Fault
 from chaos_run.options import ChaosOptions
 from loscar._sync.retry_policy import MAX_BACKOFF_S
 from loscar_cli.launch.processes import ChildProcess, ChildProcesses
@@ -197,8 +197,6 @@ class ChaosRun:
         }
         if self.config.split_work:
             return "chaos_run.script_worker", settings
-        if slot in killable_workers(options) and slot % 2 == 0:  # This worker resumes from a checkpoint.
-            settings |= {"checkpoint": str(directory / f"{process.name}.state"), "checkpoint_every": "1s"}
         return "chaos_run.worker", settings
 
     async def _supervise(self, process: Process) -> None:

@@ -130,9 +130,8 @@ def print_verdict(verdict: dict[str, Any]) -> None:
         f"{verdict['contributions_lost']} lost, {verdict['contributions_doubled']} counted twice"
     )
     for balance in verdict["ledger"]:
-        lives = "" if balance["lives"] == 1 else f" in {balance['lives']} lives"
         print(
-            f"  {balance['name']}: {balance['steps']} steps{lives}, {balance['sent']} contributions sent, "
+            f"  {balance['name']}: {balance['steps']} steps, {balance['sent']} contributions sent, "
             f"{balance['in_consensus']} in the global model; out of balance by {balance['error']:.1e}"
         )
     if verdict["accuracy"] is not None:

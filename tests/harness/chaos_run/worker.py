@@ -14,7 +14,7 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 
 from chaos_run.audit_log import AuditLog
 from loscar._join import internal_join_options
-from loscar._runner import checkpoint, process
+from loscar._runner import process
 from loscar._runner.config import WorkerOptions
 from loscar.session import Session
 from loscar_cli import log_format, options
@@ -27,20 +27,17 @@ def run(worker_options: WorkerOptions, directory: Path) -> int:
     audit_logs: list[AuditLog] = []
     sessions: list[Session] = []
 
-    join, save = process._join, checkpoint.save_worker_checkpoint
+    join = process._join
 
     def join_audited(values: WorkerOptions, model: nn.Module, saved: dict[str, Any] | None, *others: Any) -> Session:
-        audit_log = AuditLog(directory, str(values.name), model, None if saved is None else saved["audit_log"])
+        audit_log = AuditLog(directory, str(values.name), model)
         register_optimizer_step_pre_hook(audit_log.before_step)
         register_optimizer_step_post_hook(audit_log.after_step)
         audit_logs.append(audit_log)
         with patch.object(process, "internal_join_options", partial(internal_join_options, observer=audit_log)):
             return join(values, model, saved, *others)
 
-    def save_audited(path: Path, state: dict[str, Any]) -> None:
-        save(path, {**state, "audit_log": audit_logs[0].export_state(state["session"])})
-
-    with patch.object(process, "_join", join_audited), patch.object(checkpoint, "save_worker_checkpoint", save_audited):
+    with patch.object(process, "_join", join_audited):
         status = process.run_worker(worker_options, on_join=sessions.append)
     for audit_log, session in zip(audit_logs, sessions, strict=False):  # Empty if the run had already finished.
         audit_log.close(session)

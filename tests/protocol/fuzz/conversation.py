@@ -8,7 +8,6 @@ must then be able to send a hello to another server.
 
 from __future__ import annotations
 
-import contextlib
 import struct
 from collections import Counter, deque
 from collections.abc import Iterable, Iterator
@@ -17,7 +16,7 @@ import numpy as np
 from single_message import decode_server_message
 
 from loscar_core.compression.dtypes import WireDtype
-from loscar_core.errors import ConfigError, LoscarError, NonFiniteError
+from loscar_core.errors import LoscarError, NonFiniteError
 from loscar_core.protocol.config import FinalRound, RunConfig
 from loscar_core.protocol.messages import WorkerMessage, WorkerReport
 from loscar_core.protocol.model_layout import Layout, TensorSpec
@@ -26,14 +25,12 @@ from loscar_core.server import effects as fx
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.state_machine import ServerStateMachine
 from loscar_core.worker import effects as we
-from loscar_core.worker.checkpoint import export_worker
 from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_proto.convert.messages import (
     decode_worker_message,
     encode_server_message,
     encode_worker_message,
 )
-from loscar_proto.formats.checkpoint import encode_worker_state
 
 RUN_ID = b"r" * 16
 PEERS = 4
@@ -155,8 +152,6 @@ class WorkerTarget:
 
     def finish(self) -> None:
         self.disconnect()
-        with contextlib.suppress(ConfigError):  # Raised if the worker has not joined yet.
-            encode_worker_state(export_worker(self.engine))
 
 
 class ServerTarget:

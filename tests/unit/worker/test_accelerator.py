@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from session_engine import merge_pending
 from torch import Tensor, nn
 from torch.utils._python_dispatch import TorchDispatchMode
 
@@ -100,7 +101,7 @@ def test_a_merge_and_a_copy_do_not_wait(accelerator: Accelerator) -> None:
     update = AggregateUpdate(plan, slice(0, size), zeros, zeros + 1, ones, None, buffer_values, False, False)
     accelerator.waits.clear()
     worker.communicator.deliver_to_training_thread([update])
-    worker.primary.merge_pending()
+    merge_pending(worker.primary)
     assert worker.primary.round == 1
     view.gather(view.select(None))
     view.copy_buffers()
@@ -115,7 +116,7 @@ def test_catch_up_works_on_a_device_without_float64() -> None:
     view = FlatModel(make_model())
     worker, zeros = make_worker(view), np.zeros(view.layout.num_parameters, np.float32)
     worker.communicator.deliver_to_training_thread([CatchUpUpdate(None, zeros, zeros + 1, None, long_absence=True)])
-    worker.primary.merge_pending()
+    merge_pending(worker.primary)
     assert not worker.mailbox.updates
 
 

@@ -94,9 +94,6 @@ def test_buffers_that_the_run_did_not_change_keep_their_local_values() -> None:
     view.buffers.load(changed, only_changed=True)
     assert module.codes.mean() == 7
     assert module.norm.running_mean.tolist() == [9] * 4
-    view.buffers.load(global_buffers, global_values=changed)  # A worker resumes with its local values.
-    view.buffers.load(changed, only_changed=True)
-    assert module.norm.running_mean.tolist() == [0] * 4
     module.mask = torch.zeros(5, 5)  # A cache can grow like this.
     assert np.isinf(view.read_buffers()).sum() == 3, "the global values replace the resized buffer"
     view.buffers.load(changed)

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 import torch
 from lone_worker import SIZES, LoneWorker
+from session_engine import merge_pending
 from torch import nn
 
 from loscar._torch.device_decoding import decode_on_device
@@ -113,7 +114,7 @@ def test_backlog_of_encoded_merges_is_combined_without_loss(very_large_size: int
     while worker.engine.replica.position.round < 13:
         worker.deliver()
     assert sum(update.selection.size for update in worker.mailbox.updates) == before.size
-    worker.primary.merge_pending()
+    merge_pending(worker.primary)
     assert np.abs(worker.engine.replica.vector - before).mean() > 0.5
     np.testing.assert_allclose(worker.flat_model.read_values(), worker.engine.replica.vector, atol=1e-5)
 

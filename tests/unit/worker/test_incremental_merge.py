@@ -9,6 +9,7 @@ from itertools import count
 import numpy as np
 import pytest
 import torch
+from session_engine import merge_pending
 from torch import nn
 
 from loscar._sync.model_sync import MIN_MERGE_TIME_BUDGET_S
@@ -96,7 +97,7 @@ def test_incremental_merge_gives_the_same_model_as_merging_at_once(seed: int) ->
             worker.train(step)
     assert partial_merges > 5
     for worker in (at_once, sliced):
-        worker.primary.merge_pending()
+        merge_pending(worker.primary)
     assert sliced.flat_model.read_values().tobytes() == at_once.flat_model.read_values().tobytes()
     assert [record.round for record in sliced.records] == [record.round for record in at_once.records]
 

@@ -15,6 +15,7 @@ import pytest
 import torch
 from safetensors.torch import load_file
 from scripted_server import RUN_ID, ScriptedServer
+from session_engine import merge_pending
 from torch import nn
 
 from loscar._torch.flat_model import FlatModel
@@ -112,7 +113,7 @@ class Pair:
 def test_worker_catches_up_without_a_second_copy_of_the_model(dtype: torch.dtype, missed: int, replays: bool) -> None:
     pair = Pair(dtype, replace(SIZES, memory=replace(SIZES.memory, aggregate_log_fraction=1 / 8 if replays else 0)))
     pair.rounds(1)
-    pair.worker.primary.merge_pending()
+    merge_pending(pair.worker.primary)
     difference = pair.model[0].detach().float() - pair.global_model.to(dtype).float()
     pair.driver.drop(pair.peer)
     pair.rounds(missed)
@@ -122,7 +123,7 @@ def test_worker_catches_up_without_a_second_copy_of_the_model(dtype: torch.dtype
         pair.driver.drop(pair.peer)
         pair.driver.sent.clear()
         pair.connect()  # Receive the rest.
-    pair.worker.primary.merge_pending()
+    merge_pending(pair.worker.primary)
     exact = difference == 0
     assert exact.float().mean() > 0.9
     np.testing.assert_array_equal(pair.worker.engine.replica.vector, pair.global_model)
@@ -138,7 +139,7 @@ def test_aggregates_are_spilled_to_disk_during_a_long_step(
     with assert_peak_memory((0.5 if can_spill else 1.7) * 4 * SIZE):  # Includes the server and float32 sums.
         pair.rounds(70)
     assert (str(tmp_path) in Path("/proc/self/maps").read_text(encoding="utf-8")) is can_spill
-    pair.worker.primary.merge_pending()
+    merge_pending(pair.worker.primary)
     torch.testing.assert_close(pair.model[0].detach(), pair.global_model, rtol=0.01, atol=0)
     pair.rounds(1)
     assert str(tmp_path) not in Path("/proc/self/maps").read_text(encoding="utf-8")

@@ -7,6 +7,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from session_engine import merge_pending
 from torch import nn
 
 from loscar._sync.server_group import ServerGroup
@@ -59,7 +60,7 @@ def make_aggregate(round_: int, replica: float, change: float, *, sent: float | 
 
 def merged_values(worker: SimulatedSync, round_: int) -> set[float]:
     """Merge all pending updates and return the model's values at the coordinates of `round_`."""
-    worker.primary.merge_pending()
+    merge_pending(worker.primary)
     return set(worker.flat_model.read_values()[make_aggregate(round_, 0, 0).indices].tolist())
 
 
@@ -75,7 +76,7 @@ def test_aggregates_of_the_same_coordinates_are_combined() -> None:
 def test_aggregates_are_not_combined_across_another_update() -> None:
     worker = make_worker()
     global_model = np.full(SIZE, 10, np.float32)
-    for update in (make_aggregate(1, 0, 1), ResetUpdate(None, global_model), make_aggregate(1 + SWEEP_LENGTH, 10, 1)):
+    for update in (make_aggregate(1, 0, 1), ResetUpdate(global_model), make_aggregate(1 + SWEEP_LENGTH, 10, 1)):
         worker.communicator.deliver_to_training_thread([update])
     assert merged_values(worker, 1) == {11}
     assert merged_values(worker, 2) == {10}

@@ -32,7 +32,6 @@ class DeferredSession:
 
     def __init__(self, servers: str | None, **options: Any) -> None:
         self.session: Session | None = None
-        self.initial_state: Mapping[str, Any] | None = options.pop("state_dict", None)
         self.options = options
         self.global_model_scope = ExitStack()
         self._servers = servers
@@ -56,8 +55,7 @@ class DeferredSession:
     def _join(self, model: nn.Module, metadata: Mapping[str, Any], **arguments: Any) -> Session:
         """Call `loscar.join`. The user's metadata takes precedence over the detected `metadata`."""
         options = {**self.options, "metadata": {**metadata, **(self.options.get("metadata") or {})}}
-        self.session = join(self._servers, model, state_dict=self.initial_state, **arguments, **options)
-        self.initial_state = None
+        self.session = join(self._servers, model, **arguments, **options)
         return self.session
 
     def join_trainer(

@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from contextlib import nullcontext
 from functools import partial
-from pathlib import Path
 from types import ModuleType
 from typing import Any
 
@@ -15,19 +13,14 @@ from torch import Tensor
 
 from loscar._attach.trainer_integration import TrainerIntegration, is_early_stopping
 from loscar._attach.trainer_loops import LIGHTNING_PACKAGES, LightningLoop, is_tuning
-from loscar._shared_paths import on_first_rank, separate_lightning_checkpoints
+from loscar._shared_paths import separate_lightning_checkpoints
 from loscar._torch.model_metadata import dataset_metadata, tokenizer_metadata
 from loscar._torch.private_api import pytree
 from loscar_core.errors import ConfigError
-from loscar_proto.system.claims import try_claim
-
-log = logging.getLogger("loscar.worker")
 
 
 class LightningHooks(TrainerIntegration):
     """See `loscar.integrations.lightning.LoscarCallback`."""
-
-    state_key = "LoscarCallback"
 
     def __init__(self, servers: str | None, **options: Any) -> None:
         super().__init__(servers, **options)
@@ -42,9 +35,7 @@ class LightningHooks(TrainerIntegration):
             raise ConfigError(
                 f"a trainer of several processes needs DDP to join, not {type(trainer.strategy).__name__}"
             )
-        own_dirs = separate_lightning_checkpoints(trainer, self._run.options.get("name"))
-        if not self._is_attached:
-            self._run.initial_state = self._own_state(trainer, own_dirs)
+        separate_lightning_checkpoints(trainer, self._run.options.get("name"))
         owners = (pl_module, getattr(trainer, "datamodule", None))
         metadata = dataset_metadata(trainer.train_dataloader)
         metadata |= tokenizer_metadata(getattr(owner, "tokenizer", None) for owner in owners)
@@ -81,24 +72,6 @@ class LightningHooks(TrainerIntegration):
         self._has_new_results = True
         if is_early_stopping(monitor) and not was_stopping:
             trainer.should_stop = self._agree_on_stop(wants_to_stop=trainer.should_stop)
-
-    def _own_state(self, trainer: Any, own_dirs: Mapping[Path, Path]) -> Mapping[str, Any] | None:
-        """Return the session state to resume from, which is not in the loaded checkpoint if that is another worker's.
-
-        Args:
-            own_dirs: This worker's replacement for each checkpoint directory that another worker uses.
-        """
-        if trainer.ckpt_path is None or "://" in str(trainer.ckpt_path):
-            return self._own_run.initial_state
-        loaded = Path(trainer.ckpt_path)
-        own_dir = own_dirs.get(loaded.parent.resolve())
-        if own_dir is None and on_first_rank(trainer.world_size, lambda: try_claim(loaded.parent, loaded.name)):
-            return self._own_run.initial_state
-        if own_dir is None or not (own_dir / loaded.name).exists():
-            log.warning("%s belongs to another worker, so this worker joins as a new one", loaded)
-            return None
-        checkpoint = trainer.strategy.checkpoint_io.load_checkpoint(own_dir / loaded.name)
-        return checkpoint.get("callbacks", {}).get(self.state_key) or None
 
     def on_train_batch_start(self, trainer: Any, *_: Any, **__: Any) -> None:
         if self._has_new_results:
@@ -158,20 +131,6 @@ class LightningHooks(TrainerIntegration):
 
     def teardown(self, trainer: Any, pl_module: Any, stage: str) -> None:
         self._close()
-
-    def state_dict(self) -> dict[str, Any]:
-        """Return the session's state for Lightning's checkpoint. A finished or closed multi-rank session has none."""
-        session = self._own_run.session
-        if session is None or session.finished or (session.internals.ranks is not None and session.closed):
-            return {}
-        self._run.global_model_scope.close()  # The session's state contains the local model.
-        state = session.state_dict()
-        if self._holds_global_model:
-            self._load_global_model()
-        return state
-
-    def load_state_dict(self, state_dict: dict[str, Any]) -> None:
-        self._own_run.initial_state = state_dict or None
 
 
 def _monitors(trainer: Any) -> list[Any]:

@@ -39,7 +39,6 @@ class WorkerCheckpointer:
         if self.path is None:
             return
         state = {
-            "session": self.session.state_dict(),
             "optimizer": self.optimizer.state_dict(),
             "has_mixvr_state": self.session.layout.has_mixvr_state,
             "batches": self.batches.state_dict(),

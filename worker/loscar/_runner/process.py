@@ -263,7 +263,6 @@ def _join(
             network=NetworkOptions(**{field.name: getattr(options, field.name) for field in fields(NetworkOptions)}),
             run_name=options.run_id.hex(),
             on_round=None if metrics is None and options.rounds_log is None else on_round,
-            state_dict=None if saved is None else saved["session"],
             metadata=parse_metadata(options.metadata),
             tune_allocator=True,
             process_group=None,  # tasks do not average gradients over processes

@@ -13,11 +13,10 @@ from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import cache
-from typing import Any, TypeGuard
+from typing import TypeGuard
 
 import numpy as np
 import torch
-from numpy.typing import NDArray
 
 from loscar._sync.non_finite import NonFiniteGracePeriod
 from loscar._sync.prefetch import Prefetcher, can_prefetch, canonical_round_plan
@@ -42,9 +41,7 @@ from loscar_core.methods.merge import Merge
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.global_model_replica import Floats, read_only_view
 from loscar_core.protocol.messages import Contribution, WorkerMessage
-from loscar_core.protocol.model_layout import require_same_layout
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
-from loscar_core.worker.checkpoint import export_worker, import_worker
 from loscar_core.worker.effects import (
     AggregateUpdate,
     CatchUpUpdate,
@@ -59,7 +56,6 @@ from loscar_core.worker.effects import (
     WorkerEffect,
 )
 from loscar_core.worker.state_machine import WorkerStateMachine
-from loscar_proto.formats.checkpoint import decode_worker_state, encode_worker_state
 from loscar_proto.system.plugins import load_method
 
 EMPTY_SELECTION = PreparedSelection(0, ())
@@ -253,41 +249,6 @@ class Communicator:
         self._awaiting_copies.clear()  # Their callbacks read the global model.
         self._engine.replica.vector = EMPTY_ARRAY
 
-    def export_state(self, mailbox_version: int) -> dict[str, NDArray[Any]] | None:
-        """Return the engine's state as named arrays for a checkpoint.
-
-        Returns None if the mailbox has changed since `mailbox_version`, because the state would not match the model.
-        """
-        self.poll_host_copies()  # Values that were already captured belong to the state.
-        if self.mailbox.version != mailbox_version:
-            return None
-        return encode_worker_state(export_worker(self._engine))
-
-    def import_state(
-        self, arrays: Mapping[str, NDArray[Any]], frozen_fingerprints: Sequence[Sequence[Any]], steps: int
-    ) -> Floats:
-        """Restore a result of `export_state` before connecting, and return the buffers of its global model.
-
-        `frozen_fingerprints` and `steps` describe the local model at the time of saving.
-        """
-        engine = self._engine
-        saved = decode_worker_state(arrays, engine.sizes)
-        run_layout = saved.state.layout
-        # Training may have changed frozen tensors since the run began, so compare them with their saved fingerprints.
-        # Those that are also buffers need no comparison, because the saved state overwrites them.
-        restored = {spec.name for spec in run_layout.buffers}
-        frozen = tuple(
-            replace(spec, fingerprint=() if spec.name in restored else tuple(fingerprint))
-            for spec, fingerprint in zip(run_layout.frozen, frozen_fingerprints, strict=True)
-        )
-        require_same_layout(replace(run_layout, frozen=frozen), engine.layout)
-        # Keep the model's own dtypes, because the state may come from a machine with another precision.
-        engine.layout = replace(engine.layout, frozen=run_layout.frozen)
-        import_worker(engine, saved)
-        engine.builder.unsent_steps.restart(steps)
-        self.publish_status()
-        return engine.replica.buffers
-
     def poll_host_copies(self) -> None:
         """Run the callbacks whose GPU-to-host copies have completed, and poll again later if any remain."""
         while self._awaiting_copies:
@@ -371,10 +332,12 @@ class Communicator:
                     values=model.split_by_segment(selection, new_replica),
                     dtypes=[model.storages[segment.storage].dtype for segment in selection.segments],
                 )
-            case ResetUpdate(indices, values) | CorrectionUpdate(indices, values):
+            case ResetUpdate(values):
+                selection = model.select(None)
+                return PreparedUpdate(effect, now, selection, model.split_by_segment(selection, values), keep=0.0)
+            case CorrectionUpdate(indices, values):
                 selection = model.select(indices)
-                keep = 0.0 if isinstance(effect, ResetUpdate) else 1.0
-                return PreparedUpdate(effect, now, selection, model.split_by_segment(selection, values), keep)
+                return PreparedUpdate(effect, now, selection, model.split_by_segment(selection, values), keep=1.0)
             case ContributionsResolved():
                 return PreparedUpdate(effect, now, EMPTY_SELECTION)
             case InitializeModel(vector) if not model.is_thread_safe:

@@ -140,11 +140,6 @@ class ModelSync:
     def _is_ready_to_leave(self) -> bool:
         return self._drain is not None and self._drain.leave_when_drained and self._drain.is_drained
 
-    @property
-    def is_fully_merged(self) -> bool:
-        """Whether the model includes every update that has arrived."""
-        return not self.mailbox.updates and self._merge_in_progress is None
-
     # --- Start and end --------------------------------------------------------------------------------------
 
     def start_training(self, overrides: SyncScheduleOverrides) -> None:
@@ -258,15 +253,6 @@ class ModelSync:
             self._merge_in_progress = merge
             return False
         return True
-
-    def merge_pending(self) -> int:
-        """Merge all queued updates into the model, even if not yet due, and return the mailbox's version."""
-        while True:
-            self.continue_merge()
-            with self.mailbox.condition:
-                if not self.mailbox.updates:
-                    return self.mailbox.version
-            self._merge_in_progress = self._merge_next_update()
 
     def _capture(self, pending: PendingRound) -> None:
         with self.mailbox.condition:

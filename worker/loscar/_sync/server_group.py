@@ -16,7 +16,6 @@ from functools import partial
 from typing import Any
 
 import numpy as np
-import torch
 
 from loscar._sync.communicator import Communicator
 from loscar._sync.connection import Connection, ConnectionOptions
@@ -143,10 +142,6 @@ class ServerGroup:
     def drained(self) -> bool:
         return all(sync.drained for sync in self.model_syncs)
 
-    @property
-    def is_fully_merged(self) -> bool:
-        return all(sync.is_fully_merged for sync in self.model_syncs)
-
     # --- Joining and leaving --------------------------------------------------------------------------------
 
     def connect(self, on_poll: Callable[[], None]) -> None:
@@ -172,15 +167,13 @@ class ServerGroup:
         def follow_primary(connection: Connection) -> None:
             connection.engine.restrict_to_run(primary.status.run_id, primary.status.slot)
 
-        is_resumed = primary.status.config is not None
         accepts_any_run = not primary.status.run_id
         for sync, connection in zip(self.model_syncs, self.connections, strict=True):
             if sync is not self.primary:
                 wait_until(lambda: primary.status.welcome is not None, WELCOME_POLL_INTERVAL_S)
                 call_on_io_thread(partial(follow_primary, connection))
             connection.start(sync.communicator.deliver_to_training_thread, sync.mailbox.fail)
-        if not is_resumed:
-            wait_until(lambda: all(mailbox.initialized for mailbox in mailboxes))
+        wait_until(lambda: all(mailbox.initialized for mailbox in mailboxes))
         release_freed_memory()
         for sync in self.model_syncs:
             sync.communicator.send_ready_message()
@@ -266,7 +259,7 @@ class ServerGroup:
         self.finished = True
         return TrainingAction.TRAIN, versions
 
-    # --- The global model and saved states ------------------------------------------------------------------
+    # --- The global model -----------------------------------------------------------------------------------
 
     def copy_global_model(self) -> tuple[Floats, Floats]:
         """Return copies of the global model's parameters and buffers, as flat float32 arrays."""
@@ -298,40 +291,6 @@ class ServerGroup:
             if sync.run_end is not None and sync.run_end.vector is not None:
                 sync.run_end = None
                 call_on_io_thread(sync.communicator.free_global_model)
-
-    def state_dict(self) -> dict[str, Any]:
-        """Merge all waiting updates, and return the protocol state for all servers together with the local model."""
-        model = self.flat_model
-        model.synchronize_devices()
-        shards = []
-        for sync in self.model_syncs:
-            arrays = None
-            while arrays is None:  # Retry if an update arrived between the merge and the export.
-                arrays = call_on_io_thread(partial(sync.communicator.export_state, sync.merge_pending()))
-            shards.append({name: torch.from_numpy(array) for name, array in arrays.items()})
-        model.apply_constraints()
-        return {
-            "shards": shards,
-            "local_parameters": torch.from_numpy(model.read_parameters()),
-            "local_buffers": torch.from_numpy(model.read_buffers()),
-            "frozen": [list(spec.fingerprint) for spec in model.fingerprint_frozen_tensors()],
-            "steps": self.stats.steps,
-        }
-
-    def load_state_dict(self, state_dict: Mapping[str, Any]) -> None:
-        """Restore a result of `state_dict`. Call this before `connect`."""
-        shards = state_dict["shards"]
-        num_servers = len(self.model_syncs)
-        if len(shards) != num_servers:
-            raise ConfigError(f"state_dict was saved with {len(shards)} shards, but the run has {num_servers}")
-        steps = self.stats.steps = state_dict["steps"]
-        global_buffers = []
-        for sync, tensors in zip(self.model_syncs, shards, strict=True):
-            arrays = {name: tensor.numpy() for name, tensor in tensors.items()}
-            load = partial(sync.communicator.import_state, arrays, state_dict["frozen"], steps)
-            global_buffers.append(call_on_io_thread(load))
-        self.flat_model.load_parameters(state_dict["local_parameters"].numpy())
-        self.flat_model.buffers.load(state_dict["local_buffers"].numpy(), global_values=global_buffers[0])
 
 
 def make_server_group(

@@ -97,7 +97,7 @@ class SessionStatus:
     Attributes:
         name: Name of this worker, which is unique in the run.
         slot: Index that the server assigned to this worker, from 0.
-        incarnation: Identifier of this worker's process, as 32 hexadecimal digits. It changes when a worker resumes.
+        incarnation: Identifier of this worker's process, as 32 hexadecimal digits.
         run_name: The server's `--run-name`, or `run_id` if the run has no name.
         run_id: Identifier of the run, as 32 hexadecimal digits.
         end_marker: Hexadecimal ID that marks this run as completed. It changes if the run gets a higher limit or is
@@ -109,7 +109,7 @@ class SessionStatus:
         draining: Whether the worker has called `Session.finish` and waits for the end of the run.
         in_final_round: Whether the worker has sent its model for the run's final round and waits for the result.
         finished: Whether the run has ended and the model holds its final values.
-        steps: Number of optimizer steps that this worker has taken, including those before it was resumed.
+        steps: Number of optimizer steps that this worker has taken.
         round: Number of the last round that was merged into the model, or 0 before the first merge.
         open_round: Number of the latest round that was open while the model had merged all earlier ones. It is kept
             only if the local or overlap steps are fixed.

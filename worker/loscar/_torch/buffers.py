@@ -97,17 +97,16 @@ class BufferSync:
             add(flat, slice(start, start + flat.numel()))
             start += flat.numel()
 
-    def load(self, values: Floats, *, global_values: Floats | None = None, only_changed: bool = False) -> None:
+    def load(self, values: Floats, *, only_changed: bool = False) -> None:
         """Overwrite the model's buffers from one flat vector.
 
         Args:
             values: The new values; float32 of shape (size,).
-            global_values: The global model's buffers, if `values` are local values that differ from them.
             only_changed: Skip the buffers whose global value is the same as at the last call, so that they keep their
                 local changes.
         """
         previous = self._global_values
-        self._global_values = values if global_values is None else global_values
+        self._global_values = values
 
         def is_unchanged(span: slice) -> bool:
             return np.array_equal(values[span].view(np.int32), previous[span].view(np.int32))

@@ -45,7 +45,7 @@ from loscar_core.array_pool import ArrayPool
 from loscar_core.compression.checksum import crc32
 from loscar_core.errors import ConfigError, ModelChangedError
 from loscar_core.protocol.global_model_replica import Floats, as_bytes
-from loscar_core.protocol.model_layout import Layout, TensorSpec, metadata_key
+from loscar_core.protocol.model_layout import Layout, metadata_key
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import Indices
 from loscar_proto.system.memory import release_freed_memory
@@ -168,16 +168,14 @@ class FlatModel:
         self.parameters = [parameter for _, parameter in named]
         metadata = metadata or {}
         excluded = {key for key, value in metadata.items() if value is None}
-        buffers, self._frozen, non_persistent = classify_tensors(
-            module, set(extra_buffers), sizes, sync_frozen=sync_frozen
-        )
+        buffers, frozen, non_persistent = classify_tensors(module, set(extra_buffers), sizes, sync_frozen=sync_frozen)
         names = StateDictNames(module)
         trained_specs = tuple(names.describe_trained(make_tensor_spec(unwrapped_name(module, n), p)) for n, p in named)
         buffer_specs = tuple(names.describe(ref.spec) for ref in buffers)
         self.layout = Layout(
             trained_specs,
             buffer_specs,
-            fingerprint_tensors(self._frozen),
+            fingerprint_tensors(frozen),
             encode_metadata(metadata),
             tuple(spec for spec in fingerprint_tensors(non_persistent) if metadata_key(spec) not in excluded),
             has_unsaved_state=not names.are_covered_by(trained_specs + buffer_specs),
@@ -190,7 +188,7 @@ class FlatModel:
         self.change_detector = ModelChangeDetector(module, dict(named))
         self.buffers = BufferSync(buffers, self.layout.parameters)
         synced = {spec.name for spec in self.layout.buffers}
-        unsynced = [ref for ref in self._frozen if ref.spec.name not in synced]
+        unsynced = [ref for ref in frozen if ref.spec.name not in synced]
         self.frozen_check = FrozenTensorCheck(unsynced + non_persistent, self.layout.frozen, self.layout.non_persistent)
 
     @property
@@ -230,7 +228,6 @@ class FlatModel:
             view.module = nn.Module()
             view.buffers = BufferSync()
             view.change_detector = ModelChangeDetector(view.module, {})
-            view._frozen = []
             view._storage_map = _move_to_storages([])
 
     def range_view(self, start: int, layout: Layout) -> FlatModel:
@@ -531,10 +528,6 @@ class FlatModel:
         copy = HostCopy(self.buffers.size, ArrayPool())
         self.buffers.copy_to(copy.add)
         return copy
-
-    def fingerprint_frozen_tensors(self) -> tuple[TensorSpec, ...]:
-        """Describe the frozen tensors, recomputing the numeric summary of any that changed after joining."""
-        return fingerprint_tensors(self._frozen, self.layout.frozen)
 
 
 def _move_to_storages(parameters: Sequence[Tensor], *, separate: bool = False) -> StorageMap:

@@ -120,21 +120,13 @@ class FrozenTensorCheck:
         self._frozen = ()
 
 
-def fingerprint_tensors(frozen: Sequence[TensorRef], previous: Sequence[TensorSpec] = ()) -> tuple[TensorSpec, ...]:
-    """Describe each tensor, or each part of a quantized or sparse one, with a few numbers that summarize its values.
-
-    A spec of an earlier call in `previous` is reused if its tensor's sampled values have not changed.
-    """
+def fingerprint_tensors(frozen: Sequence[TensorRef]) -> tuple[TensorSpec, ...]:
+    """Describe each tensor, or each part of a quantized or sparse one, with a few numbers that summarize its values."""
     tensors = list(_iter_dense([(ref.spec.name, ref.tensor) for ref in frozen]))
-    specs: dict[int, TensorSpec] = {}
     with torch.no_grad():
         # Queue all computations before reading any result, because each read waits for the GPU.
-        if previous:
-            pairs = enumerate(zip(previous, [_samples(tensor) for _, tensor in tensors], strict=True))
-            specs = {i: spec for i, (spec, samples) in pairs if spec.fingerprint[2:] == tuple(samples.tolist())}
-        fingerprints = {i: _fingerprint(tensor) for i, (_, tensor) in enumerate(tensors) if i not in specs}
-        specs |= {i: _make_spec(*tensors[i], fingerprint) for i, fingerprint in fingerprints.items()}
-    return tuple(specs[i] for i in range(len(tensors)))
+        queued = [(name, tensor, _fingerprint(tensor)) for name, tensor in tensors]
+        return tuple(_make_spec(name, tensor, fingerprint) for name, tensor, fingerprint in queued)
 
 
 def _make_spec(name: str, tensor: Tensor, fingerprint: Tensor) -> TensorSpec:

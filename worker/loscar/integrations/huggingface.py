@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import logging
 import sys
 import traceback
 from collections.abc import Callable
@@ -12,25 +11,18 @@ from pathlib import Path
 from types import ModuleType, TracebackType
 from typing import Any
 
-import torch
 from accelerate.data_loader import SeedableRandomSampler, get_sampler
 from torch.optim.lr_scheduler import LambdaLR
 from tqdm import tqdm
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
-from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR, get_last_checkpoint
+from transformers.trainer_utils import get_last_checkpoint
 from typing_extensions import Self
 
 from loscar._attach.trainer_integration import TrainerIntegration, is_early_stopping
 from loscar._attach.trainer_loops import TransformersLoop
-from loscar._runner.checkpoint import save_worker_checkpoint
 from loscar._shared_paths import WORKER_DIR_PREFIX, claim_output_dir
 from loscar._torch.model_metadata import dataset_metadata, tokenizer_metadata
 from loscar_core.errors import ConfigError
-
-log = logging.getLogger("loscar.worker")
-
-STATE_FILE = "loscar.pt"
-"""Name of the file with the session's state in each checkpoint directory."""
 
 RESULT_FIELDS = "best_metric", "best_global_step", "best_model_checkpoint", "log_history"
 
@@ -45,8 +37,7 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
     global model. The run finishes at the latest when the trainers of all its workers have stopped.
 
     The trainer evaluates and saves the global model rather than this worker's local model. With
-    `load_best_model_at_end`, `train()` therefore returns with the best global model that this worker saved. Each
-    checkpoint also gets a file `loscar.pt`, with which `train(resume_from_checkpoint=True)` resumes as the same worker.
+    `load_best_model_at_end`, `train()` therefore returns with the best global model that this worker saved.
     If another worker uses the same `output_dir`, the callback changes it to a subdirectory such as `_worker-2`.
 
     If the server was started with `--split-work`, the workers share the trainer's own steps, data order and schedule,
@@ -61,8 +52,7 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
     Args:
         servers: The server address, in any form that `loscar.join` accepts. None uses the environment variable
             LOSCAR_JOIN.
-        **options: Further keyword arguments for `loscar.join`. A `state_dict` applies only to the first `train()`, and
-            takes precedence over a checkpoint's state.
+        **options: Further keyword arguments for `loscar.join`.
 
     Attributes:
         session: The session of the latest `train()`, or None before the first.
@@ -71,7 +61,6 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
     Raises:
         ConfigError: From `train()`, if the trainer uses DeepSpeed or FSDP.
         LoscarError: From `train()`, for the same reasons as in `loscar.join` and `Session.step`.
-        OSError: From `train()`, if `loscar.pt` cannot be written.
 
     Example:
         >>> from transformers import GPT2Config, GPT2LMHeadModel, Trainer, TrainingArguments
@@ -118,12 +107,6 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
         if args.deepspeed:
             raise ConfigError("a trainer with DeepSpeed cannot join: it trains copies of the parameters")
         args.output_dir = self._own_dirs.get(args.output_dir) or claim_output_dir(args, self._run.options.get("name"))
-        file = _checkpoint_dir(args, state) / STATE_FILE
-        if self._run.initial_state is None and state.global_step and not self._is_attached:
-            if file.exists():
-                self._run.initial_state = torch.load(file, weights_only=True)
-            else:
-                log.warning("%s does not exist, so this worker joins as a new one", file)
         loader = kwargs["train_dataloader"]
         metadata = dataset_metadata(loader) | tokenizer_metadata([kwargs.get("processing_class")])
         callers = (frame.f_locals.get("self") for frame, _ in traceback.walk_stack(sys._getframe()))
@@ -224,12 +207,8 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
             self._run.finish_training()
 
     def on_save(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
-        self._run.global_model_scope.close()  # The session's state contains the local model.
+        self._run.global_model_scope.close()
         self._has_new_results = True
-        if self.session is not None and not self.session.finished and not self._is_attached:
-            saved = self.session.state_dict()
-            if saved:  # Only one rank has the state.
-                save_worker_checkpoint(_checkpoint_dir(args, state) / STATE_FILE, saved)
 
     def on_train_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
@@ -244,10 +223,6 @@ def install(trainer: Trainer, _: ModuleType) -> None:
         callback = LoscarCallback(None)
         callback.is_automatic = True
         trainer.add_callback(callback)
-
-
-def _checkpoint_dir(args: TrainingArguments, state: TrainerState) -> Path:
-    return Path(args.output_dir or ".") / f"{PREFIX_CHECKPOINT_DIR}-{state.global_step}"
 
 
 __all__ = ["LoscarCallback"]

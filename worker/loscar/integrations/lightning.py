@@ -17,15 +17,13 @@ class LoscarCallback(LightningHooks, Callback):
     started with `--split-work`, each worker computes only some of the trainer's micro-batches.
 
     The trainer validates and saves the global model rather than this worker's local model, except that
-    `save_weights_only=True` saves the local model. Checkpoints include the session's state, so
-    `Trainer.fit(ckpt_path=...)` resumes as the same worker. If another worker writes the same checkpoint files, this
-    worker's go to a subdirectory such as `_worker-2`.
+    `save_weights_only=True` saves the local model. If another worker writes the same checkpoint files, this worker's
+    go to a subdirectory such as `_worker-2`.
 
     Args:
         servers: The server address, in any form that `loscar.join` accepts. None uses the environment variable
             LOSCAR_JOIN.
-        **options: Further keyword arguments for `loscar.join`. A `state_dict` applies only to the first `fit`, and only
-            if that does not resume from a checkpoint.
+        **options: Further keyword arguments for `loscar.join`.
 
     Attributes:
         session: The session of the latest `fit`, or None before the first.

@@ -100,7 +100,7 @@ def make_barrier(case: Case) -> RoundBarrier:
     disconnected = DisconnectedWorkers(LIMITS.recovery_timeout_s)
     for name in case.left:
         table.remove(members[name], LeaveReason.STREAM_CLOSED, "", 0.0)
-        disconnected.add(members[name].worker_id, name, 1, 0.0)
+        disconnected.add(members[name].incarnation, name, 1, 0.0)
     for peer, name in enumerate(case.joined, start=3):
         join(table, peer, name)
     timing = RoundTiming(first_opened_s=0.0, pause_end_s=0.0)

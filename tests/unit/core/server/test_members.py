@@ -21,8 +21,8 @@ from loscar_core.protocol.messages import (
     RosterChange,
     SlotAssignment,
     Welcome,
+    make_incarnation_id,
 )
-from loscar_core.protocol.worker_identity import make_incarnation_id
 from loscar_core.server.membership.member_table import Departure
 
 
@@ -93,12 +93,12 @@ def test_new_incarnation_supersedes_the_old_one() -> None:
     assert 3 not in server.closed
 
 
-def credentials(name: str, process: int = 1) -> dict[str, bytes]:
+def credentials(name: str) -> dict[str, bytes]:
     """Return the `Hello` fields that identify a process of the worker `name`."""
-    return {"incarnation": make_incarnation_id(name.encode().ljust(8, b".")[:8] + bytes([process]) * 4)}
+    return {"incarnation": make_incarnation_id(name.encode().ljust(12, b"."))}
 
 
-def test_name_of_a_live_worker_passes_only_to_its_own_processes() -> None:
+def test_name_of_a_live_worker_passes_to_no_other_process() -> None:
     server = ScriptedServer(limits={"worker_timeout_s": 15.0})
     for peer in (1, 2, 3):
         server.hello(peer, **credentials(f"w{peer}"))
@@ -106,13 +106,11 @@ def test_name_of_a_live_worker_passes_only_to_its_own_processes() -> None:
     assert isinstance(server.error(11), RejectedError)
     assert "belongs to a worker that was last seen 0 s ago" in str(server.error(11))
     assert not server.closed.keys() & {1, 2, 3}
-    # The worker ID identifies the same worker on a new connection or after a restart from its checkpoint.
-    server.hello(21, "w1", **credentials("w1"))
+    # The incarnation identifies the same process on a new connection.
+    server.hello(31, "w1", **credentials("w1"))
     assert server.closed[1].error is None
-    server.hello(31, "w1", **credentials("w1", process=2))
-    assert isinstance(server.error(21), SupersededError)
     assert server.member(31).slot == 0
-    # A replacement with another worker ID gets the name once the old process has disconnected or its lease has expired.
+    # A restarted worker gets the name once the old process has disconnected or its lease has expired.
     server.drop(2)
     server.hello(22, "w2", **credentials("w2 restarted"))
     assert server.member(22).slot == 1
