@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import secrets
 from pathlib import Path
 
 import torch
@@ -17,6 +18,7 @@ from transformers import (
     TrainingArguments,
 )
 
+import loscar
 from loscar.integrations.huggingface import LoscarCallback
 from loscar.integrations.peft import freeze_lora_a
 
@@ -50,13 +52,14 @@ def main() -> None:
     options = TrainingArguments(
         args.output,
         num_train_epochs=1000,
-        learning_rate=1e-3,
-        lr_scheduler_type="cosine",
+        data_seed=secrets.randbits(31),  # each worker needs its own order of the data
         per_device_train_batch_size=8,
         report_to="none",
     )
     with LoscarCallback(args.server) as callback:
-        trainer = Trainer(model, options, train_dataset=data, callbacks=[callback])
+        optimizer = torch.optim.AdamW([p for p in model.parameters() if p.requires_grad], lr=1e-3, weight_decay=0)
+        scheduler = loscar.lr_scheduler(optimizer, callback, "cosine")  # spans the run instead of the 1000 epochs
+        trainer = Trainer(model, options, train_dataset=data, callbacks=[callback], optimizers=(optimizer, scheduler))
         trainer.train()
 
     session = callback.session

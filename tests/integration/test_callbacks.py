@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import pickle
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -20,9 +21,10 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader, Dataset
 
 import loscar
+from loscar._attach.attach import attached_blocks
 from loscar._torch.flat_model import FlatModel
 from loscar.session import Session
-from loscar_core.errors import ConfigError
+from loscar_core.errors import ConfigError, ConnectError
 from loscar_proto.formats.model_file import save_model
 
 pytestmark = [
@@ -72,16 +74,20 @@ class Net(nn.Module):
 
 
 def plain_worker(server: Server, model: nn.Module, net: Net, name: str, step_s: float) -> Session:
-    """Train in a plain loop until the run finishes."""
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
+    """Train in a plain loop until the run finishes.
+
+    The loop uses neither an optimizer nor `backward`, because the callback's block observes those in all threads.
+    """
+    parameters = list(model.parameters())
     batches = list(DataLoader(Samples(), 4))
     with loscar.join(
         server.address, model, name=name, network=loscar.NetworkOptions(connect_timeout_s=15, server_timeout_s=5)
     ) as session:
         while not session.finished:
-            net(**batches[session.steps % BATCHES])["loss"].backward()
-            optimizer.step()
-            optimizer.zero_grad()
+            gradients = torch.autograd.grad(net(**batches[session.steps % BATCHES])["loss"], parameters)
+            with torch.no_grad():
+                for parameter, gradient in zip(parameters, gradients, strict=True):
+                    parameter.sub_(gradient, alpha=0.05)
             time.sleep(step_s)
             session.step()
     return session
@@ -343,6 +349,32 @@ def test_lightning_resumes_its_checkpoint_as_a_new_worker_with_the_old_name(
     assert [d.reason for d in departures(server, "returning", 2)] == ["failed", "finished"]
 
 
+def test_lightning_callback_joins_after_pickling(processes: Processes, lightning: Any, tmp_path: Path) -> None:
+    """The strategy `ddp_spawn` pickles the trainer with its callbacks."""
+    from loscar.integrations.lightning import LoscarCallback
+
+    server = processes.server(*SERVER_FLAGS, "--min-workers", "1")
+    callback = pickle.loads(pickle.dumps(LoscarCallback(server.address, name="copy")))
+    lightning_trainer(lightning, tmp_path, callback, max_steps=2).fit(
+        lightning_net(lightning), DataLoader(Samples(), 4)
+    )
+    assert (callback.session.name, callback.session.steps) == ("copy", 2)
+    assert not attached_blocks
+
+
+def test_lightning_that_ends_without_joining_fails(lightning: Any, tmp_path: Path) -> None:
+    """Manual optimization joins in its first optimizer step."""
+    from loscar.integrations.lightning import LoscarCallback
+
+    module = lightning_net(lightning, manual=True)
+    module.training_step = lambda *_: None
+    callback = LoscarCallback("127.0.0.1:1")
+    trainer = lightning_trainer(lightning, tmp_path, callback, max_epochs=1, accumulate_grad_batches=1)
+    with pytest.raises(ConfigError, match="optimizer"):
+        trainer.fit(module, DataLoader(Samples(), 4))
+    assert not attached_blocks
+
+
 def test_lightning_trainer_with_fsdp_is_rejected(lightning: Any) -> None:
     from loscar.integrations.lightning import LoscarCallback
 
@@ -412,19 +444,6 @@ def test_huggingface_trains_until_the_run_finishes(processes: Processes, hugging
     assert departures(server, "huggingface")[0].reason == "finished"
 
 
-def test_huggingface_progress_bar_follows_the_run(
-    processes: Processes, huggingface: Any, tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    """The trainer's own progress bar would need 800,000 steps to fill."""
-    from loscar.integrations.huggingface import LoscarCallback
-
-    server = processes.server(*SERVER_FLAGS, "--min-workers", "1", "--rounds", "6")
-    with LoscarCallback(server.address) as callback:
-        huggingface_trainer(huggingface, tmp_path, Net(), callback, disable_tqdm=False).train()
-    steps = callback.session.steps
-    assert f"100%|██████████| {steps}/{steps} [" in capsys.readouterr().err
-
-
 def test_huggingface_with_the_same_max_steps_as_the_run_ends_with_the_global_model(
     processes: Processes, huggingface: Any, tmp_path: Path
 ) -> None:
@@ -439,8 +458,8 @@ def test_huggingface_with_the_same_max_steps_as_the_run_ends_with_the_global_mod
     assert model.vector().tobytes() == other.vector().tobytes()
 
 
-def test_huggingface_evaluates_saves_and_schedules_over_the_run(
-    processes: Processes, huggingface: Any, tmp_path: Path
+def test_huggingface_evaluates_and_saves_the_global_model_and_warns_about_its_schedule(
+    processes: Processes, huggingface: Any, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The trainer's own schedule spans far more steps than the run. The highest loss counts as the best."""
     from loscar.integrations.huggingface import LoscarCallback
@@ -449,7 +468,6 @@ def test_huggingface_evaluates_saves_and_schedules_over_the_run(
     model, other = Net(), Net(1)
     evaluated: dict[int, np.ndarray] = {}
     local_values: dict[int, np.ndarray] = {}
-    rates: list[float] = []
 
     class Watch(huggingface.TrainerCallback):  # type: ignore[name-defined, misc]
         def on_evaluate(self, args: object, state: Any, *_: object, **__: object) -> None:
@@ -457,7 +475,6 @@ def test_huggingface_evaluates_saves_and_schedules_over_the_run(
 
         def on_step_begin(self, args: object, state: Any, *_: object, **kwargs: Any) -> None:
             local_values[state.global_step] = model.vector()
-            rates.append(kwargs["optimizer"].param_groups[0]["lr"])
 
     def saved(step: int) -> np.ndarray:
         tensors = load_file(tmp_path / f"checkpoint-{step}" / "model.safetensors")
@@ -471,9 +488,7 @@ def test_huggingface_evaluates_saves_and_schedules_over_the_run(
         )
         trainer.add_callback(Watch())
         trainer.train()
-    assert rates[0] == 0.01
-    assert rates == sorted(rates, reverse=True)
-    assert rates[-1] <= 0.01 * (1 + np.cos(np.pi * 10 / 12)) / 2
+    assert "the run ended before the script's schedule did" in caplog.text
     last = trainer.state.global_step
     assert len(evaluated) > 2
     for step, values in evaluated.items():
@@ -570,21 +585,51 @@ def test_huggingface_resumes_its_checkpoint_as_a_new_worker_with_the_old_name(
     assert [d.reason for d in departures(server, "returning", 2)] == ["failed", "finished"]
 
 
-def test_huggingface_shuffle_order_depends_on_the_slot(processes: Processes, huggingface: Any, tmp_path: Path) -> None:
+def test_huggingface_reports_a_fingerprint_of_its_data_order(
+    processes: Processes, huggingface: Any, tmp_path: Path
+) -> None:
+    """The server warns about workers whose fingerprints are equal."""
     from loscar.integrations.huggingface import LoscarCallback
 
-    seen: list[list[float]] = []
-    for slot in (1, 2, 1):
+    def fingerprint(slot: int, data_seed: int) -> int:
         server = processes.server(*SERVER_FLAGS, "--min-workers", "1")
-        model = Net()
-        seen.append(samples := [])
-        forward = model.net.register_forward_pre_hook
-        forward(lambda _, inputs, samples=samples: samples.extend(inputs[0][:, 0].tolist()))
         with LoscarCallback(server.address, slot=slot) as callback:
-            huggingface_trainer(huggingface, tmp_path, model, callback, max_steps=BATCHES // ACCUMULATE).train()
-    assert seen[0] != seen[1]
-    assert sorted(seen[0]) == sorted(seen[1])
-    assert seen[0] == seen[2]
+            huggingface_trainer(huggingface, tmp_path, Net(), callback, max_steps=4, data_seed=data_seed).train()
+        return callback.session.internals.servers.stats.batch_fingerprint
+
+    first = fingerprint(slot=0, data_seed=1)
+    assert fingerprint(slot=1, data_seed=1) == first
+    assert fingerprint(slot=0, data_seed=2) != first
+
+
+def test_huggingface_that_cannot_join_leaves_no_block_open(huggingface: Any, tmp_path: Path) -> None:
+    from loscar.integrations.huggingface import LoscarCallback
+
+    callback = LoscarCallback("127.0.0.1:1", network=loscar.NetworkOptions(connect_timeout_s=0.1))
+    with pytest.raises(ConnectError):
+        huggingface_trainer(huggingface, tmp_path, Net(), callback).train()
+    assert not attached_blocks
+
+
+def test_new_callback_replaces_an_open_block_only_in_the_same_thread(
+    processes: Processes, huggingface: Any, tmp_path: Path
+) -> None:
+    from loscar.integrations.huggingface import LoscarCallback
+
+    server = processes.server(*SERVER_FLAGS, "--min-workers", "1")
+    model = Net()
+    model.fails_at = 5
+    with LoscarCallback(server.address) as first, LoscarCallback(server.address) as second:
+        with pytest.raises(ArithmeticError):
+            huggingface_trainer(huggingface, tmp_path, model, first).train()
+        trainer = huggingface_trainer(huggingface, tmp_path, model, second, max_steps=2)
+        with ThreadPoolExecutor(1) as pool, pytest.raises(ConfigError, match="another thread"):
+            pool.submit(trainer.train).result()
+        assert not first.session.closed
+        trainer.train()
+        assert first.session.closed
+        assert second.session.finished
+        assert not attached_blocks
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16])

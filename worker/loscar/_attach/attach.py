@@ -10,6 +10,7 @@ import gc
 import logging
 import sys
 from collections.abc import Callable, Mapping
+from contextlib import ExitStack, suppress
 from functools import partial
 from importlib import import_module
 from types import ModuleType, TracebackType
@@ -24,9 +25,8 @@ from torch.optim.lr_scheduler import LRScheduler
 from typing_extensions import Self
 
 from loscar._attach.batch_fingerprint import BatchFingerprinter
-from loscar._attach.deferred_session import DeferredSession, attached_blocks
 from loscar._attach.local_state import find_saved_position
-from loscar._attach.loop import POSITION_KEY
+from loscar._attach.loop import POSITION_KEY, Loop
 from loscar._attach.loop_gate import LoopFactory, LoopGate
 from loscar._attach.model_discovery import (
     find_model,
@@ -40,6 +40,8 @@ from loscar._attach.model_discovery import (
 from loscar._attach.schedule_check import ScheduleCutOffCheck
 from loscar._attach.script_report import no_optimizer_step_error
 from loscar._attach.trainer_loops import is_tuning
+from loscar._attach.work_splitting import DRAIN_TIMEOUT_S
+from loscar._join import join
 from loscar._torch.backward_pass import after_backward, is_in_backward
 from loscar._torch.model_metadata import dataset_metadata, tokenizer_metadata
 from loscar._torch.optimizer_hooks import parameters_of
@@ -58,6 +60,9 @@ TRAINERS = {
 }
 """For each module with a class `Trainer`, its training method and the module whose `install` adds the callback."""
 
+attached_blocks: list[AttachContext] = []
+"""The open `attach` blocks. A trainer's callback uses the session of the innermost."""
+
 _optimizer_groups: WeakKeyDictionary[Optimizer, object] = WeakKeyDictionary()
 """Optimizers whose models have joined from this process. Optimizers that joined together map to the same object."""
 
@@ -66,7 +71,7 @@ class RunFinishedExit(SystemExit):
     """Exits the `attach` block or the process when the run finishes. Libraries do not catch a `SystemExit`."""
 
 
-class AttachContext(DeferredSession):
+class AttachContext:
     """The context manager of `loscar.attach`, which joins a run just before the first optimizer step in its block.
 
     Args:
@@ -87,7 +92,12 @@ class AttachContext(DeferredSession):
         options: dict[str, Any],
         on_join: Callable[[Session], None] | None = None,
     ) -> None:
-        super().__init__(servers, **options)
+        self.session: Session | None = None
+        self.options = dict(options)
+        self.global_model_scope = ExitStack()  # Open while a trainer's module holds the global model.
+        self._servers = servers
+        self._gate: LoopGate | None = None
+        self._has_ended = False
         self._exit_on_finish = exit_on_finish
         self._on_join = on_join
         self._batches = BatchFingerprinter()
@@ -102,12 +112,31 @@ class AttachContext(DeferredSession):
         """Whether the run has finished. The model then holds the final global model."""
         return self.session is not None and self.session.finished
 
+    @property
+    def progress(self) -> float | None:
+        """The completed fraction of the run: 0 before joining, and None if the run has no fixed length."""
+        return 0.0 if self.session is None else self.session.progress
+
+    @property
+    def loop(self) -> Loop | None:
+        return None if self._gate is None else self._gate.loop
+
+    @property
+    def has_training_ended(self) -> bool:
+        """Whether the script has reached the end of the training with which it joined."""
+        return self._has_ended or (self.loop is not None and self.loop.has_ended)
+
+    def __reduce__(self) -> tuple[Callable[[], AttachContext], tuple[()]]:
+        """Pickle only the arguments. Lightning's `ddp_spawn` sends the callbacks to its processes in this way."""
+        return partial(AttachContext, self._servers, exit_on_finish=self._exit_on_finish, options=self.options), ()
+
     def __enter__(self) -> Self:
         check_private_api()
         self._patches = Patches()
         self._patches.before_step(self._before_step)
         record_optimizer_order(self._patches)
         self._batches.observe(observing=True)
+        self._patches.callback(self._batches.observe, observing=False)
         self._gate = LoopGate()
         attached_blocks.append(self)
         self._patches.callback(attached_blocks.remove, self)
@@ -119,14 +148,56 @@ class AttachContext(DeferredSession):
         self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> bool:
         self._patches.close()
-        self._batches.observe(observing=False)
         run_finished = exc_type is RunFinishedExit
         if error is not None and not isinstance(error, LoscarError):  # A refused script must not change the model.
             self.send_remaining_progress()
-        self.exit_session(None if run_finished else error)
+        self._exit_session(None if run_finished else error)
         if self.session is None and error is None:
             raise no_optimizer_step_error()
         return run_finished
+
+    def _exit_session(self, error: BaseException | None) -> None:
+        """Leave the run as the end of a `with` block does: after an error at once, and otherwise after its end."""
+        try:
+            if error is None and self.loop is not None:
+                self.loop.on_script_end()
+        except BaseException as late_error:
+            error = late_error
+            raise
+        finally:
+            details = (None, None, None) if error is None else (type(error), error, error.__traceback__)
+            self._close_gate(error)
+            self.global_model_scope.__exit__(*details)
+            if self.session is not None:
+                self.session.__exit__(*details)
+
+    def close(self) -> None:
+        """End the block and leave the run at once, and keep the model as it is."""
+        self._patches.close()
+        self._close_gate()
+        self.global_model_scope.close()
+        if self.session is not None:
+            self.session.close()
+
+    def send_remaining_progress(self) -> None:
+        """Send the training that no round has collected yet before the script ends early, if its weights are finite."""
+        session = self.session
+        if session is None or session.finished or session.closed or session.internals.ranks is not None:
+            return
+        with suppress(Exception, KeyboardInterrupt):  # The device may have failed, and the user may not want to wait.
+            self.global_model_scope.close()
+            storages = session.internals.flat_model.storages
+            if not all(values.sum(dtype=torch.float32).isfinite() for values in storages):
+                return
+            if self.loop is not None:
+                self.loop.on_interrupt()
+            if session.status.connected and not session.drain(DRAIN_TIMEOUT_S):
+                log.warning("the last steps could not be sent within %.0f s", DRAIN_TIMEOUT_S)
+
+    def _close_gate(self, error: BaseException | None = None) -> None:
+        if self._gate is not None:
+            self._gate.close(error)
+            self._gate = None
 
     def join_trainer(
         self, model: torch.nn.Module, optimizer: Optimizer, metadata: Mapping[str, Any], make_loop: LoopFactory | None
@@ -137,9 +208,14 @@ class AttachContext(DeferredSession):
             self._find_model_and_join(optimizer, metadata, make_loop)
 
     def finish_training(self) -> None:
+        """Wait for the final model. This must precede the loading of a best model, which would count as training."""
         if self._schedule is not None and self.finished and not self.has_training_ended:
             self._schedule.warn_if_cut_off()
-        super().finish_training()
+        self.global_model_scope.close()
+        if self.session is not None and not self.session.closed and not self.has_training_ended:
+            self._has_ended = True
+            (self.loop or self.session).finish()
+            self.session.internals.step_counter.keeps_edits = True
         self._release_model()
 
     def _release_model(self) -> None:
@@ -304,6 +380,12 @@ class AttachContext(DeferredSession):
             flat_model = session.internals.flat_model
             flat_model.shadow_weights.reset_to_model(flat_model.storages)
         return session
+
+    def _join(self, model: torch.nn.Module, metadata: Mapping[str, Any], optimizer: Optimizer) -> Session:
+        """Call `loscar.join`. The user's metadata takes precedence over the detected `metadata`."""
+        options = {**self.options, "metadata": {**metadata, **(self.options.get("metadata") or {})}}
+        self.session = join(self._servers, model, optimizer=optimizer, **options)
+        return self.session
 
 
 def _patch_trainer(patches: Patches, module: ModuleType) -> None:

@@ -24,9 +24,10 @@ class LightningHooks(TrainerIntegration):
 
     def __init__(self, servers: str | None, **options: Any) -> None:
         super().__init__(servers, **options)
-        self._optimizer_steps = 0
         self._holds_global_model = False
-        self._is_batch_quiet = self._has_loaded_results = self._needs_metrics = False
+        self._is_batch_quiet = False
+        self._has_loaded_results = False
+        self._needs_metrics = False
 
     def on_train_start(self, trainer: Any, pl_module: Any) -> None:
         if is_tuning() or not self._select_run():
@@ -42,7 +43,6 @@ class LightningHooks(TrainerIntegration):
         # Otherwise `training_step` takes the optimizer steps or loads the batches, and every machine must do that.
         loads_batches = "dataloader_iter" in pl_module.training_step.__code__.co_varnames
         make_loop = partial(LightningLoop, trainer) if pl_module.automatic_optimization and not loads_batches else None
-        self._optimizer_steps = trainer.global_step
         self._join(pl_module, trainer.optimizers[0], metadata, make_loop)
         self._has_loaded_results = False
         # The script's own hooks may read the validation's metrics, so they get one validation while skipping.
@@ -79,9 +79,6 @@ class LightningHooks(TrainerIntegration):
             self._save_results(trainer.global_step, [monitor.state_dict() for monitor in _monitors(trainer)])
 
     def on_train_batch_end(self, trainer: Any, *_: Any, **__: Any) -> None:
-        if self._training_session is not None and trainer.global_step != self._optimizer_steps:
-            self._optimizer_steps = trainer.global_step
-            self._training_session.step()
         if self._splitter is not None and not self._has_loaded_results:  # Manual optimization joins in its first step.
             self._has_loaded_results = True
             for monitor, state in zip(_monitors(trainer), self._load_results(trainer.global_step) or (), strict=False):
@@ -122,8 +119,7 @@ class LightningHooks(TrainerIntegration):
                 tensors.update(pytree.tree_map_only(Tensor, lambda value: value.to("cpu", copy=True), dict(tensors)))
 
     def on_train_end(self, trainer: Any, pl_module: Any) -> None:
-        self._run.finish_training()  # Before the last checkpoint is written.
-        self._close()  # Keep any changes that other callbacks make to the model.
+        self._finish()  # Before the last checkpoint is written.
 
     def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
         self._holds_global_model = False

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import threading
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
@@ -10,21 +11,25 @@ from typing import Any
 from torch import nn
 from torch.optim import Optimizer
 
-from loscar._attach.deferred_session import DeferredSession, attached_blocks
+from loscar._attach.attach import AttachContext, attached_blocks
 from loscar._attach.loop_gate import LoopFactory
+from loscar._attach.script_report import no_optimizer_step_error
 from loscar._attach.work_splitting import WorkSplitter
 from loscar._torch.patches import Patches
 from loscar._torch.shadow_weights import unwrap_optimizer
 from loscar._torch.validation import log_validation_loss
 from loscar.session import Session
-from loscar_core.errors import LoscarError
+from loscar_core.errors import ConfigError
 
 LOSS_NAME = re.compile(r"(e?val|valid|validation|dev)[\W_](.*[\W_])?loss|loss[\W_](e?val|valid)", re.IGNORECASE)
 """Matches the beginning of names such as eval_loss, val/loss, val_loss_epoch and loss/validation."""
 
+_block_owners: dict[TrainerIntegration, threading.Thread] = {}
+"""The callback that has opened an `attach` block itself and not closed it yet, if any, with its training thread."""
+
 
 class TrainerIntegration:
-    """Joins a run for a trainer, or uses the session of an enclosing `attach` block.
+    """Joins a run for a trainer through the enclosing `attach` block, and opens such a block if there is none.
 
     Attributes:
         is_automatic: Whether `attach` has installed the callback, so that it does nothing outside of such a block.
@@ -33,7 +38,9 @@ class TrainerIntegration:
     is_automatic = False
 
     def __init__(self, servers: str | None, **options: Any) -> None:
-        self._own_run = self._run = DeferredSession(servers, **options)
+        self._servers = servers
+        self._options = options
+        self._run = self._make_block()  # Without a session, it makes the hooks do nothing until a training joins.
         self._patches = Patches()
         self._has_new_results = False  # Whether the trainer has evaluated or saved since `_save_results`.
         self._evaluated_until = 0  # The step up to which an earlier process has evaluated and saved.
@@ -47,10 +54,6 @@ class TrainerIntegration:
         return self._run.progress
 
     @property
-    def _is_attached(self) -> bool:
-        return self.is_automatic or self._run is not self._own_run
-
-    @property
     def _training_session(self) -> Session | None:
         session = self.session
         return None if session is None or session.closed or self._run.has_training_ended else session
@@ -59,19 +62,35 @@ class TrainerIntegration:
     def _splitter(self) -> WorkSplitter | None:
         return self._run.loop.splitter if self._run.loop else None
 
+    def _make_block(self) -> AttachContext:
+        return AttachContext(self._servers, exit_on_finish=False, options=self._options)
+
     def _select_run(self) -> bool:
-        """Choose the session for a training that begins, and return False if that training does not join."""
-        if attached_blocks and attached_blocks[-1].session is not None:
+        """Choose the block for a training that begins, and return False if that training does not join."""
+        if not self.is_automatic:
+            _close_abandoned_block()
+        if not attached_blocks:
+            self._run = self._make_block()
+            return not self.is_automatic
+        if attached_blocks[-1].session is not None:
             return False
-        self._run = attached_blocks[-1] if attached_blocks else self._own_run
-        for name, value in self._own_run.options.items():
+        self._run = attached_blocks[-1]
+        for name, value in self._options.items():
             self._run.options[name] = self._run.options.get(name) or value
-        return bool(attached_blocks) or not self.is_automatic
+        return True
 
     def _join(
         self, model: nn.Module, optimizer: Optimizer, metadata: Mapping[str, Any], make_loop: LoopFactory | None
     ) -> None:
-        self._run.join_trainer(model, unwrap_optimizer(optimizer), metadata, make_loop)
+        """Join through the selected block, and open it first if necessary."""
+        if self._run not in attached_blocks:
+            self._run.__enter__()
+            _block_owners[self] = threading.current_thread()
+        try:
+            self._run.join_trainer(model, unwrap_optimizer(optimizer), metadata, make_loop)
+        except BaseException as error:
+            self._exit(error)  # An open block would join with whichever optimizer steps next.
+            raise
         self._patches.close()
         self._patches = Patches()
 
@@ -116,17 +135,45 @@ class TrainerIntegration:
             log_validation_loss(metrics[min(filter(LOSS_NAME.match, metrics), key=len)])
 
     def _exit(self, error: BaseException | None) -> None:
+        """Clean up after a training that may have failed, and exit the block if this callback has opened it."""
         self._patches.close()
-        if self._is_attached:
-            self._run.global_model_scope.__exit__(type(error) if error else None, error, None)
-            return
-        if error is not None and not isinstance(error, LoscarError) and self._splitter is not None:
-            self._run.send_remaining_progress()
-        self._run.exit_session(error)
+        error_type = None if error is None else type(error)
+        if _block_owners.pop(self, None) is not None:
+            self._run.__exit__(error_type, error, None)
+        else:
+            self._run.global_model_scope.__exit__(error_type, error, None)
+
+    def _finish(self) -> None:
+        """Wait for the final model, and then leave the model to the trainer, which may load its best one.
+
+        Raises:
+            ConfigError: If this callback has opened the block, and the trainer has ended without joining.
+        """
+        has_missed_run = self in _block_owners and self.session is None
+        self._run.finish_training()
+        self._close()
+        if has_missed_run:
+            raise no_optimizer_step_error()
 
     def _close(self) -> None:
+        """Undo the trainer's patches, and leave the run at once if this callback has opened the block."""
         self._patches.close()
-        self._own_run.close()
+        if _block_owners.pop(self, None) is not None:
+            self._run.close()
+
+
+def _close_abandoned_block() -> None:
+    """Close the block of a training that has failed, because Transformers does not tell its callbacks about that.
+
+    Raises:
+        ConfigError: If another thread may still be training. A block observes the optimizers of all threads.
+    """
+    for owner, thread in list(_block_owners.items()):
+        if thread is not threading.current_thread() and thread.is_alive():
+            raise ConfigError("another thread of this process is training with a LoscarCallback").with_hint(
+                "start each worker in a process of its own"
+            )
+        owner._close()
 
 
 def is_early_stopping(callback: object) -> bool:

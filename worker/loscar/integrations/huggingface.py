@@ -11,9 +11,6 @@ from pathlib import Path
 from types import ModuleType, TracebackType
 from typing import Any
 
-from accelerate.data_loader import SeedableRandomSampler, get_sampler
-from torch.optim.lr_scheduler import LambdaLR
-from tqdm import tqdm
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 from transformers.trainer_utils import get_last_checkpoint
 from typing_extensions import Self
@@ -30,8 +27,8 @@ RESULT_FIELDS = "best_metric", "best_global_step", "best_model_checkpoint", "log
 class LoscarCallback(TrainerIntegration, TrainerCallback):
     """A `Trainer` callback that joins a run when training begins and stops the trainer when the run finishes.
 
-    `loscar launch`, `loscar join` and `loscar.attach` add this callback by themselves. It then uses their run, and
-    changes neither the schedule, the data order nor the files of a checkpoint.
+    `loscar launch`, `loscar join` and `loscar.attach` add this callback by themselves. It then uses their run.
+    Otherwise it opens a `loscar.attach` block for the duration of the training.
 
     If the trainer stops first, the worker stays in the run until it finishes, so `train()` returns with the final
     global model. The run finishes at the latest when the trainers of all its workers have stopped.
@@ -41,9 +38,9 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
     If another worker uses the same `output_dir`, the callback changes it to a subdirectory such as `_worker-2`.
 
     If the server was started with `--split-work`, the workers share the trainer's own steps, data order and schedule,
-    and each computes only some of the micro-batches. Otherwise each worker shuffles the data in a different order, and
-    if the run has a fixed length, the learning rate schedule spans the run instead of `max_steps`. A trainer with
-    several processes is one worker.
+    and each computes only some of the micro-batches. Otherwise give each worker its own data or `data_seed`, and use
+    `loscar.lr_scheduler` for a schedule that spans the run; equal batches and a schedule that is cut off cause
+    warnings. A trainer with several processes is one worker.
 
     Use the callback as a context manager around `train()`, because the trainer does not report exceptions to callbacks.
     An exception that leaves the block closes the session and is reported to the server. Without the block, the session
@@ -59,7 +56,7 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
         progress: The completed fraction of the run: 0 before joining, and None if the run has no fixed length.
 
     Raises:
-        ConfigError: From `train()`, if the trainer uses DeepSpeed or FSDP.
+        ConfigError: From `train()`, if the trainer uses DeepSpeed or FSDP, or another thread trains with a callback.
         LoscarError: From `train()`, for the same reasons as in `loscar.join` and `Session.step`.
 
     Example:
@@ -78,8 +75,6 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
     def __init__(self, servers: str | None, **options: Any) -> None:
         super().__init__(servers, **options)
         self._stoppers: list[Any] = []
-        self._start = 0, 0.0  # The trainer's step and the run's progress at the time of joining.
-        self._bar: tqdm[Any] | None = None
         self._own_dirs: dict[str | None, str] = {}  # This worker's directory for each one that it may resume from.
 
     def __enter__(self) -> Self:
@@ -119,29 +114,6 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
         if (results := self._load_results(state.global_step)) is not None:
             for owner, values in zip([state, *self._stoppers], json.loads(results), strict=False):
                 vars(owner).update(values)
-        self._start = state.global_step, self.progress or 0.0
-        self._bar = None
-        session = self.session
-        if session is None or self._is_attached or self._run.loop is not None:
-            return
-        sampler = get_sampler(loader)
-        if isinstance(sampler, SeedableRandomSampler):  # All workers would otherwise use the same seed.
-            sampler.initial_seed += 1_000_003 * session.slot  # A large stride, because the epoch is added too.
-        if isinstance(kwargs["lr_scheduler"], LambdaLR):
-            self._stretch_schedule(kwargs["lr_scheduler"], state.max_steps)
-
-    def _stretch_schedule(self, scheduler: LambdaLR, steps: int) -> None:
-        """Stretch a schedule that was made for `steps` steps over the length of the run."""
-
-        def over_run(factor: Callable[..., float]) -> Callable[[int], float]:
-            return lambda step: factor(step if self.progress is None else self.progress * steps)
-
-        scheduler.lr_lambdas = [over_run(factor) for factor in scheduler.lr_lambdas]
-        # Also set the rate of the first step, because the run may be almost finished.
-        for group, base_lr, factor in zip(
-            scheduler.optimizer.param_groups, scheduler.base_lrs, scheduler.lr_lambdas, strict=True
-        ):
-            group["lr"] = base_lr * factor(scheduler.last_epoch)
 
     def on_step_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
@@ -167,25 +139,11 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
         self._report_validation(kwargs["metrics"])
 
     def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
-        if self._training_session is not None:
-            self._training_session.step()
-        if self._run.loop is None:
-            self._update_progress_bar(state)
         if self._must_stop(state.global_step):  # Evaluate and save as the trainer does after its last step.
             control.should_training_stop = True
             control.should_evaluate |= args.eval_strategy == "steps"
             control.should_save |= args.save_strategy == "steps"
         self._prepare_evaluation(state, control)
-
-    def _update_progress_bar(self, state: TrainerState) -> None:
-        """Set the progress bar's total to the estimated last step, because the run usually ends before `max_steps`."""
-        if self._bar is None:  # The trainer creates the bar after `on_train_begin` and does not expose it.
-            self._bar = next((bar for bar in tqdm._instances if bar.total == state.max_steps), None)
-        start_step, start_progress = self._start
-        progress = self.progress
-        if self._bar is not None and progress is not None and progress > start_progress:
-            remaining_steps = (state.global_step - start_step) * (1 - progress) / (progress - start_progress)
-            self._bar.total = min(state.max_steps, state.global_step + round(remaining_steps))
 
     def on_epoch_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
@@ -213,8 +171,7 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
     def on_train_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
-        self._run.finish_training()
-        self._close()  # Keep the best model if the trainer has loaded it.
+        self._finish()
 
 
 def install(trainer: Trainer, _: ModuleType) -> None:

@@ -11,10 +11,11 @@ class LoscarCallback(LightningHooks, Callback):
     """A Lightning callback that joins a run when training starts and stops the trainer when the run finishes.
 
     `loscar launch`, `loscar join` and `loscar.attach` add this callback by themselves, and it then uses their run.
+    Otherwise it opens a `loscar.attach` block for the duration of the training.
 
     If the trainer stops first, the worker stays in the run until it finishes, so `fit` returns with the final global
-    model. The entire `LightningModule` is averaged. A trainer with several processes is one worker. If the server was
-    started with `--split-work`, each worker computes only some of the trainer's micro-batches.
+    model. The smallest module that has all parameters of the optimizers is averaged. A trainer with several processes
+    is one worker. If the server was started with `--split-work`, each worker computes only some of the micro-batches.
 
     The trainer validates and saves the global model rather than this worker's local model, except that
     `save_weights_only=True` saves the local model. If another worker writes the same checkpoint files, this worker's
@@ -30,7 +31,8 @@ class LoscarCallback(LightningHooks, Callback):
         progress: The completed fraction of the run: 0 before joining, and None if the run has no fixed length.
 
     Raises:
-        ConfigError: From `fit`, if several processes use a strategy other than DDP.
+        ConfigError: From `fit`, if several processes use a strategy other than DDP, or another thread trains with a
+            callback.
         LoscarError: From `fit`, for the same reasons as in `loscar.join` and `Session.step`.
 
     Example:
