@@ -15,7 +15,6 @@ PROTO_TOOLS := grpcio-tools==1.72.1
 PROTO_VENV := .venv-proto
 LIBRARIES := .venv-libraries
 PROGRAMS := .venv-programs
-SKYPILOT := .venv-skypilot
 PYTHON310 ?= python3.10
 VENV310 := .venv-python310
 WINE_VENV := .venv-wine
@@ -76,7 +75,7 @@ suite.types = for platform in win32 darwin; do $(BIN)/mypy --platform $$platform
 needs.gpu := $(VENV)/dev.stamp
 suite.gpu = PYTHON=$(BIN)/python sh tests/gpu/run.sh $(ARGS)
 
-needs.long := $(VENV)/long.stamp $(LIBRARIES)/stamp $(PROGRAMS)/stamp $(SKYPILOT)/stamp
+needs.long := $(VENV)/long.stamp $(LIBRARIES)/stamp $(PROGRAMS)/stamp
 define suite.long
 $(BIN)/python -m pytest -m long $(ARGS)
 $(LIBRARIES)/bin/python -m pytest -m long tests/e2e/test_libraries.py $(ARGS)
@@ -224,10 +223,5 @@ $(PROGRAMS)/stamp: pyproject.toml tests/e2e/programs-requirements.txt
 	$(@D)/bin/python -m pip install --quiet --no-compile torch==$* --editable '.[test]'
 	touch $@
 
-$(SKYPILOT)/stamp: Makefile
-	$(PYTHON) -m venv $(SKYPILOT)
-	$(SKYPILOT)/bin/python -m pip install --quiet --no-compile skypilot==0.14.1
-	touch $@
-
 clean:
-	rm -rf $(VENV) $(PROTO_VENV) $(LIBRARIES) $(PROGRAMS) $(SKYPILOT) $(VENV310) $(WINE_VENV) .venv-torch-* .mypy_cache .ruff_cache .pytest_cache .hypothesis dist
+	rm -rf $(VENV) $(PROTO_VENV) $(LIBRARIES) $(PROGRAMS) $(VENV310) $(WINE_VENV) .venv-torch-* .mypy_cache .ruff_cache .pytest_cache .hypothesis dist

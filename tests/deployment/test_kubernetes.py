@@ -26,7 +26,7 @@ from processes import DEADLINE_S, Process, Processes, descendants, wait_until
 
 from loscar_cli import options
 from loscar_cli.main import build_parser
-from loscar_core.errors import InterruptedRunError, RunMismatchError
+from loscar_core import errors
 
 MANIFESTS = ROOT / "deploy" / "kubernetes"
 DOCKER = ROOT / "deploy" / "docker"
@@ -242,16 +242,29 @@ def test_token_comes_from_an_external_secret(manifests: dict[tuple[str, str], Do
 
 
 @pytest.mark.parametrize("overlay", ["cpu", "gpu"])
-def test_exit_codes_match_the_systemd_unit(overlay: str) -> None:
-    unit = (ROOT / "deploy" / "systemd" / "loscar-worker@.service").read_text(encoding="utf-8")
-    [codes] = re.findall(r"^RestartPreventExitStatus=(.*)$", unit, re.MULTILINE)
+def test_worker_is_not_restarted_after_a_permanent_error(overlay: str) -> None:
+    usage_exit_code = 2
+    # `RunMismatchError` is not permanent: the workers of a new run may meet the previous run's server, which is about
+    # to be replaced.
+    permanent_errors = (
+        errors.ConfigError,
+        errors.ModelMismatchError,
+        errors.VersionMismatchError,
+        errors.UnknownTaskError,
+        errors.DataMissingError,
+        errors.AuthenticationError,
+        errors.ProtocolError,
+        errors.NonFiniteError,
+        errors.SupersededError,
+        errors.ReplicaDivergedError,
+        errors.ModelChangedError,
+    )
     spec = workers_of(rendered(MANIFESTS / "overlays" / overlay))
     rules = {rule["action"]: rule["onExitCodes"] for rule in spec["podFailurePolicy"]["rules"] if "onExitCodes" in rule}
-    # The workers of a new run may meet the previous run's server, which is about to be replaced.
-    assert rules["FailIndex"]["values"] == [
-        code for code in map(int, codes.split()) if code != RunMismatchError.exit_code
-    ]
-    assert rules["Ignore"]["values"] == [InterruptedRunError.exit_code, 128 + signal.SIGTERM], "a pod was deleted"
+    assert rules["FailIndex"]["values"] == [usage_exit_code, *(error.exit_code for error in permanent_errors)]
+    assert rules["Ignore"]["values"] == [errors.InterruptedRunError.exit_code, 128 + signal.SIGTERM], (
+        "a pod was deleted"
+    )
     [container] = spec["template"]["spec"]["containers"]
     assert {rule["containerName"] for rule in rules.values()} == {container["name"]}
 

@@ -149,7 +149,7 @@ def test_run_retries_saving_its_model(processes: Processes, tmp_path: Path) -> N
 
 
 def test_full_disk_at_startup_is_a_resource_error(tmp_path: Path) -> None:
-    """systemd restarts a server after a `ResourceError`, but not after a `ConfigError`."""
+    """A supervisor should restart a server after a `ResourceError`, but not after a `ConfigError`."""
     with file_size_limit(0), pytest.raises(ResourceError, match=f"checkpoints in {tmp_path}: File too large"):
         ServerProcess(ServerOptions(checkpoint_dir=tmp_path))
 
