@@ -38,7 +38,6 @@ x-worker: &worker
     --threads ${LOSCAR_THREADS:-1}
     --device ${LOSCAR_DEVICE:-auto}
     --connect-timeout ${LOSCAR_CONNECT_TIMEOUT:-1m}
-    --checkpoint-every ${LOSCAR_WORKER_CHECKPOINT_EVERY:-30s}
     ${LOSCAR_WORKER_ARGS:-}
   environment:
     LOSCAR_SERVERS: server:50051
@@ -47,13 +46,10 @@ x-worker: &worker
     LOSCAR_LOG_FORMAT: ${LOSCAR_LOG_FORMAT:-auto}
     LOSCAR_SECURITY: --insecure --token-file /run/secrets/token
     LOSCAR_NUM_PARTITIONS: "${LOSCAR_NUM_PARTITIONS:-}"
-    LOSCAR_WORKER_CHECKPOINT_DIR: /var/lib/loscar/states/${LOSCAR_RUN_NAME:-loscar}
     LOSCAR_MODEL_DIR: /var/lib/loscar/models/${LOSCAR_RUN_NAME:-loscar}
-  # Volumes are local to a node, so a worker that moves to another node rejoins without its checkpoint.
   volumes:
     - ${LOSCAR_DATA:-data}:/var/lib/loscar/data
     - models:/var/lib/loscar/models
-    - states:/var/lib/loscar/states
     - {type: tmpfs, target: /tmp}
 
 services:
@@ -90,7 +86,7 @@ services:
       # Resolve to the container's own address, because a virtual IP drops idle connections.
       endpoint_mode: dnsrr
 
-  # The host name is the worker's name, so a restarted task is the same worker on any node.
+  # The host name is the worker's name, so a restarted task has the same name on any node.
   worker:
     <<: *worker
     hostname: "worker-{{.Task.Slot}}"
@@ -123,7 +119,6 @@ volumes:
   checkpoints:
   data:
   models:
-  states:
 
 secrets:
   token:

@@ -154,16 +154,13 @@ class RunMismatchError(ProtocolError):
     exit_code = 7
     grpc_status = "FAILED_PRECONDITION"
     hint = (
-        "to join this server's run, start the worker again without --run-name or a --checkpoint of another run. "
+        "to join this server's run, start the worker again without --run-name. "
         "To continue the worker's run, check the address, or serve that run with its --run-name"
     )
 
 
 class RunFinishedError(RunMismatchError):
     """The run has already finished, so the worker cannot join it."""
-
-    participated = False
-    """Whether this worker took part in the run and already has its final model."""
 
     hint = (
         "start a new run first: repeat `loscar launch`, or replace that `loscar server`, whose --min-workers N waits "

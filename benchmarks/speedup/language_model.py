@@ -43,7 +43,6 @@ from tokenizers import ByteLevelBPETokenizer, Tokenizer
 from torch import Tensor, nn
 
 from benchmarks import _bench
-from loscar._runner.trainer import Trainer
 from loscar.tasks import Task
 from loscar.tasks.base import Batch, Evaluation
 from loscar.tasks.charlm import CharLm, WindowDataset
@@ -52,6 +51,7 @@ from loscar.tasks.partition import BatchIterator, partition
 from loscar_cli.run_dir.saved_model import load_model
 from loscar_core.methods import LoscarSgd
 from loscar_lab.netem.link_spec import LinkSpec, parse_links
+from loscar_lab.trainer import Trainer
 from loscar_proto.system.memory import tune_malloc_for_training
 
 SIZES = {

@@ -47,7 +47,7 @@ wait_for_file() {
 # Succeeds if a restart may help: after a lost server, a full disk or a crash, but not after three in a short time.
 may_restart() {
     case $1 in
-    1) [ "${#command[@]}" = 0 ] || return 1 ;;
+    1) [ "$role" = server ] || return 1 ;;
     14 | 18 | 19 | 21 | 13? | 14?) ;;
     *) return 1 ;;
     esac
@@ -102,16 +102,19 @@ configure_server() {
     options+=(--output "$run_dir" --checkpoint-dir "$run_dir/checkpoints" --dashboard http://0.0.0.0:8080)
 }
 
+# These settings become arguments of the script that --task abbreviates.
 configure_task() {
     if [ -n "$project" ]; then
         option --task "${LOSCAR_TASK:-digits}"
-        export LOSCAR_WORKER_CHECKPOINT_DIR=$run_dir/states LOSCAR_MODEL_DIR=$run_dir/models
+        export LOSCAR_MODEL_DIR=$run_dir/models
     fi
-    # If the directories cannot be created, loscar reports the error.
-    mkdir -p "${LOSCAR_WORKER_CHECKPOINT_DIR:-$tmp}" "${LOSCAR_MODEL_DIR:-$tmp}" 2>/dev/null || true
-    option --checkpoint "${LOSCAR_WORKER_CHECKPOINT_DIR:+$LOSCAR_WORKER_CHECKPOINT_DIR/$name.state}"
-    option --save-model "${LOSCAR_MODEL_DIR:+$LOSCAR_MODEL_DIR/$name.safetensors}"
-    option --checkpoint-every "${LOSCAR_WORKER_CHECKPOINT_EVERY:-30s}"
+    local model=${LOSCAR_MODEL_DIR:+$LOSCAR_MODEL_DIR/$name.safetensors}
+    if [ -e "$model" ]; then # An engine may restart a container after the run, when its server is gone.
+        echo "The run has finished, and $model is left unchanged. To train again, set LOSCAR_RUN_NAME or move that file."
+        [ -z "$project" ] || ! is_main_worker || touch "$run_dir/done"
+        exit 0
+    fi
+    option --save-model "$model"
     option --num-partitions "${LOSCAR_NUM_PARTITIONS:-}"
     option --partition "${LOSCAR_PARTITION:-}"
     option --seed "${LOSCAR_SEED:-}"
@@ -119,8 +122,8 @@ configure_task() {
 }
 
 configure_command() {
-    for setting in LOSCAR_TASK LOSCAR_PARTITION LOSCAR_NUM_PARTITIONS LOSCAR_WORKER_CHECKPOINT_EVERY; do
-        [ -z "${!setting:-}" ] || fail "$setting applies only to a task: remove it or LOSCAR_COMMAND"
+    for setting in LOSCAR_TASK LOSCAR_PARTITION LOSCAR_NUM_PARTITIONS; do
+        [ -z "${!setting:-}" ] || fail "remove $setting, and put all of the script's arguments into LOSCAR_COMMAND"
     done
     bash -n -c "$LOSCAR_COMMAND" || fail "LOSCAR_COMMAND is not a valid command line"
     if [[ $LOSCAR_COMMAND =~ [\;\&\|\<\>*$'\n']|^[A-Za-z0-9_]+= ]]; then

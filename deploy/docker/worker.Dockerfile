@@ -33,7 +33,7 @@ RUN python3 -m pip wheel --no-deps --wheel-dir /wheels .
 FROM ${BASE_IMAGE}
 # A new volume inherits the owner of the directory on which it is mounted.
 RUN useradd --uid 10001 --user-group --no-create-home --home-dir /tmp --shell /usr/sbin/nologin loscar \
-    && cd /var/lib && install -d -o loscar -g loscar loscar loscar/models loscar/states /project \
+    && cd /var/lib && install -d -o loscar -g loscar loscar loscar/models /project \
     && install -d -m 1777 loscar/data
 # The dependencies have their own layer, so that a code change does not rebuild them.
 COPY --from=dependencies /opt/loscar /opt/loscar

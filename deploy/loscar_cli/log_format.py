@@ -8,23 +8,19 @@ if standard input is a terminal.
 
 from __future__ import annotations
 
-import json
 import logging
 import os
 import shutil
 import sys
 import threading
 from collections.abc import Callable
-from datetime import datetime, timezone
 from types import TracebackType
-from typing import Any
 
-from loscar._sync.log_handler import TqdmLogHandler
+from loscar._sync.log_handler import JsonFormatter, TqdmLogHandler
 from loscar_core.errors import ConfigError, LoscarError
 
 LOG_FORMATS = ("auto", "text", "json")
 FORMAT_ENV_VAR = "LOSCAR_LOG_FORMAT"
-EXTRA_FIELDS = ("hint", "exit_code")
 
 log = logging.getLogger("loscar")
 
@@ -38,31 +34,6 @@ class TextFormatter(logging.Formatter):
 
 def _escape(line: str) -> str:
     return "".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in line)
-
-
-class JsonFormatter(logging.Formatter):
-    """Formats a record as one JSON object.
-
-    Attributes:
-        context: Fields that are added to every line.
-    """
-
-    def __init__(self) -> None:
-        super().__init__()
-        self.context: dict[str, str | None] = {"role": None, "run": None, "run_id": None, "worker": None}
-
-    def format(self, record: logging.LogRecord) -> str:
-        line: dict[str, Any] = {
-            "time": datetime.fromtimestamp(record.created, timezone.utc).isoformat(timespec="milliseconds"),
-            "level": record.levelname.lower(),
-            "logger": record.name,
-            "message": record.getMessage(),
-            **self.context,
-        }
-        line |= {name: getattr(record, name) for name in EXTRA_FIELDS if hasattr(record, name)}
-        if record.exc_info:
-            line["exception"] = self.formatException(record.exc_info)
-        return json.dumps(line)
 
 
 class WarningRelay(logging.Handler):
@@ -124,6 +95,11 @@ def set_context(**context: str) -> None:
     """Set the fields `role`, `run` (the run's name), `run_id` or `worker` in all later JSON log lines."""
     if _json_formatter is not None:
         _json_formatter.context = {**_json_formatter.context, **context}
+
+
+def json_context() -> dict[str, str | None] | None:
+    """Return the fields that all JSON log lines have, or None if the log is text."""
+    return None if _json_formatter is None else _json_formatter.context
 
 
 def stdout_goes_to_log_collector() -> bool:

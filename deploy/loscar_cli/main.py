@@ -64,7 +64,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     try:
         with exit_on_interrupt():
             args = build_parser(argv[0]).parse_args(argv)
-        default_format = log_format.default_format(runs_command=bool(getattr(args, "command", None)))
+        default_format = log_format.default_format(runs_command=hasattr(args, "command"))
         log_format.configure(args.log_level, getattr(args, "log_format", "text") or default_format)
         if argv[0] in UNIX_COMMANDS:
             require_unix(f"`loscar {argv[0]}`")

@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 from loscar_cli.log_format import LOG_FORMATS
+from loscar_cli.worker_options import TaskOptions
 from loscar_core.backports import tomllib
 from loscar_core.errors import ConfigError
 from loscar_core.options import Option, iter_options
@@ -272,17 +273,11 @@ def add_timeout_options(parser: ArgumentParser) -> None:
     add_dataclass_options(parser.add_argument_group("timeouts"), ServerLimits, *TIMEOUT_OPTIONS)
 
 
-def add_task_options(parser: ArgumentParser, *, per_worker: bool = False) -> None:
-    """Declare the options that select the training task. With `per_worker`, `--batch-size` accepts a list."""
-    from loscar._runner.config import WorkerOptions
-
+def add_task_options(parser: ArgumentParser) -> None:
+    """Declare the options that select the task of emulated workers."""
     group = parser.add_argument_group("built-in tasks")
-    add_dataclass_options(group, WorkerOptions, *TASK_OPTIONS, *(() if per_worker else ("batch_size",)))
-    if per_worker:
-        group.add_argument(
-            "--batch-size", metavar="N[,N…]", help="batch size for all or for each worker (default: task's)"
-        )
-    group.add_argument("--download", action="store_true", help="download the task's data if it is missing")
+    add_dataclass_options(group, TaskOptions, *TASK_OPTIONS, "download")
+    group.add_argument("--batch-size", metavar="N[,N…]", help="batch size for all or for each worker (default: task's)")
 
 
 def add_client_security(parser: ArgumentParser) -> None:
@@ -353,7 +348,7 @@ def add_json_option(parser: ArgumentParser, text: str = "print the result as JSO
 def add_monitoring_options(parser: ArgumentParser) -> None:
     group = parser.add_argument_group("logging and metrics")
     group.add_argument("--metrics", metavar="HOST:PORT", help="serve Prometheus metrics here; port 0 picks a free port")
-    text = "auto means text on a terminal and JSON lines otherwise (default: $LOSCAR_LOG_FORMAT, else auto)"
+    text = "auto means text on a terminal and JSON lines otherwise (default: $LOSCAR_LOG_FORMAT)"
     group.add_argument("--log-format", choices=LOG_FORMATS, help=text)
 
 

@@ -128,6 +128,7 @@ class Hello:
         shard: The shard that the worker expects this server to be.
         config: The run's configuration as the worker knows it; None if it has no replica.
         is_bandwidth_limited: Whether the user has limited the worker's bandwidth.
+        trains_all_batches: Whether the worker's loop cannot skip batches, so that a run that it begins splits no work.
     """
 
     protocol_version: int
@@ -148,6 +149,7 @@ class Hello:
     shard: Shard = Shard()
     config: RunConfig | None = None
     is_bandwidth_limited: bool = False
+    trains_all_batches: bool = False
 
     @property
     def has_model_state(self) -> bool:

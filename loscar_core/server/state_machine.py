@@ -378,6 +378,13 @@ class ServerStateMachine(ServerState):
             self._recover()
         if self.layout is None:
             self.layout = hello.layout
+            # With --steps, the run's length depends on the splitting, so the worker refuses to train instead.
+            if hello.trains_all_batches and self.config.split_work and self.config.steps is None:
+                self.config = replace(self.config, split_work=False)
+                self.warn(
+                    f"the script of worker {hello.name} calls loscar.join itself, so this run does not split its work. "
+                    "Each machine trains all batches of its own loop; use session.slot to give them different batches"
+                )
         if self.terms.on_hello(hello) and self.phase is ServerPhase.SYNCING and self.handler.aggregator is not None:
             self.terms.start_term(self.handler.aggregator.replica)
             for member in self.members.by_peer.values():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from loscar_core.errors import MalformedMessageError, RoundMismatchError, RunFinishedError
+from loscar_core.errors import MalformedMessageError, RoundMismatchError
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.messages import HeartbeatReply, StopRun, Welcome
 
@@ -14,7 +14,6 @@ class JoinedRun:
 
     Args:
         run_id: ID of the run to join, 16 bytes; empty to join any run.
-        finished_run_marker: `RunConfig.end_marker` of a finished run that the worker must not join again; or empty.
 
     Attributes:
         accepts_any_run: Whether the worker may switch to another run as long as it has committed no round.
@@ -24,14 +23,13 @@ class JoinedRun:
         stop_request: The pending request to end the run, or None.
     """
 
-    def __init__(self, run_id: bytes, finished_run_marker: bytes) -> None:
+    def __init__(self, run_id: bytes) -> None:
         self.run_id = run_id
         self.accepts_any_run = not run_id
         self.welcome: Welcome | None = None
         self.config: RunConfig | None = None
         self.initialized = False
         self.stop_request: StopRun | None = None
-        self._finished_run_marker = finished_run_marker
         self._next_config: RunConfig | None = None  # Replaces `config` once the new generation's snapshot has arrived.
 
     @property
@@ -64,15 +62,6 @@ class JoinedRun:
         self.config = self._next_config
         self._next_config = None
         return self.require_config()
-
-    def check_not_finished(self, welcome: Welcome) -> None:
-        """Raise RunFinishedError if the worker already has the final model of the run in `welcome`."""
-        marker = self._finished_run_marker
-        if marker.startswith(welcome.run_id) and welcome.config.end_marker(welcome.run_id) <= marker:
-            name = welcome.config.name or welcome.run_id.hex()
-            error = RunFinishedError(f"run {name} has finished, and this worker already has its final model")
-            error.participated = True
-            raise error
 
     def trusts_config_of(self, welcome: Welcome) -> bool:
         """Return whether the configuration and the run time in `welcome` replace the worker's own.

@@ -97,7 +97,6 @@ class WorkerStateMachine:
         run_id: ID of the run to join, 16 bytes; empty to join any run.
         slot: Worker index to request, or None for any.
         shard: The shard that the server must serve.
-        finished_run_marker: `RunConfig.end_marker` of a finished run that the worker must not join again; or empty.
         sizes: Sizes of the pieces in which a round is sent, which must equal the server's.
 
     Attributes:
@@ -118,7 +117,6 @@ class WorkerStateMachine:
         run_id: bytes = b"",
         slot: int | None = None,
         shard: Shard = Shard(),
-        finished_run_marker: bytes = b"",
         sizes: TransferSizes = TransferSizes(),
         array_pool: ArrayPool | None = None,
     ) -> None:
@@ -137,7 +135,7 @@ class WorkerStateMachine:
         self.open_round: WorkerRound | None = None
         self.bytes_down = 0
         self.membership = Membership(name, incarnation, requested_slot=slot)
-        self.run = JoinedRun(run_id, finished_run_marker)
+        self.run = JoinedRun(run_id)
         self.progress = RunProgress()
         self.builder = ContributionBuilder(layout)
 
@@ -298,7 +296,6 @@ class WorkerStateMachine:
         self.progress.check_term(welcome)
         if welcome.config.shard != self.shard:  # A server without shards accepts every worker, so the worker checks.
             raise RunMismatchError(f"the server is shard {welcome.config.shard} of the run, not {self.shard}")
-        self.run.check_not_finished(welcome)
         self.membership.slot = welcome.slot
         self.progress.on_welcome(welcome, use_run_time=self.run.trusts_config_of(welcome))
         self.run.on_welcome(welcome)

@@ -432,7 +432,7 @@ def test_containers_train_pass_their_probes_and_drain(tmp_path: Path, processes:
     assert worker.wait() == 128 + signal.SIGTERM, worker.err
     server.wait_for_output("loscar-worker-0 left")
     worker = node.start("Job", "loscar-worker", **changes)
-    worker.wait_for_output("resumes from")
+    worker.wait_for_output("joined run")
     # The server's pod is replaced, and the new server resumes the run at the same address.
     server.signal(signal.SIGTERM)
     assert server.wait() == 128 + signal.SIGTERM, server.err

@@ -12,14 +12,12 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-import torch
 from event_log_reader import read_events
 from paths import HARNESS
 from PIL import Image
 from processes import Processes
 from safetensors.numpy import load_file
 
-from loscar._runner.checkpoint import save_worker_checkpoint
 from loscar.tasks.tiny_imagenet import _load_pixels
 from loscar_cli.run_dir.writer import RunDirectory
 from loscar_cli.tls.certificates import create_self_signed_certificate
@@ -50,12 +48,6 @@ def contents(directory: Path) -> dict[str, bytes]:
     return {str(path.relative_to(directory)): path.read_bytes() for path in directory.rglob("*") if path.is_file()}
 
 
-def state(directory: Path) -> None:
-    save_worker_checkpoint(
-        directory / "w.state", {"session": {"live": torch.rand(500)}, "optimizer": {}, "batches": {}}
-    )
-
-
 def model(directory: Path) -> None:
     layout = Layout((TensorSpec("weight", (500,), "float32"),))
     save_model(directory / "m.safetensors", layout, np.random.rand(500).astype(np.float32), np.empty(0, np.float32))
@@ -80,7 +72,7 @@ def status(directory: Path) -> None:
 
 @pytest.mark.parametrize(
     "write",
-    [state, model, results, identity, summary, status],
+    [model, results, identity, summary, status],
     ids=lambda w: w.__name__,
 )
 def test_failed_write_leaves_the_file_unchanged(write: Callable[[Path], None], tmp_path: Path) -> None:
@@ -92,12 +84,6 @@ def test_failed_write_leaves_the_file_unchanged(write: Callable[[Path], None], t
     assert contents(tmp_path) == before
     write(tmp_path)
     assert contents(tmp_path) != before
-
-
-def test_large_checkpoint_reports_the_os_error(tmp_path: Path) -> None:
-    large = {"session": {"live": torch.rand(100_000)}, "optimizer": {}, "batches": {}}
-    with file_size_limit(10_000), pytest.raises(OSError, match="File too large"):
-        save_worker_checkpoint(tmp_path / "w.state", large)
 
 
 def test_memory_mapped_file_is_preallocated(tmp_path: Path) -> None:

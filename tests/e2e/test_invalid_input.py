@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import os
+import re
 import shutil
 import signal
 import socket
@@ -27,6 +28,7 @@ from loscar_cli.run_dir.writer import RunDirectory
 from loscar_core import PROTOCOL_VERSION
 from loscar_core.errors import all_errors
 from loscar_core.worker import state_machine as worker_engine
+from loscar_lab import train_task
 from loscar_proto.rpc.errors import UNTRUSTED_HINT
 
 UNUSED_ADDRESS = "127.0.0.1:1"
@@ -216,23 +218,12 @@ def test_invalid_server_option_is_rejected(run_failing: RunFailing, tmp_path: Pa
 @pytest.mark.parametrize(
     ("options", "message"),
     [
-        ("--partition by-size", "partition must be iid, by-label or dirichlet:ALPHA (finite, above 0), got 'by-size'"),
-        (
-            "--partition dirichlet:-1",
-            "partition must be iid, by-label or dirichlet:ALPHA (finite, above 0), got 'dirichlet:-1'",
-        ),
-        ("--partition by-label", "--partition by-label needs --num-partitions"),
-        ("--num-partitions 4 --slot 4", "there is no slot 4 of 4 workers"),
         ("--slot 1e20", "--slot must be at most 4294967295, got '1e20'"),
         ("--slowdown nan", "--slowdown must be a finite number, got 'nan'"),
         ("--slowdown 0", "--slowdown must be at least 1, got '0'"),
         ("--batch-size 0", "--batch-size must be at least 1, got '0'"),
-        ("--lr -1", "the learning rate must be positive and finite, got -1.0"),
-        ("--device meta", "--device meta: "),
-        ("--device abacus", "--device abacus: "),
         ("--threads 1e9", "--threads must be at most 4096, got '1e9'"),
         ("--seed 1e30", "--seed must be at most"),
-        ("--local-steps 0 --overlap-steps 0", "would average without ever training"),
         (
             "--connect-timeout soon",
             "--connect-timeout must be a duration such as 15ms (units: us, ms, s, m, h or d), got 'soon'",
@@ -241,8 +232,6 @@ def test_invalid_server_option_is_rejected(run_failing: RunFailing, tmp_path: Pa
         ("--run-name=", "--run-name is empty: give a value or omit the option"),
         ("--token-file DIR/accented", "the token must be printable ASCII"),
         ("--save-model DIR", "--save-model DIR cannot be written: it is a directory"),
-        ("--checkpoint DIR/no/x", "--checkpoint DIR/no/x cannot be written: there is no directory DIR/no"),
-        ("--checkpoint DIR/file", "--checkpoint DIR/file is damaged or not a worker's state"),
         ("--tls-ca DIR/no", "--tls-ca DIR/no: No such file"),
         ("--tls-ca DIR/file", "--tls-ca DIR/file contains no PEM certificate"),
     ],
@@ -255,6 +244,25 @@ def test_invalid_worker_option_is_rejected(run_failing: RunFailing, tmp_path: Pa
 
 
 @pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ("--partition by-size", "partition must be iid, by-label or dirichlet:ALPHA (finite, above 0), got 'by-size'"),
+        (
+            "--partition dirichlet:-1",
+            "partition must be iid, by-label or dirichlet:ALPHA (finite, above 0), got 'dirichlet:-1'",
+        ),
+        ("--partition by-label", "--partition by-label needs --num-partitions"),
+        ("--lr -1", "the learning rate must be positive and finite, got -1.0"),
+        ("--device meta", "--device meta: "),
+        ("--device abacus", "--device abacus: "),
+    ],
+)
+def test_task_script_rejects_an_invalid_argument_before_joining(options: str, message: str) -> None:
+    with pytest.raises(loscar.ConfigError, match=re.escape(message)):
+        train_task.main(["--task", "tiny_task:Tiny", *options.split()])
+
+
+@pytest.mark.parametrize(
     ("address", "message"),
     [("here", "server 'here': expected HOST:PORT"), ("127.0.0.1:1;", "server '': expected HOST:PORT"), ("", "empty")],
 )
@@ -264,7 +272,7 @@ def test_invalid_server_address_is_rejected(run_failing: RunFailing, address: st
 
 @pytest.mark.parametrize(
     "command",
-    ["join", "simulate --json", "doctor --json", "run --json", "compare --json", "compare --json --simulate"],
+    ["simulate --json", "doctor --json", "run --json", "compare --json", "compare --json --simulate"],
 )
 @pytest.mark.parametrize(
     ("task", "message"),
@@ -302,8 +310,9 @@ def test_unloadable_task_is_rejected(
 def test_missing_dataset_error_says_where_to_put_it(
     run_failing: RunFailing, tmp_path: Path, task: str, message: str
 ) -> None:
-    for command in (["join", UNUSED_ADDRESS], ["simulate", "--json"]):
-        assert message.replace("DIR", str(tmp_path)) in run_failing(9, *command, "--task", task, "--data-dir", tmp_path)
+    assert message.replace("DIR", str(tmp_path)) in run_failing(
+        9, "simulate", "--json", "--task", task, "--data-dir", tmp_path
+    )
 
 
 def test_unusable_run_directory_is_rejected(
@@ -383,27 +392,47 @@ def test_port_in_use_is_reported(run_failing: RunFailing) -> None:
     assert "Cannot assign requested address" in run_failing(10, "server", "--insecure", "--listen", "192.0.2.1:5000")
 
 
-def worker(server: Server, *options: str, task: str = "tiny_task:Tiny") -> list[str]:
-    return ["join", server.address, "--task", task, "--connect-timeout", "20s", *options]
+def worker(server: Server, *options: str) -> list[str]:
+    return ["join", server.address, "--task", "tiny_task:Tiny", "--connect-timeout", "20s", *options]
 
 
-def test_mismatched_worker_is_rejected(
-    run_failing: RunFailing, processes: Processes, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.mark.parametrize(
+    ("options", "code", "message"),
+    [
+        ("--task digit", 8, "did you mean digits?"),
+        ("--task a9a --data-dir nowhere", 9, "nowhere/a9a is missing; put it there from https://"),
+        ("--num-partitions 4 --slot 4", 3, "there is no slot 4 of 4 workers"),
+        ("--local-steps 0 --overlap-steps 0", 3, "would average without ever training"),
+    ],
+)
+def test_error_in_the_task_script_ends_join(processes: Processes, options: str, code: int, message: str) -> None:
+    join = processes.loscar(*worker(processes.server("--min-workers", "1"), *options.split()))
+    assert join.wait() == code
+    assert message in join.err
+    assert "Traceback" not in join.err
+
+
+def test_mismatched_worker_is_rejected(processes: Processes, monkeypatch: pytest.MonkeyPatch) -> None:
     server = processes.server("--min-workers", "1", "--max-workers", "100")
+
+    def rejection(code: int, task: str = "tiny_task:Tiny", **arguments: object) -> str:
+        with pytest.raises(loscar.LoscarError) as raised:
+            loscar.join(server.address, load_task(task).make_model(0), **arguments)
+        assert raised.value.exit_code == code
+        return str(raised.value)
+
     with loscar.join(server.address, load_task("tiny_task:Tiny").make_model(0), name="first"):
-        assert run_failing(5, *worker(server, task="tiny_task:Other")) == (
+        assert rejection(5, task="tiny_task:Other") == (
             "wrong model: the run's parameters have 0.weight float32[16x12] "
             "where this worker's have 0.weight float32[17x12]"
         )
         other = "00112233445566778899aabbccddeeff"
-        message = f"this server holds run {server.run_id}, not the worker's"
-        assert run_failing(7, *worker(server, "--run-name", other)) == message
-        assert run_failing(3, *worker(server, "--slot", "5000")) == "--slot 5000 is outside 0..99"
-        assert "a worker's name must be 1 to 200 printable" in run_failing(3, *worker(server, "--name", "x" * 201))
+        assert rejection(7, run_name=other) == f"this server holds run {server.run_id}, not the worker's"
+        assert rejection(3, slot=5000) == "--slot 5000 is outside 0..99"
+        assert "a worker's name must be 1 to 200 printable" in rejection(3, name="x" * 201)
         with monkeypatch.context() as patch:
             patch.setattr(worker_engine, "PROTOCOL_VERSION", 99)
-            assert run_failing(6, *worker(server)) == f"the worker speaks protocol 99, this server {PROTOCOL_VERSION}"
+            assert rejection(6) == f"the worker speaks protocol 99, this server {PROTOCOL_VERSION}"
         reply = status_of(server.address)
         assert reply.phase == "running"
         assert [m.name for m in reply.members] == ["first"]

@@ -70,7 +70,7 @@ def scraped_run(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ScrapedRun
             processes.loscar("join", *flags, "--name", f"w{i}", "--output", str(directory), *METRICS) for i in (0, 1)
         ]
         worker_addresses = [metrics_of_worker(worker) for worker in workers]
-        for worker in worker_addresses:  # Workers serve metrics before the run starts.
+        for worker in worker_addresses:
             check_conventions(scrape(worker))
 
         def merged() -> list[Scrape] | None:

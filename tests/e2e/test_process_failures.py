@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import json
-import shutil
+import os
 import signal
 import socket
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +20,8 @@ from processes import Process, Processes, alive, departures, descendants, free_a
 
 import loscar
 from loscar.tasks import load_task
+from loscar_cli.run_dir.reader import read_statuses
+from loscar_core.errors import WorkerFailedError
 
 pytestmark = pytest.mark.timeout(120)
 
@@ -122,8 +124,10 @@ def test_run_exits_with_the_code_of_its_failed_worker(processes: Processes, tmp_
     children = [child for run in runs for child in wait_for_children(run, 2)]
     assert [run.wait() for run in runs] == [9, 3]
     causes = [run.err.splitlines()[-2] for run in runs]
-    assert causes[0].startswith(f"loscar: w0 exited with status 9: {tmp_path}/a9a is missing; put it there from ")
-    assert causes[1].startswith("loscar: w0 exited with status 3: --device abacus: ")
+    assert causes[0].startswith(
+        f"loscar: worker w0 exited with status 9: {tmp_path}/a9a is missing; put it there from "
+    )
+    assert causes[1].startswith("loscar: worker w0 exited with status 3: --device abacus: ")
     for run in runs:
         assert run.out == ""
         assert "Traceback" not in run.err
@@ -174,8 +178,8 @@ def test_run_survives_a_killed_worker_and_leaves_no_processes_when_killed(proces
     run = start_run(processes, tmp_path / "out", "--workers", "2", "--duration", "10m", "--eval-every", "5")
     run.wait_for_output("the run is running")
     children = wait_for_children(run, 4)
-    next(c for c in children if "join" in c.cmdline()).kill()
-    run.wait_for_output("was killed by signal 9: ")
+    next(c for c in children if "loscar_lab.train_task" in c.cmdline()).kill()
+    run.wait_for_output("exited with status 137; see ")
     metrics = tmp_path / "out" / "metrics.jsonl"
 
     def last() -> dict[str, Any]:
@@ -193,6 +197,18 @@ def test_run_survives_a_killed_worker_and_leaves_no_processes_when_killed(proces
     wait_until(lambda: all_exited(children), "no process is left behind")
 
 
+@pytest.mark.slow
+def test_run_restarts_a_killed_server_and_fails_without_workers(processes: Processes, tmp_path: Path) -> None:
+    run = start_run(processes, tmp_path, "--workers", "1", "--duration", "10m")
+    wait_until((tmp_path / "workers" / "w0.rounds.jsonl").exists, "a round is merged")
+    server, script = sorted(wait_for_children(run, 2), key=lambda child: "server" not in child.cmdline())
+    server.kill()
+    wait_until(lambda: any(s.term > 1 and s.phase == "running" for s in read_statuses(tmp_path)), "the run continues")
+    script.kill()
+    assert run.wait() == WorkerFailedError.exit_code
+    assert "no worker is left: worker w0 exited with status 137" in run.err
+
+
 # --- Standalone servers and workers ---
 
 
@@ -204,10 +220,8 @@ def test_run_continues_as_workers_leave_for_different_reasons(processes: Process
         *run, "--recovery-timeout", "0s"
     )  # The end of the run does not wait for the killed worker.
     result = tmp_path / "workers" / "stay.json"
-    state = tmp_path / "soon gone" / "state"
-    state.parent.mkdir()
     signaled = [
-        worker(processes, server.address, "--name", "term", "--checkpoint", str(state)),
+        worker(processes, server.address, "--name", "term"),
         worker(processes, server.address, "--name", "int"),
     ]
     killed = worker(processes, server.address, "--name", "kill")
@@ -216,16 +230,13 @@ def test_run_continues_as_workers_leave_for_different_reasons(processes: Process
     assert diverging.wait() == 13
     assert departures(server, "nan")[-1].reason == "failed"
     assert "not finite" in departures(server, "nan")[-1].detail
-    shutil.rmtree(state.parent)
     signaled[0].signal(signal.SIGTERM)
     signaled[1].signal(signal.SIGINT)
-    assert [w.wait() for w in signaled] == [0, 0]
+    assert [w.wait() for w in signaled] == [143, 130]
     for process, name in zip(signaled, ("term", "int"), strict=True):
         assert departures(server, name)[-1].reason == "left"
         assert process.out == ""
-        assert process.err.count("leaving after this step; once more to stop at once\n") == 1
-    assert f"--checkpoint {state} cannot be written" in signaled[0].err
-    killed.signal(signal.SIGKILL)
+    os.killpg(killed.pid, signal.SIGKILL)
     assert departures(server, "kill")[-1].reason == "stream-closed"
     wait_for_rounds(server.address)
     assert [m.name for m in status_of(server.address).members] == ["stay"]
@@ -238,17 +249,22 @@ def test_run_continues_as_workers_leave_for_different_reasons(processes: Process
 
 
 def test_second_signal_stops_a_server_and_a_worker_immediately(processes: Processes) -> None:
-    """Neither can shut down gracefully: the worker is in a ten-minute step, and the server is waiting for a worker."""
+    """Neither can shut down gracefully: both wait for a round to which another worker never contributes."""
     server = processes.server("--min-workers", "2", "--round-timeout", "10m", "--local-steps", "1")
-    slow = worker(processes, server.address, "--step-time", "10m", "--name", "slow")
+    slow = worker(processes, server.address, "--name", "slow")
     with loscar.join(server.address, load_task("tiny_task:Tiny").make_model(0), name="idle") as session:
         wait_until(lambda: status_of(server.address).phase == "running", "the run starts")
-        slow.wait_for_output("joined run")
-        slow.signal(signal.SIGTERM)
-        slow.wait_for_output("leaving after this step; once more to stop at once")
-        assert slow.popen.poll() is None
-        slow.signal(signal.SIGTERM)
-        assert slow.wait() == 143
+        wait_until(lambda: any(member.steps for member in status_of(server.address).members), "the worker trains")
+        (script,) = descendants(slow.pid)
+
+        def interrupt() -> bool:
+            with suppress(psutil.NoSuchProcess):
+                script.send_signal(signal.SIGINT)
+            return not alive(script)
+
+        wait_until(interrupt, "the script exits")
+        assert slow.wait() == 130
+        assert "could not be sent within" not in slow.err
         server.end_run()
         server.wait_for_output("ending the run; press Ctrl+C again to pause it instead")
         assert server.popen.poll() is None
@@ -263,7 +279,7 @@ def test_worker_waiting_for_the_run_to_start_leaves_immediately(processes: Proce
     server = processes.server("--min-workers", "2")
     waiting = worker(processes, server.address, "--name", "alone")
     wait_until(lambda: [m.name for m in status_of(server.address).members] == ["alone"], "the worker joins")
-    waiting.signal(signal.SIGINT)
+    os.killpg(waiting.pid, signal.SIGINT)
     assert waiting.wait() == 130
     assert departures(server, "alone")[-1].reason == "left"
     server.signal(signal.SIGINT)
@@ -277,7 +293,7 @@ def test_worker_interrupted_before_its_welcome_leaves_cleanly(processes: Process
     with closing(SwitchableProxy(server.address, "rtt=2s")) as gate:
         waiting = worker(processes, gate.address, "--name", "alone")
         wait_until(lambda: [m.name for m in status_of(server.address).members] == ["alone"], "the hello arrives")
-        waiting.signal(signal.SIGINT)
+        os.killpg(waiting.pid, signal.SIGINT)
         assert waiting.wait() == 130
         assert departures(server, "alone")[-1].reason == "left"
 

@@ -11,7 +11,6 @@ from processes import Process, Processes, Server, free_address
 from safetensors.numpy import load_file
 
 from loscar_core.errors import RunFinishedError
-from loscar_proto.formats.model_file import read_end_marker
 
 
 class Deployment:
@@ -31,34 +30,9 @@ class Deployment:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("option", ["--save-model", "--checkpoint"])
-def test_finished_run_stays_finished_after_a_restart(processes: Processes, tmp_path: Path, option: str) -> None:
-    file = tmp_path / "kept"
-    deployment = Deployment(processes, option, str(file))
-    first, worker = deployment.server(), deployment.worker()
-    assert worker.wait() == 0, worker.err
-    content = file.read_bytes()
-    first.signal(signal.SIGKILL)
-    first.wait()
-    second, restarted = deployment.server(), deployment.worker()
-    assert restarted.wait() == 0, restarted.err
-    assert f"already has its final model; {file} is left unchanged" in restarted.err
-    second.signal(signal.SIGKILL)
-    second.wait()
-    alone = deployment.worker("--run-name", "mine")
-    assert alone.wait() == 0, "the worker must exit without contacting a server"
-    assert f"this run has finished and this worker already has its final model; {file} is left unchanged" in alone.err
-    assert file.read_bytes() == content
-    if option == "--save-model":
-        assert read_end_marker(file) == first.run_id
-
-
-@pytest.mark.slow
 def test_server_resuming_a_finished_run_serves_its_model(processes: Processes, tmp_path: Path) -> None:
     """The run directory is already complete, which must not be an error."""
-    deployment = Deployment(
-        processes, "--save-model", str(tmp_path / "model.safetensors"), "--output", str(tmp_path / "out")
-    )
+    deployment = Deployment(processes, "--save-model", str(tmp_path / "model.safetensors"), "--run-name", "mine")
     options = ["--checkpoint-dir", str(tmp_path / "checkpoints"), "--resume", "--output", str(tmp_path / "out")]
     for _ in range(2):
         server, worker = deployment.server(*options), deployment.worker()

@@ -203,19 +203,8 @@ def test_rollback_wins_over_live_and_returning_workers(
 def test_finished_run_is_extended_only_by_a_higher_limit(
     run: Checkpointed, processes: Processes, tmp_path: Path
 ) -> None:
-    model, state = tmp_path / "model.safetensors", tmp_path / "worker.state"
-    worker = [
-        "join",
-        "--task",
-        "digits",
-        run.address,
-        "--run-name",
-        "mine",
-        "--save-model",
-        str(model),
-        "--checkpoint",
-        str(state),
-    ]
+    model = tmp_path / "model.safetensors"
+    worker = ["join", "--task", "digits", run.address, "--run-name", "mine", "--save-model", str(model)]
     run.restart("--rounds", "3")
     assert processes.loscar(*worker).wait() == 0
     first = load_file(model)
@@ -249,28 +238,6 @@ def test_run_that_is_stopped_without_workers_stays_finished(run: Checkpointed) -
     server.wait_for_output("so this server only serves its model")
     # A server announces the end only after it has saved it.
     wait_until(lambda: status_of(run.address).phase == "finished", "the restarted server's status")
-
-
-def test_worker_options_that_differ_from_its_saved_state_are_applied_or_reported(
-    processes: Processes, tmp_path: Path
-) -> None:
-    server, state = processes.server("--min-workers", "1"), tmp_path / "worker.state"
-    for flags in (["--name", "old", "--lr", "0.1"], ["--name", "new", "--lr", "0.001", "--seed", "1"]):
-        worker = processes.loscar(
-            "join",
-            "--task",
-            "digits",
-            server.address,
-            "--checkpoint",
-            str(state),
-            *flags,
-        )
-        worker.wait_for_output("joined run")
-        worker.signal(signal.SIGTERM)
-        assert worker.wait() == 0, worker.err
-    assert torch.load(state)["optimizer"]["param_groups"][0]["lr"] == 0.001
-    for line in ("--lr changes from 0.1 in the saved state to 0.001", "ignoring name 'new'", "this worker --seed 1"):
-        assert line in worker.err
 
 
 @pytest.mark.parametrize("num_written", [30, 1000, 40_000])

@@ -78,7 +78,7 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Run]:
 def test_run_directory_is_complete(run: Run) -> None:
     names = {str(p.relative_to(run.directory)) for p in run.directory.rglob("*") if p.is_file()}
     expected = {"config.toml", "metrics.jsonl", "model.safetensors", "summary.json"}
-    expected |= {f"logs/{name}.{kind}" for name in ("server", "w0", "w1") for kind in ("log", "toml")}
+    expected |= {f"logs/{name}" for name in ("server.log", "server.toml", "w0.log", "w1.log")}
     expected |= {f"workers/w{i}{suffix}" for i in (0, 1) for suffix in (".json", ".rounds.jsonl")}
     assert names == expected
     config = tomllib.loads((run.directory / "config.toml").read_text())

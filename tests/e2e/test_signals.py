@@ -12,13 +12,11 @@ from pathlib import Path
 
 import pytest
 from paths import HARNESS
-from processes import DEADLINE_S, Processes, wait_until
+from processes import DEADLINE_S, Processes, departures, status_of, wait_until
 
 from loscar_proto.system.signals import ShutdownSignalHandler
 
 TINY = ["--task", "tiny_task:Tiny", "--step-time", "2ms"]
-SIGNALS = ["SIGINT", "SIGTERM", "SIGHUP", "SIGQUIT", "SIGUSR1", "SIGUSR2", "SIGXCPU", "SIGPWR"]
-KNOWN = [getattr(signal, name) for name in SIGNALS if hasattr(signal, name)]
 
 
 @pytest.fixture
@@ -28,24 +26,6 @@ def broken_pipe() -> Iterator[int]:
     os.close(reader)
     yield writer
     os.close(writer)
-
-
-def test_worker_saves_a_checkpoint_on_every_shutdown_signal(processes: Processes, tmp_path: Path) -> None:
-    server = processes.server("--min-workers", str(len(KNOWN)), "--density", "0.5")
-    states = {number: tmp_path / f"{number.name}.state" for number in KNOWN}
-    workers = {
-        number: processes.loscar(
-            *("join", server.address, *TINY, "--name", number.name),
-            *("--checkpoint", str(state), "--checkpoint-every", "1h"),
-            cwd=HARNESS,
-        )
-        for number, state in states.items()
-    }
-    for number, worker in workers.items():
-        worker.wait_for_output("joined run")
-        worker.signal(number)
-    assert {number.name: worker.wait() for number, worker in workers.items()} == dict.fromkeys(SIGNALS, 0)
-    assert [number for number, state in states.items() if not state.exists()] == []
 
 
 @pytest.mark.parametrize("number", [signal.SIGHUP, signal.SIGUSR2])
@@ -59,21 +39,12 @@ def test_server_pauses_on_other_shutdown_signals(processes: Processes, number: s
 @pytest.mark.slow
 def test_processes_survive_a_closed_log_pipe(processes: Processes, tmp_path: Path, broken_pipe: int) -> None:
     """This happens with `2>&1 | tee log` after tee has exited, or when the terminal is closed."""
-    state, directory = tmp_path / "w.state", tmp_path / "run"
+    directory = tmp_path / "run"
     server = processes.server("--min-workers", "1", "--density", "0.5")
     common = {"cwd": HARNESS, "stdin": subprocess.DEVNULL, "stdout": broken_pipe, "stderr": broken_pipe}
     loscar = [sys.executable, "-m", "loscar_cli"]
     worker = subprocess.Popen(
-        [
-            *loscar,
-            "join",
-            server.address,
-            *TINY,
-            "--checkpoint",
-            str(state),
-            "--checkpoint-every",
-            "100ms",
-        ],
+        [*loscar, "join", server.address, *TINY, "--name", "w"],
         **common,  # type: ignore[call-overload]
     )
     run = subprocess.Popen(
@@ -81,14 +52,13 @@ def test_processes_survive_a_closed_log_pipe(processes: Processes, tmp_path: Pat
         **common,  # type: ignore[call-overload]
     )
     try:
-        wait_until(state.exists, "the worker trains")
-        state.unlink()
+        wait_until(lambda: status_of(server.address).round > 2, "the worker trains")
         worker.send_signal(signal.SIGHUP)
         metrics = directory / "metrics.jsonl"
         wait_until(lambda: metrics.exists() and '"phase":"running"' in metrics.read_text(), "the run starts")
         run.send_signal(signal.SIGHUP)
-        assert worker.wait(DEADLINE_S) == 0
-        assert state.exists()
+        assert worker.wait(DEADLINE_S) == 128 + signal.SIGHUP
+        assert departures(server, "w")[-1].reason == "left"
         assert run.wait(DEADLINE_S) == 0
     finally:
         for process in (worker, run):

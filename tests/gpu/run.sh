@@ -12,7 +12,7 @@ if [ -d wheels ]; then
         loscar -r tests/gpu/requirements.txt
     python=.venv/bin/python
 fi
-device=$("$python" -c 'from loscar._runner.process import choose_device; print(choose_device("auto"))')
+device=$("$python" -c 'from loscar_lab.trainer import choose_device; print(choose_device("auto"))')
 if [ "$device" = cpu ]; then
     echo "PyTorch finds no GPU here" >&2
     exit 2

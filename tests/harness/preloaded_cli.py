@@ -26,7 +26,7 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 MODULES = (
-    *("loscar._runner.process", "loscar.metrics", "loscar.optim.mixvr", "loscar.tasks.registry"),
+    *("loscar_lab.train_task", "loscar.metrics", "loscar.optim.mixvr", "loscar.tasks.registry"),
     *("loscar_server.process", "loscar_server.metrics", "loscar_lab.demo.local", "loscar_cli.monitor.display"),
     *("loscar_cli.monitor.dashboard.app", "loscar_cli.monitor.prometheus", "torch.optim", "uvloop"),
     *("loscar_cli.main", "loscar_cli.commands.server", "loscar_cli.commands.join", "numpy.random", "threadpoolctl"),

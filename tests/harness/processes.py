@@ -18,6 +18,7 @@ from typing import Any, TypeVar
 
 import grpc
 import psutil
+from paths import HARNESS
 from preloaded_cli import ForkedCommand
 
 from loscar_core.server.status import DepartureStatus, RunStatus
@@ -192,8 +193,10 @@ class Processes:
 
     def loscar(self, *arguments: str, cwd: Path | None = None, **environment: str) -> Process:
         """Start `loscar` with the given arguments."""
-        if "--" in arguments:  # A worker with a command writes the final model into its working directory.
-            cwd = cwd or self._directory
+        if arguments[:1] in (("join",), ("launch",)) and cwd in (None, HARNESS):
+            # A worker writes the final model into its working directory, but its task must remain importable.
+            cwd = self._directory
+            environment.setdefault("PYTHONPATH", str(HARNESS))
         return self._start(Process, [sys.executable, "-m", "loscar_cli", *arguments], cwd, environment)
 
     def shell(self, text: str, cwd: Path | None = None, **environment: str) -> Process:

@@ -18,9 +18,9 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel as Ddp
 
 import loscar
-from loscar._runner.process import choose_device
 from loscar.metrics import WorkerMetrics
 from loscar.optim.mixvr import LossClosure, MixVR
+from loscar_lab.trainer import choose_device
 
 RANK = int(os.environ.get("RANK", 0))
 DEVICE = choose_device("auto")

@@ -30,12 +30,6 @@ class PlainSgd:
         for p in self._parameters:
             p.grad = None
 
-    def state_dict(self) -> dict[str, Any]:
-        return {}
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        assert state == {}
-
 
 class Tiny(Task):
     """Classification of 12-dimensional inputs into three classes."""

@@ -154,13 +154,10 @@ def test_command_without_training_and_misplaced_options_are_rejected(processes: 
     assert "no PyTorch optimizer has taken a step" in idle.err
     wrong = processes.loscar("join", "--lr", "0.1", "--", "true")
     assert wrong.wait() == ConfigError.exit_code
-    assert "--lr applies only to a task" in wrong.err
-    alone = processes.loscar("join", "--exit-on-finish")
-    assert alone.wait() == ConfigError.exit_code
-    assert "--exit-on-finish applies only to a command" in alone.err
+    assert "--lr is a script's argument" in wrong.err
     unused = processes.loscar("join", "--download", "--", "true")
     assert unused.wait() == ConfigError.exit_code
-    assert "--download applies only to a task" in unused.err
+    assert "--download is a script's argument" in unused.err
     missing = processes.loscar("join", server.address, "--", "no-such-program")
     assert missing.wait() == ConfigError.exit_code
     assert "no-such-program" in missing.err
@@ -428,7 +425,7 @@ def test_attach_rejects_unsupported_loops(train: object, message: str) -> None:
 
 EXIT_PROBE = """
 import multiprocessing, sys, threading
-from loscar._attach.exit_status import ExitWatcher
+from loscar._attach.script_process import ExitWatcher
 
 watcher = ExitWatcher()
 threading._register_atexit(lambda: print("failed" if watcher.find_failure() else "succeeded", flush=True))

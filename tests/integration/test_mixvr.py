@@ -283,17 +283,15 @@ def test_real_workers_lose_one_and_end_with_one_model(processes: Processes, tmp_
 
 
 @pytest.mark.slow
-def test_task_worker_resumes_from_its_checkpoint(processes: Processes, tmp_path: Path) -> None:
-    """The saved state has MixVR's buffers, which the worker must add before it can ask the server."""
+def test_terminated_task_worker_can_join_again(processes: Processes) -> None:
     server = processes.server("--method", "mixvr:budget=4,schedule=fixed", "--min-workers", "1")
-    flags = ("--task", "tiny_task:Tiny", "--name", "w", "--step-time", "10ms", "--checkpoint", str(tmp_path / "w.pt"))
+    flags = ("--task", "tiny_task:Tiny", "--name", "w", "--step-time", "10ms")
     for _ in range(2):
         goal = status_of(server.address).round + 10
         worker = processes.loscar("join", server.address, *flags, cwd=HARNESS)
         wait_until(lambda goal=goal: status_of(server.address).round >= goal, "rounds advance")
         worker.signal(signal.SIGTERM)
-        assert worker.wait() == 0, worker.err
-    assert "resumes from" in worker.err
+        assert worker.wait() == 128 + signal.SIGTERM, worker.err
 
 
 class Quadratic:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import re
-import signal
 import sys
 from importlib.util import find_spec
 from pathlib import Path
@@ -13,36 +12,11 @@ from typing import Any
 import pytest
 import torch
 from paths import HARNESS
-from processes import Process, Processes, descendants, kill_tree, status_of, wait_until
-from safetensors.numpy import load_file
+from processes import Processes, descendants, kill_tree, status_of, wait_until
 
 from loscar import _shared_paths
 from loscar_proto.system import claims
 from loscar_proto.system.atomic_files import open_atomic
-
-
-def test_tasks_with_one_checkpoint_path_resume_as_themselves(processes: Processes, tmp_path: Path) -> None:
-    server = processes.server("--min-workers", "1")
-    directory = tmp_path / "shared"
-    directory.mkdir()
-
-    def start(name: str) -> Process:
-        flags = ["--task", "steady_task:Steady", "--step-time", "20ms", server.address, "--name", name]
-        flags += ["--checkpoint", str(directory / "state.pt"), "--save-model", str(directory / "model.safetensors")]
-        worker = processes.loscar("join", *flags, cwd=HARNESS, TRACE=str(tmp_path / "trace"))
-        worker.wait_for_output("joined run")
-        return worker
-
-    workers = [start("a"), start("b")]
-    for worker in workers:
-        worker.signal(signal.SIGTERM)
-    assert [worker.wait() for worker in workers] == [0, 0]
-    workers = [start("b"), start("a")]
-    assert f"b resumes from {directory / 'state.worker-b.pt'}" in workers[0].err
-    assert f"a resumes from {directory / 'state.pt'}" in workers[1].err
-    server.end_run()
-    assert [worker.wait() for worker in workers] == [0, 0]
-    assert load_file(directory / "model.safetensors")
 
 
 def test_simultaneous_writers_of_a_shared_file_both_succeed(tmp_path: Path) -> None:

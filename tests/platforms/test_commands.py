@@ -181,14 +181,15 @@ class Interrupted(Tiny):
 """
 
 
-def test_interrupted_worker_resumes_from_its_checkpoint_until_the_run_is_stopped(machine: Machine) -> None:
+def test_interrupted_worker_joins_again_until_the_run_is_stopped(machine: Machine) -> None:
     _, url = start_server(machine, "--min-workers", "1")
     (machine.directory / "interrupted.py").write_text(INTERRUPTED_TASK, encoding="utf-8")
-    worker = ("join", url, "--checkpoint", "state.pt", "--save-model", "model.safetensors", "--task")
-    assert "leaving after this step" in finish(machine.loscar(*worker, "interrupted:Interrupted")).err
+    worker = ("join", url, "--save-model", "model.safetensors", "--task")
+    assert machine.loscar(*worker, "interrupted:Interrupted").wait(DEADLINE_S) != 0
+    assert [left["reason"] for left in json.loads(machine.run("status", url, "--json"))["departures"]] == ["left"]
 
     resumed = machine.loscar(*worker, "tiny_task:Tiny", "--step-time", "5ms")
-    resumed.wait_for_output("resumes from state.pt after 20 steps", DEADLINE_S)
+    resumed.wait_for_output("joined run", DEADLINE_S)
     invited = json.loads(machine.run("invite", "credentials", "--name", "anna", "--allow-stop", "--json"))["join"]
     assert all(check["state"] == "ok" for check in json.loads(machine.run("doctor", invited, "--json")))
     machine.run("stop", invited)

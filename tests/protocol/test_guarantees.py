@@ -20,7 +20,6 @@ from small_sizes import POLICY_SIZES
 from torch.nn.utils import parameters_to_vector
 from unstable_links import UnstableLinks
 
-from loscar._runner.trainer import Trainer
 from loscar._sync import model_sync
 from loscar._sync.communicator import Communicator
 from loscar.tasks.partition import BatchIterator, partition
@@ -42,6 +41,7 @@ from loscar_core.worker.sync_schedule import SyncSchedule
 from loscar_lab.commands.simulate import simulation_plan
 from loscar_lab.simulator.result import SimulatedMerge
 from loscar_lab.simulator.simulator import Simulation, SimulationPlan, SimulationResult
+from loscar_lab.trainer import Trainer
 
 Patch = pytest.MonkeyPatch
 MAX_SEEDS = 12

@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import os
 from importlib import import_module
+from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any
 
 from loscar_core.errors import (
@@ -47,6 +48,10 @@ from loscar_core.errors import (
 # Set before gRPC is imported: with its fork support, forked DataLoader workers sometimes crash while a stream is
 # open. They never use the stream, so gRPC does not need the support.
 os.environ.setdefault("GRPC_ENABLE_FORK_SUPPORT", "0")
+
+# Under `loscar launch`, importing torch imports this package's modules, which fails if one of them is the importer.
+if "LOSCAR_ATTACH" in os.environ and find_spec("torch") is not None:
+    import_module("torch")
 
 if TYPE_CHECKING:
     from loscar._attach.attach import attach

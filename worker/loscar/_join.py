@@ -9,10 +9,12 @@ import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
+from functools import wraps
+from inspect import signature
 from itertools import count
 from numbers import Integral, Real
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple, ParamSpec
 from weakref import ref
 
 from torch import nn
@@ -55,25 +57,55 @@ _default_names: dict[tuple[str, str], Callable[[], Session | None] | None] = {}
 
 _default_names_lock = threading.Lock()
 
-_internal_options: ContextVar[tuple[SyncObserver | None, bytes]] = ContextVar("internal_options", default=(None, b""))
+P = ParamSpec("P")
+JoinInterceptor = Callable[[Callable[..., Session], dict[str, Any]], Session]
+"""Receives the function that joins and the caller's arguments by name, and returns the session."""
+
+_interceptor: JoinInterceptor | None = None
+
+
+class _InternalOptions(NamedTuple):
+    """Options of `join` that are not part of the public API.
+
+    Attributes:
+        observer: Receives the worker's uploads and merges, for example to write an audit log.
+        trains_all_batches: Whether to tell the server that this worker cannot split work.
+    """
+
+    observer: SyncObserver | None = None
+    trains_all_batches: bool = False
+
+
+_internal_options: ContextVar[_InternalOptions] = ContextVar("internal_options")
 
 
 @contextmanager
-def internal_join_options(*, observer: SyncObserver | None = None, seen_end_marker: bytes = b"") -> Iterator[None]:
-    """Apply options that are not part of the public API to the calls of `join` that this thread makes in the block.
-
-    Args:
-        observer: Receives the worker's uploads and merges, for example to write an audit log.
-        seen_end_marker: End marker of a finished run whose final model this worker already has.
-    """
-    token = _internal_options.set((observer, seen_end_marker))
+def internal_join_options(**options: Any) -> Iterator[None]:
+    """Set fields of `_InternalOptions` for the calls of `join` that this thread makes in the block."""
+    token = _internal_options.set(_internal_options.get(_InternalOptions())._replace(**options))
     try:
         yield
     finally:
         _internal_options.reset(token)
 
 
-def default_name() -> str:
+def intercept_joins(interceptor: JoinInterceptor) -> None:
+    """Pass all later calls of `join` in this process to `interceptor`."""
+    global _interceptor
+    _interceptor = interceptor
+
+
+def _interceptable(function: Callable[P, Session]) -> Callable[P, Session]:
+    @wraps(function)
+    def call(*args: P.args, **kwargs: P.kwargs) -> Session:
+        if _interceptor is None:
+            return function(*args, **kwargs)
+        return _interceptor(function, signature(function).bind(*args, **kwargs).arguments)
+
+    return call
+
+
+def _default_name() -> str:
     """Return a worker name made of the host name and the process ID."""
     return f"{socket.gethostname()}-{os.getpid()}"
 
@@ -85,7 +117,7 @@ def _reserve_default_name(servers: str) -> str:
     """
     with _default_names_lock:
         for number in count(1):
-            name = default_name() if number == 1 else f"{default_name()}-{number}"
+            name = _default_name() if number == 1 else f"{_default_name()}-{number}"
             reference = _default_names.get((servers, name), lambda: None)
             if reference is None:
                 continue
@@ -108,7 +140,9 @@ def _check_types(**arguments: tuple[object, Any]) -> None:
             raise ConfigError(f"{name} must be of type {getattr(expected, '__name__', expected)}, got {value!r}")
 
 
-def _make_connection_options(addresses: Sequence[str], network: NetworkOptions) -> list[ConnectionOptions]:
+def _make_connection_options(
+    addresses: Sequence[str], network: NetworkOptions, *, trains_all_batches: bool
+) -> list[ConnectionOptions]:
     """Return the options for the connection to each address. Raises ConfigError if `network` is invalid or unsafe."""
     _check_types(
         token=(network.token, str | None),
@@ -125,11 +159,14 @@ def _make_connection_options(addresses: Sequence[str], network: NetworkOptions) 
     for address in addresses:
         check_client_security(address, security)
     return [
-        ConnectionOptions(address, security, network.connect_timeout_s, network.server_timeout_s, bandwidth)
+        ConnectionOptions(
+            address, security, network.connect_timeout_s, network.server_timeout_s, bandwidth, trains_all_batches
+        )
         for address in addresses
     ]
 
 
+@_interceptable
 def join(
     servers: str | None,
     model: nn.Module,
@@ -154,6 +191,9 @@ def join(
 
     The model receives the run's current weights, and its parameters become views into a flat tensor until the session
     is closed. Move or cast the model before this call, never after it. The optimizer may be created before or after.
+
+    Under `loscar launch` and `loscar join`, that command selects the run and the worker's name, and the options on its
+    command line take precedence over these arguments.
 
     Args:
         servers: "HOST:PORT" or a join URL, as the server prints it. If the model is split into shards, list their
@@ -224,21 +264,21 @@ def join(
     run_id = run_id_from_name(run_name) if run_name else b""  # An empty ID accepts any run.
     addresses = parse_servers(servers)
     network = network or NetworkOptions()
-    connection_options = _make_connection_options(addresses, network)
+    internal = _internal_options.get(_InternalOptions())
+    connection_options = _make_connection_options(addresses, network, trains_all_batches=internal.trains_all_batches)
     if optimizer is not None:
         _check_optimizer(optimizer, model)
     overrides = SyncScheduleOverrides(local_steps, sync_interval_s, overlap_steps)
     make_sync_schedule(overrides, 1, 1.0, None, 0.0)  # Validates the overrides before connecting.
-    observer, seen_end_marker = _internal_options.get()
 
     def make_servers() -> ServerGroup:
         """Create the worker's side of the run. With several ranks, only rank 0 calls this."""
         incarnation = make_incarnation_id(os.urandom(16))
-        identity: dict[str, Any] = {"run_id": run_id, "slot": slot, "finished_run_marker": seen_end_marker}
+        identity: dict[str, Any] = {"run_id": run_id, "slot": slot}
         identity |= {"name": worker_name, "incarnation": incarnation}
         if MemoryPolicy.for_model(flat_model.layout.num_parameters).compiles_codecs:
             load_kernels()
-        return make_server_group(flat_model, identity, connection_options, on_round, observer)
+        return make_server_group(flat_model, identity, connection_options, on_round, internal.observer)
 
     servers_key = repr(addresses)
     worker_name = _reserve_default_name(servers_key) if name is None else name

@@ -26,30 +26,13 @@ WORKER_DIR_PREFIX = "_worker-"
 """Start of the name of a worker's subdirectory. With the underscore, Transformers does not upload it to the Hub."""
 
 
-def claim_file(path: Path, name: str | None) -> Path:
-    """Return `path`, or a file such as `state.worker-2.pt` if another worker uses it. `name` is the worker's."""
-    return _claim_first_free(
-        path,
-        name,
-        lambda label: path.with_stem(f"{path.stem}.worker-{label}"),
-        lambda file: try_claim(file.parent, file.name),
-    )
-
-
 def claim_directory(path: Path, name: str | None, file_pattern: str = "") -> Path:
     """Return `path`, or a subdirectory such as `_worker-2` if another worker writes the same `file_pattern` there."""
-    return _claim_first_free(
-        path, name, lambda label: path / (WORKER_DIR_PREFIX + label), lambda free: try_claim(free, file_pattern)
-    )
-
-
-def _claim_first_free(
-    path: Path, name: str | None, variant: Callable[[str], Path], claim: Callable[[Path], bool]
-) -> Path:
-    named = [variant(quote(name, safe=""))] if name else []
+    named = [path / (WORKER_DIR_PREFIX + quote(name, safe=""))] if name else []
+    numbered = (path / f"{WORKER_DIR_PREFIX}{number}" for number in count(2))
     # A named worker returns to its earlier path, even if it restarts before the owner of `path`.
-    candidates = chain(filter(Path.exists, named), [path], named, (variant(str(number)) for number in count(2)))
-    claimed = next(filter(claim, candidates))
+    candidates = chain(filter(Path.exists, named), [path], named, numbered)
+    claimed = next(candidate for candidate in candidates if try_claim(candidate, file_pattern))
     if claimed != path:
         log.warning("several workers use %s, so this worker saves to %s", path, claimed)
     return claimed

@@ -14,7 +14,7 @@ import math
 import os
 import time
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from types import TracebackType
 from typing import Any, TypeVar
 
@@ -75,6 +75,7 @@ class SessionInternals:
         on_final_model: Called when the model has received its final values, and again before `close` frees their copy.
         should_stop_waiting: Ends the wait in `finish` if it returns True.
         is_in_block: Whether a `with` block will close the session.
+        step_listeners: Called after each computed step with its seconds, excluding synchronization and waits.
     """
 
     flat_model: FlatModel
@@ -85,6 +86,7 @@ class SessionInternals:
     on_final_model: Callable[[], None] = lambda: None
     should_stop_waiting: Callable[[], bool] = lambda: False
     is_in_block: bool = False
+    step_listeners: list[Callable[[float], None]] = field(default_factory=list)
 
 
 class Session:
@@ -165,6 +167,7 @@ class Session:
         # handlers run in reverse order, so this one runs before the I/O thread stops.
         atexit.register(self._disconnect)
         self._watch_loop(optimizer, project)
+        self._step_started_s = time.perf_counter()
 
     def _watch_loop(self, optimizer: Optimizer | None, project: Callable[[], object] | None) -> None:
         """Start all observers of the training loop. They see each optimizer step in this order."""
@@ -347,6 +350,7 @@ class Session:
             self._servers.request_round()
             with self._servers.stats.count_overhead():
                 self._synchronize()
+            self._step_started_s = time.perf_counter()
             return not (self._servers.finished or self._should_stop_waiting)
 
         return self._call("sync", sync)
@@ -410,6 +414,7 @@ class Session:
                 ).with_hint("finish such a calibration on one machine, and start the run from its weights")
 
     def _count_step(self) -> None:
+        duration_s = time.perf_counter() - self._step_started_s
         losses = self._backward_losses.pop_losses()
         is_needed = self.steps > self._reported_loss_step + 1  # Some loops report only rarely.
         is_needed &= self.steps > 0 or not self._step_counter.began_within_step
@@ -425,6 +430,10 @@ class Session:
             self._restore_final_model(keep_parameters=False)
         else:
             self._call("step" if self._ranks is None else self._ranks.describe_step(), self._record_step)
+        if not self._step_counter.is_step_skipped:
+            for listener in self.internals.step_listeners:
+                listener(duration_s)
+        self._step_started_s = time.perf_counter()
 
     def _record_step(self) -> None:
         if self.closed:
@@ -435,7 +444,7 @@ class Session:
         micro_batches = servers.primary_connection.micro_batches
         if not stats.steps and servers.status.splits_work and not micro_batches.follows_micro_batches:
             raise ConfigError("this run splits the work of a script, but this worker would train all of it").with_hint(
-                f"join with `loscar join -- COMMAND`, loscar.attach or a LoscarCallback, or {NO_SPLIT_REMEDY}"
+                f"replace the script's call of loscar.join by loscar.attach or a LoscarCallback, or {NO_SPLIT_REMEDY}"
             )
         with stats.count_overhead():
             self._count_samples()

@@ -1,5 +1,5 @@
 # The workers: an indexed Job in which index i is the worker loscar-worker-i. A replacement pod keeps that name and
-# resumes from the worker's checkpoint. All pods share one volume, which must be writable from several nodes.
+# continues from the global model. All pods share one volume, which must be writable from several nodes.
 apiVersion: v1
 kind: PersistentVolumeClaim
 metadata:

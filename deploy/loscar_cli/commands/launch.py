@@ -9,19 +9,18 @@ import signal
 import socket
 import time
 from argparse import ArgumentParser, Namespace
-from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from loscar._attach.script_report import STATE_DIR_ENV_VAR
-from loscar._runner.config import WorkerOptions
 from loscar_cli import options
 from loscar_cli.commands import silence_grpc_log
 from loscar_cli.extras import require_torch
-from loscar_cli.launch.local_server import LocalServer
+from loscar_cli.launch.local_server import LocalServer, find_free_port
 from loscar_cli.launch.run_history import Invocation, RunHistory, SelectedRun
 from loscar_cli.log_format import announce
 from loscar_cli.run_dir.writer import RunDirectory
+from loscar_cli.worker_options import WorkerOptions
 from loscar_core.errors import ConfigError, IncompleteRunError, LoscarError, PortInUseError
 from loscar_core.options import DEFAULT_SERVER
 from loscar_core.protocol.config import RunConfig
@@ -126,11 +125,11 @@ def _make_server_settings(args: Namespace, run_name: str, history: RunHistory) -
     }
     host, port = parse_address(args.listen or "0.0.0.0:0", "--listen")
     preferred_port = 0 if args.listen else parse_address(DEFAULT_SERVER, "server")[1]
-    history.port = port or history.port or _find_free_port(host, preferred_port)
+    history.port = port or history.port or find_free_port(host, preferred_port)
     if not port:
         _wait_for_port(host, history.port)
     dashboard_host, dashboard_port = parse_address(args.dashboard or "127.0.0.1:0", "--dashboard")
-    dashboard_port = dashboard_port or _find_free_port(dashboard_host, 0 if args.dashboard else DASHBOARD_PORT)
+    dashboard_port = dashboard_port or find_free_port(dashboard_host, 0 if args.dashboard else DASHBOARD_PORT)
     run_dir = args.output.absolute() / run_name
     return {
         "min_workers": 1,
@@ -148,16 +147,6 @@ def _make_server_settings(args: Namespace, run_name: str, history: RunHistory) -
         "linger": "1000h",  # This process ends the server, once the scripts have saved their results.
         "log_level": "debug" if args.log_level == "debug" else "info",
     }
-
-
-def _find_free_port(host: str, preferred: int) -> int:
-    """Return `preferred` if it is free and not 0, and otherwise any free port."""
-    if preferred:
-        with suppress(PortInUseError):
-            check_port_free(host, preferred)
-            return preferred
-    with socket.create_server(("", 0)) as probe:
-        return int(probe.getsockname()[1])
 
 
 def _wait_for_port(host: str, port: int) -> None:

@@ -1,22 +1,35 @@
-"""Runs the server of `loscar launch` as a child process, and restarts it if it is killed."""
+"""Runs the server of `loscar launch` or `loscar run` as a child process, and restarts it if it is killed."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
 import signal
+import socket
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 from loscar_cli.launch.processes import ChildProcess, ChildProcesses
+from loscar_core.errors import PortInUseError
+from loscar_proto.rpc.address import check_port_free
 
 log = logging.getLogger("loscar")
 
 PAUSED_EXIT_STATUS = 128 + signal.SIGTERM
 MAX_RESTARTS = 5
 LOG_ROTATION_INTERVAL_S = 60.0
+
+
+def find_free_port(host: str, preferred: int = 0) -> int:
+    """Return `preferred` if it is free and not 0, and otherwise any free port."""
+    if preferred:
+        with suppress(PortInUseError):
+            check_port_free(host, preferred)
+            return preferred
+    with socket.create_server(("", 0)) as probe:
+        return int(probe.getsockname()[1])
 
 
 class LocalServer:
@@ -58,7 +71,7 @@ class LocalServer:
             elif status > 0 or self._is_stopping or num_restarts == MAX_RESTARTS:
                 raise self._child.to_error("the server failed")
             else:
-                log.warning("the server was killed; starting it again from its checkpoint")
+                log.warning("the server was killed; starting it again")
                 num_restarts += 1
                 await self.start()
                 if self._is_stopping:  # The request may have reached the previous process.
@@ -71,3 +84,7 @@ class LocalServer:
         self._is_stopping = True
         with suppress(ProcessLookupError):
             self._child.process.send_signal(number)
+
+    async def close(self) -> None:
+        """Terminate the server, and wait for its exit. `supervise` must have been cancelled."""
+        await self._children.stop_all()

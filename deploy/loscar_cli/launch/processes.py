@@ -39,6 +39,11 @@ runpy.run_module(sys.argv.pop(1), run_name="__main__", alter_sys=True)
 """Acts as `python -m`, but the user's files in the working directory cannot hide a library. `-P` needs Python 3.11."""
 
 
+def module_command(module: str, *arguments: str) -> list[str]:
+    """Return the command that runs a module of this installation in a new Python process."""
+    return [sys.executable, "-c", RUN_MODULE, module, *arguments]
+
+
 @dataclass
 class ChildProcess:
     """One child process and its log file, in which its output begins at the byte `log_start`."""
@@ -115,7 +120,7 @@ class ChildProcesses:
         with log.open("ab") as file:
             log_start = file.tell()
             process = await asyncio.create_subprocess_exec(
-                *(sys.executable, "-c", RUN_MODULE, *program.split(), "--exit-with-parent", "--config", str(config)),
+                *module_command(*program.split(), "--exit-with-parent", "--config", str(config)),
                 stdin=asyncio.subprocess.PIPE,
                 stdout=asyncio.subprocess.PIPE if read_stdout else file,
                 stderr=file,

@@ -1,7 +1,7 @@
-"""Runs the user's training command as the workers of this machine, for `loscar launch` and `loscar join`.
+"""Runs a training command as the workers of this machine, for `loscar launch`, `loscar join` and `loscar run`.
 
-The command's processes find their settings in an environment variable, and join at their first optimizer step. This
-module must not import PyTorch, which would delay the command and take memory from it.
+The command's processes find their settings in an environment variable, and join at their first optimizer step or by
+calling `loscar.join`. This module must not import PyTorch, which would delay the command and take memory from it.
 """
 
 from __future__ import annotations
@@ -23,11 +23,14 @@ from typing import Any
 
 from loscar._attach import script_report, startup
 from loscar_cli.launch.gpus import VISIBLE_DEVICES, plan_worker_environments
+from loscar_cli.launch.processes import module_command
 from loscar_cli.launch.run_monitor import RunMonitor
 from loscar_cli.launch.script_environment import MISSING_HOOK_HINT, startup_settings, warn_about_missing_hook
-from loscar_cli.launch.script_result import log_final_model, resolve_model_path
-from loscar_cli.log_format import announce
-from loscar_core.errors import ConfigError
+from loscar_cli.log_format import announce, json_context
+from loscar_cli.options import to_arguments, to_settings
+from loscar_cli.worker_options import TASK_SCRIPT, TaskOptions
+from loscar_core.errors import ConfigError, ResourceError
+from loscar_proto.system.atomic_files import check_writable, explain_write_error
 from loscar_proto.system.claims import try_claim
 from loscar_proto.system.files import lock_exclusively
 from loscar_proto.system.processes import forward_signal, start_command, to_exit_status
@@ -37,6 +40,11 @@ log = logging.getLogger("loscar")
 
 POLL_INTERVAL_S = 0.05
 EARLY_FAILURE_STEPS = 10
+
+
+def task_command(options: TaskOptions) -> list[str]:
+    """Return the training command that `--task` abbreviates."""
+    return module_command(TASK_SCRIPT, *to_arguments({"task": options.task, **to_settings(options)}))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -52,6 +60,8 @@ class ScriptOptions:
         join: Keyword arguments of `loscar.join`.
         network: Keyword arguments of `NetworkOptions`.
         metrics: Host and port of the first worker's Prometheus metrics, or None. Further workers use the next ports.
+        is_background: Whether the caller owns the terminal, its signals and the final model. All output then goes to
+            NAME.log in `log_dir`.
     """
 
     command: Sequence[str]
@@ -65,6 +75,7 @@ class ScriptOptions:
     network: Mapping[str, Any] = field(default_factory=dict)
     metrics: tuple[str, int] | None = None
     exit_on_finish: bool = False
+    is_background: bool = False
 
 
 @dataclass
@@ -78,14 +89,18 @@ class _Worker:
 
     @property
     def joined_marker(self) -> Path:
-        return self.report_dir / "joined"
+        return self.report_dir / script_report.JOINED_FILE
 
     def read_exit_status(self) -> int:
         status = self.process.returncode
-        if status in (0, 1) and self.joined_marker.exists():
-            # If a LoscarError ended the script, the file contains the error's exit code.
-            status = int(self.joined_marker.read_text(encoding="utf-8") or status)
+        if status in (0, 1) and (failure := script_report.FailureRecord.read(self.report_dir)) is not None:
+            status = failure.exit_code
         return to_exit_status(status)
+
+    def describe_exit(self) -> str:
+        failure = script_report.FailureRecord.read(self.report_dir)
+        cause = "" if failure is None else f": {failure.message}"
+        return f"worker {self.name} exited with status {self.read_exit_status()}{cause}; see {self.log_file}"
 
 
 class ScriptWorkers:
@@ -101,19 +116,20 @@ class ScriptWorkers:
     def __init__(self, options: ScriptOptions) -> None:
         self.stop_signal: signal.Signals | None = None
         self._options = options
-        self._model_path = resolve_model_path(options.model_path)
+        self._model_path = _resolve_model_path(options.model_path)
         self._environments = plan_worker_environments(options.command, options.num_workers)
         self._workers: list[_Worker] = []
 
     @contextmanager
     def started(self, seed: int | None, monitor: RunMonitor | None = None) -> Iterator[None]:
-        """Start the workers, which wait for `train` once they have imported PyTorch. Raises ConfigError on failure.
+        """Start the workers, which pause after importing PyTorch until `wait`. Raises ConfigError on failure.
 
         Args:
             seed: The seed of a run that splits the work. Other workers must read different batches, and get None.
             monitor: Shows which names are taken. It is needed unless the options give a name.
         """
-        if not try_claim(Path.cwd(), repr(self._options.command)) or len(self._environments) > 1:
+        is_first_command = self._options.is_background or try_claim(Path.cwd(), repr(self._options.command))
+        if not is_first_command or len(self._environments) > 1:
             log.info(
                 "several workers run this command in the same directory. The checkpoints of Transformers and "
                 "Lightning are kept apart; if the script saves other files, give each worker its own path for them"
@@ -122,7 +138,9 @@ class ScriptWorkers:
         names: Iterator[str] = chain([base], (f"{base}-{number}" for number in count(2)))
         if monitor is not None and not self._options.name:
             names = filter(monitor.try_claim_name, names)
-        with ExitStack() as stack, ShutdownSignalHandler(lambda number, _: self.stop(number)):
+        with ExitStack() as stack:
+            if not self._options.is_background:
+                stack.enter_context(ShutdownSignalHandler(lambda number, _: self.stop(number)))
             for environment, name in zip(self._environments, names, strict=False):
                 self._workers.append(self._start(name, environment, seed and seed % 2**32, stack))
             yield
@@ -137,10 +155,9 @@ class ScriptWorkers:
         monitor.own_names = [worker.name for worker in self._workers]
         for worker in self._workers:
             monitor.try_claim_name(worker.name)
-            (worker.report_dir / script_report.SERVER_READY_FILE).touch()
         first = self._workers[0]
         with warn_about_missing_hook(first.process.pid, first.joined_marker.exists) as lacks_hook:
-            status = await self._wait()
+            status = await self.wait()
         if status == 0 and not first.joined_marker.exists():
             if lacks_hook.is_set():
                 raise ConfigError("the command ran without LOSCAR and did not join").with_hint(MISSING_HOOK_HINT)
@@ -150,7 +167,7 @@ class ScriptWorkers:
             log.error("each copy of the script saw only some of the GPUs; if it needs them all, add --workers 1")
         await monitor.summarize()
         record = script_report.FinalModelRecord.read(first.report_dir)
-        log_final_model(record, succeeded=status == 0 and self.stop_signal is None)
+        _log_final_model(record, succeeded=status == 0 and self.stop_signal is None)
         return status
 
     def _start(self, name: str, variables: Mapping[str, str], seed: int | None, stack: ExitStack) -> _Worker:
@@ -160,16 +177,17 @@ class ScriptWorkers:
         )
         with suppress(OSError):
             lock_exclusively(stack.enter_context((report_dir / script_report.PARENT_LOCK_FILE).open("wb")).fileno())
-        is_first = not self._workers
+        has_terminal = not (self._workers or options.is_background)
         settings = {
             "exit_on_finish": options.exit_on_finish,
             "options": {**options.join, "name": name},
             "network": options.network,
             "metrics": options.metrics and (options.metrics[0], options.metrics[1] + len(self._workers)),
-            "joined": str(report_dir / "joined"),
-            "final_model": {"path": self._model_path, "directory": str(Path.cwd())} if is_first else None,
+            "report_dir": str(report_dir),
+            "final_model": {"path": self._model_path, "directory": str(Path.cwd())} if has_terminal else None,
             "gpus": variables.get(VISIBLE_DEVICES),
             "log_level": options.log_level,
+            "log_context": json_context(),
             "startup": {**startup_settings(), "seed": seed},
         }
         environment = {
@@ -182,16 +200,24 @@ class ScriptWorkers:
             "GRPC_ENABLE_FORK_SUPPORT": "0",
         }
         log_file = output = None
-        if not is_first:
+        if not has_terminal:
             options.log_dir.mkdir(parents=True, exist_ok=True)
-            log_file = options.log_dir / f"worker-{len(self._workers) + 1}.log"
+            if options.is_background:
+                log_file = options.log_dir / f"{name}.log"
+            else:
+                log_file = options.log_dir / f"worker-{len(self._workers) + 1}.log"
+                announce(f"The output of worker {name} goes to {log_file}.")
             output = stack.enter_context(log_file.open("ab"))
-            announce(f"The output of worker {name} goes to {log_file}.")
         try:
-            process = start_command(options.command, environment, output)
+            process = start_command(options.command, environment, output, is_background=options.is_background)
         except OSError as error:
             raise ConfigError(f"{options.command[0]}: {error.strerror}") from None
-        stack.callback(process.terminate)  # This does nothing once the process has exited.
+        # These calls do nothing once the process has exited.
+        if options.is_background:  # Its server is gone too, so it could not send its remaining progress.
+            stack.callback(process.wait)
+            stack.callback(process.kill)
+        else:
+            stack.callback(process.terminate)
         return _Worker(name, process, report_dir, log_file)
 
     def stop(self, number: signal.Signals) -> None:
@@ -201,8 +227,14 @@ class ScriptWorkers:
             forward_signal(worker.process, number, receipt)
         self.stop_signal = self.stop_signal or number
 
-    async def _wait(self) -> int:
-        """Wait for all workers, and return the exit status of the first that failed, or 0."""
+    def describe_exit(self) -> str:
+        """Return how the first worker has ended, and why."""
+        return self._workers[0].describe_exit()
+
+    async def wait(self) -> int:
+        """Let the workers join, wait for all of them, and return the exit status of the first that failed, or 0."""
+        for worker in self._workers:
+            (worker.report_dir / script_report.SERVER_READY_FILE).touch()
         running = list(self._workers)
         first_failure = 0
         while running:
@@ -213,6 +245,44 @@ class ScriptWorkers:
                 first_failure = first_failure or status
                 if running and worker is self._workers[0] and not worker.joined_marker.exists():
                     self.stop(signal.SIGTERM)  # The others would wait for their lead forever.
-                if status and worker.log_file is not None and self.stop_signal is None:
-                    log.error("worker %s failed with exit code %d; see %s", worker.name, status, worker.log_file)
+                if status and worker is not self._workers[0] and self.stop_signal is None:
+                    log.error("%s", worker.describe_exit())
         return first_failure
+
+
+def _resolve_model_path(path: Path | None) -> str | None:
+    """Return `--save-model` as an absolute path, because the script may change its directory, and create its parents.
+
+    Raises:
+        ConfigError: If the file cannot be written, so that this is known before training starts.
+    """
+    if path is None:
+        return None
+    with explain_write_error(f"--save-model {path}", ConfigError):
+        path.parent.mkdir(parents=True, exist_ok=True)
+    check_writable("--save-model", path)
+    return str(path.absolute())
+
+
+def _log_final_model(record: script_report.FinalModelRecord | None, *, succeeded: bool) -> None:
+    """Name the file with the run's final model. `succeeded` is whether the command has exited with the status 0.
+
+    Raises:
+        ResourceError: If the final model could not be written to any file.
+    """
+    if record is None:
+        if succeeded:
+            log.warning("the run's final model did not reach this machine; download it with `loscar fetch`")
+        return
+    if not record.path:
+        raise ResourceError(f"the final model was not saved: {record.error}").with_hint(
+            "download it with `loscar fetch` while the server is still running"
+        )
+    if record.error:
+        log.error("%s", record.error)
+    log.info(
+        "%s final model is in %s%s",
+        "the run's" if record.is_global else "this worker's",
+        record.path,
+        "" if record.is_complete else " (without frozen tensors or extra state: load it with strict=False)",
+    )

@@ -43,7 +43,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("--output", metavar="DIR", type=Path, help=text)
     options.add_json_option(parser, "print the results as JSON")
     options.add_emulated_worker_options(parser, eval_every="1")
-    options.add_task_options(parser, per_worker=True)
+    options.add_task_options(parser)
     options.add_run_config(parser, "method", "merge", *options.SERVER_ONLY_OPTIONS)
 
 

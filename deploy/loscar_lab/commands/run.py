@@ -6,11 +6,11 @@ from argparse import ArgumentParser, Namespace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from loscar._runner.config import WorkerOptions
 from loscar_cli import options
 from loscar_cli.extras import require_torch
 from loscar_cli.interrupts import exit_on_interrupt
 from loscar_cli.strict_json import print_json
+from loscar_cli.worker_options import TaskOptions
 from loscar_core.protocol.config import RunConfig
 from loscar_lab.emulated_machines import read_machines
 from loscar_lab.netem.link_spec import LinkSpec
@@ -25,7 +25,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     options.add_tracker_options(parser)
     options.add_json_option(parser, "print the summary as JSON, progress on standard error")
     options.add_emulated_worker_options(parser)
-    options.add_task_options(parser, per_worker=True)
+    options.add_task_options(parser)
     options.add_run_config(parser, *options.SERVER_ONLY_OPTIONS)
     options.add_timeout_options(parser)
 
@@ -75,14 +75,11 @@ def read_run_plan(args: Namespace) -> LocalRunConfig:
 
     machines = read_machines(args)
     config = options.read_run_config(machines.server_args)
-    shared = options.read_dataclass_options(WorkerOptions, args, *options.TASK_OPTIONS, "step_time")
+    shared = options.read_dataclass_options(TaskOptions, args, *options.TASK_OPTIONS, "step_time")
     shared |= {"num_partitions": machines.count, "seed": config.seed, "threads": 1}
     workers = tuple(
-        WorkerOptions(
+        TaskOptions(
             **shared,
-            **machines.schedules[i],
-            name=f"w{i}",
-            slot=i,
             slowdown=machines.slowdown[i],
             device=machines.devices[i],
             batch_size=None if machines.batch_sizes is None else machines.batch_sizes[i],
@@ -95,5 +92,12 @@ def read_run_plan(args: Namespace) -> LocalRunConfig:
     }
     links = None if all(link == LinkSpec() for link in machines.links) else machines.links
     return LocalRunConfig(
-        args, config, server, workers, links, options.read_target_loss(args), options.read_eval_every(args)
+        args=args,
+        config=config,
+        server=server,
+        workers=workers,
+        schedules=machines.schedules,
+        links=links,
+        target_loss=options.read_target_loss(args),
+        eval_every=options.read_eval_every(args),
     )

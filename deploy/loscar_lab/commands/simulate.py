@@ -6,11 +6,11 @@ from argparse import ArgumentParser, Namespace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from loscar._runner.config import WorkerOptions
 from loscar_cli import options
 from loscar_cli.extras import require_torch
 from loscar_cli.interrupts import exit_on_interrupt
 from loscar_cli.strict_json import print_json
+from loscar_cli.worker_options import TaskOptions
 from loscar_core.errors import ConfigError
 from loscar_lab.emulated_machines import read_machines
 
@@ -26,7 +26,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("--keep-models", action="store_true", help=text)
     options.add_json_option(parser, "print the summary as JSON")
     options.add_emulated_worker_options(parser)
-    options.add_task_options(parser, per_worker=True)
+    options.add_task_options(parser)
     options.add_run_config(parser, *options.SERVER_ONLY_OPTIONS)
 
 
@@ -62,7 +62,7 @@ def simulation_plan(args: Namespace) -> SimulationPlan:
     machines = read_machines(args)
     config = options.read_run_config(machines.server_args)
     target_loss = options.read_target_loss(args)
-    worker_options = options.read_dataclass_options(WorkerOptions, args, *options.TASK_OPTIONS, "step_time")
+    task_options = options.read_dataclass_options(TaskOptions, args, *options.TASK_OPTIONS, "step_time")
 
     import torch
 
@@ -74,13 +74,13 @@ def simulation_plan(args: Namespace) -> SimulationPlan:
     if args.download:
         download_task(args.task, args.data_dir)
     batch_size = None if batch_sizes is None else batch_sizes[0]
-    task = load_task(args.task, args.data_dir, batch_size=batch_size, lr=worker_options["lr"])
+    task = load_task(args.task, args.data_dir, batch_size=batch_size, lr=task_options["lr"])
     return SimulationPlan(
         task,
         config,
         machines.count,
         machines.links,
-        tuple(worker_options["step_time_s"] * factor for factor in machines.slowdown),
+        tuple(task_options["step_time_s"] * factor for factor in machines.slowdown),
         partition=args.partition,
         target_loss=target_loss,
         churn=WorkerChurn(options.parse_float("--churn", args.churn)),

@@ -1,1 +1,1 @@
-"""The supervisor of `loscar run`, which trains a built-in task on emulated machines."""
+"""The implementation of `loscar run`, which trains a task on emulated machines."""

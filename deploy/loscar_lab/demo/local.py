@@ -1,4 +1,8 @@
-"""Runs a server and its workers as local child processes, optionally connected by emulated network links."""
+"""Trains a task on emulated machines, and records the run.
+
+The supervisors of `loscar launch` run the server and the workers. This module adds the emulated links, the evaluations
+of the global model and the run directory.
+"""
 
 from __future__ import annotations
 
@@ -12,17 +16,18 @@ from argparse import Namespace
 from dataclasses import dataclass, replace
 from typing import Any
 
-from loscar._runner.config import WorkerOptions
+from loscar_cli.launch.local_server import LocalServer, find_free_port
 from loscar_cli.launch.processes import ChildProcess, ChildProcesses, child_error
+from loscar_cli.launch.script import ScriptOptions, ScriptWorkers, task_command
 from loscar_cli.monitor.display import StatusDisplay
 from loscar_cli.monitor.trackers import ExperimentTrackerGroup, open_trackers
-from loscar_cli.options import to_settings
 from loscar_cli.run_dir.reader import load_options, read_json_lines
 from loscar_cli.run_dir.report import write_report
 from loscar_cli.run_dir.saved_model import evaluate_model
 from loscar_cli.run_dir.summary import format_outcome, summarize_directory
 from loscar_cli.run_dir.writer import RunDirectory
 from loscar_cli.stdio import best_effort_stream
+from loscar_cli.worker_options import TaskOptions
 from loscar_core.errors import ConnectError, InterruptedRunError, LoscarError, ResourceError, WorkerFailedError
 from loscar_core.protocol.config import RunConfig
 from loscar_core.server.status import RunStatus
@@ -40,7 +45,6 @@ STATUS_POLL_INTERVAL_S = 0.25
 METRICS_EVERY_S = 1.0
 DISK_SPACE_TIMEOUT_S = 600.0
 RUN_FINISH_TIMEOUT_S = 60.0
-EXIT_TIMEOUT_S = 2.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,7 +53,8 @@ class LocalRunConfig:
 
     Attributes:
         server: Contents of the server's configuration file.
-        workers: Options of each worker, without the server's address and output paths.
+        workers: Arguments of each worker's script, without the output path.
+        schedules: Each worker's own `local_steps` and `overlap_steps`, if it has any.
         links: Emulated link of each worker, or None to connect the workers directly.
         target_loss: Test loss of the global model at which the run stops, or None.
         eval_every: Rounds between two evaluations of the global model; 0 disables them.
@@ -58,16 +63,15 @@ class LocalRunConfig:
     args: Namespace
     config: RunConfig
     server: dict[str, Any]
-    workers: tuple[WorkerOptions, ...]
+    workers: tuple[TaskOptions, ...]
+    schedules: tuple[dict[str, Any], ...]
     links: tuple[LinkSpec, ...] | None
     target_loss: float | None
     eval_every: int
 
 
 class LocalRun:
-    """Starts, monitors and stops the server, worker and evaluator processes of one run."""
-
-    _server: ChildProcess
+    """Starts one run on emulated machines, follows it, and stops it on request or at the target loss."""
 
     def __init__(
         self, plan: LocalRunConfig, run_dir: RunDirectory, progress: StatusDisplay, trackers: ExperimentTrackerGroup
@@ -77,15 +81,13 @@ class LocalRun:
         self._progress = progress
         self._trackers = trackers
         self._metrics_writes = BestEffortWrites(str(run_dir.metrics))
-        self._children = ChildProcesses()
-        self._loop: asyncio.AbstractEventLoop | None = None  # Set while child processes may exist.
+        self._task: asyncio.Task[Any] | None = None  # Set while child processes may exist.
         self._is_interrupted = False
-        self._is_forced = False
         self._evaluated_round = -1
         self._seconds_to_target: float | None = None
-        self._workers: list[ChildProcess] = []
+        self._names = [f"w{slot}" for slot in range(len(plan.workers))]
+        self._running: dict[asyncio.Task[int], ScriptWorkers] = {}
         self._evaluator: ChildProcess | None = None
-        self._reported_exits: set[str] = set()
         self._links: LinkProxyGroup | None = None
         self._last_status: RunStatus | None = None
 
@@ -93,65 +95,48 @@ class LocalRun:
         """Run training to the end and return the summary, without the final model's loss and accuracy.
 
         Raises:
-            WorkerFailedError: If the server exits, a worker cannot start, or no worker is left. If a failed child's
+            WorkerFailedError: If the server fails, a worker cannot start, or no worker is left. If a failed child's
                 exit code belongs to a more specific LoscarError, that error is raised instead.
             InterruptedRunError: If the user forces a stop, or interrupts the run before it has started.
         """
-        self._loop = asyncio.get_running_loop()
+        plan = self._plan
+        self._task = asyncio.current_task()
         try:
-            address = await self._start_server()
-            targets = await self._start_links(address)
-            async with AdminClient(address, ClientSecurity(os.environ.get("LOSCAR_TOKEN") or None)) as client:
-                await self._start_workers(targets)
-                await self._start_evaluator(address)
-                await self._watch(client)
-                await self._save_model(await client.fetch_model())
-                await self._wait_for_workers()
-            self._raise_if_forced()
-            assert self._last_status is not None
-            plan = self._plan
-            summary = summarize_directory(
-                plan.config, self._last_status, [w.name for w in self._workers], self._run_dir
-            )
-            summary.update(task=plan.args.task, target_loss=plan.target_loss, seconds_to_target=self._seconds_to_target)
-            if self._links is not None:
-                summary["bytes_wire_up"] = [link.up.forwarded_bytes for link in self._links.links]
-                summary["bytes_wire_down"] = [link.down.forwarded_bytes for link in self._links.links]
-            return summary
-        except ConnectError:
-            await self._diagnose_connect_error()
-            raise
-        except WorkerFailedError:
-            self._raise_if_forced()  # A forced stop kills a server that is still starting.
-            raise
+            async with contextlib.AsyncExitStack() as stack:
+                address, supervision = await self._start_server(stack)
+                for slot, target in enumerate(await self._start_links(address, stack)):
+                    self._start_worker(slot, target, stack)
+                await self._start_evaluator(address, stack)
+                async with AdminClient(address, ClientSecurity(os.environ.get("LOSCAR_TOKEN") or None)) as client:
+                    status = await self._watch(client, supervision)
+                    await self._save_model(await client.fetch_model())
+                await asyncio.wait(self._running, timeout=RUN_FINISH_TIMEOUT_S)
+        except asyncio.CancelledError:
+            raise InterruptedRunError("forced to stop before the run directory was complete") from None
         finally:
-            await self._children.stop_all()
-            if self._links is not None:
-                await self._links.close()
-            self._loop = None
+            self._task = None
+        summary = summarize_directory(plan.config, status, self._names, self._run_dir)
+        summary.update(task=plan.args.task, target_loss=plan.target_loss, seconds_to_target=self._seconds_to_target)
+        if self._links is not None:
+            summary["bytes_wire_up"] = [link.up.forwarded_bytes for link in self._links.links]
+            summary["bytes_wire_down"] = [link.down.forwarded_bytes for link in self._links.links]
+        return summary
 
     def on_signal(self, _: signal.Signals, repeated: bool) -> None:
         """Stop the run gracefully at the first termination signal, and at once when the user repeats the signal."""
-        if self._loop is not None:
-            self._loop.call_soon_threadsafe(self._interrupt, repeated)
+        if self._task is not None:
+            self._task.get_loop().call_soon_threadsafe(self._task.cancel if repeated else self._interrupt)
         elif repeated:
             os._exit(InterruptedRunError.exit_code)  # An exception could be swallowed by a running import.
         else:
-            self._interrupt(repeated)
+            self._interrupt()
 
-    def _interrupt(self, forced: bool) -> None:
-        if forced:
-            self._is_forced = True
-            self._children.kill_all()
-        elif not self._is_interrupted:
+    def _interrupt(self) -> None:
+        if not self._is_interrupted:
             finished = self._last_status is not None and self._last_status.phase == "finished"
             action = "writing the run directory" if finished else "stopping the run after this round"
             self._progress.print(f"{action}; interrupt again to stop immediately")
         self._is_interrupted = True
-
-    def _raise_if_forced(self) -> None:
-        if self._is_forced:
-            raise InterruptedRunError("forced to stop before the run directory was complete")
 
     def describe_length(self, summary: dict[str, Any]) -> str:
         """Return the run's length, with the final rounds, which the status counts but `summary["rounds"]` does not."""
@@ -162,34 +147,53 @@ class LocalRun:
 
     # --- Startup ---
 
-    async def _start_server(self) -> str:
-        # The server must outlive the run until the final model is fetched; `stop_all` ends it earlier.
-        settings = {**self._plan.server, "listen": "127.0.0.1:0", "linger": "10m", "json": True}
+    async def _start_server(self, stack: contextlib.AsyncExitStack) -> tuple[str, asyncio.Task[None]]:
+        """Start the server, and return its address and the task that supervises it."""
+        settings = {
+            **self._plan.server,
+            # With the same address and run ID, a restarted server recovers the run from its workers.
+            "listen": f"127.0.0.1:{find_free_port('127.0.0.1')}",
+            "run_name": os.urandom(16).hex(),
+            "linger": "1000h",  # This process ends the server, once it has fetched the final model.
+        }
         if self._plan.args.dashboard is not None:
             settings["dashboard"] = self._plan.args.dashboard
-        log = self._run_dir.log("server")
-        self._server = await self._children.start("loscar_cli server", settings, log, read_stdout=True)
-        info: dict[str, str] = await self._server.read_announcement()
-        if "dashboard" in info:
-            self._progress.print(f"dashboard at {info['dashboard']}")
-        return info["listening"]
+        server = LocalServer(settings, self._run_dir.log("server"))
+        stack.push_async_callback(server.close)
+        addresses = await server.start()
+        supervision = asyncio.create_task(server.supervise(), name="server")
+        stack.callback(supervision.cancel)
+        if "dashboard" in addresses:
+            self._progress.print(f"dashboard at {addresses['dashboard']}")
+        return addresses["listening"], supervision
 
-    async def _start_links(self, address: str) -> list[str]:
+    async def _start_links(self, address: str, stack: contextlib.AsyncExitStack) -> list[str]:
         """Start the link emulator if the plan has links, and return the address that each worker connects to."""
         if self._plan.links is None:
             return [address] * len(self._plan.workers)
         host, port = parse_address(address, "server")
         self._links = LinkProxyGroup(host, port, self._plan.links, seed=self._plan.config.seed)
+        stack.push_async_callback(self._links.close)
         return [f"127.0.0.1:{p}" for p in await self._links.start()]
 
-    async def _start_workers(self, targets: list[str]) -> None:
-        for options, target in zip(self._plan.workers, targets, strict=True):
-            worker_options = replace(options, servers=target)
-            settings = {**to_settings(worker_options), "task": options.task, "output": str(self._run_dir.path)}
-            log = self._run_dir.log(str(options.name))
-            self._workers.append(await self._children.start("loscar_cli join", settings, log))
+    def _start_worker(self, slot: int, address: str, stack: contextlib.AsyncExitStack) -> None:
+        name = self._names[slot]
+        script = ScriptOptions(
+            command=task_command(replace(self._plan.workers[slot], output=self._run_dir.path)),
+            name=name,
+            num_workers=1,
+            model_path=None,
+            log_dir=self._run_dir.log(name).parent,
+            log_level="info",
+            environment={"LOSCAR_JOIN": address, "OMP_NUM_THREADS": "1", "GRPC_VERBOSITY": "NONE"},
+            join={"slot": slot, **self._plan.schedules[slot]},
+            is_background=True,
+        )
+        machine = ScriptWorkers(script)
+        stack.enter_context(machine.started(seed=None))
+        self._running[asyncio.create_task(machine.wait(), name=name)] = machine
 
-    async def _start_evaluator(self, address: str) -> None:
+    async def _start_evaluator(self, address: str, stack: contextlib.AsyncExitStack) -> None:
         if self._plan.eval_every:
             worker = self._plan.workers[0]
             settings = {
@@ -200,19 +204,25 @@ class LocalRun:
                 **({} if worker.data_dir is None else {"data_dir": str(worker.data_dir)}),
             }
             log = self._run_dir.log("evaluator")
-            self._evaluator = await self._children.start("loscar_lab.demo.evaluator", settings, log)
+            children = ChildProcesses()
+            stack.push_async_callback(children.stop_all)
+            self._evaluator = await children.start("loscar_lab.demo.evaluator", settings, log)
 
     # --- Monitoring ---
 
-    async def _watch(self, client: AdminClient) -> None:
-        """Poll the server and the child processes until the run has finished, and request a stop when one is due."""
+    async def _watch(self, client: AdminClient, supervision: asyncio.Task[None]) -> RunStatus:
+        """Poll the server until the run has finished, request a stop when one is due, and return the last status."""
         recorded_s = -METRICS_EVERY_S
         stop_sent = False
-        while True:
-            self._check_server()
+        while not supervision.done():
             # Check the processes before the status. If workers exited because the run finished, the status shows it.
-            exited = [child for child in self._workers if child.process.returncode is not None]
-            status = await client.status()
+            exited = [task for task in self._running if task.done()]
+            try:
+                status = await client.status()
+            except ConnectError:  # The supervisor restarts the server or reports its failure.
+                await client.close()
+                await asyncio.sleep(STATUS_POLL_INTERVAL_S)
+                continue
             finished = status.phase == "finished"
             if finished and self._last_status is not None:
                 # The workers have already left, so show the members of the previous status.
@@ -224,10 +234,9 @@ class LocalRun:
                 with self._metrics_writes:
                     self._run_dir.append_metrics(status)
                 self._trackers.record(status)
-                self._children.rotate_logs()
             if finished:
-                return
-            self._check_workers(exited, started=status.elapsed_s >= 0)
+                return status
+            self._report_exits(exited, has_started=status.elapsed_s >= 0)
             self.poll_evaluations()
             target_reached = self._seconds_to_target is not None
             if (self._is_interrupted or target_reached) and not stop_sent:
@@ -236,6 +245,8 @@ class LocalRun:
                     raise InterruptedRunError("interrupted before the run started")
                 await client.stop("interrupted" if self._is_interrupted else "the target loss is reached")
             await asyncio.sleep(STATUS_POLL_INTERVAL_S)
+        await supervision
+        raise WorkerFailedError("the server was stopped before the end of the run")
 
     def poll_evaluations(self) -> None:
         """Forward new lines of evaluations.jsonl to the trackers, and check whether the target loss is reached."""
@@ -249,33 +260,18 @@ class LocalRun:
                 self._seconds_to_target = seconds = evaluation["elapsed_s"]
                 self._progress.print(f"target reached at {seconds:.2f} s: test loss {evaluation['loss']:.4f}")
 
-    async def _diagnose_connect_error(self) -> None:
-        """Raise the cause of a failed call to the server, if it is a forced stop or the server's exit."""
-        with contextlib.suppress(asyncio.TimeoutError):
-            await asyncio.wait_for(self._server.process.wait(), EXIT_TIMEOUT_S)
-        self._check_server()
-
-    def _check_server(self) -> None:
-        """Raise an error if the server process has exited or the user has forced a stop."""
-        self._raise_if_forced()
-        if self._server.process.returncode is not None:
-            raise WorkerFailedError(_describe_exit(self._server))
-
-    def _check_workers(self, exited: list[ChildProcess], *, started: bool) -> None:
-        """Report each failed child once. Raise an error if a worker exits before training starts, or none is left."""
-        if exited and not started:
-            # The server would wait forever for this worker to join.
-            raise child_error(_describe_exit(exited[0]), exited[0].process.returncode)
-        for child in (*exited, self._evaluator):
-            if child is not None and child.process.returncode and child.name not in self._reported_exits:
-                self._reported_exits.add(child.name)
-                self._progress.print(_describe_exit(child))
-        if len(exited) == len(self._workers):
-            exit_codes = {child.process.returncode for child in exited}
-            # If all workers failed with the same exit code, this command returns that code too.
-            raise child_error(
-                f"no worker is left: {_describe_exit(exited[-1])}", exit_codes.pop() if len(exit_codes) == 1 else None
-            )
+    def _report_exits(self, exited: list[asyncio.Task[int]], *, has_started: bool) -> None:
+        """Print why processes have exited, and raise a worker's error if the run cannot continue without it."""
+        for task in exited:
+            text = self._running.pop(task).describe_exit()
+            if not has_started:  # The server would wait forever for this worker to join.
+                raise child_error(text, task.result())
+            if not self._running:
+                raise child_error(f"no worker is left: {text}", task.result())
+            self._progress.print(text)
+        if self._evaluator is not None and self._evaluator.process.returncode:
+            self._progress.print(f"the evaluations have stopped: {self._evaluator.last_error()}")
+            self._evaluator = None
 
     async def _save_model(self, model: FetchedModel) -> None:
         """Save the final model. This is its only copy, so retry for `DISK_SPACE_TIMEOUT_S` if the write fails.
@@ -298,17 +294,6 @@ class LocalRun:
                     f"{reason}; retrying for {DISK_SPACE_TIMEOUT_S / 60:g} minutes; Ctrl+C discards the model"
                 )
             await asyncio.sleep(STATUS_POLL_INTERVAL_S)
-
-    async def _wait_for_workers(self) -> None:
-        waits = [asyncio.create_task(c.process.wait()) for c in self._workers if c.process.returncode is None]
-        if waits:
-            await asyncio.wait(waits, timeout=RUN_FINISH_TIMEOUT_S)
-
-
-def _describe_exit(child: ChildProcess) -> str:
-    status = child.process.returncode or 0
-    outcome = f"was killed by signal {-status}" if status < 0 else f"exited with status {status}"
-    return f"{child.name} {outcome}: {child.last_error()}"
 
 
 def execute_run(plan: LocalRunConfig) -> dict[str, Any]:

@@ -15,8 +15,6 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
-from loscar._runner.process import choose_device
-from loscar._runner.trainer import Trainer
 from loscar._sync.connection import may_retry
 from loscar._sync.model_sync import SyncScheduleOverrides
 from loscar._torch.flat_model import FlatModel
@@ -46,6 +44,7 @@ from loscar_lab.simulator.result import (
 )
 from loscar_lab.simulator.worker import SimulatedSync
 from loscar_lab.simulator.worker_state import SimulatedWorker
+from loscar_lab.trainer import Trainer, choose_device
 from loscar_proto.system.plugins import load_method
 
 RUN_ID = b"simulated run..."

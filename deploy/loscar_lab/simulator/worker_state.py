@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
-from loscar._runner.trainer import Trainer
 from loscar_lab.netem.link_model import OrderedChannel
 from loscar_lab.simulator.cpu import Processor
 from loscar_lab.simulator.worker import SimulatedSync
+from loscar_lab.trainer import Trainer
 
 
 @dataclass(eq=False)

@@ -1,3 +1,3 @@
 """Generated from proto/loscar/v1/parameter_server.proto: `make proto`."""
 
-SHA256 = "22ba1e03b47eb9d97b51e1c906e1d87f24b482472013e152a4711d76d7cf0070"
+SHA256 = "d1ab8f910046c682f00b0472f82ae690a81a08bc0f82e86e7043f17917231bdb"

@@ -274,7 +274,7 @@ class RunConfig(_message.Message):
     def __init__(self, seed: _Optional[int] = ..., density: _Optional[float] = ..., selection: _Optional[int] = ..., wire_dtype: _Optional[str] = ..., merge: _Optional[str] = ..., local_steps: _Optional[int] = ..., sync_interval_s: _Optional[float] = ..., overlap_steps: _Optional[int] = ..., rounds: _Optional[int] = ..., duration_s: _Optional[float] = ..., max_steps: _Optional[int] = ..., final_round: _Optional[str] = ..., method: _Optional[str] = ..., shard: _Optional[_Union[Shard, _Mapping]] = ..., name: _Optional[str] = ..., aggregation: _Optional[str] = ..., generation: _Optional[int] = ..., generation_round: _Optional[int] = ..., split_work: bool = ..., steps: _Optional[int] = ..., outer_step: _Optional[str] = ..., start_id: _Optional[int] = ...) -> None: ...
 
 class Hello(_message.Message):
-    __slots__ = ("protocol_version", "run_id", "name", "incarnation", "slot", "layout", "vector_checksum", "term", "members", "position", "digest", "term_history", "recent_rounds", "any_run", "partial_snapshot", "shard", "config", "is_bandwidth_limited")
+    __slots__ = ("protocol_version", "run_id", "name", "incarnation", "slot", "layout", "vector_checksum", "term", "members", "position", "digest", "term_history", "recent_rounds", "any_run", "partial_snapshot", "shard", "config", "is_bandwidth_limited", "trains_all_batches")
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
@@ -293,6 +293,7 @@ class Hello(_message.Message):
     SHARD_FIELD_NUMBER: _ClassVar[int]
     CONFIG_FIELD_NUMBER: _ClassVar[int]
     IS_BANDWIDTH_LIMITED_FIELD_NUMBER: _ClassVar[int]
+    TRAINS_ALL_BATCHES_FIELD_NUMBER: _ClassVar[int]
     protocol_version: int
     run_id: bytes
     name: str
@@ -311,7 +312,8 @@ class Hello(_message.Message):
     shard: Shard
     config: RunConfig
     is_bandwidth_limited: bool
-    def __init__(self, protocol_version: _Optional[int] = ..., run_id: _Optional[bytes] = ..., name: _Optional[str] = ..., incarnation: _Optional[bytes] = ..., slot: _Optional[int] = ..., layout: _Optional[_Union[Layout, _Mapping]] = ..., vector_checksum: _Optional[int] = ..., term: _Optional[int] = ..., members: _Optional[int] = ..., position: _Optional[_Union[Position, _Mapping]] = ..., digest: _Optional[int] = ..., term_history: _Optional[_Iterable[_Union[TermStart, _Mapping]]] = ..., recent_rounds: _Optional[_Iterable[_Union[CommittedRound, _Mapping]]] = ..., any_run: bool = ..., partial_snapshot: _Optional[_Union[PartialSnapshot, _Mapping]] = ..., shard: _Optional[_Union[Shard, _Mapping]] = ..., config: _Optional[_Union[RunConfig, _Mapping]] = ..., is_bandwidth_limited: bool = ...) -> None: ...
+    trains_all_batches: bool
+    def __init__(self, protocol_version: _Optional[int] = ..., run_id: _Optional[bytes] = ..., name: _Optional[str] = ..., incarnation: _Optional[bytes] = ..., slot: _Optional[int] = ..., layout: _Optional[_Union[Layout, _Mapping]] = ..., vector_checksum: _Optional[int] = ..., term: _Optional[int] = ..., members: _Optional[int] = ..., position: _Optional[_Union[Position, _Mapping]] = ..., digest: _Optional[int] = ..., term_history: _Optional[_Iterable[_Union[TermStart, _Mapping]]] = ..., recent_rounds: _Optional[_Iterable[_Union[CommittedRound, _Mapping]]] = ..., any_run: bool = ..., partial_snapshot: _Optional[_Union[PartialSnapshot, _Mapping]] = ..., shard: _Optional[_Union[Shard, _Mapping]] = ..., config: _Optional[_Union[RunConfig, _Mapping]] = ..., is_bandwidth_limited: bool = ..., trains_all_batches: bool = ...) -> None: ...
 
 class Block(_message.Message):
     __slots__ = ("start", "stop")

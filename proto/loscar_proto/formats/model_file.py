@@ -16,7 +16,6 @@ from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
-from safetensors import SafetensorError, safe_open
 
 from loscar_core.compression.codecs import round_to_half_precision
 from loscar_core.compression.integer_encoding import FLOATS_PER_INTEGER_DTYPE, join_floats_into_integers
@@ -95,15 +94,6 @@ def model_file_bytes(layout: Layout) -> int:
     """Return the size in bytes of the tensor data that `save_model` writes for this layout."""
     specs = (*layout.parameters, *layout.buffers)
     return sum(len(spec.saved_names) * np.dtype(_file_dtype(spec)).itemsize * math.prod(spec.shape) for spec in specs)
-
-
-def read_end_marker(path: Path) -> str:
-    """Return the ID (with restart counter) of the run whose final model a file holds; empty if none or unreadable."""
-    try:
-        with safe_open(path, framework="numpy") as file:
-            return str((file.metadata() or {}).get(_END_MARKER_KEY, ""))
-    except (OSError, SafetensorError):
-        return ""
 
 
 def iter_named_tensors(layout: Layout, vector: Floats, buffers: Floats) -> Iterator[tuple[str, NDArray[Any]]]:

@@ -42,7 +42,7 @@ def allocate_file_backed(size: int, directory: Path | str) -> NDArray[np.float32
 
 def _temporary_directory() -> str:
     """Return a temporary directory that is probably on a disk. /tmp is often in memory, especially in containers."""
-    configured = os.environ.get("TMPDIR") or os.environ.get("LOSCAR_WORKER_CHECKPOINT_DIR")
+    configured = os.environ.get("TMPDIR") or os.environ.get("LOSCAR_MODEL_DIR")
     return configured or (tempfile.gettempdir() if sys.platform == "win32" else "/var/tmp")
 
 

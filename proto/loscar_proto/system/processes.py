@@ -24,11 +24,16 @@ WINDOWS_CONTROL_C_EXIT = 0xC000013A
 
 
 def start_command(
-    command: Sequence[str], environment: Mapping[str, str], output: IO[bytes] | None = None
+    command: Sequence[str],
+    environment: Mapping[str, str],
+    output: IO[bytes] | None = None,
+    *,
+    is_background: bool = False,
 ) -> subprocess.Popen[bytes]:
     """Start the program that a shell would find for a command line. Raises `OSError` if that fails.
 
-    With `output`, the program writes to that file instead of the terminal, and has no input.
+    With `output`, the program writes to that file instead of the terminal, and has no input. With `is_background`, the
+    terminal's signals do not reach it.
     """
     program, *arguments = command
     if sys.platform == "win32":
@@ -36,7 +41,14 @@ def start_command(
         # would therefore be the base interpreter, which has none of the environment's packages.
         program = shutil.which(program) or program
     stdin = None if output is None else subprocess.DEVNULL
-    return subprocess.Popen([program, *arguments], env=environment, stdin=stdin, stdout=output, stderr=output)
+    return subprocess.Popen(
+        [program, *arguments],
+        env=environment,
+        stdin=stdin,
+        stdout=output,
+        stderr=output,
+        start_new_session=is_background,
+    )
 
 
 def forward_signal(process: subprocess.Popen[bytes], number: signal.Signals, receipt: Path | None) -> None:

@@ -163,7 +163,7 @@ def test_job_ends_with_equal_models_after_deleted_pods_and_runs_again(installati
     installation.wait_for_training(2)
 
     installation.kubectl("delete", "pod", installation.wait_for_worker(0, "joined run"))
-    installation.wait_for_worker(0, "resumes from")
+    installation.wait_for_worker(0, "joined run")
     installation.kubectl("delete", "pod", SERVER_POD)
     installation.wait_for_training(2)
     assert "resuming run loscar" in installation.logs(SERVER_POD)
@@ -196,7 +196,7 @@ def test_spot_workers_survive_evictions_and_scaling_and_idle_at_the_end(installa
     path = f"/api/v1/namespaces/{installation.namespace}/pods/loscar-worker-0/eviction"
     for _ in range(7):
         installation.kubectl("create", "--raw", path, "--filename", "-", stdin=eviction)
-        installation.wait_for_worker(0, "resumes from")
+        installation.wait_for_worker(0, "joined run")
 
     for count in (3, 2):
         installation.set_workers(count)

@@ -91,8 +91,8 @@ def test_images_have_a_non_root_user_and_a_health_check() -> None:
             3, "checkpoints in /mnt/checkpoints: Read-only file system", id="read-only checkpoint volume",
         ),
         pytest.param(
-            WORKER_IMAGE, ("-e", "LOSCAR_WORKER_CHECKPOINT_DIR=/srv"), "join --task digits",
-            3, "/srv", id="read-only worker checkpoint directory",
+            WORKER_IMAGE, ("-e", "LOSCAR_MODEL_DIR=/srv"), "join --task digits",
+            3, "/srv", id="read-only model directory",
         ),
         pytest.param(
             WORKER_IMAGE, ("-e", "LOSCAR_SERVERS=127.0.0.1:9"), "join --task digits --connect-timeout 2s",

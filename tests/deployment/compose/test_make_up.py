@@ -101,7 +101,7 @@ def test_script_trains_with_delay_unequal_cpus_and_an_added_worker(host: Host) -
         ({"WORKERS": "4"}, "would wait for LOSCAR_WORKERS=4 of 1 workers"),
         ({"DENSITY": "7"}, "--density must be in (0, 1], got 7"),
         ({"LINK": "rtt=fast"}, "rtt must be a duration"),
-        ({"PARTITION": "by-label"}, "LOSCAR_PARTITION applies only to a task"),
+        ({"PARTITION": "by-label"}, "remove LOSCAR_PARTITION"),
     ],
 )
 def test_wrong_setting_is_an_error_without_a_restart_loop(settings: dict[str, str], message: str, host: Host) -> None:

@@ -33,7 +33,6 @@ def stack(stacks: Callable[..., Stack]) -> Stack:
         LOSCAR_TASK="digits",
         LOSCAR_LINGER="30s",
         LOSCAR_LOG_FORMAT="auto",
-        LOSCAR_WORKER_CHECKPOINT_EVERY="2s",
         LOSCAR_CHECKPOINT_EVERY="5s",
         LOSCAR_SERVER_ARGS="--worker-timeout 6s --start-delay 1s",
         # The limits add up to less than two cores, so that they alone determine the workers' speeds.
@@ -123,22 +122,17 @@ def throttling(stack: Stack, container: str) -> tuple[int, int]:
     return int(counters["nr_periods"]), int(counters["nr_throttled"])
 
 
-def test_killed_worker_restarts_and_resumes(stack: Stack) -> None:
+def test_killed_worker_restarts_and_joins_again(stack: Stack) -> None:
     container = stack.container("worker-slow")
     name = name_of(container)
-    wait_until(lambda: f"{name}.state" in list_worker_checkpoints(stack), "the worker saves a checkpoint")
     restarts = inspect(container)["RestartCount"]
     kill_process(container)
     wait_until(lambda: inspect(container)["RestartCount"] > restarts, "the engine restarts the worker")
-    wait_until(lambda: "resumes from" in stack.logs(container), "the worker resumes")
+    wait_until(lambda: stack.logs(container).count("joined run") > 1, "the worker joins again")
     assert name_of(container) == name
     wait_for_contribution(stack, name)
     status = wait_for_all_workers(stack)
     assert "stream-closed" in {d["reason"] for d in status["departures"] if d["name"] == name}
-
-
-def list_worker_checkpoints(stack: Stack) -> str:
-    return stack.execute(stack.container("worker"), "ls", ".loscar/loscar/states").stdout
 
 
 def test_scaling_up_and_down(stack: Stack) -> None:
@@ -278,7 +272,7 @@ def test_restarted_or_recreated_server_keeps_its_run(stack: Stack) -> None:
 
 
 def test_workers_resume_after_down_and_up(stack: Stack) -> None:
-    """The containers are new, but they have the same names and so find their checkpoints in the volume."""
+    """The containers are new, but they have the same names, and the server finds its checkpoint in the volume."""
     before = wait_for_all_workers(stack)
     stack.stop_watching()
     stack.compose("down", "-t", "40")
@@ -286,7 +280,6 @@ def test_workers_resume_after_down_and_up(stack: Stack) -> None:
     after = wait_for_all_workers(stack)
     assert {m["name"] for m in after["members"]} == {m["name"] for m in before["members"]}
     assert after["round"] >= before["round"], "the run restarted from the beginning"
-    assert all("resumes from" in stack.logs(stack.container(service)) for service in SERVICES)
 
 
 def test_fetch_downloads_the_model_of_a_running_server(stack: Stack) -> None:

@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 import tomli_w
 
-from loscar._runner.config import WorkerOptions
 from loscar_cli import options
 from loscar_cli.main import build_parser, main
 from loscar_cli.run_dir.writer import RunDirectory
+from loscar_cli.worker_options import TaskOptions, WorkerOptions
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import ConfigError
 from loscar_core.methods import METHODS
@@ -49,14 +49,15 @@ CHANGED: dict[type, dict[str, Any]] = {
         "keep_checkpoints": 1,
         "resume": True,
     },
-    WorkerOptions: {"servers": "a:1;b:2", "local_steps": "auto", "overlap_steps": 3, "slowdown": 1.5, "lr": 1e-4},
+    WorkerOptions: {"servers": "a:1;b:2", "local_steps": "auto", "overlap_steps": 3},
+    TaskOptions: {"slowdown": 1.5, "lr": 1e-4, "download": True},
 }
 
 
 @pytest.mark.parametrize("cls", CHANGED)
 def test_options_round_trip_through_config_file(cls: type, tmp_path: Path) -> None:
     changed = replace(cls(), **CHANGED[cls])
-    command = "join" if cls is WorkerOptions else "server"
+    command = "join" if cls in (WorkerOptions, TaskOptions) else "server"
     file = tmp_path / "options.toml"
     file.write_text(tomli_w.dumps(options.to_settings(changed)), encoding="utf-8")
     args = build_parser(command).parse_args([command, "--config", str(file)])

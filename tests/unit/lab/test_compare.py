@@ -11,7 +11,6 @@ from paths import HARNESS
 from processes import Processes
 from safetensors.numpy import load_file
 
-from loscar._runner.trainer import Trainer
 from loscar.tasks import load_task
 from loscar.tasks.partition import BatchIterator, partition
 from loscar_cli.main import build_parser, main
@@ -21,6 +20,7 @@ from loscar_core.methods import parse_method
 from loscar_lab.commands.compare import fastest_machine_options
 from loscar_lab.comparison import RunResult, find_common_loss, format_comparison
 from loscar_lab.simulator import simulator
+from loscar_lab.trainer import Trainer
 
 TINY = ["--task", "tiny_task:Tiny", "--workers", "2", "--slowdown", "2,1"]
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import io
+from concurrent.futures import Future
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -18,39 +19,30 @@ from loscar_core.server.status import RunStatus
 from loscar_lab.demo.local import LocalRun
 
 
-def make_child(name: str) -> SimpleNamespace:
-    return SimpleNamespace(name=name, process=SimpleNamespace(returncode=None), last_error=lambda: "last error")
-
-
 def watch(directory: Path, replies: list[RunStatus], exit_codes: dict[int, list[int]]) -> None:
     """Watch a run of two workers whose server returns `replies`.
 
     `exit_codes[i]` holds the exit codes that the workers have before reply `i`.
     """
-    workers = [make_child(f"w{i}") for i in (0, 1)]
     run: Any = LocalRun(
-        SimpleNamespace(target_loss=None),
+        SimpleNamespace(target_loss=None, workers=()),
         RunDirectory(directory),
         StatusDisplay(io.StringIO(), quiet=True),
         ExperimentTrackerGroup({}),
     )  # type: ignore[arg-type]
-    run._server, run._workers = make_child("server"), workers
-    num_polls = 0
-
-    def apply_exit_codes() -> None:
-        for worker, code in zip(workers, exit_codes.get(num_polls, [None, None]), strict=True):
-            worker.process.returncode = worker.process.returncode if code is None else code
+    exits: list[Future[int]] = [Future(), Future()]
+    run._running = {exits[i]: SimpleNamespace(describe_exit=lambda i=i: f"w{i} exited") for i in (0, 1)}
+    numbered_replies = enumerate(replies, start=1)
 
     class Client:
         async def status(self) -> RunStatus:
-            nonlocal num_polls
-            reply = replies[num_polls]
-            num_polls += 1
-            apply_exit_codes()
+            num_polls, reply = next(numbered_replies)
+            for worker_exit, code in zip(exits, exit_codes.get(num_polls, ()), strict=False):
+                if code is not None:
+                    worker_exit.set_result(code)
             return reply
 
-    apply_exit_codes()
-    asyncio.run(run._watch(Client()))
+    assert asyncio.run(run._watch(Client(), Future())).phase == "finished"
 
 
 def status(phase: str, elapsed_s: float) -> RunStatus:
@@ -79,34 +71,10 @@ def test_run_fails_when_no_worker_is_left(tmp_path: Path, codes: list[int], erro
 
 
 def test_run_fails_when_worker_exits_before_start(tmp_path: Path) -> None:
-    with pytest.raises(DataMissingError, match="w0 exited with status 9: last error"):
+    with pytest.raises(DataMissingError, match="w0 exited"):
         watch(tmp_path, [WAITING, WAITING], {1: [9, None]})
 
 
 def test_run_continues_when_worker_fails_right_after_start(tmp_path: Path) -> None:
     """The next poll shows that the run has started, so the failure does not count as a startup failure."""
     watch(tmp_path, [WAITING, RUNNING, FINISHED], {1: [13, None]})
-
-
-def test_connect_error_is_attributed_to_server_death(tmp_path: Path) -> None:
-    """The server's death is reported even if it is noticed after the failed call. Otherwise the original error is."""
-    run: Any = LocalRun(
-        SimpleNamespace(target_loss=None),
-        RunDirectory(tmp_path),
-        StatusDisplay(io.StringIO(), quiet=True),
-        ExperimentTrackerGroup({}),
-    )  # type: ignore[arg-type]
-    server = make_child("server")
-
-    async def wait() -> None:
-        server.process.returncode = -9
-
-    run._server, server.process.wait = server, wait
-    with pytest.raises(WorkerFailedError, match="server was killed by signal 9: last error"):
-        asyncio.run(run._diagnose_connect_error())
-
-    async def live() -> None:
-        raise asyncio.TimeoutError
-
-    server.process.returncode, server.process.wait = None, live
-    asyncio.run(run._diagnose_connect_error())

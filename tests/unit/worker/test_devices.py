@@ -18,12 +18,12 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 import loscar
-from loscar._runner.process import choose_device
 from loscar._torch.flat_model import FlatModel
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.protocol.shard import Shard
 from loscar_core.selection.selectors import SelectionKind, as_indices
+from loscar_lab.trainer import choose_device
 
 pytestmark = pytest.mark.timeout(150)
 

@@ -37,7 +37,6 @@ from loscar._attach.model_discovery import (
     single_search,
     trainable_parameters,
 )
-from loscar._attach.schedule_check import ScheduleCutOffCheck
 from loscar._attach.script_report import no_optimizer_step_error
 from loscar._attach.trainer_loops import is_tuning
 from loscar._attach.work_splitting import DRAIN_TIMEOUT_S
@@ -60,6 +59,9 @@ TRAINERS = {
 }
 """For each module with a class `Trainer`, its training method and the module whose `install` adds the callback."""
 
+MAX_FINAL_RATE_FRACTION = 0.3
+"""Fraction of the highest learning rate above which a schedule counts as cut off. Most schedules end at 0.1 or less."""
+
 attached_blocks: list[AttachContext] = []
 """The open `attach` blocks. A trainer's callback uses the session of the innermost."""
 
@@ -78,7 +80,7 @@ class AttachContext:
         servers: The server address, or None to use the environment variable LOSCAR_JOIN.
         exit_on_finish: Whether to exit the block at the first step after the run has finished.
         options: Further keyword arguments for `loscar.join`.
-        on_join: For a block around a whole process, a function that is called with the session after joining.
+        spans_process: Whether the block surrounds a whole script, which therefore cannot use its session.
 
     Attributes:
         session: The session, or None before the first optimizer step.
@@ -90,7 +92,7 @@ class AttachContext:
         *,
         exit_on_finish: bool,
         options: dict[str, Any],
-        on_join: Callable[[Session], None] | None = None,
+        spans_process: bool = False,
     ) -> None:
         self.session: Session | None = None
         self.options = dict(options)
@@ -98,8 +100,9 @@ class AttachContext:
         self._servers = servers
         self._gate: LoopGate | None = None
         self._has_ended = False
-        self._exit_on_finish = exit_on_finish
-        self._on_join = on_join
+        self.exit_on_finish = exit_on_finish
+        self._spans_process = spans_process
+        self.is_joining = False  # Whether a call of `loscar.join` is this block's and not the script's.
         self._batches = BatchFingerprinter()
         self._schedule: ScheduleCutOffCheck | None = None
         self._last_step_of: WeakKeyDictionary[Optimizer, int] = WeakKeyDictionary()  # Values of `session.steps`.
@@ -128,10 +131,12 @@ class AttachContext:
 
     def __reduce__(self) -> tuple[Callable[[], AttachContext], tuple[()]]:
         """Pickle only the arguments. Lightning's `ddp_spawn` sends the callbacks to its processes in this way."""
-        return partial(AttachContext, self._servers, exit_on_finish=self._exit_on_finish, options=self.options), ()
+        return partial(AttachContext, self._servers, exit_on_finish=self.exit_on_finish, options=self.options), ()
 
     def __enter__(self) -> Self:
         check_private_api()
+        if attached_blocks and attached_blocks[0]._spans_process and attached_blocks[0].session is None:
+            attached_blocks[0].close()  # The script's own block takes its place.
         self._patches = Patches()
         self._patches.before_step(self._before_step)
         record_optimizer_order(self._patches)
@@ -221,7 +226,7 @@ class AttachContext:
     def _release_model(self) -> None:
         """Let a script free its trained model, unless it may still use the session, whose methods need that."""
         session = self.session
-        if self._on_join is None or session is None or session.closed or session.internals.ranks is not None:
+        if not self._spans_process or session is None or session.closed or session.internals.ranks is not None:
             return
         assert session.internals.servers is not None
         if session.finished and session.internals.servers.final_model() is not None:
@@ -269,7 +274,7 @@ class AttachContext:
             if self._schedule is not None:
                 self._schedule.before_step(optimizer, has_run_finished=self.session.finished)
             self._start_gate_if_needed(self.session, optimizer)
-        if self._exit_on_finish and self.session.finished and optimizer not in self._unrelated:
+        if self.exit_on_finish and self.session.finished and optimizer not in self._unrelated:
             raise RunFinishedExit
 
     def explain(self, error: BaseException) -> None:
@@ -344,7 +349,7 @@ class AttachContext:
         others = _group_with_live_optimizers(optimizer)
         if any(is_in_open_session(other, optimizer) for other in live_instances(Session)):
             raise ConfigError("this model has joined a run already through an explicit call").with_hint(
-                "start the script without `loscar join`, or remove the script's own call to join the run"
+                "use only one of loscar.join, loscar.attach and LoscarCallback"
             )
         if make_loop is None and (position := find_saved_position(optimizer)):
             optimizer.param_groups[0].setdefault(POSITION_KEY, position)
@@ -369,8 +374,6 @@ class AttachContext:
         if servers is not None and not servers.status.splits_work:
             self._batches.on_join(servers)
             self._schedule = ScheduleCutOffCheck()
-        if self._on_join is not None:
-            self._on_join(session)
         self._start_gate_if_needed(session, optimizer, make_loop)
         splitter = self.loop.splitter if self.loop else None
         if own_checkpoint and splitter is not None and splitter.try_advance_run():
@@ -384,8 +387,49 @@ class AttachContext:
     def _join(self, model: torch.nn.Module, metadata: Mapping[str, Any], optimizer: Optimizer) -> Session:
         """Call `loscar.join`. The user's metadata takes precedence over the detected `metadata`."""
         options = {**self.options, "metadata": {**metadata, **(self.options.get("metadata") or {})}}
-        self.session = join(self._servers, model, optimizer=optimizer, **options)
+        self.is_joining = True
+        try:
+            self.session = join(self._servers, model, optimizer=optimizer, **options)
+        finally:
+            self.is_joining = False
         return self.session
+
+
+class ScheduleCutOffCheck:
+    """Follows the learning rate, and warns at the first step after the run's end if the rate had not decayed by then.
+
+    A script that takes no such step has completed its own schedule, whatever the last rate was.
+    """
+
+    def __init__(self) -> None:
+        self._highest_rate = 0.0
+        self._last_rate: float | None = None
+        self._has_changed = False
+
+    def before_step(self, optimizer: Optimizer, *, has_run_finished: bool) -> None:
+        if has_run_finished:
+            self.warn_if_cut_off()
+            return
+        rates = (group.get("lr") for group in optimizer.param_groups)
+        # Reading a rate from a GPU would make every step wait for it.
+        readable = [float(r) for r in rates if r is not None and (not isinstance(r, torch.Tensor) or r.is_cpu)]
+        if readable:
+            rate = max(readable)
+            self._has_changed |= self._last_rate not in (None, rate)
+            self._highest_rate = max(self._highest_rate, rate)
+            self._last_rate = rate
+
+    def warn_if_cut_off(self) -> None:
+        rate = self._last_rate or 0.0
+        if self._has_changed and rate > MAX_FINAL_RATE_FRACTION * self._highest_rate:
+            self._has_changed = False  # Warn only once.
+            log.warning(
+                "the run ended before the script's schedule did, at a learning rate of %.3g (%.0f%% of its highest "
+                "value), so the model was not annealed. To complete the schedule, set no limit and split the work, "
+                "as `loscar launch` and `loscar server --split-work` do",
+                rate,
+                100 * rate / self._highest_rate,
+            )
 
 
 def _patch_trainer(patches: Patches, module: ModuleType) -> None:

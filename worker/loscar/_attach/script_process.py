@@ -1,33 +1,55 @@
-"""Attaches an entire process to a run, for `loscar join ... -- COMMAND`."""
+"""Makes a script's process a worker of the run that `loscar launch`, `loscar join` or `loscar run` has chosen for it.
+
+The process is inside an `attach` block from its import of torch to its exit, so it joins at its first optimizer step.
+If the script calls `loscar.join` or `loscar.attach` before that, its own call joins instead. In all three cases, the
+join passes through `ScriptProcess`.
+"""
 
 from __future__ import annotations
 
 import _thread
+import gc
 import json
 import logging
 import os
+import random
 import signal
 import sys
 import threading
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from traceback import walk_stack
 from types import FrameType, TracebackType
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from loscar._attach.attach import AttachContext
-from loscar._attach.exit_status import ExitWatcher
+import numpy as np
+import torch
+
+from loscar._attach.attach import AttachContext, RunFinishedExit, attached_blocks
 from loscar._attach.final_model import FinalModelWriter
-from loscar._attach.script_report import ATTACH_ENV_VAR, INTERRUPT_RECEIPT_FILE, PARENT_LOCK_FILE, SERVER_READY_FILE
-from loscar._sync.log_handler import TqdmLogHandler
+from loscar._attach.script_report import (
+    ATTACH_ENV_VAR,
+    INTERRUPT_RECEIPT_FILE,
+    JOINED_FILE,
+    PARENT_LOCK_FILE,
+    SERVER_READY_FILE,
+    FailureRecord,
+)
+from loscar._join import intercept_joins, internal_join_options
+from loscar._sync.log_handler import JsonFormatter, TqdmLogHandler
 from loscar.network_options import NetworkOptions
+from loscar.round_record import RoundRecord
 from loscar.session import Session
 from loscar_core.errors import ConfigError, LoscarError, SessionFailedError
 from loscar_proto.rpc.address import format_address
 from loscar_proto.system.processes import terminate_when_unlocked
+
+if TYPE_CHECKING:
+    from loscar.metrics import WorkerMetrics
 
 log = logging.getLogger("loscar.worker")
 
@@ -35,96 +57,236 @@ MAX_SERVER_START_S = 1800.0
 SIGNAL_RETRY_S = 0.01
 
 
-def attach_process() -> Callable[[int, FrameType | None], bool]:
-    """Enter an `attach` block that lasts until this process exits, configured by the variable `ATTACH_ENV_VAR`.
+class ScriptProcess:
+    """Applies the supervisor's settings to this process, and reports to the supervisor through files.
 
-    This runs in whichever thread imports torch first.
-
-    Returns:
-        A function that prepares for SIGINT or SIGTERM. If it returns False, it will repeat the signal shortly.
+    It is created in whichever thread imports torch first, and waits there until the supervisor has reached the server.
+    `ScriptWorkers` writes the settings to the environment variable `ATTACH_ENV_VAR`.
     """
-    settings = json.loads(os.environ[ATTACH_ENV_VAR])
-    del settings["startup"]  # Only the start-up hook needs it.
-    handler = TqdmLogHandler()
-    handler.setFormatter(logging.Formatter("%(asctime)s %(message)s", "%H:%M:%S"))
-    logging.getLogger("loscar").addHandler(handler)
-    logging.getLogger("loscar").propagate = False  # Otherwise a script that configures logging shows lines twice.
-    logging.getLogger("loscar").setLevel(settings.pop("log_level").upper())
-    # The parent process prints the server's warnings, from the run's status.
-    log.getChild("server").addFilter(lambda record: record.levelno < logging.WARNING)
-    joined_marker = Path(settings.pop("joined"))
-    deadline_s = time.monotonic() + MAX_SERVER_START_S
-    while not joined_marker.with_name(SERVER_READY_FILE).exists():
-        if not joined_marker.parent.exists() or time.monotonic() > deadline_s:
-            raise SystemExit("loscar: the process that started this script has no server")
-        time.sleep(0.01)
-    serve_metrics = None
-    if address := settings.pop("metrics", None):
+
+    def __init__(self) -> None:
+        self._settings = json.loads(os.environ[ATTACH_ENV_VAR])
+        self._name: str = self._settings["options"]["name"]
+        self._report_dir = Path(self._settings["report_dir"])
+        self._pid = os.getpid()  # Forked children inherit the handlers and must ignore them.
+        self._stop_signal: int | None = None
+        self._is_leaving = False
+        self._metrics: WorkerMetrics | None = None
+        self._script_owns_session = False  # Whether the script has called `loscar.join`.
+        self._json_formatter = self._configure_log()
+        self._wait_for_server()
+
+        self._outer_block = AttachContext(None, exit_on_finish=False, options={"name": self._name}, spans_process=True)
+        self._block = self._outer_block.__enter__()  # The block that has the session.
+        intercept_joins(self._join)
+        self._exit_watcher = ExitWatcher()
+        self._previous_excepthook = sys.excepthook
+        sys.excepthook = self._on_uncaught
+        # `atexit` handlers run after thread pools have shut down, but reconnecting needs a thread pool.
+        threading._register_atexit(self._at_exit)  # type: ignore[attr-defined]
+
+    def _configure_log(self) -> JsonFormatter | None:
+        """Log as the supervisor does, and return the formatter if that is in JSON."""
+        formatter = None
+        if (context := self._settings["log_context"]) is not None:
+            formatter = JsonFormatter()
+            formatter.context = {**context, "role": "worker", "worker": self._name}
+        handler = TqdmLogHandler()
+        handler.setFormatter(formatter or logging.Formatter("%(asctime)s %(message)s", "%H:%M:%S"))
+        package_log = logging.getLogger("loscar")
+        package_log.addHandler(handler)
+        package_log.propagate = False  # Otherwise a script that configures logging shows lines twice.
+        package_log.setLevel(self._settings["log_level"].upper())
+        # The supervisor prints the server's warnings, from the run's status.
+        log.getChild("server").addFilter(lambda record: record.levelno < logging.WARNING)
+        return formatter
+
+    def _wait_for_server(self) -> None:
+        deadline_s = time.monotonic() + MAX_SERVER_START_S
+        while not (self._report_dir / SERVER_READY_FILE).exists():
+            if not self._report_dir.exists() or time.monotonic() > deadline_s:
+                raise SystemExit("loscar: the process that started this script has no server")
+            time.sleep(0.01)
+
+    # --- Joining --------------------------------------------------------------------------------------------
+
+    def _join(self, join: Callable[..., Session], arguments: dict[str, Any]) -> Session:
+        """Perform a call of `loscar.join`. Raises ConfigError if this process is already training in the run."""
+        earlier = self._block.session
+        if earlier is not None and not earlier.closed:
+            raise ConfigError(f"this script has already joined the run as worker {self._name}").with_hint(
+                "call loscar.join or loscar.attach only once, and before the script's first optimizer step"
+            )
+        # An orphaned script would train on beside the one that the user starts next.
+        terminate_when_unlocked(self._report_dir / PARENT_LOCK_FILE)
+        joining_block = next((block for block in attached_blocks if block.is_joining), None)
+        self._script_owns_session = joining_block is None
+        self._block = joining_block or self._outer_block
+        self._block.exit_on_finish |= self._settings["exit_on_finish"]
+        if self._script_owns_session:
+            self._outer_block.close()  # It must not join again at the first optimizer step.
+        with internal_join_options(trains_all_batches=self._script_owns_session):
+            session = join(**self._override(arguments))
+        if self._script_owns_session:
+            self._adopt(session, arguments["model"])
+        self._report_join(session)
+        return session
+
+    def _override(self, arguments: dict[str, Any]) -> dict[str, Any]:
+        """Return the script's arguments of `loscar.join`, with the command line's options taking precedence."""
+        given = {name: value for name, value in self._settings["options"].items() if value is not None}
+        given["metadata"] = {**(arguments.get("metadata") or {}), **given.get("metadata", {})}
+        given["extra_buffers"] = sorted({*arguments.get("extra_buffers", ()), *given.get("extra_buffers", ())})
+        given["network"] = replace(arguments.get("network") or NetworkOptions(), **self._settings["network"])
+        if arguments.get("name") not in (None, self._name):
+            log.warning("this worker is named %s, not %s; use --name to change that", self._name, arguments["name"])
+        if arguments["servers"] not in (None, os.environ.get("LOSCAR_JOIN")):
+            log.warning("the script's address is ignored, because the `loscar` command that started it selects the run")
+        if self._settings["metrics"]:
+            given["on_round"] = partial(self._on_round, arguments.get("on_round"))
+        return {**arguments, **given, "servers": None}
+
+    def _adopt(self, session: Session, model: torch.nn.Module) -> None:
+        """Look after a session that the script has opened, as the block would after its own."""
+        self._block.session = session
+        log.info("%s joined run %s with %s", session.name, session.status.run_name, type(model).__name__)
+        if self._block.exit_on_finish:
+            session.internals.step_listeners.append(lambda _: _exit_if_finished(session))
+        shared_seed = self._settings["startup"]["seed"]
+        if session.slot and shared_seed is not None:
+            # The supervisor expected the run to split work, and with its seed all machines would draw the same batches.
+            for set_seed in (random.seed, np.random.seed, torch.manual_seed):
+                set_seed((torch.initial_seed() + session.slot) % 2**32)
+
+    def _report_join(self, session: Session) -> None:
+        if self._json_formatter is not None:
+            self._json_formatter.context |= {"run": session.status.run_name, "run_id": session.status.run_id}
+        if self._settings["gpus"] not in (None, os.environ.get("CUDA_VISIBLE_DEVICES")):
+            log.warning(
+                "the script sets CUDA_VISIBLE_DEVICES, so its copies share a GPU; remove that, or add --workers 1"
+            )
+        servers = session.internals.servers  # Of several ranks, only the first has them.
+        if servers is not None and self._settings["metrics"]:
+            self._serve_metrics(session, *self._settings["metrics"])
+        if servers is not None and (model_file := self._settings["final_model"]) is not None:
+            path = model_file["path"] and Path(model_file["path"])
+            writer = FinalModelWriter(servers, path, Path(model_file["directory"]), self._report_dir)
+            session.internals.on_final_model = writer.write  # It is saved on arrival, before a crash can lose it.
+        FailureRecord.file_in(self._report_dir).unlink(missing_ok=True)  # The command may have made an earlier attempt.
+        (self._report_dir / JOINED_FILE).touch()
+
+    def _serve_metrics(self, session: Session, host: str, port: int) -> None:
+        from prometheus_client import REGISTRY, disable_created_metrics, start_http_server
+
         from loscar.metrics import WorkerMetrics
 
-        metrics = WorkerMetrics()
-        settings["options"]["on_round"] = metrics.record_round
-        serve_metrics = partial(_serve_metrics, metrics, *address)
-    on_join = partial(_on_join, joined_marker, settings.pop("final_model"), settings.pop("gpus", None), serve_metrics)
-    settings["options"]["network"] = NetworkOptions(**settings.pop("network"))
-    attached = AttachContext(None, on_join=on_join, **settings)
-    attached.__enter__()
+        if self._metrics is None:
+            disable_created_metrics()  # type: ignore[no-untyped-call]
+            self._metrics = WorkerMetrics()
+            REGISTRY.register(self._metrics)
+            start_http_server(port, host)
+        self._metrics.session = session
+        session.internals.step_listeners.append(self._metrics.record_step)
+        log.info("metrics at http://%s/metrics", format_address(host, port))
 
-    pid = os.getpid()  # Forked children inherit both handlers and must ignore them.
-    exit_watcher = ExitWatcher()
-    stop_signals: list[int] = []
+    def _on_round(self, script_callback: Callable[[RoundRecord], None] | None, record: RoundRecord) -> None:
+        if self._metrics is not None:
+            self._metrics.record_round(record)
+        if script_callback is not None:
+            script_callback(record)
 
-    previous_excepthook = sys.excepthook
+    # --- Leaving --------------------------------------------------------------------------------------------
 
-    def on_uncaught(cls: type[BaseException], error: BaseException, traceback: TracebackType | None) -> None:
+    def _on_uncaught(self, cls: type[BaseException], error: BaseException, traceback: TracebackType | None) -> None:
         if not isinstance(error, LoscarError):
-            attached.explain(error)
-            previous_excepthook(cls, error, traceback)
+            self._block.explain(error)
+            self._previous_excepthook(cls, error, traceback)
             return
-        with suppress(OSError):  # Neither this hook nor an exit handler can set the exit code, so the parent does.
-            joined_marker.write_text(str(error.exit_code), encoding="utf-8")
-        if _needs_traceback(error):
-            previous_excepthook(cls, error, traceback)
+        FailureRecord(error.exit_code, str(error)).write(self._report_dir)
+        if self._json_formatter is not None:
+            details = {"hint": error.hint, "exit_code": error.exit_code}
+            log.error("%s", error, extra=details, exc_info=error if _needs_traceback(error) else None)
+        elif _needs_traceback(error):
+            self._previous_excepthook(cls, error, traceback)
         else:  # The server's refusals have their advice in the message.
             hint = "" if error.hint == ConfigError.hint else f"\n  {error.hint}"
             print(f"loscar: {error}{hint}", file=sys.stderr)
 
-    def at_exit() -> None:
-        if attached.session is not None and os.getpid() == pid:
-            error = exit_watcher.find_failure()
-            if not (attached.session.finished or attached.session.closed):
-                # Scripts cast, move or merge their model to save it. Their training must still reach the final round.
-                attached.session.internals.flat_model.reclaim_parameters()
-                if stop_signals:  # Lightning and many scripts catch the interrupt, and exit with another status.
-                    error = KeyboardInterrupt()
-                    with suppress(OSError):
-                        joined_marker.write_text(str(128 + stop_signals[0]), encoding="utf-8")
-            signal.signal(signal.SIGINT, signal.SIG_DFL)  # Ctrl+C now ends any wait. Lightning has disabled it.
-            try:
-                attached.__exit__(type(error) if error else None, error, None)
-            except LoscarError as exit_error:
-                on_uncaught(type(exit_error), exit_error, exit_error.__traceback__)
+    def _at_exit(self) -> None:
+        session = self._outer_block.session
+        if session is None or os.getpid() != self._pid:
+            return
+        error = self._exit_watcher.find_failure()
+        if not (session.finished or session.closed):
+            # Scripts cast, move or merge their model to save it. Their training must still reach the final round.
+            session.internals.flat_model.reclaim_parameters()
+            if self._stop_signal:  # Lightning and many scripts catch the interrupt, and exit with another status.
+                error = KeyboardInterrupt()
+                FailureRecord(128 + self._stop_signal, "the script was interrupted").write(self._report_dir)
+        signal.signal(signal.SIGINT, signal.SIG_DFL)  # Ctrl+C now ends any wait. Lightning has disabled it.
+        try:
+            self._outer_block.__exit__(type(error) if error else None, error, None)
+        except LoscarError as exit_error:
+            self._on_uncaught(type(exit_error), exit_error, exit_error.__traceback__)
 
-    def on_signal(number: int, frame: FrameType | None) -> bool:
-        if attached.session is None or os.getpid() != pid:
+    def prepare_for_signal(self, number: int, frame: FrameType | None) -> bool:
+        """Save the training that a terminating signal would lose. Return False if the signal will be repeated later."""
+        session = self._block.session
+        if session is None or os.getpid() != self._pid:
             return True
-        if number == signal.SIGINT and not stop_signals:
+        if number == signal.SIGINT and self._stop_signal is None:
             with suppress(OSError):
-                joined_marker.with_name(INTERRUPT_RECEIPT_FILE).touch()
-        stop_signals.append(number)
-        attached.on_signal()
+                (self._report_dir / INTERRUPT_RECEIPT_FILE).touch()
+        self._stop_signal = self._stop_signal or number
+        self._block.on_signal()
         if _is_synchronizing(frame):
             threading.Timer(SIGNAL_RETRY_S, _thread.interrupt_main, [number]).start()
             return False
-        if number == signal.SIGTERM:
-            attached.send_remaining_progress()
-            attached.session.close()  # Otherwise the run would wait for this worker to reconnect.
+        # SIGINT raises an exception, after which an `attach` block sends the progress. A session's block only closes.
+        if number != signal.SIGINT or (self._script_owns_session and not self._is_leaving):
+            self._is_leaving = True  # A second Ctrl+C ends the wait.
+            self._block.send_remaining_progress()
+        if number != signal.SIGINT:
+            session.close()  # Otherwise the run would wait for this worker to reconnect.
         return True
 
-    sys.excepthook = on_uncaught
-    # `atexit` handlers run after thread pools have shut down, but reconnecting needs a thread pool.
-    threading._register_atexit(at_exit)  # type: ignore[attr-defined]
-    return on_signal
+
+class ExitWatcher:
+    """Records the `SystemExit` that ends this process, whether `sys.exit`, `exit` or `raise` created it.
+
+    Python calls no hook for an uncaught `SystemExit`, and discards it before the exit handlers run. But it reads the
+    exception's `code` first, so this class observes that attribute. Create at most one instance per process.
+    """
+
+    def __init__(self) -> None:
+        self._uncaught: SystemExit | None = None
+        # `__dict__` is a read-only proxy. Built-in types offer no other way to replace an attribute.
+        [attributes] = gc.get_referents(SystemExit.__dict__)
+        slot = attributes["code"]
+
+        def get_code(error: SystemExit) -> object:
+            code = slot.__get__(error)
+            is_read_by_interpreter = sys._getframe().f_back is None
+            if is_read_by_interpreter and code not in (None, 0):
+                self._uncaught = error
+            return code
+
+        attributes["code"] = property(get_code, slot.__set__, slot.__delete__)
+        getattr(sys, "_clear_internal_caches", sys._clear_type_cache)()
+
+    def find_failure(self) -> BaseException | None:
+        """Return the exception that is ending this process, or None if its exit status is 0."""
+        # A child of `multiprocessing` catches all exceptions, and runs the exit handlers of `threading` by itself.
+        for frame, _ in walk_stack(None):
+            if frame.f_globals.get("__name__") == "multiprocessing.process" and frame.f_locals.get("exitcode"):
+                return SystemExit(frame.f_locals["exitcode"])
+        return self._uncaught or getattr(sys, "last_value", None)
+
+
+def _exit_if_finished(session: Session) -> None:
+    if session.finished:
+        session.close()
+        raise RunFinishedExit
 
 
 def _is_synchronizing(frame: FrameType | None) -> bool:
@@ -132,39 +294,6 @@ def _is_synchronizing(frame: FrameType | None) -> bool:
     modules = [caller.f_globals.get("__name__", "") for caller, _ in walk_stack(frame)]
     is_waiting = frame is not None and frame.f_code is threading.Condition.wait.__code__
     return not is_waiting and any(name.startswith(("loscar._sync.", "loscar._attach.work_")) for name in modules)
-
-
-def _serve_metrics(metrics: Any, host: str, port: int, session: Session) -> None:
-    from prometheus_client import REGISTRY, start_http_server
-
-    metrics.session = session
-    REGISTRY.register(metrics)
-    start_http_server(port, host)
-    log.info("metrics at http://%s/metrics", format_address(host, port))
-
-
-def _on_join(
-    joined_marker: Path,
-    model_file: dict[str, Any] | None,
-    gpus: str | None,
-    serve_metrics: Callable[[Session], None] | None,
-    session: Session,
-) -> None:
-    if gpus not in (None, os.environ.get("CUDA_VISIBLE_DEVICES")):
-        log.warning("the script sets CUDA_VISIBLE_DEVICES, so its copies share a GPU; remove that, or add --workers 1")
-    report_dir = joined_marker.parent
-    # An orphaned script would train on beside the one that the user starts next.
-    terminate_when_unlocked(report_dir / PARENT_LOCK_FILE)
-    servers = session.internals.servers
-    if servers is not None and serve_metrics is not None:
-        serve_metrics(session)
-    if servers is not None and model_file is not None:  # Of several ranks, only the first has the global model.
-        # Save the final model when it arrives, before a crash can lose it.
-        path = model_file["path"] and Path(model_file["path"])
-        session.internals.on_final_model = FinalModelWriter(
-            servers, path, Path(model_file["directory"]), report_dir
-        ).write
-    joined_marker.write_bytes(b"")  # It informs the parent process, and clears the exit code of an earlier attempt.
 
 
 def _needs_traceback(error: LoscarError) -> bool:

@@ -7,11 +7,13 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
 
+from typing_extensions import Self
+
 from loscar_core.errors import ConfigError, LoscarError
 from loscar_proto.system.atomic_files import write_json
 
 ATTACH_ENV_VAR = "LOSCAR_ATTACH"
-"""The environment variable that passes the arguments of `AttachContext` and the log level to the command, as JSON."""
+"""The environment variable that passes the settings of `ScriptProcess` to the command, as JSON."""
 
 STATE_DIR_ENV_VAR = "LOSCAR_STATE_DIR"
 """Names the directory in which workers keep their optimizers' states. The default is `.loscar`."""
@@ -22,7 +24,8 @@ PARENT_LOCK_FILE, SERVER_READY_FILE = "parent.lock", "ready"
 INTERRUPT_RECEIPT_FILE = "interrupted"
 """A file with which the command tells that process that it has received SIGINT."""
 
-_FILE_NAME = "final-model.json"
+JOINED_FILE = "joined"
+"""A file with which the command tells that process that it has joined the run."""
 
 
 def no_optimizer_step_error() -> LoscarError:
@@ -33,7 +36,34 @@ def no_optimizer_step_error() -> LoscarError:
 
 
 @dataclass(frozen=True)
-class FinalModelRecord:
+class _Record:
+    """A value that the command leaves for its parent process, in a JSON file that is named after the class."""
+
+    @classmethod
+    def file_in(cls, directory: Path) -> Path:
+        return directory / f"{cls.__name__}.json"
+
+    def write(self, directory: Path) -> None:
+        with suppress(OSError):  # A full disk must not fail the script.
+            write_json(self.file_in(directory), asdict(self))
+
+    @classmethod
+    def read(cls, directory: Path) -> Self | None:
+        """Return the record in `directory`, or None if no process has written one."""
+        file = cls.file_in(directory)
+        return cls(**json.loads(file.read_bytes())) if file.exists() else None
+
+
+@dataclass(frozen=True)
+class FailureRecord(_Record):
+    """The error or signal that has ended a script. An exit handler cannot set the exit code, so the parent does."""
+
+    exit_code: int
+    message: str
+
+
+@dataclass(frozen=True)
+class FinalModelRecord(_Record):
     """The result of writing the run's final model.
 
     Attributes:
@@ -47,13 +77,3 @@ class FinalModelRecord:
     error: str
     is_global: bool
     is_complete: bool
-
-    def write(self, directory: Path) -> None:
-        with suppress(OSError):  # A full disk must not fail the script.
-            write_json(directory / _FILE_NAME, asdict(self))
-
-    @classmethod
-    def read(cls, directory: Path) -> FinalModelRecord | None:
-        """Return the record in `directory`, or None if no process has received the final model."""
-        file = directory / _FILE_NAME
-        return cls(**json.loads(file.read_bytes())) if file.exists() else None

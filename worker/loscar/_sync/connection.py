@@ -103,6 +103,7 @@ class ConnectionOptions:
         connect_timeout_s: Seconds to keep trying until a server first accepts the worker.
         server_timeout_s: Seconds to keep trying after a connection was lost.
         bandwidth: The worker's bandwidth limit, which all of its connections share.
+        trains_all_batches: Whether to tell the server that the worker's loop cannot skip batches.
     """
 
     address: str
@@ -110,6 +111,7 @@ class ConnectionOptions:
     connect_timeout_s: float = 60.0
     server_timeout_s: float = 600.0
     bandwidth: BandwidthLimit = field(default_factory=BandwidthLimit)
+    trains_all_batches: bool = False
 
 
 class Connection:
@@ -139,6 +141,7 @@ class Connection:
         self.micro_batches = MicroBatchMailbox()
         self._security = options.security
         self._bandwidth = options.bandwidth
+        self._trains_all_batches = options.trains_all_batches
         self._retry = RetryPolicy(options.connect_timeout_s, options.server_timeout_s)
         self._deliver: Callable[[Sequence[WorkerEffect]], None] = lambda _: None
         self._make_report = make_report
@@ -334,7 +337,12 @@ class Connection:
             # The hello needs the checksum. Compute it in a thread, so that other sessions' heartbeats continue.
             await asyncio.to_thread(self.engine.replica.checksum)
         stream = self._stream = Stream(Outbox(limit=self._bandwidth, uses_receipts=True))
-        self._send(replace(self.engine.make_hello(), is_bandwidth_limited=self._bandwidth.bytes_per_s is not None))
+        hello = replace(
+            self.engine.make_hello(),
+            is_bandwidth_limited=self._bandwidth.bytes_per_s is not None,
+            trains_all_batches=self._trains_all_batches,
+        )
+        self._send(hello)
         return stream
 
     def _end_stream(self) -> None:

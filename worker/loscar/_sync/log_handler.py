@@ -1,10 +1,40 @@
-"""Writes log lines to standard error without corrupting tqdm progress bars."""
+"""Writes log lines to standard error, as text or JSON, without corrupting tqdm progress bars."""
 
 from __future__ import annotations
 
+import json
 import logging
 import sys
 from contextlib import nullcontext
+from datetime import datetime, timezone
+from typing import Any
+
+EXTRA_FIELDS = ("hint", "exit_code")
+
+
+class JsonFormatter(logging.Formatter):
+    """Formats a record as one JSON object.
+
+    Attributes:
+        context: Fields that are added to every line.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.context: dict[str, str | None] = {"role": None, "run": None, "run_id": None, "worker": None}
+
+    def format(self, record: logging.LogRecord) -> str:
+        line: dict[str, Any] = {
+            "time": datetime.fromtimestamp(record.created, timezone.utc).isoformat(timespec="milliseconds"),
+            "level": record.levelname.lower(),
+            "logger": record.name,
+            "message": record.getMessage(),
+            **self.context,
+        }
+        line |= {name: getattr(record, name) for name in EXTRA_FIELDS if hasattr(record, name)}
+        if record.exc_info:
+            line["exception"] = self.formatException(record.exc_info)
+        return json.dumps(line)
 
 
 class TqdmLogHandler(logging.StreamHandler):  # type: ignore[type-arg]

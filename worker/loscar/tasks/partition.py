@@ -8,7 +8,7 @@ overlap, which does little harm.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 
 import numpy as np
 import torch
@@ -118,8 +118,7 @@ class BatchIterator(Iterator[Batch]):
     """An endless iterator over (inputs, targets) batches of one worker's partition, on the CPU.
 
     Each epoch visits every sample once, in a new random order, and its last batch may be smaller. Order and
-    augmentation depend only on (seed, slot, incarnation, epoch, position), so a restored iterator continues with the
-    same batches.
+    augmentation depend only on (seed, slot, incarnation, epoch, position).
 
     Args:
         indices: The partition: a nonempty int64 array of sample indices.
@@ -139,13 +138,14 @@ class BatchIterator(Iterator[Batch]):
         self.dataset = dataset
         self.batch_size = batch_size
         self._indices = indices
-        self._identity = {"seed": seed, "slot": slot, "incarnation": incarnation, "samples": len(indices)}
+        self._identity = seed, slot, incarnation
         self._generator = torch.Generator() if dataset.has_random_transform else None
-        self._start_epoch(0, 0)
+        self._start_epoch(0)
 
-    def _start_epoch(self, epoch: int, position: int) -> None:
-        self._epoch, self._position = epoch, position
-        key = [self._identity["seed"], self._identity["slot"], self._identity["incarnation"], epoch]
+    def _start_epoch(self, epoch: int) -> None:
+        self._epoch = epoch
+        self._position = 0
+        key = [*self._identity, epoch]
         order = np.random.default_rng([_STREAM_ORDER, *key]).permutation(self._indices)
         # Convert once per epoch, because a small model's step takes only 100 microseconds.
         self._order: Tensor = torch.from_numpy(order)
@@ -153,7 +153,7 @@ class BatchIterator(Iterator[Batch]):
 
     def __next__(self) -> Batch:
         if self._position >= len(self._order):
-            self._start_epoch(self._epoch + 1, 0)
+            self._start_epoch(self._epoch + 1)
         start = self._position
         self._position += self.batch_size
         indices = self._order[start : self._position]
@@ -161,13 +161,3 @@ class BatchIterator(Iterator[Batch]):
             # torch's generator uses only 32 bits of its seed.
             self._generator.manual_seed((self._augment_seed + start) & 0xFFFFFFFF)
         return self.dataset.take(indices, self._generator)
-
-    def state_dict(self) -> dict[str, int]:
-        """Return the iterator's epoch and offset in it, and the values that determine its order of samples."""
-        return {**self._identity, "epoch": self._epoch, "position": self._position}
-
-    def load_state_dict(self, state: Mapping[str, int]) -> None:
-        """Resume from a saved state. Raises ConfigError if it has another seed, worker or number of samples."""
-        if not state.items() >= self._identity.items():
-            raise ConfigError(f"the saved batch state {dict(state)} does not match {self._identity}")
-        self._start_epoch(state["epoch"], state["position"])

@@ -22,9 +22,12 @@ from pathlib import Path
 from types import FrameType, ModuleType
 from typing import Any, NoReturn
 
+SHUTDOWN_SIGNALS = "SIGINT", "SIGTERM", "SIGHUP", "SIGXCPU", "SIGPWR", "SIGBREAK"
+"""SIGUSR1 and SIGUSR2 are left to the script's libraries, and SIGQUIT must be able to end a script that hangs."""
+
 
 class TorchImportHook:
-    """An import finder that delegates to the other finders, and calls `attach_process` after torch is imported.
+    """An import finder that delegates to the other finders, and creates a `ScriptProcess` after torch is imported.
 
     With a `seed`, it also seeds the generators of NumPy and PyTorch as they are imported. A seed that the script sets
     comes later and therefore takes precedence.
@@ -35,7 +38,7 @@ class TorchImportHook:
         self._prepare_for_signal: Callable[[int, FrameType | None], bool] | None = None
 
     def on_signal(self, signum: int, frame: FrameType | None) -> None:
-        """Act as Python would on SIGINT or SIGTERM, but without a traceback and without losing training."""
+        """Act as Python would on a shutdown signal, but without a traceback and without losing training."""
         if self._prepare_for_signal is not None and not self._prepare_for_signal(signum, frame):
             return
         if signum == signal.SIGINT:
@@ -63,13 +66,13 @@ class TorchImportHook:
                 if name != "torch":
                     return
                 try:
-                    from loscar._attach.script_process import attach_process
+                    from loscar._attach.script_process import ScriptProcess
                 except ModuleNotFoundError as error:
                     settings = json.loads(os.environ["LOSCAR_ATTACH"])["startup"]
                     print(f"loscar: LOSCAR is not installed for {sys.executable} ({error})", file=sys.stderr)
                     print(f"  {_install_hint(settings)}", file=sys.stderr)
                     raise SystemExit(settings["exit_code"]) from None  # Libraries would catch an ImportError.
-                self._prepare_for_signal = attach_process()
+                self._prepare_for_signal = ScriptProcess().prepare_for_signal
 
             spec.loader.exec_module = execute_and_attach  # type: ignore[method-assign]
         return spec
@@ -120,7 +123,7 @@ if "LOSCAR_ATTACH" in os.environ and all(type(finder).__name__ != "TorchImportHo
     _hook = TorchImportHook(_seed)
     sys.meta_path.insert(0, _hook)
     # Only the main thread may install a signal handler, and another thread may be the first to import torch.
-    for _number in (signal.SIGINT, signal.SIGTERM):
+    for _number in (getattr(signal, name) for name in SHUTDOWN_SIGNALS if hasattr(signal, name)):
         if signal.getsignal(_number) in (signal.SIG_DFL, signal.default_int_handler):
             signal.signal(_number, _hook.on_signal)
     os.open(__file__, os.O_RDONLY)  # Never closed: `loscar join` recognizes a process with the hook by this file.

@@ -8,11 +8,26 @@ from functools import partial
 import torch
 from torch import Tensor, nn
 
+from loscar._torch.indexing import GPU_DEVICE_TYPES
 from loscar.optim.mixvr import MixVR
 from loscar.tasks.base import Task
 from loscar.tasks.partition import BatchIterator
+from loscar_core.errors import ConfigError
 from loscar_core.methods import Method
 from loscar_core.methods.mixvr import MixVr
+
+
+def choose_device(text: str) -> torch.device:
+    """Return the device for a --device value. Raises ConfigError if this machine does not have it."""
+    if text == "auto":
+        available = (gpu for gpu in GPU_DEVICE_TYPES if hasattr(torch, gpu) and getattr(torch, gpu).is_available())
+        return torch.device(next(available, "cpu"))
+    try:
+        device = torch.device(text)
+        torch.zeros(1, device=device).item()  # works only if the device exists
+    except (RuntimeError, AssertionError) as error:
+        raise ConfigError(f"--device {text}: {str(error).splitlines()[0]:.200}") from None
+    return device
 
 
 class Trainer:

@@ -1,1 +1,0 @@
-"""The worker process of `loscar join --task`."""
