@@ -34,16 +34,7 @@ def markdown_table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> st
     return "\n".join("| " + " | ".join(line) + " |" for line in lines)
 
 
-def headline_sentence() -> str:
-    """Return the README's result: the speedup and the loss of two equal machines."""
-    case = load("headline")["cases"]["lora equal"]
-    return (
-        f"**Two equal machines fine-tuned SmolLM2-135M {case['speedup']:.2f} times as fast as one**, including "
-        f"start-up, and the validation loss\nchanged by {case['loss_change']:+.2%}."
-    )
-
-
-def overview_cases() -> list[tuple[str, float, float]]:
+def overview_cases(*, with_emulated: bool = True) -> list[tuple[str, float, float]]:
     """Return the label, the speedup and the relative loss change of each script on two machines."""
     labels = {
         "lora equal": "SmolLM2-135M with LoRA",
@@ -52,13 +43,15 @@ def overview_cases() -> list[tuple[str, float, float]]:
         "images equal": "ResNet on JPEG files",
     }
     cases = {label: load("headline")["cases"][key] for key, label in labels.items()}
-    emulated = sorted(load("quality")["cases"].values(), key=lambda case: -case["loss_change"])
-    cases |= {f"{case['label']} †": case for case in emulated}
+    if with_emulated:
+        emulated = sorted(load("quality")["cases"].values(), key=lambda case: -case["loss_change"])
+        cases |= {f"{case['label']} †": case for case in emulated}
     return [(label, case["speedup"], case["loss_change"]) for label, case in cases.items()]
 
 
-def overview() -> str:
-    rows = [[label, f"{speedup:.2f}×", f"{change:+.1%}"] for label, speedup, change in overview_cases()]
+def overview(*, with_emulated: bool = True) -> str:
+    cases = overview_cases(with_emulated=with_emulated)
+    rows = [[label, f"{speedup:.2f}×", f"{change:+.1%}"] for label, speedup, change in cases]
     return markdown_table(["Script", "Speedup", "Validation loss"], rows)
 
 
@@ -80,7 +73,11 @@ def result_table(name: str, verdict: bool = True) -> str:
         name: NAME for the main table of a result, or NAME.TABLE for an additional one.
         verdict: Whether to add a sentence that says if the benchmark met its targets.
     """
-    generators = {"provenance": provenance, "overview": overview, "headline_sentence": headline_sentence}
+    generators = {
+        "provenance": provenance,
+        "overview": overview,
+        "real_processes": lambda: overview(with_emulated=False),
+    }
     if name in generators:
         return generators[name]()
     name, _, table_name = name.partition(".")

@@ -76,6 +76,13 @@ def test_the_readme_shows_the_loop_of_the_docstring() -> None:
     assert loop in blocks
 
 
+def test_readme_map_names_definitions_in_the_linked_files() -> None:
+    entries = re.findall(r"`(\w+)` in \[`(.+?)`\]", (ROOT / "README.md").read_text(encoding="utf-8"))
+    assert len(entries) >= 4
+    for name, file in entries:
+        assert re.search(rf"(def|message) {name}\b", (ROOT / file).read_text(encoding="utf-8")), f"{name} in {file}"
+
+
 def test_each_recorded_result_names_a_commit_without_local_changes() -> None:
     commits = {
         path.stem: figures.load(path.stem)["machine"].get("commit", "") for path in _bench.RESULTS.glob("*.json")

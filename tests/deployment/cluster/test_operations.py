@@ -205,7 +205,7 @@ def test_spot_workers_survive_evictions_and_scaling_and_idle_at_the_end(installa
 
     installation.on_server("loscar", "stop", *TOKEN)
     for index in range(2):
-        installation.wait_for_worker(index, "saved the model")
+        installation.wait_for_worker(index, "final model is in")
     installation.check_models("loscar", 2)
     for pod in installation.worker_pods():
         [container] = pod["status"]["containerStatuses"]

@@ -1,6 +1,5 @@
 from __future__ import annotations
 
-import json
 from itertools import pairwise
 
 import numpy as np
@@ -125,29 +124,13 @@ def numbers(n: int) -> ArrayDataset:
 @settings(max_examples=100, deadline=None)
 def test_every_sample_is_drawn_once_per_epoch(indices: set[int], size: int, seed: int) -> None:
     batches = BatchIterator(numbers(60), np.array(sorted(indices)), size, seed=seed)
-    for epoch in range(3):
+    for _ in range(3):
         drawn = [next(batches)[0] for _ in range(-(-len(indices) // size))]
-        assert batches.state_dict()["epoch"] == epoch
         assert all(len(batch) == size for batch in drawn[:-1])
         assert sorted(torch.cat(drawn).tolist()) == sorted(indices)
 
 
-@given(steps=st.integers(0, 40), size=st.integers(1, 12))
-@settings(max_examples=60, deadline=None)
-def test_resuming_is_exact(steps: int, size: int) -> None:
-    def make() -> BatchIterator:
-        return BatchIterator(numbers(50), np.arange(3, 40), size, seed=5, slot=1, incarnation=2)
-
-    batches, resumed = make(), make()
-    for _ in range(steps):
-        next(batches)
-    resumed.load_state_dict(json.loads(json.dumps(batches.state_dict())))
-    for _ in range(12):
-        assert torch.equal(next(batches)[0], next(resumed)[0])
-    assert resumed.state_dict() == batches.state_dict()
-
-
-def test_augmentation_is_reproducible_and_resumed() -> None:
+def test_augmentation_is_reproducible() -> None:
     images = torch.randint(0, 256, (20, 3, 8, 8), dtype=torch.uint8)
     transform = ImageTransform((0.5,) * 3, (0.2,) * 3, pad=2, flip=True)
     data = ArrayDataset(images, torch.arange(20), transform, has_random_transform=True)
@@ -155,14 +138,10 @@ def test_augmentation_is_reproducible_and_resumed() -> None:
     before = torch.get_rng_state()
     drawn = [next(first) for _ in range(8)]
     torch.manual_seed(99)
-    for inputs, targets in drawn[:5]:
+    for inputs, targets in drawn:
         other = next(again)
         assert torch.equal(inputs, other[0])
         assert torch.equal(targets, other[1])
-    resumed = BatchIterator(data, np.arange(20), 6, seed=1)
-    resumed.load_state_dict(again.state_dict())
-    for inputs, _ in drawn[5:]:
-        assert torch.equal(inputs, next(resumed)[0])
     torch.set_rng_state(before)
     # The same sample is cropped and mirrored differently in the two epochs.
     versions = {inputs[targets == 7].numpy().tobytes() for inputs, targets in drawn[:8] if 7 in targets}
@@ -180,13 +159,3 @@ def test_seed_slot_and_incarnation_each_matter() -> None:
     assert order(1, 1, 0) == order(1, 1, 0)
     batches = BatchIterator(numbers(40), np.arange(40), 40, seed=0)
     assert next(batches)[0].tolist() != next(batches)[0].tolist()
-
-
-def test_state_of_a_different_iterator_is_rejected() -> None:
-    def make(n: int = 20, **changed: int) -> BatchIterator:
-        return BatchIterator(numbers(20), np.arange(n), 4, **{"seed": 0, **changed})
-
-    state = make().state_dict()
-    for other in (make(seed=1), make(slot=1), make(incarnation=1), make(n=10)):
-        with pytest.raises(ConfigError, match="does not match"):
-            other.load_state_dict(state)

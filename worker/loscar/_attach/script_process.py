@@ -176,15 +176,17 @@ class ScriptProcess:
         (self._report_dir / JOINED_FILE).touch()
 
     def _serve_metrics(self, session: Session, host: str, port: int) -> None:
-        from prometheus_client import REGISTRY, disable_created_metrics, start_http_server
+        from prometheus_client import CollectorRegistry, ProcessCollector, disable_created_metrics, start_http_server
 
         from loscar.metrics import WorkerMetrics
 
         if self._metrics is None:
             disable_created_metrics()  # type: ignore[no-untyped-call]
             self._metrics = WorkerMetrics()
-            REGISTRY.register(self._metrics)
-            start_http_server(port, host)
+            registry = CollectorRegistry()
+            ProcessCollector(registry=registry)
+            registry.register(self._metrics)
+            start_http_server(port, host, registry)
         self._metrics.session = session
         session.internals.step_listeners.append(self._metrics.record_step)
         log.info("metrics at http://%s/metrics", format_address(host, port))
