@@ -23,7 +23,7 @@ from loscar._torch.flat_model import FlatModel
 from loscar.tasks import Task, load_task
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.methods import apply_method_config, parse_method
-from loscar_core.methods.merge import MergeKind
+from loscar_core.methods.loscar_sgd import MergeKind
 from loscar_core.protocol.config import Aggregation, FinalRound, RunConfig
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits

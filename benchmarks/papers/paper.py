@@ -31,7 +31,7 @@ from torch.nn.utils import parameters_to_vector
 from benchmarks import _bench, _simulated
 from loscar.tasks.base import ArrayDataset
 from loscar.tasks.partition import BatchIterator, partition
-from loscar_core.methods.merge import MergeKind, merge
+from loscar_core.methods.loscar_sgd import MergeKind, merge
 from loscar_core.selection.selectors import SelectionKind, as_indices, select_indexer
 
 BATCH = 256

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from loscar_core.errors import ConfigError
-from loscar_core.methods.base import MergeInput, Method, apply_method_config, parse_options
+from loscar_core.methods.base import Merge, MergeInput, Method, apply_method_config, parse_options
 from loscar_core.methods.baselines import Blend, LocalSgd
 from loscar_core.methods.dppf import Dppf
 from loscar_core.methods.loscar_sgd import LoscarSgd
-from loscar_core.methods.merge import Merge
 from loscar_core.methods.mixvr import MixVr
 
 METHODS: dict[str, type[Method]] = {

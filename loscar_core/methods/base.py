@@ -15,9 +15,10 @@ from types import NoneType, UnionType
 from typing import Any, ClassVar, NamedTuple
 from urllib.parse import quote, unquote
 
+import numpy as np
+
 from loscar_core.compression.codecs import Floats
 from loscar_core.errors import ConfigError
-from loscar_core.methods.merge import Merge
 from loscar_core.selection.selectors import SelectionKind
 
 _BOOLEANS = {"true": True, "yes": True, "on": True, "1": True, "false": False, "no": False, "off": False, "0": False}
@@ -54,6 +55,43 @@ class MergeInput:
     fully_included: bool = True
     fraction: float = 1.0
     progress: float = 0.0
+
+
+@dataclass(frozen=True, slots=True)
+class Merge:
+    """The change that a round makes to a worker's parameters z: `z ← keep * z + values`, on the selected coordinates.
+
+    The delay-corrected merge of LOSCAR-SGD (arXiv 2605.20866) is `Merge(new_replica - replica - sent)`. Overwriting the
+    parameters with the average is `Merge(new_replica, keep=0.0)`.
+
+    Args:
+        values: Values to add, float32 of shape (K,), like the arrays of the `MergeInput`.
+        keep: Factor for the current parameters. 1 keeps the steps taken while the round was in flight; 0 discards them.
+        distance: Estimated Euclidean distance between this worker and the average after the merge, over the whole
+            model. It is only reported, and is meant for methods that keep the workers apart.
+
+    Example:
+        >>> import numpy as np
+        >>> from loscar.methods import Merge
+        >>> Merge(np.float32([1, 2]), keep=0.5)(np.float32([4, 4])).tolist()
+        [3.0, 4.0]
+    """
+
+    values: Floats
+    keep: float = 1.0
+    distance: float | None = None
+
+    def __call__(self, live: Floats) -> Floats:
+        """Return `keep * live + values` as a new array.
+
+        Args:
+            live: The worker's current parameters on the selected coordinates, float32 of shape (K,).
+
+        Raises:
+            ValueError: If the shapes of `live` and `values` cannot be broadcast together.
+        """
+        merged: Floats = live * np.float32(self.keep) + self.values
+        return merged
 
 
 class MethodOption(NamedTuple):

@@ -11,8 +11,8 @@ from dataclasses import dataclass
 import numpy as np
 
 from loscar_core.errors import ConfigError
-from loscar_core.methods.base import MergeInput, Method
-from loscar_core.methods.merge import Merge, MergeKind, merge
+from loscar_core.methods.base import Merge, MergeInput, Method
+from loscar_core.methods.loscar_sgd import MergeKind, merge
 
 
 @dataclass(frozen=True)

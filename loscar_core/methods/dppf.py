@@ -31,8 +31,7 @@ import numpy as np
 from loscar_core.backports import StrEnum
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import ConfigError
-from loscar_core.methods.base import MergeInput, Method
-from loscar_core.methods.merge import Merge
+from loscar_core.methods.base import Merge, MergeInput, Method
 
 EPSILON = 1e-12
 """Below this distance the direction of the push is undefined."""

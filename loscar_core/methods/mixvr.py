@@ -20,8 +20,7 @@ from dataclasses import dataclass
 
 from loscar_core.backports import StrEnum
 from loscar_core.errors import ConfigError
-from loscar_core.methods.base import MergeInput, Method
-from loscar_core.methods.merge import Merge
+from loscar_core.methods.base import Merge, MergeInput, Method
 from loscar_core.selection.selectors import SelectionKind
 
 MAX_BUDGET = 10**9

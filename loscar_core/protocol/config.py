@@ -15,7 +15,7 @@ from loscar_core import PROTOCOL_VERSION as PROTOCOL_VERSION
 from loscar_core.backports import StrEnum
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import ConfigError, RunMismatchError
-from loscar_core.methods.merge import MergeKind
+from loscar_core.methods.loscar_sgd import MergeKind
 from loscar_core.options import check_bounds, option
 from loscar_core.protocol.shard import Shard, parse_shard
 from loscar_core.selection.selectors import SelectionKind, num_coordinates_for_density
@@ -47,7 +47,7 @@ class Aggregation(StrEnum):
     """How the server combines the workers' updates in a round: as a plain mean, or as a weighted and rescaled mean."""
 
     ADAPTIVE = "adaptive"
-    """Weights follow the workers' recent work, and the aggregate is longer where the updates disagree."""
+    """A mean that is weighted by the workers' recent work, so that slow workers do not dilute the progress."""
     EQUAL = "equal"
     """The same rule with equal weights, for workers that hold different data."""
     MEAN = "mean"

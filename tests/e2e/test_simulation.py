@@ -15,7 +15,7 @@ from safetensors.numpy import load_file
 from loscar.tasks import ArrayDataset, load_task
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import ConfigError
-from loscar_core.methods.merge import MergeKind
+from loscar_core.methods.loscar_sgd import MergeKind
 from loscar_core.protocol.config import FinalRound, RunConfig
 from loscar_core.selection.selectors import SelectionKind
 from loscar_lab.netem.link_spec import parse_links

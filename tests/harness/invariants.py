@@ -11,7 +11,7 @@ from sim_worker import SimWorker, Stream
 
 from loscar._torch.flat_model import FlatModel
 from loscar_core.compression.dtypes import WireDtype
-from loscar_core.methods.merge import MergeKind
+from loscar_core.methods.loscar_sgd import MergeKind
 from loscar_core.protocol.config import FinalRound
 from loscar_core.protocol.round_plan import RoundKind, ends_with_async_round
 from loscar_core.selection.selectors import as_indices

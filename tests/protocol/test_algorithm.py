@@ -12,7 +12,7 @@ from selections import select
 from small_sizes import POLICY_SIZES
 
 from loscar_core.compression.dtypes import WireDtype, decode, encode
-from loscar_core.methods.merge import MergeKind, merge
+from loscar_core.methods.loscar_sgd import MergeKind, merge
 from loscar_core.protocol.config import Aggregation, RunConfig
 from loscar_core.selection.selectors import SelectionKind, as_indices
 from loscar_core.worker.effects import AggregateUpdate

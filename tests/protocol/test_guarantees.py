@@ -26,8 +26,7 @@ from loscar.tasks.partition import BatchIterator, partition
 from loscar_cli import options
 from loscar_cli.main import build_parser
 from loscar_core.errors import LoscarError
-from loscar_core.methods.loscar_sgd import LoscarSgd
-from loscar_core.methods.merge import MergeKind, merge
+from loscar_core.methods.loscar_sgd import LoscarSgd, MergeKind, merge
 from loscar_core.protocol import round_plan as plans
 from loscar_core.protocol.config import OuterStepMode
 from loscar_core.protocol.term_history import Position

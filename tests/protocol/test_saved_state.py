@@ -20,7 +20,7 @@ from loscar_core.errors import (
     MalformedMessageError,
     ProtocolError,
 )
-from loscar_core.methods.merge import MergeKind
+from loscar_core.methods.loscar_sgd import MergeKind
 from loscar_core.protocol.config import FinalRound, RunConfig
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits

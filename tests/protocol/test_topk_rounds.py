@@ -24,7 +24,7 @@ from loscar_core.errors import (
     SelectionMismatchError,
 )
 from loscar_core.methods import METHODS, apply_method_config, parse_method
-from loscar_core.methods.merge import MergeKind
+from loscar_core.methods.loscar_sgd import MergeKind
 from loscar_core.protocol.config import Aggregation, RunConfig
 from loscar_core.protocol.global_model_replica import state_checksum
 from loscar_core.protocol.inclusion_table import decode_bitmap

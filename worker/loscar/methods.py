@@ -2,8 +2,7 @@
 
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import ConfigError
-from loscar_core.methods.base import MergeInput, Method
-from loscar_core.methods.merge import Merge
+from loscar_core.methods.base import Merge, MergeInput, Method
 from loscar_core.selection.selectors import SelectionKind
 
 __all__ = ["ConfigError", "Merge", "MergeInput", "Method", "SelectionKind", "WireDtype"]

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import math
+import pkgutil
+import re
 from dataclasses import fields
 
 import numpy as np
@@ -12,9 +14,9 @@ from hypothesis import strategies as st
 from numpy.typing import NDArray
 
 from loscar_core.errors import ConfigError
-from loscar_core.methods import METHODS, MergeInput, apply_method_config, parse_method
+from loscar_core.methods import METHODS, MergeInput, apply_method_config, loscar_sgd, parse_method
 from loscar_core.methods.dppf import Dppf, PushStrengthSchedule
-from loscar_core.methods.merge import MergeKind
+from loscar_core.methods.loscar_sgd import MergeKind
 from loscar_core.protocol.config import RunConfig
 from loscar_core.selection.selectors import SelectionKind, num_coordinates_for_density
 
@@ -205,3 +207,10 @@ def test_dppf_with_alpha_one_and_no_push_is_local_sgd() -> None:
         assert merge is not None
         np.testing.assert_allclose(merge(live), average, rtol=1e-5, atol=1e-6)
         assert math.isclose(merge.distance or 0.0, 0.0, abs_tol=1e-9)
+
+
+def test_description_of_a_round_names_an_existing_function_for_each_step() -> None:
+    text = loscar_sgd.__doc__ or ""
+    assert re.findall(r"^(\d)\. .*\n +`loscar[\w.]+`$", text, re.MULTILINE) == list("123456")
+    for name in re.findall(r"`(loscar\w*\.[\w.]+)`", text):
+        assert callable(pkgutil.resolve_name(name)), name

@@ -28,8 +28,8 @@ from loscar.round_record import RoundRecord
 from loscar_core.array_pool import ArrayPool
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.methods import MergeInput
+from loscar_core.methods.base import Merge
 from loscar_core.methods.loscar_sgd import LoscarSgd
-from loscar_core.methods.merge import Merge
 from loscar_core.protocol.config import Aggregation, RunConfig
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.messages import StopRun, WorkerMessage

@@ -36,8 +36,8 @@ from loscar._torch.indexing import PreparedSelection
 from loscar_core.compression.encoded_vector import EncodedVector
 from loscar_core.errors import NonFiniteError
 from loscar_core.methods import MergeInput, Method
+from loscar_core.methods.base import Merge
 from loscar_core.methods.loscar_sgd import LoscarSgd
-from loscar_core.methods.merge import Merge
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.global_model_replica import Floats, read_only_view
 from loscar_core.protocol.messages import Contribution, WorkerMessage

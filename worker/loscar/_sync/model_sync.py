@@ -25,7 +25,7 @@ from loscar._torch.flat_model import FlatModel
 from loscar._torch.indexing import copy_to_device
 from loscar.round_record import RoundRecord
 from loscar_core.errors import ConfigError
-from loscar_core.methods.merge import rejoin_projection_factor
+from loscar_core.methods.loscar_sgd import rejoin_projection_factor
 from loscar_core.protocol.config import DEFAULT_SYNC_INTERVAL_S
 from loscar_core.protocol.round_plan import RoundKind
 from loscar_core.selection.selectors import Indexer
