@@ -51,7 +51,14 @@ class AskingLoop(ScriptLoop):
         self._advances: Counter[tuple[object, bool]] = Counter()  # By scheduler, and whether the step was computed.
         self._num_steps: Counter[bool] = Counter()
         parameters = session.internals.flat_model.parameters
-        calls = OutputReplay(parameters, bool, bool, bool, self.random_numbers, on_call=self._on_read)
+        calls = OutputReplay(
+            parameters,
+            should_skip=lambda _: False,
+            needs_recording=lambda: False,
+            is_training=lambda: False,
+            random_numbers=self.random_numbers,
+            on_call=self._on_read,
+        )
         calls.is_suspended = True  # It replays nothing, and only shows when the script evaluates its model.
         patches.callback(calls.close)
         patches.callback(self.use_script_random_numbers)

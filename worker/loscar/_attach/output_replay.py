@@ -282,6 +282,7 @@ class OutputReplay:
     def __init__(
         self,
         parameters: list[Tensor],
+        *,
         should_skip: Callable[[object], bool],
         needs_recording: Callable[[], bool],
         is_training: Callable[[], bool],
