@@ -405,6 +405,8 @@ def read_run_config(args: Namespace) -> RunConfig:
     """Build the run's configuration, applying the defaults and requirements of the selected training method."""
     from loscar_core.methods import apply_method_config
     from loscar_core.protocol.config import RunConfig
+    from loscar_core.protocol.training_policy import TrainingPolicy
+    from loscar_core.server.config import ServerLimits
     from loscar_proto.system.plugins import load_method
 
     values = read_dataclass_options(RunConfig, args)
@@ -419,7 +421,11 @@ def read_run_config(args: Namespace) -> RunConfig:
     # that require a length.
     placeholder = {"rounds": 1} if shard.index else {}
     adapted = apply_method_config(method, values | placeholder, explicit_fields)
-    return RunConfig(**{**adapted, "rounds": values["rounds"]})
+    config = RunConfig(**{**adapted, "rounds": values["rounds"]})
+    asks_for_guard = explicit_options(ServerLimits, args).get("divergence_factor", "off") != "off"
+    if asks_for_guard and not TrainingPolicy.for_run(config).guards_divergence:
+        raise ConfigError(f"--divergence-factor is not for method {method.name}, which averages every update")
+    return config
 
 
 def read_server_limits(args: Namespace) -> ServerLimits:

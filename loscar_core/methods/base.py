@@ -17,11 +17,30 @@ from urllib.parse import quote, unquote
 
 import numpy as np
 
+from loscar_core.backports import StrEnum
 from loscar_core.compression.codecs import Floats
 from loscar_core.errors import ConfigError
 from loscar_core.selection.selectors import SelectionKind
 
 _BOOLEANS = {"true": True, "yes": True, "on": True, "1": True, "false": False, "no": False, "off": False, "0": False}
+
+
+class Aggregation(StrEnum):
+    """How the server combines the workers' updates in a round: as a plain mean, or as a weighted and rescaled mean."""
+
+    ADAPTIVE = "adaptive"
+    """A mean that is weighted by the workers' recent work, so that slow workers do not dilute the progress."""
+    EQUAL = "equal"
+    """The same rule with equal weights, for workers that hold different data."""
+    MEAN = "mean"
+    """The plain mean of the LOSCAR-SGD paper."""
+
+
+class OuterStepMode(StrEnum):
+    """Whether the server applies the outer step to the aggregates, wherever the other settings allow it."""
+
+    AUTO = "auto"
+    OFF = "off"
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,6 +133,7 @@ class Method:
         name: Name on the command line. It is set to `package.module:Class` for a custom method.
         fixed: Run settings that the user cannot change, such as `{"overlap_steps": 0}`.
         defaults: Run settings that apply unless the user gives them, such as `{"density": 1.0}`.
+        has_merge_setting: Whether `--merge` selects the merge. This is only for the built-in forms of LOSCAR-SGD.
         syncs_explicitly: If True, a worker contributes only when its loop calls `Session.sync`, and to the final round.
         ignores_catch_up: If True, a worker that catches up on missed rounds leaves its local parameters unchanged.
         requires_shared_selection: The reason why all workers must select the same coordinates, which rules out top-k
@@ -146,14 +166,15 @@ class Method:
     name: ClassVar[str]
     fixed: ClassVar[Mapping[str, Any]] = {}
     defaults: ClassVar[Mapping[str, Any]] = {}
+    has_merge_setting: ClassVar[bool] = False
     syncs_explicitly: ClassVar[bool] = False
     ignores_catch_up: ClassVar[bool] = False
     requires_shared_selection: ClassVar[str] = ""
     option_aliases: ClassVar[Mapping[str, str]] = {}
 
-    def __init_subclass__(cls) -> None:
-        if not cls.__module__.startswith(__package__):
-            cls.name = f"{cls.__module__}:{cls.__qualname__}"
+    def __init_subclass__(cls, built_in_name: str = "") -> None:
+        # Workers import a custom method by its name.
+        cls.name = built_in_name or f"{cls.__module__}:{cls.__qualname__}"
 
     def merge(self, merge_input: MergeInput) -> Merge | None:
         """Return how the result of a round changes this worker's parameters.
@@ -175,6 +196,18 @@ class Method:
     def requires_run_length(self) -> bool:
         """Whether the method needs the completed fraction of the run, so that the run must have a known end."""
         return False
+
+    def check_selection(self, selection: SelectionKind | None) -> None:
+        """Check that the method can train with a selection.
+
+        Args:
+            selection: The value of `--selection`, or None for auto.
+
+        Raises:
+            ConfigError: If the method rules the selection out.
+        """
+        if selection is SelectionKind.TOPK and self.requires_shared_selection:
+            raise ConfigError(f"--selection topk is not for method {self.name}, which {self.requires_shared_selection}")
 
     @classmethod
     def options(cls) -> dict[str, MethodOption]:
@@ -277,10 +310,9 @@ def apply_method_config(method: Method, values: Mapping[str, Any], user_specifie
             option = name.replace("_", "-")
             raise ConfigError(f"--{option} {given} is not {method.name}, which has {required}: leave it out")
         settings[name] = value
-    if "merge" in user_specified and method.name != "loscar":
-        raise ConfigError(f"--merge is a setting of --method loscar: {method.name} has a merge of its own")
+    if "merge" in user_specified and not method.has_merge_setting:
+        raise ConfigError(f"--merge is a setting of --method loscar and paper: {method.name} has a merge of its own")
     if method.requires_run_length and all(settings.get(name) is None for name in ("rounds", "duration_s", "max_steps")):
         raise ConfigError(f"method {method.name} needs to know the run's end: give --rounds, --duration or --max-steps")
-    if settings.get("selection") is SelectionKind.TOPK and method.requires_shared_selection:
-        raise ConfigError(f"--selection topk is not for method {method.name}, which {method.requires_shared_selection}")
+    method.check_selection(settings.get("selection"))
     return settings

@@ -16,10 +16,9 @@ from loscar_core.methods.loscar_sgd import MergeKind, merge
 
 
 @dataclass(frozen=True)
-class LocalSgd(Method):
+class LocalSgd(Method, built_in_name="local-sgd"):
     """Local SGD (arXiv 1805.09767): all workers stop, average all coordinates, and continue from the average."""
 
-    name = "local-sgd"
     fixed = {"overlap_steps": 0}
     defaults = {"density": 1.0}
 
@@ -29,7 +28,7 @@ class LocalSgd(Method):
 
 
 @dataclass(frozen=True)
-class Blend(Method):
+class Blend(Method, built_in_name="blend"):
     """Streaming DiLoCo's merge (arXiv 2501.18512): blends the late average of some weights with the current values.
 
     Attributes:
@@ -39,7 +38,6 @@ class Blend(Method):
         ConfigError: If `keep` is out of range.
     """
 
-    name = "blend"
     ignores_catch_up = True
 
     keep: float = 0.5

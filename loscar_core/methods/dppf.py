@@ -50,7 +50,7 @@ class PushStrengthSchedule(StrEnum):
 
 
 @dataclass(frozen=True)
-class Dppf(Method):
+class Dppf(Method, built_in_name="dppf"):
     """Distributed pull-push force: keeps the workers at a fixed distance from their average.
 
     The defaults of α and λ are the paper's for ResNet-18.
@@ -64,7 +64,6 @@ class Dppf(Method):
         ConfigError: If `alpha` or `push` is out of range, so that the workers would drift apart.
     """
 
-    name = "dppf"
     defaults = {"density": 1.0, "wire_dtype": WireDtype.FLOAT32}
     ignores_catch_up = True
     requires_shared_selection = (

@@ -15,6 +15,11 @@ There are n workers and d coordinates. Worker i begins a round with the model x�
 6. Merge the late average: xᵢ ← m̄ + (zᵢ − yᵢ) on S, and xᵢ ← zᵢ elsewhere.
        `loscar_core.methods.loscar_sgd.merge`
 
+`--method paper` runs exactly this round. The default method has the same merge, but selects consecutive ranges in step
+1, quantizes in step 3, and adds weights and an outer step to step 5. These additions are listed in
+`loscar_core.protocol.training_policy.TrainingPolicy`. With `--selection topk`, each worker instead selects its K
+largest changes in step 1, and sends them as index/value pairs.
+
 The messages carry differences instead of weights. Let a and a_new = m̄ be the global model before and after the round,
 of which every worker has a replica. A worker sends δ̂ = y − a, so the merges on S are:
 
@@ -35,7 +40,10 @@ import numpy as np
 
 from loscar_core.backports import StrEnum
 from loscar_core.compression.codecs import Floats
-from loscar_core.methods.base import Merge, MergeInput, Method
+from loscar_core.compression.dtypes import WireDtype
+from loscar_core.errors import ConfigError
+from loscar_core.methods.base import Aggregation, Merge, MergeInput, Method, OuterStepMode
+from loscar_core.selection.selectors import SelectionKind
 
 
 class MergeKind(StrEnum):
@@ -62,15 +70,30 @@ def merge(kind: MergeKind, replica: Floats, new_replica: Floats, sent: Floats | 
 
 
 @dataclass(frozen=True)
-class LoscarSgd(Method):
+class LoscarSgd(Method, built_in_name="loscar"):
     """Sparse Local SGD that trains while rounds are in flight. `kind` selects how the late aggregate is merged."""
 
-    name = "loscar"
+    has_merge_setting = True
 
     kind: MergeKind = field(default=MergeKind.DELAY_CORRECTED, metadata={"option": False})
 
     def merge(self, merge_input: MergeInput) -> Merge:
         return merge(self.kind, merge_input.replica, merge_input.new_replica, merge_input.sent)
+
+
+@dataclass(frozen=True)
+class PaperLoscarSgd(LoscarSgd, built_in_name="paper"):
+    """LOSCAR-SGD as published: the plain mean of random coordinates, without quantization or an outer step."""
+
+    fixed = {"aggregation": Aggregation.MEAN, "outer_step": OuterStepMode.OFF, "wire_dtype": WireDtype.FLOAT32}
+    defaults = {"density": 0.3, "selection": SelectionKind.RANDOM}
+
+    def check_selection(self, selection: SelectionKind | None) -> None:
+        if selection not in (SelectionKind.RANDOM, SelectionKind.TOPK):
+            given = "auto" if selection is None else selection.value
+            raise ConfigError(
+                f"--selection must be random or topk with --method paper, got {given}; --density 1 sends all weights"
+            )
 
 
 def rejoin_projection_factor(progress_dot_gain: float, gain_dot_gain: float) -> float:

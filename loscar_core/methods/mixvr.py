@@ -39,7 +39,7 @@ class MixVrSchedule(StrEnum):
 
 
 @dataclass(frozen=True)
-class MixVr(Method):
+class MixVr(Method, built_in_name="mixvr"):
     """Local MixVR: variance reduction with double momentum and an averaged gradient estimator.
 
     Attributes:
@@ -53,7 +53,6 @@ class MixVr(Method):
         ConfigError: If an option is out of range, or if the budget leaves no local step.
     """
 
-    name = "mixvr"
     fixed = {"local_steps": None, "overlap_steps": 0, "density": 1.0, "selection": SelectionKind.ALL}
     syncs_explicitly = True
 

@@ -15,6 +15,8 @@ from loscar_core import PROTOCOL_VERSION as PROTOCOL_VERSION
 from loscar_core.backports import StrEnum
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import ConfigError, RunMismatchError
+from loscar_core.methods.base import Aggregation as Aggregation
+from loscar_core.methods.base import OuterStepMode as OuterStepMode
 from loscar_core.methods.loscar_sgd import MergeKind
 from loscar_core.options import check_bounds, option
 from loscar_core.protocol.shard import Shard, parse_shard
@@ -43,24 +45,6 @@ class FinalRound(StrEnum):
     NONE = "none"
 
 
-class Aggregation(StrEnum):
-    """How the server combines the workers' updates in a round: as a plain mean, or as a weighted and rescaled mean."""
-
-    ADAPTIVE = "adaptive"
-    """A mean that is weighted by the workers' recent work, so that slow workers do not dilute the progress."""
-    EQUAL = "equal"
-    """The same rule with equal weights, for workers that hold different data."""
-    MEAN = "mean"
-    """The plain mean of the LOSCAR-SGD paper."""
-
-
-class OuterStepMode(StrEnum):
-    """Whether the server applies the outer step to the aggregates, wherever the other settings allow it."""
-
-    AUTO = "auto"
-    OFF = "off"
-
-
 @dataclass(frozen=True, slots=True)
 class RunConfig:
     """The settings that all members of a run share. The options' help texts describe the fields not listed here.
@@ -70,7 +54,7 @@ class RunConfig:
     `DEFAULT_DENSITY`, float32 and `DEFAULT_SYNC_INTERVAL_S`. Top-k selection also uses `DEFAULT_DENSITY`.
 
     Attributes:
-        aggregation: None means `ADAPTIVE` for LOSCAR-SGD, and `MEAN` for the other methods, whose papers use the mean.
+        aggregation: None means `ADAPTIVE` for the default method, and `MEAN` for the others, as in their papers.
         local_steps: Steps from a merge to the next update (N). With None, a worker sends after `sync_interval_s`.
         overlap_steps: Steps from an update to its merge (Q). With 0, rounds block; with None, it is merged on arrival.
         split_work: Whether all workers run the same loop, and each computes only some of its micro-batches.
@@ -116,7 +100,10 @@ class RunConfig:
         OuterStepMode.AUTO, "whiten the averaged updates and add momentum: auto or off", "MODE"
     )
     method: str = option(
-        "loscar", "the training method, built-in or package.module:Class; :KEY=VALUE,… sets its options", "NAME"
+        "loscar",
+        "loscar, paper (LOSCAR-SGD as published), another built-in method or package.module:Class; "
+        "append :KEY=VALUE,… for options",
+        "NAME",
     )
     local_steps: int | None = option(
         None, "steps from a merge to the next contribution, or auto", "N", minimum=0, allows_auto=True
@@ -180,26 +167,6 @@ class RunConfig:
     def has_fixed_sync_schedule(self) -> bool:
         """Whether the local or overlap steps are fixed, so that a round's duration depends on the workers' speed."""
         return (self.local_steps, self.overlap_steps) != (None, None)
-
-    @property
-    def aggregation_rule(self) -> Aggregation:
-        """The aggregation rule, with `auto` resolved."""
-        return self.aggregation or (
-            Aggregation.ADAPTIVE if self.method.partition(":")[0] == "loscar" else Aggregation.MEAN
-        )
-
-    @property
-    def setting_without_outer_step(self) -> str | None:
-        """The setting that rules out the outer step, as it is written on the command line; None if the run has it."""
-        if self.outer_step is OuterStepMode.OFF:
-            return "--outer-step off"
-        if (method := self.method.partition(":")[0]) != "loscar":
-            return f"--method {method}"
-        if self.aggregation is Aggregation.MEAN:
-            return "--aggregation mean"
-        if self.selection not in (None, SelectionKind.RANGE, SelectionKind.ALL):
-            return f"--selection {self.selection.value}"  # Scattered coordinates do not form rows.
-        return None
 
     @property
     def run_length_limits(self) -> dict[str, float | None]:

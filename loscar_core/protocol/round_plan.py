@@ -18,6 +18,7 @@ from loscar_core.protocol.buckets import Bucket, make_buckets
 from loscar_core.protocol.config import FinalRound, RunConfig
 from loscar_core.protocol.model_size_policy import MemoryPolicy
 from loscar_core.protocol.term_history import Position
+from loscar_core.protocol.training_policy import TrainingPolicy
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import (
     Indexer,
@@ -143,7 +144,7 @@ def resolve_selection(config: RunConfig, num_parameters: int, sizes: TransferSiz
     """Return how training rounds select coordinates: as configured, or else by the default for this run and model."""
     if config.selection is not None:
         return config.selection
-    needs_rows = config.setting_without_outer_step is None
+    needs_rows = TrainingPolicy.for_run(config).whitens
     needs_ranges = needs_rows or MemoryPolicy.for_model(num_parameters, sizes).works_in_ranges
     return SelectionKind.RANGE if needs_ranges else SelectionKind.SWEEP
 

@@ -48,7 +48,7 @@ class MissingFinalUpdateTracker:
 
     def _has_nothing_left(self, member: Member) -> bool:
         """Return whether a worker has been given no work for so long that regular rounds have taken all its steps."""
-        if not self._aggregator.config.split_work or not self._aggregator.is_idle(member):
+        if not self._aggregator.policy.needs_every_update or not self._aggregator.is_idle(member):
             return False
         record = self._aggregator.weighting.work.records[member.name]
         return record.total_steps == record.max_steps

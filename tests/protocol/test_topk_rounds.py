@@ -296,7 +296,7 @@ def test_incomplete_contribution_is_resent_after_a_reconnection() -> None:
 def test_method_that_requires_a_shared_selection_rejects_top_k(name: str) -> None:
     method = parse_method(name)
     values: dict[str, Any] = {"selection": SelectionKind.TOPK, "local_steps": None, "rounds": 5}
-    if name in ("loscar", "local-sgd", "blend"):
+    if name in ("loscar", "paper", "local-sgd", "blend"):
         assert apply_method_config(method, values, ["selection"])["selection"] is SelectionKind.TOPK
         return
     with pytest.raises(ConfigError, match=f"(topk.* {name})"):

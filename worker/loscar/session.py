@@ -49,6 +49,7 @@ from loscar_core.protocol.config import Aggregation, FinalRound
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.messages import LeaveReason, Validation
 from loscar_core.protocol.model_layout import tensor_offsets
+from loscar_core.protocol.training_policy import TrainingPolicy
 from loscar_core.worker.run_steps import to_run_steps
 from loscar_core.worker.sync_schedule import TrainingAction
 from loscar_proto.rpc.address import parse_servers
@@ -466,12 +467,13 @@ class Session:
         """Update the number of samples per step, and warn once if the server needs it but it is unknown."""
         run = self._servers.primary.communicator.status
         assert run.config is not None
-        if run.config.split_work:  # The server assigns the work itself.
+        policy = TrainingPolicy.for_run(run.config)
+        if not policy.weighs_by_batch_size:  # The server assigns the work itself.
             return
         samples = self._samples.on_step() * (1 if self._ranks is None else self._ranks.world_size)
         self._servers.stats.samples_per_step = samples
         self._servers.stats.work.on_step(samples)
-        is_needed = run.members > 1 and run.config.aggregation_rule is Aggregation.ADAPTIVE
+        is_needed = run.members > 1 and policy.aggregation is Aggregation.ADAPTIVE
         is_unknown = not samples and self._samples.num_steps > SAMPLE_WARNING_STEP
         if is_needed and is_unknown and not self._warned_about_samples:
             self._warned_about_samples = True

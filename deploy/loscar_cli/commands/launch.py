@@ -93,8 +93,9 @@ def run(args: Namespace) -> int:
         raise ConfigError("--steps cannot be combined with --no-split-work: use --max-steps")
     if not args.no_split_work and args.max_steps is not None:
         raise ConfigError("--max-steps needs --no-split-work: otherwise the script decides how many steps it takes")
-    for cls in (ServerOptions, ServerLimits, StreamLimits, RunConfig):  # Reject bad values before creating any files.
+    for cls in (ServerOptions, ServerLimits, StreamLimits):  # Reject bad values before creating any files.
         options.read_dataclass_options(cls, args)
+    options.read_run_config(args)
     require_torch()
     silence_grpc_log()
     os.environ.pop("LOSCAR_TOKEN", None)  # The join URL has its own token.

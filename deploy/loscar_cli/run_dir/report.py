@@ -62,7 +62,11 @@ def _build_state(run_dir: Path) -> dict[str, Any]:
 
 
 def _describe_method(config: dict[str, Any]) -> str:
-    names = ("merge", "aggregation", "selection", "density") if config.get("method") == "loscar" else ("density",)
+    names = (
+        ("merge", "aggregation", "selection", "density")
+        if config.get("method") in ("loscar", "paper")
+        else ("density",)
+    )
     return f"Method: {config.get('method')}, {', '.join(f'{name}: {config.get(name)}' for name in names)}."
 
 

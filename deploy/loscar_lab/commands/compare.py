@@ -27,13 +27,12 @@ from loscar_proto.system.plugins import load_method
 
 log = logging.getLogger("loscar")
 
-_PAPER = {"method": "loscar", "aggregation": "mean", "selection": "random", "density": "0.3", "wire_dtype": "float32"}
-PRESETS = {"paper": _PAPER, "overwrite": {**_PAPER, "merge": "overwrite"}}
-"""The settings of LOSCAR-SGD as in arXiv 2605.20866, and of that paper's baseline without the delay correction."""
+PRESETS = {"overwrite": {"method": "paper", "merge": "overwrite"}}
+"""The baseline of arXiv 2605.20866, which lacks the delay correction."""
 
 
 def add_arguments(parser: ArgumentParser) -> None:
-    text = "methods to compare: paper, overwrite, or any --method of `loscar run`"
+    text = "methods to compare: any --method of `loscar run`, or overwrite (paper with --merge overwrite)"
     parser.add_argument(
         "--method", metavar="NAME[,…]", default="loscar,paper,overwrite,local-sgd,dppf,mixvr", help=text
     )
@@ -85,15 +84,22 @@ def _method_options(name: str, args: Namespace, output: Path) -> Namespace:
     """Return the validated options of `loscar simulate` or `loscar run` that train with one method."""
     preset = PRESETS.get(name, {"method": name})
     try:
-        fixed = load_method(preset["method"]).fixed
+        method = load_method(preset["method"])
     except ConfigError as error:
         raise error.with_hint(f"correct --method, which here also accepts {' and '.join(PRESETS)}") from None
     given = options.explicit_options(RunConfig, args)
     values = vars(args) | preset | given | {"method": preset["method"], "json": True}
     for option, field, _ in iter_options(RunConfig):
-        if option in given and field.name in fixed:
+        if option in given and field.name in method.fixed:
             log.warning("%s does not apply to %s, which defines this setting", options.to_flag(option), name)
             values[option] = None
+    if "selection" in given and "selection" not in method.fixed:
+        selection = options.read_dataclass_options(RunConfig, args, "selection")["selection"]
+        try:
+            method.check_selection(selection)
+        except ConfigError:
+            log.warning("--selection %s does not apply to %s, which keeps its own", given["selection"], name)
+            values["selection"] = None
     values |= {"churn": "0", "keep_models": False} if values.pop("simulate") else {"dashboard": None, "report_to": None}
     plan = Namespace(**values | {"output": output / re.sub(r"[^\w.=-]", "_", name)})
     options.read_run_config(read_machines(plan).server_args)

@@ -22,7 +22,7 @@ from loscar_proto.system.atomic_files import check_writable, explain_write_error
 if TYPE_CHECKING:
     from loscar_lab.loadtest.stage import Stage
 
-SERVER_OPTIONS = ("density", "selection", "wire_dtype", "sync_interval")
+SERVER_OPTIONS = ("method", "density", "selection", "wire_dtype", "sync_interval")
 SERVER_STATE_NOTE = (
     "The server now holds a synthetic model, also in its checkpoints. It accepts further load tests, but rejects real "
     "workers.\nBefore you train, end its run with `loscar stop`, and start a run with a new name and directory."
@@ -52,7 +52,7 @@ def run(args: Namespace) -> int:
     plan = LoadTestOptions(**options.read_dataclass_options(LoadTestOptions, args))
     if len(plan.links) < len(plan.link.split(";")):
         raise ConfigError(f"--link must name at most one link for each of the {len(plan.links)} workers")
-    options.read_dataclass_options(RunConfig, args, *SERVER_OPTIONS)
+    options.read_run_config(Namespace(**{name: getattr(args, name) for name in SERVER_OPTIONS}))
     settings = {name: text for name, text in options.explicit_options(RunConfig, args).items() if name != "rounds"}
     servers = () if args.server is None else parse_servers(args.server)
     if servers and (settings or plan.shards > 1):

@@ -117,6 +117,7 @@ class LoadTest:
             **settings,
             "listen": "127.0.0.1:0",
             "json": True,
+            "split_work": True,  # This selects the training policy of `loscar launch`.
             "run_name": "loadtest",
             "shard": str(Shard(index, self._options.shards)),
             "min_workers": self._options.stages[0],

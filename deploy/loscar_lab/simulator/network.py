@@ -14,6 +14,7 @@ from functools import partial
 from loscar_core.errors import LoscarError
 from loscar_core.protocol.messages import Commit, Contribution, HeartbeatReply, ServerMessage, WorkerMessage
 from loscar_core.protocol.round_plan import RoundPlan
+from loscar_core.protocol.training_policy import TrainingPolicy
 from loscar_core.selection.selectors import indexer_size
 from loscar_core.server import effects as fx
 from loscar_core.server.state_machine import ServerStateMachine
@@ -94,7 +95,7 @@ class SimulatedNetwork:
 
     def _outer_step_share_s(self, plan: RoundPlan) -> float:
         """Return one contributor's share of the CPU seconds per value that the outer step of a round takes."""
-        if self._server.config.setting_without_outer_step or not plan.kind.is_regular:
+        if not TrainingPolicy.for_run(self._server.config).whitens or not plan.kind.is_regular:
             return 0.0
         num_contributors = 1 if plan.kind.is_async else max(1, len(self._server.members.active()))
         return self._outer_step_s_per_value / num_contributors

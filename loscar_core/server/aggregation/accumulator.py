@@ -128,12 +128,13 @@ class RoundAccumulator:
         weight_fn: Called when a bucket is closed, to get the weights of its contributions.
         reusable_array: `residual_storage` of an earlier round. Reusing it avoids page faults.
         rows: The rows of the model, or None to average rare rows like all others.
+        momentum: The outer step's moving average, float32 of shape (num_parameters,), or None without an outer step.
+            Closing a bucket updates it in place.
 
     Attributes:
         residual_storage: Holds the residual on the selection after the round, for the closed buckets. It may be longer
             than the selection, and is None until it is needed.
         reopened: Whether the round was restarted with other members.
-        momentum: The outer step's moving average, float32 of shape (num_parameters,). Closing a bucket updates it.
         straggler_buffers: Further weights and changes for the mean of the buffers, by bucket start and worker name.
     """
 
@@ -148,6 +149,7 @@ class RoundAccumulator:
         weight_fn: WeightFn,
         reusable_array: Floats | None = None,
         rows: RowIndex | None = None,
+        momentum: Floats | None = None,
     ) -> None:
         num_parameters = replica.vector.size
         self.plan = plan
@@ -157,7 +159,7 @@ class RoundAccumulator:
         self.buckets = plan.buckets(seed, num_parameters, replica.buffers.size, limits.sizes)
         self.residual_storage = reusable_array
         self.reopened = False
-        self.momentum: Floats | None = None
+        self._momentum = momentum
         self.straggler_buffers: Mapping[int, Mapping[str, tuple[float, Floats]]] = {}
         self._new_buffers: list[tuple[Bucket, Floats]] = []  # The closed buckets of buffers that have changed.
         self._sums = [
@@ -330,8 +332,8 @@ class RoundAccumulator:
         """Write the update of the global model for the bucket of `state` into `out`."""
         state.aggregate(out)
         if state.weights is not None and state.weights.outer_step is not None:
-            assert self.momentum is not None
-            state.weights.outer_step.apply(out, self.momentum[self.indexer][state.bucket.start : state.bucket.stop])
+            assert self._momentum is not None
+            state.weights.outer_step.apply(out, self._momentum[self.indexer][state.bucket.start : state.bucket.stop])
 
     def _progress_to_compare(self, state: BucketSum, selected: Indexer) -> dict[int, Progress]:
         """Return the updates, by slot, that show who has trained the rows at the coordinates `selected`."""

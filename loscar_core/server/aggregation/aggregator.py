@@ -9,6 +9,7 @@ from loscar_core.protocol.inclusion_table import InclusionEntry
 from loscar_core.protocol.messages import Commit, OpenRound, ServerMessage
 from loscar_core.protocol.model_size_policy import MemoryPolicy
 from loscar_core.protocol.round_plan import RoundPlan, make_end_of_run_plan
+from loscar_core.protocol.training_policy import TrainingPolicy
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
 from loscar_core.server.aggregation.aggregate_log import AggregateLog
 from loscar_core.server.aggregation.autotune import AutoTuner
@@ -24,6 +25,7 @@ class Aggregator:
         replica: The global model to start from. It is not copied.
 
     Attributes:
+        policy: The run's training policy.
         log: The aggregates of the latest rounds, for workers that have missed them.
         tuner: Chooses the density, the wire dtype and the pause of regular rounds.
         open_round: The open round; None before the first round and after the last.
@@ -36,6 +38,7 @@ class Aggregator:
     def __init__(self, replica: GlobalModelReplica, config: RunConfig, limits: ServerLimits) -> None:
         self.replica = replica
         self.config = config
+        self.policy = TrainingPolicy.for_run(config)
         self.limits = limits
         self.log = AggregateLog(replica.vector.size, limits.sizes.memory, limits.file_allocator)
         self.open_round: RoundAccumulator | None = None
@@ -51,7 +54,7 @@ class Aggregator:
     def reset_tuner(self) -> None:
         """Restart the auto-tuning of round size and frequency from its last settings, because the workers changed."""
         num_parameters, last_plan = self.replica.vector.size, self.replica.history.last_regular_plan()
-        if self.config.split_work and last_plan is not None and last_plan.wire_dtype is WireDtype.FLOAT32:
+        if self.policy.spares_lone_worker and last_plan is not None and last_plan.wire_dtype is WireDtype.FLOAT32:
             last_plan = None  # The rounds of a lone worker would be far too large for a real link.
         self.tuner = AutoTuner(self.config, num_parameters, self.limits.sizes, last_plan)
 

@@ -21,6 +21,7 @@ from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.messages import WorkerReport
 from loscar_core.protocol.model_size_policy import PREFERRED_SWEEP_LENGTH_LARGE_MODEL, MemoryPolicy
 from loscar_core.protocol.round_plan import MAX_COPY_FRACTION_PER_STEP, RoundPlan, resolve_num_coordinates
+from loscar_core.protocol.training_policy import TrainingPolicy
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.units import ceil_div
@@ -240,13 +241,12 @@ class AutoTuner:
         is_dense = config.selection is SelectionKind.ALL
         fixed_count = num_parameters if is_dense else resolve_num_coordinates(config, num_parameters, sizes)
         self._num_parameters = num_parameters
-        self._policy = MemoryPolicy.for_model(num_parameters, sizes)
+        self._memory_policy = MemoryPolicy.for_model(num_parameters, sizes)
         self._tunes_density = fixed_count is None
         self._tunes_dtype = config.wire_dtype is None
         self._tunes_pause = config.sync_interval_s is None and not config.has_fixed_sync_schedule
-        self._splits_work = config.split_work
-        # Workers that split a script's work report their speeds with every request for more.
-        self._timer = _RoundTimer(TUNING_INTERVAL_S if config.split_work else FIRST_TUNING_DELAY_S)
+        self._training_policy = TrainingPolicy.for_run(config)
+        self._timer = _RoundTimer(TUNING_INTERVAL_S if self._training_policy.tunes_early else FIRST_TUNING_DELAY_S)
         self._has_reported = False
         self.wire_dtype = config.wire_dtype or (WireDtype.INT4 if last_plan is None else last_plan.wire_dtype)
         self.pause_s = 0.0 if config.has_fixed_sync_schedule else config.sync_interval_s or MIN_ROUND_INTERVAL_S
@@ -257,7 +257,7 @@ class AutoTuner:
             self._set_sweep_length(num_parameters / last_plan.count)
         elif self._tunes_density:
             initial_length = payload_size(self.wire_dtype, num_parameters) / INITIAL_ROUND_BYTES
-            self._set_sweep_length(max(self._policy.min_sweep_length, _nearest_power_of_two(initial_length)))
+            self._set_sweep_length(max(self._memory_policy.min_sweep_length, _nearest_power_of_two(initial_length)))
 
     @property
     def round_bytes(self) -> int:
@@ -285,7 +285,7 @@ class AutoTuner:
         """Return the seconds that a sweep would take after tuning, on a link that needed `latency_s` for `plan`."""
         model_bytes = payload_size(WireDtype.INT2 if self._tunes_dtype else self.wire_dtype, self._num_parameters)
         transfer_s = max(0.0, latency_s - rtt_s) * model_bytes / payload_size(plan.wire_dtype, plan.count)
-        return transfer_s + self._policy.min_sweep_length * rtt_s
+        return transfer_s + self._memory_policy.min_sweep_length * rtt_s
 
     def is_due(self, now: float) -> bool:
         """Return whether enough rounds were measured to call `autotune`. The server checks for stragglers as often."""
@@ -310,10 +310,10 @@ class AutoTuner:
             self.wire_dtype = self._avoid_rare_int1(self._choose_dtype(per_byte_s, step_s), per_byte_s, step_s)
 
         min_interval_s = self._min_interval_s(speeds, step_s or 0.0)
-        is_prefetch_limited = self._policy.works_in_ranges and self._tunes_density
+        is_prefetch_limited = self._memory_policy.works_in_ranges and self._tunes_density
         min_steps = MIN_SWEEP_STEPS_LARGE_MODEL if is_prefetch_limited else MIN_SWEEP_STEPS
         min_sweep_s = min_steps * (step_s or 0.0)
-        if self._splits_work and step_s:
+        if self._training_policy.stretches_sweeps and step_s:
             grown = min(SWEEP_FRACTION_OF_STEPS * max(speed.steps for speed in speeds), MAX_GROWN_SWEEP_STEPS)
             min_sweep_s = max(min_sweep_s, MIN_SWEEP_STEPS_SPLIT_WORK * step_s, min(grown * step_s, MAX_GROWN_SWEEP_S))
         if self._tunes_density:
@@ -333,7 +333,7 @@ class AutoTuner:
 
     def _min_interval_s(self, speeds: Collection[WorkerSpeedEstimator], step_s: float) -> float:
         """Return the shortest time between rounds that keeps the workers' sync overhead acceptable."""
-        fraction = MAX_OVERHEAD_FRACTION_LARGE_MODEL if self._policy.works_in_ranges else MAX_OVERHEAD_FRACTION
+        fraction = MAX_OVERHEAD_FRACTION_LARGE_MODEL if self._memory_policy.works_in_ranges else MAX_OVERHEAD_FRACTION
         for_overhead_s = statistics.median([speed.overhead_s for speed in speeds] or [0.0]) / fraction
         for_longest_sweep_s = MAX_SWEEP_STEPS * step_s * self.count / self._num_parameters
         return max(MIN_ROUND_INTERVAL_S, min(for_overhead_s, for_longest_sweep_s))
@@ -350,12 +350,12 @@ class AutoTuner:
             # Smaller rounds save memory. Use them if the sweep has time to spare, or if their round trips cost little.
             spare = (min_sweep_s - model_s) / max(rtt_s, MIN_ROUND_INTERVAL_S) / HYSTERESIS_FACTOR
             cheap = model_s / max(rtt_s / MAX_LATENCY_FRACTION, MIN_ROUND_INTERVAL_S / HYSTERESIS_FACTOR)
-            if self._policy.spills_to_disk:  # Memory is so scarce that it is worth a sweep of `MAX_SWEEP_STEPS`.
+            if self._memory_policy.spills_to_disk:  # Memory is so scarce that it is worth a sweep of `MAX_SWEEP_STEPS`.
                 longest_s = min_sweep_s * MAX_SWEEP_STEPS / MIN_SWEEP_STEPS_LARGE_MODEL
                 cheap = max(cheap, (longest_s - model_s) / max(rtt_s, MIN_ROUND_INTERVAL_S))
             affordable = max(spare, min(cheap, PREFERRED_SWEEP_LENGTH_LARGE_MODEL))
-            length = max(length, min(self._policy.preferred_sweep_length, affordable))
-        length = min(MAX_SWEEP_LENGTH, max(self._policy.min_sweep_length, length))
+            length = max(length, min(self._memory_policy.preferred_sweep_length, affordable))
+        length = min(MAX_SWEEP_LENGTH, max(self._memory_policy.min_sweep_length, length))
         if not _is_within(length / self.sweep_length, HYSTERESIS_FACTOR):
             self._set_sweep_length(max(_nearest_power_of_two(length), self.sweep_length / MAX_PAYLOAD_GROWTH_FACTOR))
 
@@ -378,9 +378,7 @@ class AutoTuner:
         if current > 0 and budget_used(current) > margin:
             fast_enough = [index for index in range(1, current) if budget_used(index) <= margin]
             return dtypes[max(fast_enough, default=0)]
-        # With error feedback, more than eight bits do not improve the model, and their CPU time delays a script's end.
-        widest = WireDtype.INT8 if self._splits_work else WireDtype.FLOAT32
-        if current < dtypes.index(widest) and budget_used(current + 1) * margin < 1:
+        if current < dtypes.index(self._training_policy.widest_tuned_dtype) and budget_used(current + 1) * margin < 1:
             return dtypes[current + 1]
         return self.wire_dtype
 

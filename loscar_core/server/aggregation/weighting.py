@@ -13,6 +13,7 @@ from loscar_core.protocol.buckets import Bucket
 from loscar_core.protocol.config import Aggregation, RunConfig
 from loscar_core.protocol.model_layout import Layout
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
+from loscar_core.protocol.training_policy import TrainingPolicy
 from loscar_core.server.aggregation.divergence_guard import DivergenceGuard, Verdict
 from loscar_core.server.aggregation.outer_step import MatrixIndex, OuterStep
 from loscar_core.server.aggregation.step_tracker import WorkerStepTracker
@@ -21,14 +22,8 @@ from loscar_core.server.aggregation.update_rule import UPDATE_NORM_EXPONENT, Buc
 MIN_RELATIVE_WORKER_SPEED = 0.01
 """Lowest relative speed of a worker that sends an update. It bounds the effect of another worker's false step count."""
 
-MIN_TOTAL_SPEED_SPLIT_WORK = 1.1
-"""Below this sum of relative speeds, a script counts as training alone, and stays as its author has tuned it."""
-
 MOMENTUM_WARMUP_STEPS = 256
 """Steps of a script over which the outer momentum fades in, if the fastest worker takes all of them."""
-
-MAX_FLEET_GAIN = 4.0
-"""The mean of k workers has less noise, so the outer step may lengthen it k times as much, up to this factor."""
 
 
 class ContributionWeighting:
@@ -39,20 +34,25 @@ class ContributionWeighting:
     """
 
     def __init__(self, config: RunConfig, divergence_factor: float, layout: Layout) -> None:
-        self.aggregation = config.aggregation_rule
+        self._policy = TrainingPolicy.for_run(config)
         self.work = WorkerStepTracker()
-        self.guard = DivergenceGuard(divergence_factor, self.work.is_idle)
+        self.guard = DivergenceGuard(
+            divergence_factor if self._policy.guards_divergence else math.inf, self.work.is_idle
+        )
         self._num_parameters = layout.num_parameters
         self._seed = config.seed
-        self._splits_work = config.split_work
         self._outer_sweeps = 0.0
         self._momentum_strength = 1.0
-        self._matrices = None if config.setting_without_outer_step else MatrixIndex(layout)
+        self._matrices = MatrixIndex(layout) if self._policy.whitens else None
 
     def on_round_opened(self, plan: RoundPlan, names: Sequence[str]) -> None:
         """Advance to a new round, and forget all workers except the named ones."""
         self.work.on_round_opened(plan.count / self._num_parameters, names, is_final=plan.kind.ends_training)
         self.guard.retain_workers(names)
+
+    def on_step_size(self, name: str, size: float) -> None:
+        """Record a number that is proportional to the samples in one step of the named worker."""
+        self.work.work_per_step[name] = size
 
     def on_script_progress(self, step: float, stride: float) -> None:
         """Record the step of a script whose work is split, and that its fastest worker takes one in `stride` steps.
@@ -95,7 +95,7 @@ class ContributionWeighting:
         suspects = {name for name in workers if verdict(name) is not Verdict.ACCEPT}
         rms_by_worker = {name: size for name, size in rms_by_worker.items() if verdict(name) is not Verdict.DEFER}
         trusted = [name for name in workers if name not in suspects]
-        if self.aggregation is Aggregation.MEAN:
+        if self._policy.aggregation is Aggregation.MEAN:
             return BucketWeights(tuple(float(name not in suspects) for name in rms_by_worker), max(1, len(trusted)))
 
         speeds = self._relative_speeds(trusted)
@@ -103,7 +103,7 @@ class ContributionWeighting:
             if size > 0 and name in speeds:
                 speeds[name] = max(speeds[name], MIN_RELATIVE_WORKER_SPEED)
         sharing = trusted
-        if self.aggregation is Aggregation.ADAPTIVE and not plan.kind.is_async:
+        if self._policy.aggregation is Aggregation.ADAPTIVE and not plan.kind.is_async:
             # Stale updates are worth less than fresh ones, so reserving weight for stragglers would slow down learning.
             sharing = [name for name in trusted if name not in stragglers]
         num_working = sum(speeds[name] > 0 for name in trusted)
@@ -119,7 +119,7 @@ class ContributionWeighting:
     def _scale(self, name: str, leader: str) -> float:
         """Return the factor for a worker's update, given the worker that does the most work."""
         scale = self.work.stale_update_discount(name)
-        if self.aggregation is Aggregation.ADAPTIVE and not self._splits_work:
+        if self._policy.aggregation is Aggregation.ADAPTIVE and self._policy.weighs_by_batch_size:
             # The noise of a step grows with the inverse square root of its batch size.
             ratio = self.work.step_size(name) / self.work.step_size(leader)
             scale *= math.sqrt(min(1.0, max(MIN_RELATIVE_WORKER_SPEED, ratio)))
@@ -131,7 +131,7 @@ class ContributionWeighting:
         """Return the outer step for a bucket. Final rounds have none, because no training could correct its errors."""
         if self._matrices is None or bucket.is_buffer or plan.kind is not RoundKind.TRAIN:
             return None
-        if self._splits_work and total_speed < MIN_TOTAL_SPEED_SPLIT_WORK:
+        if total_speed < self._policy.min_outer_step_speed:
             return None
         selected = plan.indexer(self._seed, self._num_parameters)
         assert isinstance(selected, slice)
@@ -144,17 +144,17 @@ class ContributionWeighting:
         sweeps = min(self._outer_sweeps, max(0.0, sum(record.total_steps for record in records) / steps - 1))
         outer_step = OuterStep.after(steps, sweeps, matrices, total_speed)
         self._outer_sweeps += bucket.size / self._num_parameters
-        if self._splits_work:  # The workers lengthen their steps themselves.
-            return replace(outer_step, momentum_strength=self._momentum_strength)
-        return replace(outer_step, max_gain=outer_step.max_gain * min(max(1.0, total_speed), MAX_FLEET_GAIN))
+        fleet_gain = min(max(1.0, total_speed), self._policy.max_fleet_gain)
+        return replace(outer_step, max_gain=outer_step.max_gain * fleet_gain, momentum_strength=self._momentum_strength)
 
     def _relative_speeds(self, workers: Sequence[str]) -> dict[str, float]:
         """Return each worker's recent work as a fraction of the fastest worker's. An unknown speed counts as 1."""
         work = {name: amount for name in workers if (amount := self.work.recent_work(name)) is not None}
         fastest = max(work.values(), default=0.0)
-        if fastest == 0 and self._splits_work:  # All have stopped, but only some may have anything left to send.
+        if fastest == 0 and self._policy.needs_every_update:
+            # All have stopped, but only some may have anything left to send.
             work = {name: float(self.work.records[name].max_steps > 0) for name in work}
             fastest = max(work.values(), default=0.0)
-        if self.aggregation is Aggregation.EQUAL or fastest == 0:
+        if self._policy.aggregation is Aggregation.EQUAL or fastest == 0:
             return dict.fromkeys(workers, 1.0)
         return {name: work.get(name, fastest) / fastest for name in workers}

@@ -98,11 +98,8 @@ def on_micro_batch_report(server: ServerState, member: Member, report: MicroBatc
     assignment = scheduler.assign(member.incarnation, server.now)
     shares = scheduler.shares()
     if server.handler.aggregator is not None:
-        # A worker takes only the steps in which it computes at least one micro-batch.
-        work = max(shares.get(member.incarnation, 0.0), 1 / assignment.cells_per_step)
-        server.handler.aggregator.weighting.work.work_per_step[member.name] = work
         step = max(other.report.position for other in scheduler.workers.values()) / TICKS_PER_STEP
-        server.handler.aggregator.weighting.on_script_progress(step, assignment.fastest_stride)
+        server.handler.aggregator.on_work_assigned(member, assignment, shares.get(member.incarnation, 0.0), step)
     return replace(assignment, loss=_loss_of_others(server, member, shares), has_other_values=has_other_values)
 
 

@@ -37,7 +37,6 @@ from loscar_core.server.rounds.straggler_aggregator import (
     StragglerAggregator,
     find_straggler,
     is_slowed_by_its_limit,
-    straggler_unsupported_reason,
 )
 from loscar_core.server.rounds.straggler_table import StragglerTable
 from loscar_core.server.rounds.sync_aggregator import Pace, SyncAggregator
@@ -292,8 +291,8 @@ class Training(PhaseHandler):
         self._open(plan)
         self._announce()
         self._log_density_mismatch(replica.vector.size)
-        if setting := self.server.config.setting_without_outer_step:
-            self.server.log(f"the outer step is off because of {setting}")
+        for line in self.aggregator.policy.describe_omissions():
+            self.server.log(line)
 
     def _log_density_mismatch(self, num_parameters: int) -> None:
         """Log the density of the rounds if it differs from the requested density by more than 2%."""
@@ -316,7 +315,7 @@ class Training(PhaseHandler):
         if self.server.has_committed_model:
             return self.members.join_wait_start_s + max(self.limits.start_delay_s, self.limits.worker_timeout_s)
         latest_s = self._catch_up.last_sent_s + self.limits.round_timeout_s
-        if self._majority_ready_s is None or straggler_unsupported_reason(self.aggregator):
+        if self._majority_ready_s is None or self.aggregator.policy.reason_without_stragglers:
             return latest_s
         took_s = self._majority_ready_s - self._catch_up.created_s
         return min(latest_s, self._majority_ready_s + max(MIN_LATE_WORKER_WAIT_S, took_s))
@@ -340,7 +339,7 @@ class Training(PhaseHandler):
 
     def _demote(self, member: Member) -> None:
         """Switch a slow worker to asynchronous updates, or log once why that is impossible."""
-        obstacle = straggler_unsupported_reason(self.aggregator)
+        obstacle = self.aggregator.policy.reason_without_stragglers
         if obstacle is None and self.stragglers.demote_to_straggler(member, self.now):
             self.server.log(
                 f"worker {member.name} is a straggler (latency {member.stats.recent_latency_s:.2g} s); "
@@ -429,7 +428,7 @@ class Training(PhaseHandler):
         totals, late_updates = self.server.ending.dropped_steps, self.aggregator.weighting.work.late_updates
         while late_updates:
             late = late_updates.pop(0)
-            if self.aggregator.weighting.aggregation is Aggregation.MEAN:
+            if self.aggregator.policy.aggregation is Aggregation.MEAN:
                 continue  # The plain mean takes every update in full.
             if (member := self.members.names.by_name.get(late.name)) is not None:
                 self.server.micro_batches.drop(member.stats.count_micro_batches(late.dropped_steps))

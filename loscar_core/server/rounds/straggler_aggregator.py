@@ -68,16 +68,6 @@ MAX_REPLY_SHRINKAGE = 4
 """Assumed factor by which the previous reply to a straggler, a whole sweep ago, was longer than the current one."""
 
 
-def straggler_unsupported_reason(aggregator: SyncAggregator) -> str | None:
-    """Return the setting that makes asynchronous rounds impossible in this run, or None if they are possible."""
-    config = aggregator.config
-    if config.has_fixed_sync_schedule:
-        return "fixed local or overlap steps ask for rounds in which all workers take part"
-    if config.selection is SelectionKind.TOPK:
-        return "top-k rounds cover only the coordinates that their own workers select"
-    return None
-
-
 def is_slowed_by_its_limit(member: Member) -> bool:
     """Return whether a worker has a bandwidth limit, and so long a latency that the server must react at once."""
     return member.hello.is_bandwidth_limited and member.stats.recent_latency_s >= LIMITED_STRAGGLER_LATENCY_S

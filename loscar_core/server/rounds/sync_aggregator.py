@@ -14,6 +14,7 @@ from enum import Enum, auto
 import numpy as np
 
 from loscar_core.compression.dtypes import WireDtype, payload_size
+from loscar_core.data.micro_batches import MicroBatchAssignment
 from loscar_core.errors import RoundMismatchError
 from loscar_core.protocol.buckets import Bucket
 from loscar_core.protocol.config import Aggregation, RunConfig
@@ -107,7 +108,7 @@ class SyncAggregator(Aggregator):
         if self.residual is not None and residual is not None:
             self.residual[:] = residual
         # A new server starts without momentum, which only slows its first sweeps.
-        self._momentum = None if config.setting_without_outer_step else self._allocate_vector()
+        self._momentum = self._allocate_vector() if self.policy.has_outer_momentum else None
         self.straggler_buffers: dict[int, dict[str, tuple[float, Floats]]] = {}
         self.members = members
         self.weighting = ContributionWeighting(config, limits.divergence_factor, layout)
@@ -134,7 +135,8 @@ class SyncAggregator(Aggregator):
             return make_end_of_run_plan(round_) if is_complete else replace(plans[-1], round=round_)
         self._choose_tuner()
         wire_dtype, guard = self.tuner.wire_dtype, self.weighting.guard
-        if stopping and self.config.split_work and any(guard.has_large_update(m.name) for m in self.members.workers()):
+        collects_last_updates = stopping and self.policy.needs_every_update
+        if collects_last_updates and any(guard.has_large_update(m.name) for m in self.members.workers()):
             # A deferred update holds many steps, and four bits would round its smaller values to zero for good.
             wire_dtype = max(wire_dtype, WireDtype.INT8, key=lambda dtype: dtype.itemsize)
         return plan_round(self.config, num_parameters, sizes, round_, self.tuner.count, wire_dtype, stopping=stopping)
@@ -145,7 +147,7 @@ class SyncAggregator(Aggregator):
         is_automatic = (config.density, config.wire_dtype, config.sync_interval_s, config.rounds) == (None,) * 4
         if not is_automatic or config.has_fixed_sync_schedule or len(self.workers_counted_in_mean()) > 1:
             return Pace.TUNED
-        if config.split_work and len(workers) == 1 and workers[0].is_first_and_local:
+        if self.policy.spares_lone_worker and len(workers) == 1 and workers[0].is_first_and_local:
             return Pace.LONE_WORKER
         num_ready = sum(member.is_ready or member.straggler_aggregator is not None for member in workers)
         return Pace.DOWNLOAD if num_ready == 1 < len(workers) else Pace.TUNED
@@ -185,9 +187,9 @@ class SyncAggregator(Aggregator):
             self.make_weight_fn(plan, active),
             None if self.open_round is None else self.open_round.residual_storage,
             self.rows,
+            self._momentum,
         )
         accumulator.reopened = reopened
-        accumulator.momentum = self._momentum
         if plan.kind is RoundKind.FINAL:
             accumulator.straggler_buffers = self.straggler_buffers
         if not reopened:
@@ -216,6 +218,17 @@ class SyncAggregator(Aggregator):
             return replace(weights, deferred_slots=deferred) if deferred else weights
 
         return weigh
+
+    def on_work_assigned(self, member: Member, assignment: MicroBatchAssignment, share: float, step: float) -> None:
+        """Weight a worker by the micro-batches that it gets in a run that splits a script's work.
+
+        Args:
+            share: The worker's fraction of all micro-batches, in [0, 1].
+            step: The script's step on the worker that is furthest ahead.
+        """
+        # A worker takes only the steps in which it computes at least one micro-batch.
+        self.weighting.on_step_size(member.name, max(share, 1 / assignment.cells_per_step))
+        self.weighting.on_script_progress(step, assignment.fastest_stride)
 
     def wait_for_previous_members(self, elapsed_s: float, names: Mapping[bytes, str], now: float) -> None:
         """Record the workers that the previous server probably had, so that the run's last round waits for them.
@@ -280,8 +293,8 @@ class SyncAggregator(Aggregator):
         if message.bucket == 0:
             member.stats.local_steps = message.local_steps
             member.stats.overlap_steps = message.overlap_steps
-            if message.samples_per_step and not self.config.split_work:
-                self.weighting.work.work_per_step[member.name] = message.samples_per_step
+            if message.samples_per_step and self.policy.weighs_by_batch_size:
+                self.weighting.on_step_size(member.name, message.samples_per_step)
             self.weighting.guard.on_contribution(member.name, member.incarnation, message)
             self.weighting.work.on_contribution(
                 member.name,
@@ -302,9 +315,8 @@ class SyncAggregator(Aggregator):
             if accumulator.has_sent_values(member.slot):  # An empty contribution says nothing about the link.
                 latency_s = max(0.0, now - aggregator.pause_end_s)
                 member.stats.record_latency(latency_s)
-                if self.config.split_work:
-                    sweep_s = aggregator.tuner.shortest_sweep_s(accumulator.plan, latency_s, member.stats.speed.rtt_s)
-                    member.stats.sweep_estimates_s.append(sweep_s)
+                sweep_s = aggregator.tuner.shortest_sweep_s(accumulator.plan, latency_s, member.stats.speed.rtt_s)
+                member.stats.sweep_estimates_s.append(sweep_s)
             member.stats.rounds_contributed += 1
         if self.barrier is not None:
             self.barrier.on_bucket_received(member, message.bucket, now)
@@ -364,9 +376,9 @@ class SyncAggregator(Aggregator):
     def is_idle(self, member: Member) -> bool:
         """Return whether the member has no weight because it has taken no steps recently."""
         work = self.weighting.work
-        if self.weighting.aggregation is not Aggregation.ADAPTIVE or not work.is_idle(member.name):
+        if self.policy.aggregation is not Aggregation.ADAPTIVE or not work.is_idle(member.name):
             return False
-        if self.config.split_work:  # No other worker trains its micro-batches, however long ago it has done so.
+        if self.policy.needs_every_update:  # No other worker trains its micro-batches, however long ago it has done so.
             record = work.records[member.name]
             return not record.max_steps or (record.sweeps_since_step >= DRAINING_SWEEPS and not record.update_steps)
         # On a slow link, a worker needs much longer than the window to deliver its last steps.

@@ -40,7 +40,7 @@ def test_dppf_options_round_trip_through_the_spec(alpha: float, push: float, sch
 @pytest.mark.parametrize(
     ("spec", "message"),
     [
-        ("dpf", "must be one of loscar, dppf.* got 'dpf'"),
+        ("dpf", "must be one of loscar, paper, dppf.* got 'dpf'"),
         ("", "must be one of .* got ''"),
         ("dppf:alpha=0", r"must be in \(0, 1\], got"),
         ("dppf:alpha=1.5", r"must be in \(0, 1\], got"),

@@ -51,7 +51,7 @@ def test_every_method_trains_with_its_defaults(tmp_path: Path, capsys: pytest.Ca
     assert losses["paper"] < losses["overwrite"]
     assert (tmp_path / "comparison.png").read_bytes().startswith(b"\x89PNG")
     assert "Method: dppf" in (tmp_path / "dppf/report.html").read_text()
-    assert "Method: loscar, merge: overwrite, aggregation: mean" in (tmp_path / "overwrite/report.html").read_text()
+    assert "Method: paper, merge: overwrite, aggregation: mean" in (tmp_path / "overwrite/report.html").read_text()
 
 
 @pytest.mark.parametrize("mode", [["--simulate"], pytest.param([], marks=pytest.mark.slow)], ids=["simulated", "real"])
@@ -80,7 +80,7 @@ def test_diverged_method_is_reported_and_fails_the_command(tmp_path: Path, capsy
     [
         ("--method paper,dpf", "got 'dpf'"),
         ("--local-steps 8,8,4", "one for each of the 4 workers"),
-        ("--selection topk", "--selection topk is not for method dppf"),
+        ("--selection best", "--selection must be one of"),
     ],
 )
 def test_bad_option_is_rejected_before_any_method_trains(

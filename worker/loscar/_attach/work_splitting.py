@@ -35,6 +35,7 @@ from loscar_core.data.micro_batches import (
 )
 from loscar_core.data.ranges import total_length
 from loscar_core.errors import NO_SPLIT_REMEDY, ConfigError, LoscarError
+from loscar_core.protocol.training_policy import TrainingPolicy
 from loscar_core.units import ceil_div
 
 log = logging.getLogger("loscar.worker")
@@ -150,6 +151,7 @@ class WorkSplitter:
         self._sync = servers.primary
         self._stats = servers.primary.stats
         self._generation = config.generation
+        self._policy = TrainingPolicy.for_run(config)
         self._settings = settings
         self._mailbox = self._connection.micro_batches
         self._cursor = self._mailbox.cursor
@@ -454,6 +456,8 @@ class WorkSplitter:
         if optimizer not in self._scalers:
             self.local_state.restore_optimizer(optimizer, self._step - 1)
             self._scalers[optimizer] = OptimizerScaler(optimizer, self._cursor.position // TICKS_PER_STEP)
+        if not self._policy.scales_optimizer:
+            return
         with self._mailbox.condition:
             own_stride = max(1.0, self._cursor.stride / self._cursor.assignment.cells_per_step)
         self._scalers[optimizer].scale(optimizer, self._cursor.assignment.fastest_stride, own_stride, undo)

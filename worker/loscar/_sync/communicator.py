@@ -37,7 +37,7 @@ from loscar_core.compression.encoded_vector import EncodedVector
 from loscar_core.errors import NonFiniteError
 from loscar_core.methods import MergeInput, Method
 from loscar_core.methods.base import Merge
-from loscar_core.methods.loscar_sgd import LoscarSgd
+from loscar_core.methods.loscar_sgd import LoscarSgd, MergeKind
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.global_model_replica import Floats, read_only_view
 from loscar_core.protocol.messages import Contribution, WorkerMessage
@@ -392,11 +392,15 @@ class Communicator:
         values = self._flat_model.split_by_segment(selection, merge.values)
         return replace(no_change, selection=selection, values=values, keep=merge.keep, distance=merge.distance)
 
+    @property
+    def _has_delay_corrected_merge(self) -> bool:
+        return isinstance(self.method, LoscarSgd) and self.method.kind is MergeKind.DELAY_CORRECTED
+
     def _is_own_update(self, result: AggregateUpdate) -> bool:
         """Return whether a round has added exactly the contribution of this worker, which is alone in a split run."""
         status = self.status
         is_alone = status.config is not None and status.config.split_work and not status.has_peers
-        if not is_alone or self.method != LoscarSgd() or result.sent is None:
+        if not is_alone or not self._has_delay_corrected_merge or result.sent is None:
             return False
         expected = self.array_pool.copy(result.replica)
         result.sent.add_to(expected)
@@ -405,7 +409,7 @@ class Communicator:
     def _merges_from_payloads(self, result: AggregateUpdate) -> bool:
         """Return whether the merge is `aggregate - sent`, and the training thread adds it best from the payloads."""
         engine = self._engine
-        is_delay_corrected = self.method == LoscarSgd() and result.plan.kind is not RoundKind.FINAL
+        is_delay_corrected = self._has_delay_corrected_merge and result.plan.kind is not RoundKind.FINAL
         is_quantized_range = isinstance(result.indices, slice) and result.aggregate.dtype.itemsize <= 1
         # A low-precision model moves by the difference of two rounded values, which the payloads do not show.
         is_worthwhile = self.memory_policy.works_in_ranges and not engine.builder.rounder.is_needed

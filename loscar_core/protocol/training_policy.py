@@ -1,0 +1,136 @@
+"""Decides which additions to the published LOSCAR-SGD a run uses (docs/concepts/algorithm.md).
+
+The parts of the training rule depend on each other, but some run on the server and others on the workers. All of them
+therefore derive one `TrainingPolicy` from the shared `RunConfig`, in real runs, simulations and load tests alike.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from functools import lru_cache
+from itertools import takewhile
+
+from loscar_core.compression.dtypes import WireDtype
+from loscar_core.methods.loscar_sgd import LoscarSgd, PaperLoscarSgd
+from loscar_core.protocol.config import Aggregation, OuterStepMode, RunConfig
+from loscar_core.selection.selectors import SelectionKind
+
+MIN_TOTAL_SPEED_SPLIT_WORK = 1.1
+"""Below this sum of relative speeds, a script counts as training alone, and stays as its author has tuned it."""
+
+MAX_FLEET_GAIN = 4.0
+"""The mean of k workers has less noise, so the outer step may lengthen it k times as much, up to this factor."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TrainingPolicy:
+    """How a run weights, transforms and paces its updates. Create it with `for_run`.
+
+    Attributes:
+        method: Name of the training method, without its options.
+        merge: The value of `--merge`, or the method's name if that has a merge of its own.
+        aggregation: The aggregation rule, with `auto` resolved.
+        weighs_by_batch_size: Whether a worker's work is measured in samples, and not in assigned micro-batches.
+        needs_every_update: Whether no other worker trains the same micro-batches, so that even the last update of an
+            idle worker must reach the model.
+        guards_divergence: Whether the server may defer or discard updates that look divergent.
+        scales_optimizer: Whether workers change their learning rate and momentum to make up for omitted steps.
+        has_outer_momentum: Whether the server adds momentum to the aggregates.
+        whitens: Whether the server also whitens the aggregates, for which rounds must select whole rows.
+        outer_step_limited_by: The setting that rules out the whitening or the whole outer step, as it is written on the
+            command line; None if the run has both parts.
+        min_outer_step_speed: Sum of the workers' relative speeds below which a round has no outer step.
+        max_fleet_gain: Largest factor by which that sum raises the gain of the whitening.
+        reason_without_stragglers: Why a slow worker cannot get asynchronous rounds; None if it can.
+        widest_tuned_dtype: The widest wire dtype that the auto-tuner chooses.
+        stretches_sweeps: Whether the auto-tuner saves CPU time by averaging less often as training goes on.
+        tunes_early: Whether the workers report their speeds so soon that the auto-tuner need not wait for heartbeats.
+        spares_lone_worker: Whether a lone worker beside the server gets rare and lossless rounds.
+    """
+
+    method: str
+    merge: str
+    aggregation: Aggregation
+    weighs_by_batch_size: bool
+    needs_every_update: bool
+    guards_divergence: bool
+    scales_optimizer: bool
+    has_outer_momentum: bool
+    whitens: bool
+    outer_step_limited_by: str | None
+    min_outer_step_speed: float
+    max_fleet_gain: float
+    reason_without_stragglers: str | None
+    widest_tuned_dtype: WireDtype
+    stretches_sweeps: bool
+    tunes_early: bool
+    spares_lone_worker: bool
+
+    @staticmethod
+    @lru_cache(maxsize=16)
+    def for_run(config: RunConfig) -> TrainingPolicy:
+        """Return the policy of a run with these settings."""
+        method = ":".join(takewhile(lambda part: "=" not in part, config.method.split(":")))
+        is_default = method == LoscarSgd.name
+        is_paper = method == PaperLoscarSgd.name
+        splits_work = config.split_work
+        scales_optimizer = splits_work and not is_paper
+
+        limited_by = _find_setting_without_outer_step(config, method)
+        has_outer_momentum = limited_by is None
+        if limited_by is None and config.selection not in (None, SelectionKind.RANGE, SelectionKind.ALL):
+            limited_by = f"--selection {config.selection.value}"
+            has_outer_momentum = False  # Scattered coordinates do not form rows.
+
+        return TrainingPolicy(
+            method=method,
+            merge=config.merge.value if is_default or is_paper else method,
+            aggregation=config.aggregation or (Aggregation.ADAPTIVE if is_default else Aggregation.MEAN),
+            weighs_by_batch_size=not splits_work,
+            needs_every_update=splits_work,
+            guards_divergence=not is_paper,
+            scales_optimizer=scales_optimizer,
+            has_outer_momentum=has_outer_momentum,
+            whitens=limited_by is None,
+            outer_step_limited_by=limited_by,
+            min_outer_step_speed=MIN_TOTAL_SPEED_SPLIT_WORK if splits_work else 0.0,
+            # Workers that scale their optimizers have lengthened their steps already.
+            max_fleet_gain=1.0 if scales_optimizer else MAX_FLEET_GAIN,
+            reason_without_stragglers=_find_reason_without_stragglers(config, method),
+            # With error feedback, more than eight bits do not improve the model, and their CPU time delays a script.
+            widest_tuned_dtype=WireDtype.INT8 if splits_work else WireDtype.FLOAT32,
+            stretches_sweeps=splits_work,
+            tunes_early=splits_work,
+            spares_lone_worker=splits_work,
+        )
+
+    def describe_omissions(self) -> list[str]:
+        """Return log lines that name the parts of the default training rule which this run lacks."""
+        lines = []
+        if not self.has_outer_momentum:
+            lines.append(f"the outer step is off because of {self.outer_step_limited_by}")
+            if self.scales_optimizer:
+                lines.append("without the outer step, higher learning rates make up for only part of the omitted steps")
+        if self.method == PaperLoscarSgd.name:
+            lines.append("--method paper has no scaled learning rates, no divergence guard and no asynchronous updates")
+        return lines
+
+
+def _find_setting_without_outer_step(config: RunConfig, method: str) -> str | None:
+    if method != LoscarSgd.name:
+        return f"--method {method}"
+    if config.outer_step is OuterStepMode.OFF:
+        return "--outer-step off"
+    if config.aggregation is Aggregation.MEAN:
+        return "--aggregation mean"
+    return None
+
+
+def _find_reason_without_stragglers(config: RunConfig, method: str) -> str | None:
+    if method == PaperLoscarSgd.name:
+        return "--method paper asks for rounds in which all workers take part"
+    if config.has_fixed_sync_schedule:
+        return "fixed local or overlap steps ask for rounds in which all workers take part"
+    if config.selection is SelectionKind.TOPK:
+        return "top-k rounds cover only the coordinates that their own workers select"
+    return None

@@ -1,0 +1,29 @@
+"""Tests that a script keeps its own optimizer settings under `--method paper`."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+from processes import Processes
+
+import loscar
+from loscar_core.data.micro_batches import MicroBatchAssignment
+
+
+@pytest.mark.usefixtures("no_earlier_optimizers")
+@pytest.mark.parametrize(("method", "factor"), [("loscar", 2), ("paper", 1)])
+def test_only_the_default_method_raises_the_rate_for_omitted_steps(
+    method: str, factor: float, processes: Processes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(MicroBatchAssignment, "fastest_stride", 4.0)
+    server = processes.server("--min-workers", "1", "--split-work", "--method", method)
+    model = torch.nn.Linear(4, 1)
+    with loscar.attach(server.address):
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+        for _ in range(30):
+            optimizer.zero_grad()
+            model(torch.ones(2, 4)).mean().backward()
+            before = model.bias.item()
+            optimizer.step()
+            change = before - model.bias.item()
+    assert change == pytest.approx(0.01 * factor, rel=0.01)
