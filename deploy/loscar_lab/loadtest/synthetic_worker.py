@@ -146,8 +146,10 @@ class SyntheticWorker(WorkerStateMachine):
         self.builder.unsent_steps.on_included(plan.count, steps)
         variant = self.index if plan.is_top_k else self.index % NUM_NOISE_VARIANTS
         for bucket in plan.buckets(seed, size):
-            count = max(1, plan.count * bucket.size // size) if plan.is_top_k else 0
-            values, indices = _encode_noise(variant, plan.wire_dtype, bucket.size, count)
+            # The server insists on exactly k values in all buckets together.
+            count = plan.count * bucket.stop // size - plan.count * bucket.start // size if plan.is_top_k else 0
+            is_empty = plan.is_top_k and not count
+            values, indices = (b"", b"") if is_empty else _encode_noise(variant, plan.wire_dtype, bucket.size, count)
             self._round_bytes_up += len(values) + len(indices)
             message = m.Contribution(
                 self.progress.term,

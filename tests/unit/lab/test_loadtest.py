@@ -77,6 +77,13 @@ def test_shards_receive_top_k_indices_and_values(loadtest: Start) -> None:
     assert stage["bytes_out_per_s"] > 2 * stage["bytes_in_per_s"], "an aggregate covers the indices of all workers"
 
 
+def test_paper_with_top_k_sends_exactly_k_values_in_several_buckets(loadtest: Start) -> None:
+    flags = "--method", "paper", "--selection", "topk", "--params", "4500001", "--density", "0.001"
+    process = loadtest(*flags, "--workers", "2", "--json")
+    (stage,) = stages_of(process)
+    assert (stage["wire_dtype"], stage["errors"]["rejections"]) == ("float32", 0)
+
+
 def test_server_with_a_real_run_is_refused_even_without_workers(loadtest: Start, processes: Processes) -> None:
     server = processes.server("--min-workers", "1")
     loscar.join(server.address, nn.Linear(2, 2)).close()
