@@ -71,6 +71,7 @@ FLEETS = {
     "bandwidth": Fleet("5 Mbit/s", 0.05, link="rtt=50ms,rate=5mbit"),
     "join50": Fleet("Joins at 50%", 0.03, joins_at=0.5),
     "join80": Fleet("Joins at 80%", 0.03, joins_at=0.8),
+    "topk": Fleet("Two, with top-k", None, options=("--selection", "topk")),
     "one": Fleet("One, with the outer step", None, speeds=(1,), options=("--no-split-work",)),
 }
 

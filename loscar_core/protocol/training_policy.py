@@ -80,7 +80,9 @@ class TrainingPolicy:
         has_outer_momentum = limited_by is None
         if limited_by is None and config.selection not in (None, SelectionKind.RANGE, SelectionKind.ALL):
             limited_by = f"--selection {config.selection.value}"
-            has_outer_momentum = False  # Scattered coordinates do not form rows.
+            # Scattered coordinates form no rows to whiten. Scaled optimizers still need the momentum, because they make
+            # up for only part of the omitted steps.
+            has_outer_momentum = scales_optimizer
 
         return TrainingPolicy(
             method=method,
@@ -111,6 +113,8 @@ class TrainingPolicy:
             lines.append(f"the outer step is off because of {self.outer_step_limited_by}")
             if self.scales_optimizer:
                 lines.append("without the outer step, higher learning rates make up for only part of the omitted steps")
+        elif not self.whitens:
+            lines.append(f"the outer step has momentum but no whitening because of {self.outer_step_limited_by}")
         if self.method == PaperLoscarSgd.name:
             lines.append("--method paper has no scaled learning rates, no divergence guard and no asynchronous updates")
         return lines

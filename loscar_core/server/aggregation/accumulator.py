@@ -331,9 +331,17 @@ class RoundAccumulator:
     def _aggregate(self, state: BucketSum, out: Floats) -> None:
         """Write the update of the global model for the bucket of `state` into `out`."""
         state.aggregate(out)
-        if state.weights is not None and state.weights.outer_step is not None:
-            assert self._momentum is not None
-            state.weights.outer_step.apply(out, self._momentum[self.indexer][state.bucket.start : state.bucket.stop])
+        self._apply_outer_step(state, out, slice_indexer(self.indexer, slice(state.bucket.start, state.bucket.stop)))
+
+    def _apply_outer_step(self, state: BucketSum, update: Floats, selected: Indexer) -> None:
+        """Apply the bucket's outer step, if it has one, to its `update` of the coordinates `selected`, in place."""
+        if state.weights is None or state.weights.outer_step is None or not update.size:
+            return
+        assert self._momentum is not None
+        momentum = self._momentum[selected]
+        state.weights.outer_step.apply(update, momentum)
+        if not isinstance(selected, slice):  # An index array has produced a copy.
+            self._momentum[selected] = momentum
 
     def _progress_to_compare(self, state: BucketSum, selected: Indexer) -> dict[int, Progress]:
         """Return the updates, by slot, that show who has trained the rows at the coordinates `selected`."""

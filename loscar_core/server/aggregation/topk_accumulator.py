@@ -89,6 +89,7 @@ class TopKAccumulator(RoundAccumulator):
             touched[self._indices[bucket.index, slot] - bucket.start] = True
         union = np.flatnonzero(touched).astype(np.int64, copy=False) + bucket.start
         update = aggregate(state.weights, self._iter_updates_on_union(state, union), union.size)
+        self._apply_outer_step(state, update, union)
         if self.residual is not None:
             update += self.residual[union]
         result = encode_sparse_bucket(empty, bucket, union, update, wire_dtype)

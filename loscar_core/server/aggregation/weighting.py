@@ -15,7 +15,7 @@ from loscar_core.protocol.model_layout import Layout
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.protocol.training_policy import TrainingPolicy
 from loscar_core.server.aggregation.divergence_guard import DivergenceGuard, Verdict
-from loscar_core.server.aggregation.outer_step import MatrixIndex, OuterStep
+from loscar_core.server.aggregation.outer_step import MatrixIndex, MatrixSpan, OuterStep
 from loscar_core.server.aggregation.step_tracker import WorkerStepTracker
 from loscar_core.server.aggregation.update_rule import UPDATE_NORM_EXPONENT, BucketWeights
 
@@ -129,13 +129,15 @@ class ContributionWeighting:
         self, plan: RoundPlan, bucket: Bucket, contributors: Collection[str], total_speed: float
     ) -> OuterStep | None:
         """Return the outer step for a bucket. Final rounds have none, because no training could correct its errors."""
-        if self._matrices is None or bucket.is_buffer or plan.kind is not RoundKind.TRAIN:
+        if not self._policy.has_outer_momentum or bucket.is_buffer or plan.kind is not RoundKind.TRAIN:
             return None
         if total_speed < self._policy.min_outer_step_speed:
             return None
-        selected = plan.indexer(self._seed, self._num_parameters)
-        assert isinstance(selected, slice)
-        matrices = self._matrices.within(selected.start + bucket.start, selected.start + bucket.stop)
+        matrices: tuple[MatrixSpan, ...] = ()
+        if self._matrices is not None:
+            selected = plan.indexer(self._seed, self._num_parameters)
+            assert isinstance(selected, slice)
+            matrices = self._matrices.within(selected.start + bucket.start, selected.start + bucket.stop)
         records = [self.work.records[name] for name in contributors if name in self.work.records]
         steps = sum(record.update_steps for record in records)
         if not steps:

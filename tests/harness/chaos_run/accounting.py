@@ -262,9 +262,11 @@ class Accountant:
             norms = None if plan.is_top_k else [block_norms(update, plan.wire_dtype) for update in updates]
             vectors = [EncodedVector.from_float32(update) for update in updates]
             mean = aggregate(committed.weights[index], vectors, indices.size, norms)
-            if (outer_step := committed.weights[index].outer_step) is not None:
+            if (outer_step := committed.weights[index].outer_step) is not None and indices.size:
                 momentum = content.momentum.setdefault(committed.term, np.zeros_like(content.vector))
-                outer_step.apply(mean, momentum[indices[0] : indices[-1] + 1])
+                selected_momentum = momentum[indices]
+                outer_step.apply(mean, selected_momentum)
+                momentum[indices] = selected_momentum
             mean += content.residual[indices]
             decoded = decode(encode(mean, plan.wire_dtype), plan.wire_dtype, mean.size)
             content.vector[indices] += decoded

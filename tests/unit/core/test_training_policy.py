@@ -13,6 +13,7 @@ from loscar_cli.main import build_parser, main
 from loscar_cli.options import read_run_config
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.config import RunConfig
+from loscar_core.server.effects import LogLine
 from loscar_core.worker.current_round import make_worker_round
 
 SIZE = 1000
@@ -72,3 +73,13 @@ def test_option_that_contradicts_the_paper_is_rejected_before_any_file_is_writte
     assert main([name, "--method", "paper", *flags]) == ConfigError.exit_code
     assert message in capsys.readouterr().err
     assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize("selection", ["range", "topk", "random", "sweep"])
+def test_workers_that_scale_their_rates_get_the_outer_momentum_with_every_selection(selection: str) -> None:
+    server = start_split_run(f"--selection {selection} --density 0.5 --wire-dtype float32")
+    for _ in range(12):
+        change = play_round(server, np.ones((2, SIZE)))
+    assert change.max() > 2, "steady progress needs at least the sum of both updates"
+    line = f"the outer step has momentum but no whitening because of --selection {selection}"
+    assert (line in [logged.text for logged in server.logged(LogLine)]) == (selection != "range")
