@@ -25,6 +25,7 @@ class RunResult:
         idle_fraction: The largest fraction of the run time for which a worker has waited.
         bytes_up: Payload that all workers have sent.
         curve: The test losses during the run, followed by that of the final model.
+        selection, merge: As in summary.json; None for the baseline, which averages with nobody.
     """
 
     method: str
@@ -33,6 +34,8 @@ class RunResult:
     idle_fraction: float | None = None
     bytes_up: int | None = None
     curve: list[LossPoint] = field(default_factory=list)
+    selection: str | None = None
+    merge: str | None = None
 
     @classmethod
     def from_summary(cls, method: str, directory: Path, summary: dict[str, Any]) -> RunResult:
@@ -45,6 +48,8 @@ class RunResult:
             idle_fraction=max(filter(None, summary["idle_fraction"]), default=0.0),
             bytes_up=None if method == BASELINE else sum(summary["bytes_up"]),
             curve=[*read_loss_curve(directory), LossPoint(seconds, summary["loss"])],
+            selection=None if method == BASELINE else summary["selection"],
+            merge=None if method == BASELINE else summary["merge"],
         )
 
     def seconds_to(self, loss: float) -> float | None:
@@ -81,9 +86,11 @@ def format_comparison(runs: Sequence[RunResult], level: float) -> str:
             "speedup": NO_VALUE if speedup is None else f"{speedup:.2f}×",
             "idle": format_field("idle_fraction", run.idle_fraction),
             "sent": format_field("bytes_up", run.bytes_up),
+            "selection": run.selection or NO_VALUE,
+            "merge": run.merge or NO_VALUE,
         }
         rows.append(row)
-    return format_table(rows, ["method"])
+    return format_table(rows, ["method", "selection", "merge"])
 
 
 def draw_comparison(runs: Sequence[RunResult], title: str, path: Path) -> None:
@@ -91,5 +98,7 @@ def draw_comparison(runs: Sequence[RunResult], title: str, path: Path) -> None:
         for run in runs:
             times, losses = [point.elapsed_s for point in run.curve], [point.loss for point in run.curve]
             label = run.method if run.curve else f"{run.method} (diverged)"
+            if run.selection is not None:
+                label += f" (selection: {run.selection}, merge: {run.merge})"
             axes.plot(times, losses, "k--" if run.method == BASELINE else "-", label=label)
         axes.set(xlabel="run time (s)", ylabel="test loss", yscale="log" if axes.dataLim.ymin > 0 else "linear")

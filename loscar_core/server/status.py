@@ -17,6 +17,9 @@ from typing import Any, TypeVar, cast
 from loscar_core.options import iter_options
 from loscar_core.protocol.config import PROTOCOL_VERSION, RunConfig
 from loscar_core.protocol.messages import WorkerReport
+from loscar_core.protocol.round_plan import resolve_num_coordinates, resolve_selection
+from loscar_core.protocol.training_policy import TrainingPolicy
+from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.membership.member import Member
 from loscar_core.server.phases.base import ServerPhase
 from loscar_core.server.state_machine import ServerStateMachine
@@ -249,6 +252,9 @@ class RunStatus:
     lead_worker: str = status_field("", "Name of the worker that defines the run; empty if not set.")
     heartbeat_s: float = status_field(2.0, "Seconds between two heartbeats of a worker.")
     protocol_version: int = status_field(0, "Protocol version of the server.")
+    method: str = status_field("", "Name of the training method, without its options.")
+    selection: str = status_field("", "How training rounds select coordinates; auto only before the run has a model.")
+    merge: str = status_field("", "Either delay-corrected or overwrite, or the name of a method with its own merge.")
     config: dict[str, Any] = status_field({}, "Settings of the run, by option name.")
     members: tuple[MemberStatus, ...] = status_field((), "Status of each worker, ordered by slot.")
     departure_counts: dict[str, int] = status_field({}, "Number of departures, by reason code.")
@@ -308,6 +314,7 @@ def build_status(
     members = machine.members.workers()
     work_fractions = aggregator.weighting.work_fractions([member.name for member in members]) if aggregator else {}
     rejected_kinds = sorted({rejection.kind for rejection in rejections})
+    policy = TrainingPolicy.for_run(machine.config)
     status = RunStatus(
         run_id=machine.run_id.hex(),
         run_name=machine.config.name or machine.run_id.hex()[:8],
@@ -337,6 +344,9 @@ def build_status(
         lead_worker=machine.limits.lead_worker or "",
         heartbeat_s=machine.limits.heartbeat_s,
         protocol_version=PROTOCOL_VERSION,
+        method=policy.method,
+        selection=_name_selection(machine),
+        merge=policy.merge,
         config=config_to_dict(machine.config),
         members=tuple(_member_status(member, machine, now, work_fractions) for member in members),
         departure_counts={reason.value: count for reason, count in machine.members.departures.counts.items()},
@@ -354,6 +364,17 @@ def build_status(
         rejections=tuple(rejections),
     )
     return _with_account(status, machine)
+
+
+def _name_selection(machine: ServerStateMachine) -> str:
+    """Return the selection that the training rounds really use, which may depend on the model's size."""
+    config = machine.config
+    if machine.layout is None:
+        return "auto" if config.selection is None else config.selection.value
+    num_parameters = machine.layout.num_parameters
+    if resolve_num_coordinates(config, num_parameters, machine.limits.sizes) == num_parameters:
+        return SelectionKind.ALL.value
+    return resolve_selection(config, num_parameters, machine.limits.sizes).value
 
 
 def _with_account(status: RunStatus, machine: ServerStateMachine) -> RunStatus:

@@ -98,7 +98,7 @@ def test_summary_has_the_expected_keys_and_values(run: Run) -> None:
     summary = run.summary
     assert list(summary) == SUMMARY.split() + ADDED
     given = {"task": "tiny_task:Normalised", "method": "loscar", "merge": "delay-corrected", "workers": 2}
-    given |= {"density": 0.2, "selection": "auto", "overlap_steps": "auto", "local_steps": "auto"}
+    given |= {"density": 0.2, "selection": "range", "overlap_steps": "auto", "local_steps": "auto"}
     given |= {"wire_dtype": "bfloat16", "seed": 3, "term": 1, "first_round": 1, "rounds": 10, "final": "dense"}
     given |= {"target_loss": None, "seconds_to_target": None, "reconnects": 0}
     assert {key: summary[key] for key in given} == given

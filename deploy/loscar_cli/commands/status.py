@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 from loscar_cli import options
 from loscar_cli.commands import silence_grpc_log
 from loscar_cli.monitor.display import StatusDisplay
-from loscar_cli.monitor.status_text import format_notes, format_summary, format_title
+from loscar_cli.monitor.status_text import format_algorithm, format_notes, format_summary, format_title
 from loscar_cli.run_dir.reader import read_statuses
 from loscar_cli.strict_json import print_json_text
 from loscar_core.errors import ConnectError, JoinUrlError
@@ -72,6 +72,7 @@ async def _print_once(client: AdminClient, args: Namespace) -> None:
         return
     display = StatusDisplay(sys.stdout, verbose=args.verbose)
     display.print_table(status)
+    display.print(format_algorithm(status.method, status.selection, status.merge))
     for line in format_notes(status):
         display.print(line)
 

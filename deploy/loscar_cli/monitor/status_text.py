@@ -77,8 +77,13 @@ def format_title(status: RunStatus) -> str:
     return status.script if status.run_id.startswith(status.run_name) else f"{status.run_name} ({status.script})"
 
 
+def format_algorithm(method: str, selection: str, merge: str) -> str:
+    """Format the line with which every summary and report says how the run has trained."""
+    return f"Method: {method}, selection: {selection}, merge: {merge}."
+
+
 def format_summary(status: RunStatus) -> str:
-    """Format the lines that close a run's output: its duration, the gain, each worker's share and the losses."""
+    """Format the lines that close a run's output: its duration, the gain, the shares, the losses and the method."""
     duration = format_estimate(status.duration_s)
     is_finished = status.phase == "finished"
     outcome = f"Finished in {duration}." if is_finished else f"Reached step {_format_step(status)} in {duration}."
@@ -99,7 +104,8 @@ def format_summary(status: RunStatus) -> str:
     if status.validation_loss is not None:
         model = "final model" if status.validation_step is None else f"one worker, step {status.validation_step:,}"
         losses.append(f"Validation loss: {format_field('loss', status.validation_loss)} ({model}).")
-    return "\n".join(filter(None, [outcome, *format_gain(status), " ".join(losses)]))
+    algorithm = format_algorithm(status.method, status.selection, status.merge) if status.method else ""
+    return "\n".join(filter(None, [outcome, *format_gain(status), " ".join(losses), algorithm]))
 
 
 def format_gain(status: RunStatus) -> list[str]:

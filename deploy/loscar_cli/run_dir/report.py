@@ -44,7 +44,7 @@ def _build_state(run_dir: Path) -> dict[str, Any]:
         raise ConfigError(f"{run_dir} has no metrics of a started run: there is nothing to report")
     state = _replay(statuses)
     state["run"]["name"] = format_title(replace(statuses[-1], run_name=run_dir.resolve().name, run_id=""))
-    state["gain"] = f"{format_summary(statuses[-1])}\n{_describe_method(statuses[-1].config)}"
+    state["gain"] = f"{format_summary(statuses[-1])}\n{_describe_settings(statuses[-1].config)}"
 
     summary = read_summary(run_dir) or {}
     tiles = {}
@@ -61,13 +61,9 @@ def _build_state(run_dir: Path) -> dict[str, Any]:
     return {**state, "report": {"note": note, "tiles": tiles, "test_losses": test_losses.points}}
 
 
-def _describe_method(config: dict[str, Any]) -> str:
-    names = (
-        ("merge", "aggregation", "selection", "density")
-        if config.get("method") in ("loscar", "paper")
-        else ("density",)
-    )
-    return f"Method: {config.get('method')}, {', '.join(f'{name}: {config.get(name)}' for name in names)}."
+def _describe_settings(config: dict[str, Any]) -> str:
+    settings = (f"--{name} {config.get(name)}" for name in ("method", "aggregation", "density"))
+    return f"Settings: {' '.join(settings)}"
 
 
 def _replay(statuses: list[RunStatus]) -> dict[str, Any]:

@@ -6,6 +6,7 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from loscar_cli.monitor.status_text import format_algorithm
 from loscar_cli.run_dir.reader import read_json_lines
 from loscar_cli.run_dir.writer import RunDirectory
 from loscar_core.protocol.config import RunConfig
@@ -30,6 +31,7 @@ def format_outcome(summary: Mapping[str, Any], length: str) -> str:
     lines = [
         f"global model: {format_test_result(summary)}",
         f"after {length}; no worker waited more than {max_idle:.1%} of that time",
+        format_algorithm(summary["method"], summary["selection"], summary["merge"]),
     ]
     lines += [describe_missing_final_update(name, reason) for name, reason in summary["lost_progress"].items()]
     if summary["target_loss"] is not None and summary["seconds_to_target"] is None:
@@ -52,10 +54,10 @@ def build_summary(
     return {
         "task": None,
         "method": method.name,
-        "merge": config.merge.value if method.name == "loscar" else None,
+        "merge": status.merge,
         "workers": len(workers),
         "density": config.density if config.density is not None else "auto",
-        "selection": config.selection.value if config.selection else "auto",
+        "selection": status.selection,
         "overlap_steps": config.overlap_steps if config.overlap_steps is not None else "auto",
         "local_steps": config.local_steps if config.local_steps is not None else "auto",
         "wire_dtype": config.wire_dtype.value if config.wire_dtype else "auto",

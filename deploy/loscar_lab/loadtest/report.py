@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
+from loscar_cli.monitor.status_text import format_algorithm
 from loscar_core.units import format_duration
 from loscar_lab.loadtest.options import LoadTestOptions
 from loscar_lab.loadtest.stage import Stage
@@ -37,7 +38,7 @@ def format_stages(stages: Sequence[Stage], limit_s: float | None) -> str:
         for stage in stages
     ]
     last = stages[-1]
-    lines = [format_table(rows, ["bottleneck"]), ""]
+    lines = [format_table(rows, ["bottleneck"]), "", format_algorithm(last.method, last.selection, last.merge)]
     if limit_s is not None and (capacity := find_capacity(stages, limit_s)):
         untried = "; more were not tried" if capacity == last.workers else ""
         lines.append(f"Up to {capacity} workers, 95% of the rounds take at most {format_duration(limit_s)}{untried}.")
@@ -52,6 +53,8 @@ def format_stages(stages: Sequence[Stage], limit_s: float | None) -> str:
 def draw_stages(stages: Sequence[Stage], options: LoadTestOptions, path: Path) -> None:
     workers = [str(stage.workers) for stage in stages]
     title = f"Load test with {options.num_parameters:,} parameters, link: {options.link}"
+    last = stages[-1]
+    title += f"\n{format_algorithm(last.method, last.selection, last.merge)}"
     with open_chart(path, title, num_panels=2) as (rounds, parts):
         for name in stages[0].round_s:
             rounds.plot(workers, [1e3 * stage.round_s[name] for stage in stages], "o-", label=name)

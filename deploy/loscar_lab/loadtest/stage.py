@@ -31,6 +31,9 @@ class Counters(NamedTuple):
 class Stage:
     """The measurements with one number of workers. docs/guides/load-testing.md defines the fields."""
 
+    method: str
+    selection: str
+    merge: str
     workers: int
     stragglers: int
     rounds: int
@@ -82,6 +85,9 @@ def measure_stage(
     server_cpu_s = [after.cpu_s - before.cpu_s for before, after in servers]
     errors = {kind: count - start.errors[kind] for kind, count in end.errors.items()}
     return Stage(
+        method=end.servers[0].method,
+        selection=end.servers[0].selection,
+        merge=end.servers[0].merge,
         workers=num_workers,
         stragglers=len({worker.index for worker in active if worker.samples[-1].plan.kind.is_async}),
         rounds=min(after.round - before.round for before, after in servers),

@@ -140,7 +140,7 @@ def test_real_runs_match_schemas_and_cover_every_field(real_runs: list[RunOutput
         assert len(run.metrics) >= 2, run.kind
         assert schema_errors(run) == [], run.kind
     _, mixvr, killed = real_runs
-    assert mixvr.summary["merge"] is None
+    assert mixvr.summary["merge"] == "mixvr"
     assert killed.metrics[-1]["departure_counts"]["stream-closed"] == 1  # The others may leave after the last line.
     assert killed.summary["overlap_steps"] == 0
     assert killed.summary["step_seconds_median"][1] is None

@@ -51,7 +51,7 @@ def test_every_method_trains_with_its_defaults(tmp_path: Path, capsys: pytest.Ca
     assert losses["paper"] < losses["overwrite"]
     assert (tmp_path / "comparison.png").read_bytes().startswith(b"\x89PNG")
     assert "Method: dppf" in (tmp_path / "dppf/report.html").read_text()
-    assert "Method: paper, merge: overwrite, aggregation: mean" in (tmp_path / "overwrite/report.html").read_text()
+    assert "Method: paper, selection: random, merge: overwrite" in (tmp_path / "overwrite/report.html").read_text()
 
 
 @pytest.mark.parametrize("mode", [["--simulate"], pytest.param([], marks=pytest.mark.slow)], ids=["simulated", "real"])
@@ -64,6 +64,19 @@ def test_each_worker_takes_its_own_step_counts(mode: list[str], tmp_path: Path, 
     assert "--overlap-steps does not apply to local-sgd" in process.err
     steps = [(read_summary(tmp_path / "out" / name) or {})["steps"] for name in ("paper", "local-sgd")]
     assert steps == [[40, 80], [30, 60]]
+
+
+def test_top_k_applies_where_it_can_and_every_output_names_it(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    flags = [*TINY, "--selection", "topk", "--rounds", "3"]
+    assert main(["compare", "--simulate", "--method", "paper,dppf", *flags, "--output", str(tmp_path)]) == 0
+    _, paper, dppf, *_ = (line.split() for line in capsys.readouterr().out.splitlines())
+    assert (paper[-2:], dppf[-2:]) == (["topk", "delay-corrected"], ["all", "dppf"])
+    line = "Method: paper, selection: topk, merge: delay-corrected."
+    assert line in (tmp_path / "paper/report.html").read_text()
+    assert main(["simulate", "--method", "paper", *flags]) == 0
+    assert line in capsys.readouterr().out
 
 
 def test_diverged_method_is_reported_and_fails_the_command(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

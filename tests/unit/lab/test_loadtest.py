@@ -66,6 +66,7 @@ def test_missed_limit_shows_the_measurement_and_fails(loadtest: Start, tmp_path:
     assert process.wait() == LimitMissedError.exit_code, process.err
     _, row, blank, *_ = process.out.splitlines()
     assert (row.split()[0], blank) == ("2", "")
+    assert "Method: loscar, selection: range, merge: delay-corrected." in process.out
     assert "10,000 int" in row, "the server tunes the rounds as in a real run"
     assert (tmp_path / "loadtest.png").read_bytes().startswith(b"\x89PNG")
 
@@ -82,6 +83,7 @@ def test_paper_with_top_k_sends_exactly_k_values_in_several_buckets(loadtest: St
     process = loadtest(*flags, "--workers", "2", "--json")
     (stage,) = stages_of(process)
     assert (stage["wire_dtype"], stage["errors"]["rejections"]) == ("float32", 0)
+    assert (stage["method"], stage["selection"], stage["merge"]) == ("paper", "topk", "delay-corrected")
 
 
 def test_server_with_a_real_run_is_refused_even_without_workers(loadtest: Start, processes: Processes) -> None:
