@@ -87,19 +87,19 @@ class ScheduledWorker:
     has_trained: bool = False
     is_excluded: bool = False
     steps: dict[int, StepFingerprint] = field(default_factory=dict)
-    settings: dict[str, str] = field(default_factory=dict)
+    settings: dict[str, ScriptSetting] = field(default_factory=dict)
     are_settings_checked: bool = False
     num_trained: int = 0
     num_unsent: int = 0
 
     def record_script(self, report: MicroBatchReport) -> None:
-        self.settings = self.settings or {setting.name: setting.value for setting in report.settings}
+        self.settings = self.settings or {setting.name: setting for setting in report.settings}
         self.steps |= {fingerprint.step: fingerprint for fingerprint in report.steps}
         for step in list(self.steps)[:-MAX_COMPARED_STEPS]:
             del self.steps[step]
 
     def describe_script(self) -> MicroBatchReport:
-        settings = tuple(ScriptSetting(*item) for item in self.settings.items())[:MAX_REPORTED_SETTINGS]
+        settings = tuple(self.settings.values())[:MAX_REPORTED_SETTINGS]
         steps = tuple(self.steps.values())[-MAX_REPORTED_STEPS:]
         return MicroBatchReport(self.report.per_step, self.report.total_steps, steps=steps, settings=settings)
 

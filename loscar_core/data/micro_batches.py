@@ -113,10 +113,18 @@ class StepFingerprint:
 
 @dataclass(frozen=True, slots=True)
 class ScriptSetting:
-    """A value that should be equal on all machines, such as an argument of the script or the learning rate."""
+    """A value that should be equal on all machines, such as an argument of the script or the learning rate.
+
+    Attributes:
+        must_match: Whether another value certainly changes the training. An argument, for example, may only be a path.
+        is_argument: Whether it is a command-line argument, whose absence on another machine is a difference too. Other
+            settings are absent where a worker cannot determine them.
+    """
 
     name: str
     value: str
+    must_match: bool = False
+    is_argument: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -30,9 +30,6 @@ MAX_SCHEDULE_LAG_STEPS, RATE_TOLERANCE = 8, 0.05
 
 MAX_REPORTED_DIFFERENCES = 8
 
-TRAINING_SETTINGS = "the optimizer", "the scheduler", "the trainer", "the loop"
-"""Prefixes of the settings that certainly change the training. Others, such as arguments, may only be paths."""
-
 ALL_WORKERS_DONE, ALL_BATCHES_DONE = "all workers have finished training", "all micro-batches are trained"
 """The stop reasons of a run that has ended with its script."""
 
@@ -90,7 +87,7 @@ def on_micro_batch_report(server: ServerState, member: Member, report: MicroBatc
         _exclude_if_link_is_too_slow(server, member, worker)
     elif worker.has_trained and reference is not worker:
         # A script that has resumed from its own checkpoint cannot tell its initial settings.
-        initial = {name: value for name, value in reference.settings.items() if name.startswith(TRAINING_SETTINGS)}
+        initial = {name: setting for name, setting in reference.settings.items() if setting.must_match}
         worker.settings = initial | worker.settings
         worker.is_excluded = False
         scheduler.reference = worker
@@ -158,15 +155,18 @@ def _loss_of_others(server: ServerState, member: Member, shares: dict[bytes, flo
 def _compare_settings(server: ServerState, worker: ScheduledWorker, reference: ScheduledWorker) -> None:
     """Raise ConfigError if a joining script trains in another way, and warn both workers of other differences."""
     ours, theirs = worker.settings, reference.settings
-    # A setting that one worker cannot determine is left out, but an argument may be missing on purpose.
-    names = [name for name in ours | theirs if (name in ours and name in theirs) or name.startswith("argument ")]
-    differences = [
-        f"{name} is {ours.get(name, 'not given')} instead of {theirs.get(name, 'not given')}"
-        for name in names
-        if ours and theirs and ours.get(name) != theirs.get(name)
-    ]
-    differences.sort(key=lambda difference: not difference.startswith(TRAINING_SETTINGS))
-    if differences and differences[0].startswith(TRAINING_SETTINGS):
+    if not (ours and theirs):
+        return
+    refused: list[str] = []
+    tolerated: list[str] = []
+    for name, setting in (ours | theirs).items():
+        our_value = ours[name].value if name in ours else "not given"
+        their_value = theirs[name].value if name in theirs else "not given"
+        is_comparable = setting.is_argument or (name in ours and name in theirs)
+        if is_comparable and our_value != their_value:
+            (refused if setting.must_match else tolerated).append(f"{name} is {our_value} instead of {their_value}")
+    differences = refused + tolerated
+    if refused:
         raise _refusal(
             reference, "; ".join(differences[:MAX_REPORTED_DIFFERENCES]), "Use the same command and settings"
         )

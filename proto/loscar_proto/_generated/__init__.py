@@ -1,3 +1,3 @@
 """Generated from proto/loscar/v1/parameter_server.proto: `make proto`."""
 
-SHA256 = "e525ea61748f738d132487ec414308509de9939fbe95f65b32f06ad9e5717496"
+SHA256 = "1c65593560ab92e7618bf2e466ad2303ef3acb5a4c866fe74868d517808d482d"

@@ -466,12 +466,16 @@ class StepFingerprint(_message.Message):
     def __init__(self, step: _Optional[int] = ..., digest: _Optional[int] = ..., num_micro_batches: _Optional[int] = ..., num_samples: _Optional[int] = ..., order: _Optional[int] = ..., dataset_size: _Optional[int] = ..., learning_rate: _Optional[float] = ...) -> None: ...
 
 class ScriptSetting(_message.Message):
-    __slots__ = ("name", "value")
+    __slots__ = ("name", "value", "must_match", "is_argument")
     NAME_FIELD_NUMBER: _ClassVar[int]
     VALUE_FIELD_NUMBER: _ClassVar[int]
+    MUST_MATCH_FIELD_NUMBER: _ClassVar[int]
+    IS_ARGUMENT_FIELD_NUMBER: _ClassVar[int]
     name: str
     value: str
-    def __init__(self, name: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
+    must_match: bool
+    is_argument: bool
+    def __init__(self, name: _Optional[str] = ..., value: _Optional[str] = ..., must_match: bool = ..., is_argument: bool = ...) -> None: ...
 
 class MicroBatchReport(_message.Message):
     __slots__ = ("per_step", "total_steps", "takes_whole_steps", "generation", "position", "frontier", "held", "trained", "ledger", "compute_s", "skip_s", "lookahead_s", "steps", "settings", "is_interrupted")

@@ -24,3 +24,13 @@ def test_passwords_in_arguments_do_not_leave_the_machine(arguments: list[str], m
     description = repr(describe_script(optimizer, [], {}, has_begun=False))
     assert "runs" in description
     assert "hidden" not in description
+
+
+def test_only_settings_of_the_training_must_match(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(sys, "argv", ["train.py", "--data", "here"])
+    optimizer = torch.optim.SGD([torch.zeros(1, requires_grad=True)])
+    settings = describe_script(optimizer, [], {"the loop": range(3)}, has_begun=False)
+    required = {setting.name for setting in settings if setting.must_match}
+    assert required >= {"the optimizer", "the optimizer's lr", "the scheduler", "the loop"}
+    assert required.isdisjoint({"the script", "the seed", "argument --data"})
+    assert [setting.name for setting in settings if setting.is_argument] == ["argument --data"]

@@ -32,17 +32,21 @@ IMPLEMENTATION_OPTIONS = frozenset({"capturable", "differentiable", "foreach", "
 def describe_script(
     optimizer: Optimizer, schedulers: Sequence[LRScheduler], extra: Mapping[str, object], *, has_begun: bool
 ) -> tuple[ScriptSetting, ...]:
-    """Return the script's files, optimizer settings and arguments, and the settings in `extra`."""
+    """Return the script's files, optimizer settings and arguments, and the settings in `extra`, which must match."""
     script = Path(sys.argv[0] if sys.argv else "")
-    values = {"the script": _describe_file(script), "the optimizer": type(optimizer).__name__, **extra}
-    values["the scheduler"] = ", ".join(sorted(type(scheduler).__name__ for scheduler in schedulers)) or "none"
-    values["the seed"] = torch.initial_seed()
+    training = {"the optimizer": type(optimizer).__name__, **extra}
+    training["the scheduler"] = ", ".join(sorted(type(scheduler).__name__ for scheduler in schedulers)) or "none"
     if not has_begun:  # Schedulers change the learning rate and the momentum.
-        values |= _iter_hyperparameters(optimizer)
-    values |= _iter_arguments(sys.argv[1:])
-    values |= _iter_own_modules(script.parent)
-    settings = (ScriptSetting(name[:MAX_VALUE_LENGTH], str(value)[:MAX_VALUE_LENGTH]) for name, value in values.items())
-    return tuple(settings)[:MAX_REPORTED_SETTINGS]
+        training |= _iter_hyperparameters(optimizer)
+    settings = [_make_setting("the script", _describe_file(script)), _make_setting("the seed", torch.initial_seed())]
+    settings += [_make_setting(name, value, must_match=True) for name, value in training.items()]
+    settings += [_make_setting(name, value, is_argument=True) for name, value in _iter_arguments(sys.argv[1:])]
+    settings += [_make_setting(name, value) for name, value in _iter_own_modules(script.parent)]
+    return tuple(settings[:MAX_REPORTED_SETTINGS])
+
+
+def _make_setting(name: str, value: object, *, must_match: bool = False, is_argument: bool = False) -> ScriptSetting:
+    return ScriptSetting(name[:MAX_VALUE_LENGTH], str(value)[:MAX_VALUE_LENGTH], must_match, is_argument)
 
 
 def _iter_own_modules(directory: Path) -> Iterator[tuple[str, object]]:

@@ -118,20 +118,24 @@ def test_different_settings_are_reported_once_with_their_values() -> None:
         report(
             server,
             2,
-            settings=(ScriptSetting("lr", "0.3"), ScriptSetting("seed", "0"), ScriptSetting("argument -x", "1")),
+            settings=(
+                ScriptSetting("lr", "0.3"),
+                ScriptSetting("seed", "0"),
+                ScriptSetting("-x", "1", is_argument=True),
+            ),
         )
     assert [line for line in log(server).splitlines() if "differs" in line] == [
         "worker w2 differs from worker w1: lr is 0.3 instead of 0.1",
-        "worker w2 differs from worker w1: argument -x is 1 instead of not given",
+        "worker w2 differs from worker w1: -x is 1 instead of not given",
     ]
     assert server.last(1, LogMessage) == server.last(2, LogMessage) is not None
 
 
-@pytest.mark.parametrize("name", ["the optimizer's lr", "the scheduler", "the trainer's warmup_steps"])
+@pytest.mark.parametrize("name", ["the optimizer's lr", "any other wording"])
 def test_worker_with_other_training_settings_is_refused_before_it_gets_work(name: str) -> None:
     server = start(1, 2)
-    report(server, 1, settings=(ScriptSetting(name, "1"),))
-    assert report(server, 2, settings=(ScriptSetting(name, "2"),)) is None
+    report(server, 1, settings=(ScriptSetting(name, "1", must_match=True),))
+    assert report(server, 2, settings=(ScriptSetting(name, "2", must_match=True),)) is None
     assert f"{name} is 2 instead of 1. Use the same command" in str(server.error(2))
     assert server.error(1) is None
 
