@@ -40,6 +40,7 @@ from loscar._attach.script_report import (
     FailureRecord,
 )
 from loscar._join import intercept_joins, internal_join_options
+from loscar._sync.critical_section import is_in_critical_section
 from loscar._sync.log_handler import JsonFormatter, TqdmLogHandler
 from loscar.network_options import NetworkOptions
 from loscar.round_record import RoundRecord
@@ -241,7 +242,7 @@ class ScriptProcess:
                 (self._report_dir / INTERRUPT_RECEIPT_FILE).touch()
         self._stop_signal = self._stop_signal or number
         self._block.on_signal()
-        if _is_synchronizing(frame):
+        if is_in_critical_section(frame):
             threading.Timer(SIGNAL_RETRY_S, _thread.interrupt_main, [number]).start()
             return False
         # SIGINT raises an exception, after which an `attach` block sends the progress. A session's block only closes.
@@ -289,13 +290,6 @@ def _exit_if_finished(session: Session) -> None:
     if session.finished:
         session.close()
         raise RunFinishedExit
-
-
-def _is_synchronizing(frame: FrameType | None) -> bool:
-    """Return whether leaving `frame` could lose half of a merge, or it may hold a lock that the I/O thread needs."""
-    modules = [caller.f_globals.get("__name__", "") for caller, _ in walk_stack(frame)]
-    is_waiting = frame is not None and frame.f_code is threading.Condition.wait.__code__
-    return not is_waiting and any(name.startswith(("loscar._sync.", "loscar._attach.work_")) for name in modules)
 
 
 def _needs_traceback(error: LoscarError) -> bool:

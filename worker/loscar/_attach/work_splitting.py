@@ -21,6 +21,7 @@ from torch.optim import Optimizer
 from loscar._attach.batch_fingerprint import BatchHasher, SampleSelection, digest_indices
 from loscar._attach.local_state import LocalState
 from loscar._attach.step_scaling import MAX_STEPS_PER_UPDATE, OptimizerScaler, scale_running_statistics
+from loscar._sync.critical_section import critical_section
 from loscar._torch.private_api import NormBase
 from loscar.session import Session
 from loscar_core.data.micro_batches import (
@@ -114,6 +115,7 @@ class _PassTimer:
             self.mean_s = min((sum(durations) - max(durations)) / (len(durations) - 1), MAX_LOOKAHEAD_S / 2)
 
 
+@critical_section
 class WorkSplitter:
     """Asks the server which of a script's micro-batches this worker computes, and reports what it has trained.
 

@@ -19,6 +19,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
+from loscar._sync.critical_section import critical_section
 from loscar._sync.status import SessionStatus
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.module_wrappers import iter_wrapped_modules
@@ -80,6 +81,7 @@ class _Outcome(NamedTuple):
     status: SessionStatus | None = None
 
 
+@critical_section
 class RankBroadcast:
     """Executes session calls on rank 0, and gives every rank the result and the resulting model.
 

@@ -19,6 +19,7 @@ from collections.abc import Callable
 from functools import cache
 from typing import TypeVar
 
+from loscar._sync.critical_section import critical_section
 from loscar_proto.system.event_loops import new_event_loop
 from loscar_proto.system.sockets import close_in_forked_children
 
@@ -50,12 +51,14 @@ def _start_loop(pid: int) -> asyncio.AbstractEventLoop:
     return loop
 
 
+@critical_section
 def get_shared_loop() -> asyncio.AbstractEventLoop:
     """Return the process's event loop, and start it if necessary. A forked child gets a new loop."""
     with _lock:
         return _start_loop(os.getpid())
 
 
+@critical_section
 def call_on_io_thread(function: Callable[[], T]) -> T:
     """Call a function on the I/O thread, after everything that was scheduled there before, and return its result."""
 

@@ -17,6 +17,7 @@ import numpy as np
 from torch import Tensor
 
 from loscar._sync.communicator import Communicator
+from loscar._sync.critical_section import critical_section
 from loscar._sync.round_reporter import RoundReporter
 from loscar._sync.thread_mailbox import PendingRound, PreparedUpdate
 from loscar._sync.training_stats import TrainingStats
@@ -91,6 +92,7 @@ class UnsentProgressTracker:
         self._unsent[slice(None) if indexer is None else indexer] = True
 
 
+@critical_section
 class ModelSync:
     """Merges one server's updates into the model, and copies out the parameters that its rounds average.
 

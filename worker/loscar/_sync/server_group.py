@@ -19,6 +19,7 @@ import numpy as np
 
 from loscar._sync.communicator import Communicator
 from loscar._sync.connection import Connection, ConnectionOptions
+from loscar._sync.critical_section import critical_section
 from loscar._sync.event_loop import call_on_io_thread
 from loscar._sync.model_sync import ModelSync, SyncScheduleOverrides
 from loscar._sync.status import EngineStatus, SessionStatus
@@ -49,6 +50,7 @@ PER_SHARD_SETTINGS = frozenset(
 ends the run."""
 
 
+@critical_section
 class ServerGroup:
     """Synchronizes the complete model by driving one `ModelSync` per server. Only `connect` waits for a server.
 

@@ -11,11 +11,13 @@ from collections.abc import Callable
 
 from torch.optim import Optimizer
 
+from loscar._sync.critical_section import critical_section
 from loscar._torch.backward_pass import after_backward
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.optimizer_hooks import iter_stepping_optimizers
 
 
+@critical_section
 class StepCounter:
     """Calls `count_step` once per training step, at a moment when the model may be changed.
 

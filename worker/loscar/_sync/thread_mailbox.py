@@ -12,6 +12,7 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
+from loscar._sync.critical_section import critical_section
 from loscar._torch.device_decoding import add_encoded
 from loscar._torch.host_copy import HostCopy, round_to_dtype
 from loscar._torch.indexing import PreparedSelection, copy_to_device
@@ -151,6 +152,7 @@ class PreparedUpdate:
             yield self.apply_to(torch.zeros(size, dtype=torch.float32, device="cpu"), number, slice(0, size))
 
 
+@critical_section
 class Mailbox:
     """The work that the I/O thread has queued for the training thread.
 
@@ -211,6 +213,7 @@ MailboxVersions = Sequence[tuple[Mailbox, int]]
 """Mailboxes that share one condition, each with the version that the training thread last saw."""
 
 
+@critical_section
 def wait_for_change(versions: MailboxVersions, timeout_s: float) -> float:
     """Block until the I/O thread changes one of the mailboxes, at most `timeout_s`, and return the seconds waited."""
     started = time.perf_counter()

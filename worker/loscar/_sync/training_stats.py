@@ -14,6 +14,7 @@ from contextlib import contextmanager
 import torch
 from torch import Tensor
 
+from loscar._sync.critical_section import critical_section
 from loscar._sync.status import EngineStatus
 from loscar._sync.work_meter import WorkMeter
 from loscar._torch.host_copy import HostCopy, copy_to_host
@@ -24,6 +25,7 @@ from loscar_core.worker.run_steps import to_run_steps
 MAX_PENDING_LOSSES = 64
 
 
+@critical_section
 class LossMeter:
     """Averages the recent training losses without making either thread wait for a GPU.
 
@@ -80,6 +82,7 @@ def describe_device(device: torch.device) -> str:
     return torch.cuda.get_device_name(device).removeprefix("NVIDIA ").removeprefix("GeForce ")
 
 
+@critical_section
 class TrainingStats:
     """The counters and timers of one worker.
 
