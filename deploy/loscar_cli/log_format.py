@@ -107,10 +107,16 @@ def stdout_goes_to_log_collector() -> bool:
     return _json_formatter is not None and not sys.stdout.isatty()
 
 
+class WarningLine(str):
+    """Marks a line for `announce` as a warning, which is also shown with `--log-level warning`."""
+
+    __slots__ = ()
+
+
 def announce(*lines: str) -> None:
     """Print lines for the user between the output of a training command, or log them if the format is JSON."""
     for line in lines:
-        level = logging.WARNING if line.startswith("warning: ") else logging.INFO
+        level = logging.WARNING if isinstance(line, WarningLine) else logging.INFO
         if _json_formatter is not None:
             log.log(level, "%s", line)
         elif log.isEnabledFor(level):

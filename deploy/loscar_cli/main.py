@@ -76,8 +76,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         sys.stdout.flush()
         return status
     except LoscarError as error:
-        if error.hint == ConfigError.hint and str(error).startswith("--"):
-            error.with_hint(f"correct this option; `loscar {argv[0]} --help-all` describes it")
+        if error.hint == ConfigError.hint:  # The error has no advice of its own.
+            error.with_hint(f"correct this setting; `loscar {argv[0]} --help-all` describes the options")
         log_format.report_error(error)
         return error.exit_code
     except KeyboardInterrupt:

@@ -26,7 +26,7 @@ from loscar_cli.main import build_parser, main
 from loscar_cli.run_dir.reader import RUN_DIR_HINT
 from loscar_cli.run_dir.writer import RunDirectory
 from loscar_core import PROTOCOL_VERSION
-from loscar_core.errors import all_errors
+from loscar_core.errors import ConfigError, all_errors
 from loscar_core.worker import state_machine as worker_engine
 from loscar_lab import train_task
 from loscar_proto.rpc.errors import UNTRUSTED_HINT
@@ -70,8 +70,8 @@ def run_failing(capsys: pytest.CaptureFixture[str]) -> RunFailing:
         cause, hint = captured.err.splitlines()
         assert cause.startswith("loscar: ")
         hints = {e.hint for e in all_errors() if e.exit_code == code} | SPECIFIC_HINTS
-        if cause.startswith("loscar: --"):
-            hints.add(f"correct this option; `loscar {arguments[0]} --help-all` describes it")
+        if code == ConfigError.exit_code:
+            hints.add(f"correct this setting; `loscar {arguments[0]} --help-all` describes the options")
         assert hint.removeprefix("  ") in hints
         assert psutil.Process().children() == children
         return cause.removeprefix("loscar: ")

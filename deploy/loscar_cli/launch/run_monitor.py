@@ -9,7 +9,7 @@ from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
 from loscar._sync.retry_policy import RetryPolicy
-from loscar_cli.log_format import announce
+from loscar_cli.log_format import WarningLine, announce
 from loscar_cli.monitor.progress_log import ProgressLog
 from loscar_cli.monitor.status_text import format_summary
 from loscar_core.errors import LoscarError
@@ -66,14 +66,14 @@ class RunMonitor:
         if status.run_id != self.status.run_id and self.status.elapsed_s >= 0:
             if not (self.is_finished or self._has_seen_other_run):
                 self._has_seen_other_run = True
-                announce(
+                warning = WarningLine(
                     f"warning: the server now has run {status.run_name}, and this machine waits for run "
                     f"{self.status.run_name}. To join the new run, press Ctrl+C and run this command again."
                 )
+                announce(warning)
         else:
             self.status = status
-            own_events = tuple(f"{name} {event}" for name in self.own_names for event in ("joined", "left"))
-            announce(*(line for line in self._log.update(status) if not line.startswith(own_events)))
+            announce(*self._log.update(status, self.own_names))
 
     async def summarize(self) -> None:
         """Print the summary of the run if it has finished."""

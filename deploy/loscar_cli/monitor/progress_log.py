@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 
+from loscar_cli.log_format import WarningLine
 from loscar_cli.monitor.status_text import describe_departure, format_progress, format_summary
 from loscar_core.protocol.messages import LeaveReason
 from loscar_core.server.phases.base import ServerPhase
@@ -29,19 +30,27 @@ class ProgressLog:
         self._warnings: tuple[str, ...] = ()
         self._next_line_s = EARLY_INTERVAL_S
 
-    def update(self, status: RunStatus) -> list[str]:
-        """Return the lines that are due: who has joined or left, new warnings, and periodically the progress."""
-        return [*self.event_lines(status), *self.progress_lines(status)]
+    def update(self, status: RunStatus, own_names: Collection[str] = ()) -> list[str]:
+        """Return the lines that are due: who has joined or left, new warnings, and periodically the progress.
 
-    def event_lines(self, status: RunStatus) -> list[str]:
+        Args:
+            own_names: Workers that announce their own arrival and departure.
+        """
+        return [*self.event_lines(status, own_names), *self.progress_lines(status)]
+
+    def event_lines(self, status: RunStatus, own_names: Collection[str] = ()) -> list[str]:
         """Return a line for each worker that has joined or left since the last call, and for each new warning."""
-        warnings = [f"warning: {text}" for text in status.warnings if text not in self._warnings]
+        warnings: list[str] = [
+            WarningLine(f"warning: {text}") for text in status.warnings if text not in self._warnings
+        ]
         self._warnings = status.warnings or self._warnings
-        return warnings if status.phase == ServerPhase.FINISHED.value else [*self._membership_lines(status), *warnings]
+        if status.phase == ServerPhase.FINISHED.value:
+            return warnings
+        return [*self._membership_lines(status, own_names), *warnings]
 
-    def _membership_lines(self, status: RunStatus) -> list[str]:
+    def _membership_lines(self, status: RunStatus, own_names: Collection[str]) -> list[str]:
         names = {member.name for member in status.members}
-        lines = [f"{name} joined" for name in sorted(names - self._names)]
+        lines = [f"{name} joined" for name in sorted(names - self._names) if name not in own_names]
         self._names |= names
         routes = {member.name: member.route for member in status.members if member.route}
         lines += [f"{name}'s connection is {route}" for name, route in sorted(routes.items() - self._routes.items())]
@@ -50,7 +59,8 @@ class ProgressLog:
         for departure in reversed(status.departures):
             if departure.name in self._names - names and departure.reason != LeaveReason.SERVER_STOPPED:
                 self._names.remove(departure.name)
-                lines.append(describe_departure(departure))
+                if departure.name not in own_names:
+                    lines.append(describe_departure(departure))
         return lines
 
     def progress_lines(self, status: RunStatus) -> list[str]:

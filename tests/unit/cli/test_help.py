@@ -86,7 +86,7 @@ def test_hint_refers_to_an_option_only_if_an_option_is_wrong(capsys: Capture) ->
     assert main(["simulate", "--workers", "0"]) == ConfigError.exit_code
     assert capsys.readouterr().err.splitlines() == [
         "loscar: --workers must be at least 1, got '0'",
-        "  correct this option; `loscar simulate --help-all` describes it",
+        "  correct this setting; `loscar simulate --help-all` describes the options",
     ]
     assert "option" not in ConfigError.hint
 

@@ -9,6 +9,7 @@ from dataclasses import replace
 import pytest
 from slow_link import SlowLink
 
+from loscar_cli.log_format import WarningLine
 from loscar_cli.monitor import progress_log
 from loscar_cli.monitor.progress_log import ProgressLog
 from loscar_cli.monitor.status_text import format_progress, format_summary, format_title
@@ -108,3 +109,10 @@ def test_summary_of_a_stopped_script_counts_its_skipped_steps() -> None:
     assert format_summary(replace(HELPED, phase="finished", stop_reason="asked to stop")).startswith(
         "Ended early at step 1,200 of 4,380, after 52 min: asked to stop. The script's remaining 3,180 steps were"
     )
+
+
+def test_lines_are_filtered_and_ranked_by_their_kind_and_not_by_their_words() -> None:
+    members = tuple(MemberStatus(name=name) for name in ("desk", "desk left", "warning: pc"))
+    lines = ProgressLog().update(RunStatus(members=members, warnings=("full disk",)), own_names=["desk"])
+    assert lines == ["desk left joined", "warning: pc joined", "warning: full disk"]
+    assert [isinstance(line, WarningLine) for line in lines] == [False, False, True]

@@ -313,7 +313,7 @@ class Connection:
                     raise
                 cause = error
                 is_cut_short = retry.remaining_s <= 0 and retry.num_connections == earlier_connections
-                if is_cut_short and earlier_cause is not None and str(error).startswith("no message from the server"):
+                if is_cut_short and earlier_cause is not None and monitor.timed_out:
                     cause = earlier_cause  # The last attempt had too little time to get the same answer again.
             if self._leaving.is_set():
                 return
@@ -437,7 +437,7 @@ class Connection:
                 raise
             if not done:
                 read.cancel()
-                self._monitor.fell_silent = True
+                self._monitor.on_timeout()
                 raise ConnectError(f"no message from the server for {timeout_s:g} s")
             try:
                 data = read.result()

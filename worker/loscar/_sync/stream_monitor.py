@@ -37,6 +37,7 @@ class StreamMonitor:
         self._engine = engine
         self._replica_version = engine.run.initialized, engine.replica.position
         self.fell_silent = False
+        self.timed_out = False
         self.accepted = False
         self._was_resumed = False
         self._was_dismissed = False
@@ -68,6 +69,11 @@ class StreamMonitor:
     def on_heartbeat_reply(self) -> None:
         if not self._is_transferring:
             self._idle_s = time.monotonic() - self._opened_s
+
+    def on_timeout(self) -> None:
+        """Record that the worker has given the call up, because no message has arrived in time."""
+        self.timed_out = True
+        self.fell_silent = True
 
     def on_goodbye(self, reason: LeaveReason) -> None:
         if reason is LeaveReason.LEASE_EXPIRED:
