@@ -6,6 +6,7 @@ that the server encodes an aggregate only once for all members.
 
 from __future__ import annotations
 
+import zlib
 from dataclasses import dataclass, field, replace
 from enum import IntEnum
 
@@ -14,7 +15,6 @@ from numpy.typing import NDArray
 
 from loscar_core.backports import StrEnum
 from loscar_core.compression.dtypes import Payload
-from loscar_core.compression.lossless import pack, unpack
 from loscar_core.data.micro_batches import MicroBatchAssignment, MicroBatchReport
 from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol.blocks import Blocks, count_values, merge_blocks
@@ -28,6 +28,8 @@ from loscar_core.protocol.term_history import Position, TermHistory
 
 PROTECTED_NAME_PREFIX = b"\xf0OWN"
 """Prefix of the incarnations whose name no other process can take while they are connected."""
+
+_FLOAT32_BYTES = 4
 
 
 def make_incarnation_id(nonce: bytes) -> bytes:
@@ -339,7 +341,7 @@ class SnapshotChunk:
         kind: What the snapshot contains.
         offset: Position of the chunk's first value in the snapshot.
         total: Number of values in the snapshot.
-        values: Little-endian float32 values, or their compressed form from `lossless.pack`.
+        values: Little-endian float32 values, or their compressed form from `pack_lossless`.
         deflated_size: Size of the deflated prefix of compressed values; 0 if the values are not compressed.
     """
 
@@ -352,14 +354,16 @@ class SnapshotChunk:
     @property
     def decoded_values(self) -> NDArray[np.float32]:
         """The values as a read-only float32 array. Raises MalformedMessageError if they are empty or invalid."""
-        values = unpack(self.values, self.deflated_size, MAX_CHUNK_VALUES) if self.deflated_size else self.values
+        values = (
+            unpack_lossless(self.values, self.deflated_size, MAX_CHUNK_VALUES) if self.deflated_size else self.values
+        )
         if not values or len(values) % 4:
             raise MalformedMessageError(f"a snapshot chunk must have a positive multiple of 4 bytes, got {len(values)}")
         return np.frombuffer(values, "<f4")
 
     def compressed(self) -> SnapshotChunk:
         """Return this chunk with losslessly compressed values."""
-        values, deflated = pack(self.values)
+        values, deflated = pack_lossless(self.values)
         return replace(self, values=values, deflated_size=deflated)
 
     def slice(self, start: int, stop: int | None = None) -> SnapshotChunk:
@@ -666,3 +670,49 @@ ServerMessage = (
     | Goodbye
     | SnapshotChunk
 )
+
+
+def pack_lossless(values: Payload) -> tuple[bytes, int]:
+    """Compress little-endian float32 values.
+
+    The most significant byte of a weight holds the sign and most of the exponent, and Huffman coding shrinks it to
+    about a third. That saves a sixth of a model's size. Low bytes that are zero in all values, as in weights converted
+    from bfloat16, are omitted.
+
+    Returns:
+        The compressed bytes, and the size of their deflated prefix. The prefix holds the most significant byte of each
+            value. The other three byte planes follow uncompressed, except for trailing planes that are all zero.
+    """
+    planes = np.frombuffer(values, np.uint8).reshape(-1, _FLOAT32_BYTES).T[::-1]
+    deflate = zlib.compressobj(1, zlib.DEFLATED, -zlib.MAX_WBITS, zlib.DEF_MEM_LEVEL, zlib.Z_HUFFMAN_ONLY)
+    highest = deflate.compress(planes[0].tobytes()) + deflate.flush()
+    used_bits = int(np.bitwise_or.reduce(np.frombuffer(values, "<u4"))).to_bytes(_FLOAT32_BYTES, "big")
+    num_raw_planes = len(used_bits[1:].rstrip(b"\0"))
+    return b"".join((highest, *(plane.tobytes() for plane in planes[1 : num_raw_planes + 1]))), len(highest)
+
+
+def unpack_lossless(packed: Payload, deflated_size: int, max_values: int) -> bytes:
+    """Decompress the result of `pack_lossless` into little-endian float32 bytes.
+
+    Args:
+        packed: The compressed bytes.
+        deflated_size: Size of their deflated prefix.
+        max_values: Maximum accepted number of values.
+
+    Raises:
+        MalformedMessageError: If the data is invalid or holds more than `max_values` values.
+    """
+    inflate = zlib.decompressobj(-zlib.MAX_WBITS)
+    try:
+        highest = inflate.decompress(packed[:deflated_size], max_values + 1)
+    except zlib.error as error:
+        raise MalformedMessageError(f"packed values: {error}") from None
+    count, raw_size = len(highest), len(packed) - deflated_size
+    has_whole_planes = 0 < count <= max_values and raw_size % count == 0 and raw_size < _FLOAT32_BYTES * count
+    if not inflate.eof or inflate.unused_data or not has_whole_planes:
+        raise MalformedMessageError(f"{len(packed)} bytes of packed values, of which {deflated_size} make {count}")
+    planes = np.zeros((count, _FLOAT32_BYTES), np.uint8)
+    planes[:, -1] = np.frombuffer(highest, np.uint8)
+    for i in range(raw_size // count):
+        planes[:, -2 - i] = np.frombuffer(packed, np.uint8, count, deflated_size + i * count)
+    return planes.tobytes()

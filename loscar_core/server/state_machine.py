@@ -9,7 +9,7 @@ the current phase: `Recovery` obtains the global model, and `Training` runs the 
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 from loscar_core.data.micro_batch_schedule import MicroBatchScheduler
@@ -47,7 +47,6 @@ from loscar_core.protocol.model_layout import differing_buffers, require_same_la
 from loscar_core.server import effects as fx
 from loscar_core.server.accounting import Accountant
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
-from loscar_core.server.batch_comparison import warn_about_batches
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.membership.member import CallerIdentity, Member, OneTimeWarning
 from loscar_core.server.membership.terms import TermTracker
@@ -55,6 +54,8 @@ from loscar_core.server.phases.base import PhaseHandler, ServerPhase, ServerStat
 from loscar_core.server.phases.recovery import Recovery
 from loscar_core.server.phases.split_run import on_micro_batch_report
 from loscar_core.server.run_termination import RunEndState
+
+MAX_NAMED_WORKERS = 4
 
 
 class ServerStateMachine(ServerState):
@@ -522,3 +523,31 @@ class ServerStateMachine(ServerState):
         """Whether a majority of the members knows of the stop request, so that it survives a crash of this server."""
         workers = self.members.workers()
         return 2 * sum(member.stop_acked for member in workers) > len(workers)
+
+
+def warn_about_batches(server: ServerState, member: Member) -> None:
+    """Warn in the logs of the server and the workers concerned if `member` has the same batches as others.
+
+    Only connected workers are compared, because a restarted worker may repeat the batches of its previous process.
+    """
+    fingerprint = member.stats.report.batch_fingerprint
+    others = [m for m in server.members.workers() if m is not member and m.stats.report.batch_fingerprint]
+    concerned = [m for m in others if m.stats.report.batch_fingerprint == fingerprint]
+    if not concerned:
+        return
+    text = (
+        f"workers {_list_names([member, *concerned])} train on identical batches, so they only repeat each other's "
+        "work. Let the run split the work, as `loscar launch` and `loscar server --split-work` do, or give each worker "
+        "its own data or seed"
+    )
+    unwarned = [m for m in (member, *concerned) if m.should_warn_once(OneTimeWarning.BATCHES)]
+    if unwarned:
+        server.warn(text, *unwarned)
+
+
+def _list_names(members: Sequence[Member]) -> str:
+    """Return the names of at least two members as an English list of bounded length."""
+    names = [member.name for member in members]
+    if len(names) > MAX_NAMED_WORKERS:
+        names[MAX_NAMED_WORKERS - 1 :] = [f"{len(names) - MAX_NAMED_WORKERS + 1} more"]
+    return f"{', '.join(names[:-1])} and {names[-1]}"

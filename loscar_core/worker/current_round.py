@@ -6,10 +6,11 @@ from dataclasses import replace
 from functools import cached_property
 
 import numpy as np
+from numpy.typing import NDArray
 
 from loscar_core.compression.dtypes import Payload, encode, require_finite, validate_payload
 from loscar_core.compression.encoded_vector import EncodedVector
-from loscar_core.errors import MalformedMessageError, NonFiniteError
+from loscar_core.errors import ConfigError, MalformedMessageError, NonFiniteError
 from loscar_core.protocol.buckets import Bucket
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.messages import AggregateChunk, Contribution
@@ -18,7 +19,6 @@ from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.protocol.sparse_buckets import decode_sparse_indices, encode_sparse_bucket
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import Indexer, Indices, as_indices, indexer_size
-from loscar_core.selection.topk import top_k
 from loscar_core.worker.contribution_log import ContributionRecord
 from loscar_core.worker.effects import RoundOpened
 
@@ -250,3 +250,26 @@ def make_worker_round(
 ) -> WorkerRound:
     cls = TopKWorkerRound if plan.is_top_k else WorkerRound
     return cls(plan, seed, num_parameters, buffer_size, sizes)
+
+
+def top_k(values: NDArray[np.float32], count: int) -> NDArray[np.int64]:
+    """Return the positions of the `count` largest magnitudes in a 1-D array, in ascending order.
+
+    Ties are broken in favor of lower positions.
+
+    Raises:
+        ConfigError: If `count` is not in [1, len(values)].
+        NonFiniteError: If a value is NaN or infinite.
+    """
+    if not 1 <= count <= values.size:
+        raise ConfigError(f"top-k count {count} is not in [1, {values.size}]")
+    if not np.isfinite(values).all():
+        raise NonFiniteError("NaN or infinity among the values of a top-k selection")
+    # Most values are often zero, and partitioning is ten times slower if these come first than if they come last.
+    keys = -np.abs(values)
+    # `np.argpartition` would break ties arbitrarily, so partition only to find the threshold.
+    threshold = np.partition(keys, count - 1)[count - 1]
+    selected = keys < threshold
+    num_ties = count - np.count_nonzero(selected)
+    selected[np.flatnonzero(keys == threshold)[:num_ties]] = True
+    return np.flatnonzero(selected)

@@ -18,7 +18,7 @@ The engine coordinates these components, none of which calls it back:
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 
 import numpy as np
 
@@ -39,6 +39,7 @@ from loscar_core.protocol.messages import (
     Hello,
     LogMessage,
     OpenRound,
+    Ready,
     ResyncRequest,
     RosterChange,
     ServerMessage,
@@ -74,7 +75,6 @@ from loscar_core.worker.effects import (
     SendMessage,
     WorkerEffect,
 )
-from loscar_core.worker.membership import Membership
 from loscar_core.worker.reconcile_contributions import (
     discard_local_progress,
     reconcile,
@@ -82,6 +82,44 @@ from loscar_core.worker.reconcile_contributions import (
 from loscar_core.worker.replica import ReplicaStatus, UnreadParameters, WorkerReplica
 from loscar_core.worker.roster import EMPTY_ROSTER, Roster
 from loscar_core.worker.run_state import JoinedRun, RunProgress
+
+
+@dataclass(slots=True)
+class Membership:
+    """The identity of a worker, its slot (its index in the run), and whether rounds may wait for it.
+
+    Attributes:
+        incarnation: ID of this process, 16 bytes.
+        requested_slot: Slot to request in the first hello, or None for any.
+        slot: Slot that the server assigned; -1 before the first welcome.
+        withholds_ready: Whether the Ready message, after which rounds wait for this worker, is held back.
+    """
+
+    name: str
+    incarnation: bytes
+    requested_slot: int | None
+    slot: int = -1
+    withholds_ready: bool = False
+    _has_pending_ready: bool = False
+
+    @property
+    def preferred_slot(self) -> int | None:
+        """The worker index to request on connecting: the last assigned one, or else the one that the user requested."""
+        return self.slot if self.slot >= 0 else self.requested_slot
+
+    def ready_messages(self, position: Position) -> list[WorkerMessage]:
+        """Return the message that the worker can join rounds from `position` on, unless it is held back."""
+        self._has_pending_ready = self.withholds_ready
+        return [] if self.withholds_ready else [Ready(position)]
+
+    def release_ready_message(self, position: Position) -> list[WorkerMessage]:
+        """Stop holding back the message that the worker can join rounds, and return it if one is pending."""
+        self.withholds_ready = False
+        return self.ready_messages(position) if self._has_pending_ready else []
+
+    def on_disconnect(self) -> None:
+        """Drop a held-back Ready message, because the worker must first catch up again after it reconnects."""
+        self._has_pending_ready = False
 
 
 class WorkerStateMachine:

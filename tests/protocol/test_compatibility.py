@@ -19,7 +19,7 @@ from loscar_core.protocol.config import Aggregation, RunConfig
 from loscar_core.protocol.messages import Goodbye
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.selection.selectors import SelectionKind, as_indices
-from loscar_core.selection.topk import top_k
+from loscar_core.worker.current_round import top_k
 from loscar_proto._generated import parameter_server_pb2 as pb
 
 RECORDED = {

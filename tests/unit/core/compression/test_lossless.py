@@ -7,9 +7,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from loscar_core.compression.lossless import pack, unpack
 from loscar_core.errors import MalformedMessageError
-from loscar_core.protocol.messages import SnapshotChunk, SnapshotKind
+from loscar_core.protocol.messages import SnapshotChunk, SnapshotKind, pack_lossless, unpack_lossless
 
 WEIGHTS = np.random.default_rng(0).normal(0, 0.02, 10_000).astype("<f4")
 BFLOAT16_WEIGHTS = (WEIGHTS.view("<u4") & 0xFFFF0000).view("<f4")
@@ -17,8 +16,8 @@ BFLOAT16_WEIGHTS = (WEIGHTS.view("<u4") & 0xFFFF0000).view("<f4")
 
 @given(st.binary(min_size=4, max_size=400).map(lambda data: data[: len(data) & ~3]))
 def test_pack_round_trip_is_bit_exact(values: bytes) -> None:
-    packed, deflated = pack(values)
-    assert unpack(packed, deflated, len(values) // 4) == values
+    packed, deflated = pack_lossless(values)
+    assert unpack_lossless(packed, deflated, len(values) // 4) == values
 
 
 @pytest.mark.parametrize(
@@ -31,7 +30,7 @@ def test_compression_shrinks_float32_weights_bfloat16_weights_and_zeros(values: 
     assert packed.decoded_values.tobytes() == values.tobytes()
 
 
-PACKED, DEFLATED = pack(WEIGHTS.tobytes())
+PACKED, DEFLATED = pack_lossless(WEIGHTS.tobytes())
 
 
 @pytest.mark.parametrize(
@@ -47,4 +46,4 @@ PACKED, DEFLATED = pack(WEIGHTS.tobytes())
 )
 def test_unpack_rejects_malformed_payloads(packed: bytes, deflated: int, max_count: int) -> None:
     with pytest.raises(MalformedMessageError):
-        unpack(packed, deflated, max_count)
+        unpack_lossless(packed, deflated, max_count)

@@ -29,7 +29,7 @@ from loscar_core.selection.selectors import (
     selection_checksum,
     sweep_indices,
 )
-from loscar_core.selection.topk import top_k
+from loscar_core.worker.current_round import top_k
 
 DOCUMENT = Path(__file__).resolve().parents[4] / "proto" / "SPEC.md"
 SHARED_KINDS = [SelectionKind.RANDOM, SelectionKind.SWEEP, SelectionKind.RANGE, SelectionKind.ALL]

@@ -12,7 +12,7 @@ from scripted_server import ScriptedServer
 from loscar_core.protocol.config import Aggregation, OuterStepMode
 from loscar_core.server import effects as fx
 from loscar_core.server.status import build_status
-from loscar_core.worker.unsent_steps import UnsentSteps
+from loscar_core.worker.contribution_builder import UnsentSteps
 
 
 class Workers(ScriptedServer):
