@@ -6,19 +6,20 @@ The commands are listed in `loscar_cli.commands`. They import heavy dependencies
 
 from __future__ import annotations
 
+import argparse
 import logging
 import os
 import signal
 import sys
-from argparse import SUPPRESS, ArgumentParser
+from argparse import SUPPRESS, Action, ArgumentParser, Namespace
 from collections.abc import Sequence
 from importlib import import_module, metadata
 from itertools import chain
 from pathlib import Path
+from typing import Any
 
 from loscar_cli import log_format
 from loscar_cli.commands import COMMAND_GROUPS, LAB_COMMANDS, UNIX_COMMANDS
-from loscar_cli.completion import SHELLS, PrintCompletion
 from loscar_cli.help import CommandParser, MainParser
 from loscar_cli.interrupts import exit_on_interrupt
 from loscar_cli.stdio import best_effort_stream, discard_stdout, prepare_streams
@@ -27,6 +28,29 @@ from loscar_core.errors import ConfigError, LoscarError, ResourceError
 from loscar_proto.system import require_unix
 
 log = logging.getLogger("loscar")
+
+SHELLS = ("bash", "zsh", "fish")
+
+
+class PrintCompletion(Action):
+    """An argparse action that prints the completion script and exits.
+
+    `const` is a function that builds the parser with the options of all commands. The parser that invokes this action
+    contains the options of at most one command.
+    """
+
+    def __call__(
+        self, parser: ArgumentParser, namespace: Namespace, values: Any, option_string: str | None = None
+    ) -> None:
+        import shtab
+
+        parser = self.const()
+        (commands,) = (action for action in parser._actions if isinstance(action, argparse._SubParsersAction))
+        for action in chain.from_iterable(command._actions for command in commands.choices.values()):
+            if action.type is Path:
+                action.complete = shtab.DIRECTORY if action.metavar == "DIR" else shtab.FILE
+        print(shtab.complete(parser, values))
+        parser.exit(0)
 
 
 def build_parser(command: str | None = None) -> ArgumentParser:

@@ -12,6 +12,7 @@ import logging
 import math
 import os
 import threading
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import replace
 from functools import lru_cache, partial
@@ -50,7 +51,6 @@ from loscar_server.config import StreamLimits
 from loscar_server.final_checkpoint import FinalCheckpointGate
 from loscar_server.model_download import ModelDownloads
 from loscar_server.nonblocking_model_copy import CopyAllocator, copy_state
-from loscar_server.uptime_clock import UptimeClock
 from loscar_server.worker_streams import StreamTable, WorkerStream
 
 log = logging.getLogger("loscar.server")
@@ -74,6 +74,29 @@ STOP_ACK_TIMEOUT_S = 5.0
 MAX_STATUS_POLL_INTERVAL_S = 1.5
 """Upper bound on the interval at which monitoring clients poll the status."""
 MAX_TICK_INTERVAL_S = 1.0
+
+SUSPEND_DETECTION_GAP_S = 3.0
+"""A running server reads the clock every second, so a longer gap than this means that it was suspended."""
+
+
+class UptimeClock:
+    """`time.monotonic()` minus the time during which this process was suspended.
+
+    While the host sleeps or is being migrated, the workers' messages queue up unread. If that time counted, all leases
+    would expire before the server had read those messages.
+    """
+
+    def __init__(self) -> None:
+        self._last_read_s = time.monotonic()
+        self._suspended_s = 0.0
+
+    def __call__(self) -> float:
+        now = time.monotonic()
+        gap_s = now - self._last_read_s
+        self._last_read_s = now
+        if gap_s > SUSPEND_DETECTION_GAP_S:
+            self._suspended_s += gap_s
+        return now - self._suspended_s
 
 
 class ParameterService:

@@ -24,8 +24,7 @@ from paths import HARNESS, ROOT
 from processes import DEADLINE_S
 
 import loscar
-from loscar_cli.completion import SHELLS
-from loscar_cli.main import build_parser, main
+from loscar_cli.main import SHELLS, build_parser, main
 from loscar_core import PROTOCOL_VERSION
 from loscar_core.errors import all_errors
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import tracemalloc
 
 from loscar_core.errors import MalformedMessageError, ModelMismatchError, RejectedError
-from loscar_server.rejected_calls import MAX_DETAIL_LENGTH, MAX_ENTRIES, MAX_NAME_LENGTH, RejectionTable
+from loscar_server.admission import MAX_DETAIL_LENGTH, MAX_ENTRIES, MAX_NAME_LENGTH, RejectionTable
 
 
 def count_by_kind(table: RejectionTable) -> dict[str, int]:

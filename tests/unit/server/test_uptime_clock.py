@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from loscar_server.uptime_clock import UptimeClock
+from loscar_server.service import UptimeClock
 
 
 def test_uptime_clock_ignores_time_while_suspended(monkeypatch: pytest.MonkeyPatch) -> None:
