@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from types import TracebackType
-from typing import Any, TypeVar
+from typing import Any, NoReturn, TypeVar
 
 import torch
 from torch import Tensor
@@ -25,7 +25,6 @@ from typing_extensions import Self
 
 from loscar._sync.ddp_ranks import RankBroadcast
 from loscar._sync.model_sync import SyncScheduleOverrides
-from loscar._sync.pickled_session import PickledSessionStub
 from loscar._sync.sample_counter import SampleCounter
 from loscar._sync.server_group import ServerGroup
 from loscar._sync.status import SessionStatus
@@ -827,3 +826,24 @@ class Session:
 
     def __reduce__(self) -> tuple[type[PickledSessionStub], tuple[Any, ...]]:
         return PickledSessionStub, (self.name, self.steps, self.round, self.progress, self.finished)
+
+
+@dataclass(frozen=True, slots=True)
+class PickledSessionStub:
+    """A few properties of a `Session` at the time it was copied or pickled, without its connection or model.
+
+    Training libraries copy and pickle their callbacks, which may hold a session.
+    """
+
+    name: str
+    steps: int
+    round: int
+    progress: float | None
+    finished: bool
+
+    def step(self, *_: Any, **__: Any) -> NoReturn:
+        """Raise SessionFailedError, because a copy cannot take part in the run."""
+        raise SessionFailedError(f"this is a copy of {self.name}'s session, which takes part in no run: join again")
+
+    def close(self, *_: Any) -> None:
+        """Do nothing, because a copy has no connection."""
