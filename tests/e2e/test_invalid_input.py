@@ -98,7 +98,7 @@ def run_failing(capsys: pytest.CaptureFixture[str]) -> RunFailing:
         ("--selection topk --method dppf", "--selection topk is not for method dppf"),
         ("--selection tail", "--selection must be one of"),
         ("--merge blend", "--merge must be one of delay-corrected, overwrite, got 'blend'"),
-        ("--method dpf", "method must be one of loscar, dppf, mixvr"),
+        ("--method dpf", "method must be one of loscar, paper, dppf, mixvr"),
         ("--method dppf:alpha=2", "method dppf: alpha must be in (0, 1], got 2"),
         ("--method dppf --merge overwrite", "--merge is a setting of --method loscar"),
         ("--method local-sgd --overlap-steps 2", "--overlap-steps 2 is not local-sgd, which has 0"),
