@@ -8,8 +8,8 @@ from collections.abc import Iterable
 from paths import ROOT
 from prometheus_client import CollectorRegistry, Metric, ProcessCollector
 
+from loscar._sync.log_handler import EXTRA_FIELDS, JsonFormatter
 from loscar.metrics import WorkerMetrics
-from loscar_cli.log_format import EXTRA_FIELDS, JsonFormatter
 from loscar_core.errors import LoscarError
 from loscar_core.server.status import MemberStatus, RunStatus, numeric_fields
 from loscar_server.metrics import ServerMetrics, _metric_name
