@@ -373,6 +373,16 @@ def test_taken_slot_is_rejected_with_the_name_of_its_owner(processes: Processes)
         join(server, Trainer(), "second", slot=0, network=loscar.NetworkOptions(connect_timeout_s=0.6))
 
 
+def test_close_separates_the_parameters_while_an_average_is_unmerged(processes: Processes) -> None:
+    server = processes.server("--local-steps", "1", "--overlap-steps", "100", "--min-workers", "1")
+    trainer = Trainer()
+    session = join(server, trainer)
+    trainer.step(session)
+    wait_until(lambda: session.internals.servers.primary.mailbox.updates, "the average arrives")
+    session.close()
+    assert all(p.untyped_storage().nbytes() == p.nbytes for p in trainer.model.parameters())
+
+
 def test_finished_run_rejects_new_workers(processes: Processes) -> None:
     """The server still serves the final model to a worker that asks for this run."""
     server = processes.server(*SERVER_FLAGS, "--rounds", "3")

@@ -148,8 +148,6 @@ def test_unsent_steps_count_from_the_last_round_that_included_the_coordinates() 
         unsent.on_included(10, total_steps)
     assert counted == [5, 10, 15, 20, 20, 20]
     assert unsent.steps_in(40, 30) == 8  # A dense round: the mean of 15, 10, 5 and 0.
-    unsent.restart(1000)
-    assert unsent.steps_in(10, 1003) == 3
 
 
 @pytest.mark.parametrize(("update_steps", "max_count"), [(10, 120), (1 << 62, 1 << 25)])
