@@ -113,7 +113,7 @@ def mixvr(server: str) -> None:
 def check_rank_mismatch(server: str) -> None:
     """Check that rank 1 detects when its model or its calls differ from those of rank 0."""
     model = model_of(0)
-    for act, message in ((drift, "with model"), (save_alone, "but rank 0 global_model")):
+    for act, message in ((drift, "with model"), (save_alone, "calls global_model, but rank 0 step")):
         session = loscar.join(server, model)
         if RANK == 0:
             act(session, model)
@@ -136,7 +136,8 @@ def drift(session: loscar.Session, model: nn.Module) -> None:
 
 
 def save_alone(session: loscar.Session, model: nn.Module) -> None:
-    if RANK == 0:
+    """Load the global model on rank 1 alone. Rank 0 would block while it broadcasts that model."""
+    if RANK == 1:
         with session.global_model():
             pass
     else:
