@@ -8,7 +8,7 @@ from typing_extensions import Self
 
 import loscar_core.backports  # noqa: F401  Python 3.10 needs it to show `__notes__`.
 
-NO_SPLIT_REMEDY = "give `loscar launch` --no-split-work, or start `loscar server` without --split-work and --steps"
+NO_SPLIT_REMEDY = "give `loscar launch` --no-split-work, or start `loscar server` without --split-work; omit --steps"
 """The end of a hint for a worker that cannot take part in a run that splits the work."""
 
 

@@ -21,7 +21,7 @@ class WorkerOptions:
     """The options of `loscar join`, which their help texts describe."""
 
     servers: str | None = option(None, "the run's servers, in the syntax of `parse_servers`", name="server")
-    name: str | None = option(None, "worker name, unique in the run (default: host and process id)")
+    name: str | None = option(None, "worker name, unique in the run (default: the host's name)")
     slot: int | None = option(
         None,
         "fixed worker index, which sets the summation order and the data partition",

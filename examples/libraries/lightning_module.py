@@ -1,4 +1,4 @@
-"""Lightning: an unchanged `Trainer.fit`. To checkpoint the global model during training, use `LoscarCallback`."""
+"""Lightning: an unchanged `Trainer.fit`."""
 
 import sys
 from typing import Any

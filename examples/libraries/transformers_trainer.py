@@ -1,4 +1,4 @@
-"""Transformers: an unchanged `Trainer`. To evaluate and save the global model during training, use `LoscarCallback`."""
+"""Transformers: an unchanged `Trainer`."""
 
 import sys
 

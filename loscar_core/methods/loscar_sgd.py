@@ -56,6 +56,8 @@ class MergeKind(StrEnum):
 def merge(kind: MergeKind, replica: Floats, new_replica: Floats, sent: Floats | None) -> Merge:
     """Return the delay-corrected or the overwriting merge for one round. All arrays are float32 of shape (K,).
 
+    The paper's z ← m̄ + (z − y) adds m̄ − y to the local model z, where m̄ is `new_replica` and y is `replica + sent`.
+
     Args:
         replica: The global model before the round.
         new_replica: The global model after the round. Its memory is reused for the result.

@@ -106,6 +106,16 @@ class TrainingPolicy:
             spares_lone_worker=splits_work,
         )
 
+    @property
+    def warning(self) -> str | None:
+        """Why further machines make this run's model worse, or None if the policy gives no such reason."""
+        if self.needs_every_update and not self.scales_optimizer:
+            return (
+                f"with --method {self.method}, n machines that split a script's work move the model only 1/n as far as "
+                "the script alone. Raise its steps or its learning rate, or use --no-split-work"
+            )
+        return None
+
     def describe_omissions(self) -> list[str]:
         """Return log lines that name the parts of the default training rule which this run lacks."""
         lines = []

@@ -384,7 +384,8 @@ class ServerStateMachine(ServerState):
                 self.config = replace(self.config, split_work=False)
                 self.warn(
                     f"the script of worker {hello.name} calls loscar.join itself, so this run does not split its work. "
-                    "Each machine trains all batches of its own loop; use session.slot to give them different batches"
+                    "Machines that started before now share a seed, and draw the same batches unless the script seeds "
+                    "its sampling with session.slot. To avoid that, start the run with --no-split-work"
                 )
         if self.terms.on_hello(hello) and self.phase is ServerPhase.SYNCING and self.handler.aggregator is not None:
             self.terms.start_term(self.handler.aggregator.replica)

@@ -148,6 +148,8 @@ class ServerProcess:
         """Warn about command-line options that differ from the configuration of a resumed or recovered run."""
         given = config_to_dict(self._options.config)
         actual = config_to_dict(self.service.machine.config)
+        if given["split_work"]:  # The first worker may have ruled it out, which has a warning of its own.
+            del given["split_work"]
         ignored = [
             f"--{name.replace('_', '-')} {given[name]} (the run has {actual[name]})"
             for name in given

@@ -447,5 +447,5 @@ def test_containers_train_pass_their_probes_and_drain(tmp_path: Path, processes:
     assert (tmp_path / "node/project/.loscar/loscar/models" / "loscar-worker-0.safetensors").is_file()
 
     # The entry point passes on the exit code of an invalid option.
-    worker = node.start("Job", "loscar-worker", **changes, LOSCAR_SEED="x")
+    worker = node.start("Job", "loscar-worker", **changes, LOSCAR_SEED="x", LOSCAR_RUN_NAME="next")
     assert worker.wait() == 3, worker.err

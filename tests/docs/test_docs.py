@@ -264,11 +264,11 @@ def test_commands_are_found() -> None:
 def test_training_loop_example_runs(processes: Processes, tmp_path: Path) -> None:
     """Run the first script of the training loop guide in two processes against a real server."""
     page = ROOT / "docs" / "guides" / "training-loop.md"
-    example = next(body for _, body in fences(page) if body.startswith("import sys"))
+    example = next(body for _, body in fences(page) if body.startswith("import torch"))
     script = tmp_path / "train.py"
     script.write_text(example, encoding="utf-8")
     server = processes.server("--min-workers", "2", "--rounds", "5", "--local-steps", "5", "--linger", "0s")
-    for worker in [processes.python(str(script), server.address, cwd=tmp_path) for _ in range(2)]:
+    for worker in [processes.python(str(script), cwd=tmp_path, LOSCAR_JOIN=server.address) for _ in range(2)]:
         assert worker.wait(90) == 0, worker.err
         assert "the run is over" in worker.out
     assert server.wait() == 0

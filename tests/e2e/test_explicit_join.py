@@ -28,7 +28,6 @@ def train_step():
 
 JOINING = """
 with join("elsewhere:1", model, name="mine") as session:
-    first_number = torch.rand(1).item()
     for _ in range(200):
         train_step()
         session.step()
@@ -36,13 +35,12 @@ with join("elsewhere:1", model, name="mine") as session:
 
 ATTACHING = """
 with attach() as run:
-    first_number = torch.rand(1).item()
     for _ in range(200):
         train_step()
 session = run.session
 """
 
-REPORT = "print(json.dumps([session.name, session.status.splits_work, first_number, model.weight.tolist()]))"
+REPORT = "print(json.dumps([session.name, session.status.splits_work, model.weight.tolist()]))"
 
 
 def command(loop: str) -> tuple[str, ...]:
@@ -63,12 +61,12 @@ def train_on_two_machines(processes: Processes, directory: Path, *arguments: str
 @pytest.mark.parametrize("loop", [JOINING, pytest.param(ATTACHING, marks=pytest.mark.slow)], ids=["join", "attach"])
 def test_script_that_joins_by_itself_trains_on_two_machines(processes: Processes, tmp_path: Path, loop: str) -> None:
     machines = train_on_two_machines(processes, tmp_path, *command(loop + REPORT))
-    names, splits_work, numbers, weights = zip(*(json.loads(machine.out) for machine in machines), strict=True)
+    names, splits_work, weights = zip(*(json.loads(machine.out) for machine in machines), strict=True)
     can_split = loop is ATTACHING
     assert names == ("a", "b")
     assert set(splits_work) == {can_split}
     assert ("this run does not split its work" not in machines[0].err) == can_split
-    assert (numbers[0] == numbers[1]) == can_split, "only machines that split the work may draw the same batches"
+    assert "keeps its configuration" not in machines[0].err
     for file in (".loscar/run-1/model.safetensors", "loscar-model.safetensors"):
         assert weights[0] == weights[1] == load_file(tmp_path / file)["weight"].tolist()
     assert weights[0][0] == pytest.approx([1] * 4, abs=0.2)

@@ -47,11 +47,14 @@ def run(args: Namespace) -> int:
     from loscar_proto.rpc.join_url import JoinUrl
     from loscar_proto.system import event_loops
     from loscar_proto.system.memory import tune_malloc_for_training
+    from loscar_proto.system.plugins import load_method
     from loscar_proto.system.sockets import raise_connection_limit
 
     plan = LoadTestOptions(**options.read_dataclass_options(LoadTestOptions, args))
     if len(plan.links) < len(plan.link.split(";")):
         raise ConfigError(f"--link must name at most one link for each of the {len(plan.links)} workers")
+    if load_method(args.method).syncs_explicitly:
+        raise ConfigError(f"--method {args.method} needs its own optimizer, which synthetic workers do not have")
     options.read_run_config(Namespace(**{name: getattr(args, name) for name in SERVER_OPTIONS}))
     settings = {name: text for name, text in options.explicit_options(RunConfig, args).items() if name != "rounds"}
     servers = () if args.server is None else parse_servers(args.server)

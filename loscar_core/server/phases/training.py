@@ -293,6 +293,8 @@ class Training(PhaseHandler):
         self._log_density_mismatch(replica.vector.size)
         for line in self.aggregator.policy.describe_omissions():
             self.server.log(line)
+        if (warning := self.aggregator.policy.warning) is not None:
+            self.server.warn(warning)
 
     def _log_density_mismatch(self, num_parameters: int) -> None:
         """Log the density of the rounds if it differs from the requested density by more than 2%."""

@@ -83,3 +83,14 @@ def test_workers_that_scale_their_rates_get_the_outer_momentum_with_every_select
     assert change.max() > 2, "steady progress needs at least the sum of both updates"
     line = f"the outer step has momentum but no whitening because of --selection {selection}"
     assert (line in [logged.text for logged in server.logged(LogLine)]) == (selection != "range")
+
+
+@pytest.mark.parametrize("method", ["loscar", "paper"])
+def test_split_run_warns_if_nothing_makes_up_for_omitted_steps(method: str) -> None:
+    warnings = start_split_run(f"--method {method}").machine.accountant.account.warnings
+    assert any("only 1/n as far" in warning for warning in warnings) == (method == "paper")
+
+
+def test_load_test_rejects_a_method_that_needs_a_real_optimizer(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["loadtest", "--method", "mixvr"]) == ConfigError.exit_code
+    assert "needs its own optimizer" in capsys.readouterr().err

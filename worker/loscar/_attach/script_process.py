@@ -12,7 +12,6 @@ import gc
 import json
 import logging
 import os
-import random
 import signal
 import sys
 import threading
@@ -26,7 +25,6 @@ from traceback import walk_stack
 from types import FrameType, TracebackType
 from typing import TYPE_CHECKING, Any
 
-import numpy as np
 import torch
 
 from loscar._attach.attach import AttachContext, RunFinishedExit, attached_blocks
@@ -153,11 +151,6 @@ class ScriptProcess:
         log.info("%s joined run %s with %s", session.name, session.status.run_name, type(model).__name__)
         if self._block.exit_on_finish:
             session.internals.step_listeners.append(lambda _: _exit_if_finished(session))
-        shared_seed = self._settings["startup"]["seed"]
-        if session.slot and shared_seed is not None:
-            # The supervisor expected the run to split work, and with its seed all machines would draw the same batches.
-            for set_seed in (random.seed, np.random.seed, torch.manual_seed):
-                set_seed((torch.initial_seed() + session.slot) % 2**32)
 
     def _report_join(self, session: Session) -> None:
         if self._json_formatter is not None:
