@@ -31,7 +31,7 @@ run: $(VENV)/worker.stamp
 	$(BIN)/loscar run $(ARGS)
 
 test: $(VENV)/test.stamp
-	$(MAKE) --no-print-directory --jobs 2 --old-file $< lint $(VENV)/bytecode.stamp
+	$(MAKE) --no-print-directory --jobs 2 --old-file $< lint $(VENV)/bytecode.stamp $(VENV)/kernels.stamp
 	$(PYTEST) -m "not slow and not long" $(ARGS)
 
 lint: $(VENV)/test.stamp
@@ -177,7 +177,11 @@ $(VENV)/test.stamp: pyproject.toml constraints.txt | $(VENV)/bin/python
 # at the same time. Errors are left for the tests to report.
 $(VENV)/bytecode.stamp: $(VENV)/test.stamp
 	$(BIN)/python -m pytest --collect-only >/dev/null 2>&1 || true
-	$(BIN)/python -c 'import torch._dynamo, loscar_core.compression.kernels' >/dev/null 2>&1 || true
+	$(BIN)/python -c 'import gc; gc.disable(); import torch._dynamo' >/dev/null 2>&1 || true
+	touch $@
+
+$(VENV)/kernels.stamp: $(VENV)/test.stamp
+	$(BIN)/python -c 'import gc; gc.disable(); import loscar_core.compression.kernels' >/dev/null 2>&1 || true
 	touch $@
 
 $(VENV)/dev.stamp: pyproject.toml constraints.txt | $(VENV)/bin/python
