@@ -86,8 +86,9 @@ def with_other_passes(loss: Callable[[], Tensor], optimizer: torch.optim.Optimiz
     optimizer.step()
 
 
+@pytest.mark.usefixtures("no_earlier_optimizers")
 def test_an_attached_loop_reports_the_loss_of_its_backward_passes(processes: Processes) -> None:
-    server = processes.server("--linger", "0s")
+    server = processes.server("--min-workers", "1", "--linger", "0s")
     model = nn.Linear(4, 1)
     optimizer = torch.optim.SGD(model.parameters(), 0.0)
     with loscar.attach(server.address) as attached:
@@ -104,7 +105,8 @@ def test_a_loop_with_a_scaler_that_rarely_reports_its_loss_is_judged_by_its_back
 ) -> None:
     model = nn.Linear(4, 1)
     optimizer = torch.optim.SGD(model.parameters(), 0.0)
-    with loscar.join(processes.server("--max-steps", "100", "--linger", "0s").address, model) as session:
+    server = processes.server("--min-workers", "1", "--max-steps", "100", "--linger", "0s")
+    with loscar.join(server.address, model) as session:
         session.report_loss(7.0)
         for _ in range(2 * LOSS_WINDOW_STEPS):
             scaled_after_an_overflow(lambda: model(torch.ones(4)).sum() * 1e-9 + 2.5, optimizer)

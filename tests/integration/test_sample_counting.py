@@ -70,7 +70,7 @@ def test_counter_takes_any_integer_and_ignores_empty_steps(convert: Callable[[in
 
 def test_joined_loop_reports_a_changed_batch_size_and_prefers_a_given_one(processes: Processes) -> None:
     model = nn.Linear(4, 4)
-    with loscar.join(processes.server("--linger", "0s").address, model) as session:
+    with loscar.join(processes.server("--min-workers", "1", "--linger", "0s").address, model) as session:
         for size, steps in ((8, 1), (32, 5 * OBSERVATION_INTERVAL)):
             for _ in range(steps):
                 model(torch.ones(size, 4))
@@ -86,7 +86,7 @@ def test_joined_loop_reports_a_changed_batch_size_and_prefers_a_given_one(proces
 
 @pytest.mark.slow
 def test_attached_loop_reports_its_accumulated_samples(processes: Processes) -> None:
-    with loscar.attach(processes.server("--linger", "0s").address) as run:
+    with loscar.attach(processes.server("--min-workers", "1", "--linger", "0s").address) as run:
         model = nn.Linear(4, 4)
         optimizer = SGD(model.parameters(), lr=0.01)
         for _ in range(3):
@@ -108,7 +108,7 @@ def test_counting_does_not_recompile(processes: Processes, compiles_step: bool) 
     torch._dynamo.reset()
     model = nn.Sequential(nn.Linear(4, 4), nn.ReLU())
     forward = torch.compile((lambda x: model(x)) if compiles_step else model, backend=backend, fullgraph=True)
-    with loscar.join(processes.server("--linger", "0s").address, model) as session:
+    with loscar.join(processes.server("--min-workers", "1", "--linger", "0s").address, model) as session:
         for _ in range(2 * OBSERVATION_INTERVAL):
             forward(torch.ones(8, 4)).sum().backward()
             session.step()

@@ -85,9 +85,13 @@ def resident_bytes(server: Server) -> int:
     return int(psutil.Process(server.pid).memory_info().rss)
 
 
-def separate_channel(server: Server) -> grpc.Channel:
-    """Open a separate connection whose flow control window stays at 64 KiB and does not grow with the bandwidth."""
-    options = [("grpc.use_local_subchannel_pool", 1), ("grpc.http2.bdp_probe", 0)]
+def separate_channel(server: Server, window_bytes: int = 65_535) -> grpc.Channel:
+    """Open a separate connection whose flow control window does not grow with the bandwidth."""
+    options = [
+        ("grpc.use_local_subchannel_pool", 1),
+        ("grpc.http2.bdp_probe", 0),
+        ("grpc.http2.lookahead_bytes", window_bytes),
+    ]
     return grpc.insecure_channel(server.address, options)
 
 
@@ -235,7 +239,8 @@ def test_unauthenticated_connections_do_not_exhaust_file_descriptors(processes: 
 
 
 def test_member_that_never_reads_is_rejected_despite_heartbeats(run: LiveRun) -> None:
-    with separate_channel(run.server) as channel, RawStream(channel) as stream:
+    # The short replies to heartbeats would take ten seconds to fill the default window.
+    with separate_channel(run.server, window_bytes=1024) as channel, RawStream(channel) as stream:
         stream.send(make_engine("deaf", DIMENSION).make_hello())
         assert isinstance(stream.read(), Welcome)
         before = resident_bytes(run.server)

@@ -74,11 +74,13 @@ def site(monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
     state = Site(f"http://127.0.0.1:{server.server_address[1]}")
     monkeypatch.setenv("no_proxy", "127.0.0.1")
     monkeypatch.setattr(download, "MAX_DOWNLOAD_RETRIES", 0)
+    gc.freeze()  # The collection below then examines only the objects of this test.
     yield state
     server.shutdown()
     thread.join()
     server.server_close()
     gc.collect()
+    gc.unfreeze()
 
 
 def files_in(directory: Path) -> set[str]:
