@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import faulthandler
 import gc
@@ -35,6 +36,9 @@ if TYPE_CHECKING:
 
 pytest.register_assert_rewrite("audited_workers")
 
+# With PyTorch and all tests loaded, a full garbage collection takes half a second. Make those rare, and skip the last.
+gc.set_threshold(20_000)
+atexit.register(gc.freeze)
 # A commit must get the same verdict every time. `make test-all` draws new examples in each run.
 settings.register_profile("reproducible", derandomize=True)
 settings.register_profile("random", derandomize=False)
@@ -83,6 +87,15 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     if commit is not None:
         config.hook.pytest_deselected(items=[item for item in items if not is_selected(item)])
         items[:] = filter(is_selected, items)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_runtest_setup(item: pytest.Item) -> None:
+    """Let the processes of a fast test take the shortcuts of `preloaded_script` and `sitecustomize`."""
+    if any(item.get_closest_marker(name) for name in ("slow", "long", "cold_start")):
+        os.environ.pop("FAST_START", None)
+    else:
+        os.environ["FAST_START"] = "1"
 
 
 @pytest.fixture

@@ -56,6 +56,7 @@ def test_script_joins_without_the_workers_python_path(launch: str, installed_pyt
     assert "without LOSCAR" not in worker.err
 
 
+@pytest.mark.cold_start
 def test_script_that_imports_torch_in_a_thread_joins_and_leaves_on_sigterm(processes: Processes) -> None:
     server = processes.server("--min-workers", "1", "--duration", "1h")
     script = (

@@ -22,14 +22,17 @@ import sys
 import tempfile
 import threading
 from collections.abc import Sequence
+from itertools import pairwise
 from pathlib import Path
 from typing import Any, NoReturn
 
 MODULES = (
-    *("loscar_lab.train_task", "loscar.metrics", "loscar.optim.mixvr", "loscar.tasks.registry"),
+    *("loscar_lab.trainer", "loscar.metrics", "loscar.optim.mixvr", "loscar.tasks.registry"),
     *("loscar_server.process", "loscar_server.metrics", "loscar_lab.demo.local", "loscar_cli.monitor.display"),
     *("loscar_cli.monitor.dashboard.app", "loscar_cli.monitor.prometheus", "torch.optim", "uvloop"),
     *("loscar_cli.main", "loscar_cli.commands.server", "loscar_cli.commands.join", "numpy.random", "threadpoolctl"),
+    *("preloaded_script", "loscar._attach.script_process", "loscar_cli.run_dir.server_writer", "encodings.idna"),
+    *("multiprocessing.synchronize", "cryptography.x509"),
 )
 
 
@@ -44,9 +47,12 @@ class ForkedCommand:
         if ForkedCommand._fork_server is None:
             ForkedCommand._socket = Path(tempfile.mkdtemp(prefix="loscar-warm-")) / "socket"
             command = [sys.executable, __file__, str(ForkedCommand._socket)]
-            quiet = {**os.environ, "OMP_NUM_THREADS": "1", "GRPC_VERBOSITY": "NONE"}  # Both are read at import time.
+            # These variables are read when the interpreter starts or a library is imported.
+            environment = {**os.environ, "OMP_NUM_THREADS": "1", "GRPC_VERBOSITY": "NONE", "PYTHONHASHSEED": "0"}
+            for name in ("FAST_START", "REAL_DYNAMO"):  # They belong to the current test, which the server outlives.
+                environment.pop(name, None)
             ForkedCommand._fork_server = subprocess.Popen(
-                command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=quiet
+                command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment
             )
             assert ForkedCommand._fork_server.stdout is not None
             assert ForkedCommand._fork_server.stdout.readline() == b"ready\n"
@@ -97,6 +103,11 @@ def run_command(request: dict[str, Any]) -> NoReturn:
     sys.argv = ["loscar", *request["arguments"]]
     from loscar_cli.entry import main
 
+    runs_python = "--task" in sys.argv or ("--", sys.executable) in pairwise(sys.argv)
+    if "FAST_START" in os.environ and sys.argv[1:2] == ["join"] and runs_python:
+        from preloaded_script import fork_first_worker
+
+        fork_first_worker()
     try:
         code = main()
     except SystemExit as exit_request:
@@ -147,7 +158,9 @@ def serve(path: str) -> None:
 
 
 if __name__ == "__main__":
+    gc.disable()
     for name in MODULES:
         importlib.import_module(name)
     gc.freeze()  # Garbage collection in the forks would otherwise copy the shared pages.
+    gc.enable()
     serve(sys.argv[1])

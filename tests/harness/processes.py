@@ -12,6 +12,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import cache
 from pathlib import Path
 from typing import Any, TypeVar
@@ -90,7 +91,7 @@ def kill_tree(popen: subprocess.Popen[Any] | ForkedCommand) -> None:
         popen.kill()
         popen.wait()
         for child in children:
-            if alive(child):
+            with suppress(psutil.NoSuchProcess):  # A child may exit with its parent.
                 child.kill()
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import inspect
 import re
 import signal
 import sys
@@ -22,6 +23,7 @@ from torch.utils.data import DataLoader, TensorDataset
 import loscar
 from loscar._attach import startup
 from loscar._attach.model_discovery import live_instances
+from loscar._attach.script_process import ExitWatcher
 from loscar_core.errors import ConfigError, ModelMismatchError
 
 pytestmark = [pytest.mark.timeout(150), pytest.mark.usefixtures("no_earlier_optimizers")]
@@ -63,6 +65,7 @@ def start_attached(processes: Processes, server: Server, *command: str | Path) -
     return processes.loscar("join", server.address, "--", *map(str, command))
 
 
+@pytest.mark.cold_start
 def test_unmodified_scripts_join_through_the_join_command(processes: Processes, script: Path, tmp_path: Path) -> None:
     """After the run, the scripts skip the remaining training data, test on all data, and save the global model."""
     server = processes.server("--min-workers", "2", "--duration", "2s", "--linger", "100s")
@@ -423,10 +426,12 @@ def test_attach_rejects_unsupported_loops(train: object, message: str) -> None:
         train()  # type: ignore[operator]
 
 
-EXIT_PROBE = """
-import multiprocessing, sys, threading
-from loscar._attach.script_process import ExitWatcher
+# The probe contains the class instead of importing it, because its module imports PyTorch.
+EXIT_PROBE = f"""
+import gc, multiprocessing, sys, threading
+from traceback import walk_stack
 
+{inspect.getsource(ExitWatcher)}
 watcher = ExitWatcher()
 threading._register_atexit(lambda: print("failed" if watcher.find_failure() else "succeeded", flush=True))
 """

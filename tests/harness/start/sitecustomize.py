@@ -2,11 +2,14 @@
 
 Optimizers, process groups and DistributedDataParallel import the compiler only to exclude code from compilation,
 which takes as long as importing torch itself. The stub here imports the real module when anything else is used.
-The environment variable REAL_DYNAMO disables the stub.
+The environment variable REAL_DYNAMO disables the stub. FAST_START, which the fast tests set, makes garbage collection
+rare.
 """
 
 from __future__ import annotations
 
+import atexit
+import gc
 import importlib
 import importlib.abc
 import importlib.machinery
@@ -69,6 +72,11 @@ class Finder(importlib.abc.MetaPathFinder, importlib.abc.Loader):
 FINDER = Finder()
 if "REAL_DYNAMO" not in os.environ:
     sys.meta_path.insert(0, FINDER)
+
+if "FAST_START" in os.environ:
+    # A short process that imports PyTorch spends a quarter of its time on collections, during imports and at its exit.
+    gc.set_threshold(50_000)
+    atexit.register(gc.freeze)
 
 if "IMITATED_SYSTEM" in os.environ:
     importlib.import_module("imitated_system").imitate(os.environ["IMITATED_SYSTEM"])
