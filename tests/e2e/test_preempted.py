@@ -15,7 +15,14 @@ SIGNALS = [getattr(signal, name) for name in NAMES if hasattr(signal, name)]
 SCRIPT = """
 import os, resource, signal, sys, threading
 import loscar, torch
+from loscar._sync.connection import Connection
 
+def leave_after_duplicate(*arguments, leave=Connection.leave):
+    if sys.argv[1:] == [str(int(signal.SIGTERM))]:
+        signal.getsignal(signal.SIGTERM)(signal.SIGTERM, None)  # The supervisor's copy arrives at the worst moment.
+    leave(*arguments)
+
+Connection.leave = leave_after_duplicate
 resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
 model = torch.nn.Linear(64, 1, bias=False)
 torch.nn.init.zeros_(model.weight)

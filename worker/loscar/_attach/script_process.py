@@ -70,6 +70,7 @@ class ScriptProcess:
         self._pid = os.getpid()  # Forked children inherit the handlers and must ignore them.
         self._stop_signal: int | None = None
         self._is_leaving = False
+        self._is_terminating = False
         self._metrics: WorkerMetrics | None = None
         self._script_owns_session = False  # Whether the script has called `loscar.join`.
         self._json_formatter = self._configure_log()
@@ -226,10 +227,12 @@ class ScriptProcess:
             self._on_uncaught(type(exit_error), exit_error, exit_error.__traceback__)
 
     def prepare_for_signal(self, number: int, frame: FrameType | None) -> bool:
-        """Save the training that a terminating signal would lose. Return False if the signal will be repeated later."""
+        """Save the training that a terminating signal would lose. Return False if the signal must not act now."""
         session = self._block.session
         if session is None or os.getpid() != self._pid:
             return True
+        if self._is_terminating and number != signal.SIGINT:
+            return False  # The supervisor forwards signals that the whole process group may have received.
         if number == signal.SIGINT and self._stop_signal is None:
             with suppress(OSError):
                 (self._report_dir / INTERRUPT_RECEIPT_FILE).touch()
@@ -238,6 +241,7 @@ class ScriptProcess:
         if is_in_critical_section(frame):
             threading.Timer(SIGNAL_RETRY_S, _thread.interrupt_main, [number]).start()
             return False
+        self._is_terminating = number != signal.SIGINT
         # SIGINT raises an exception, after which an `attach` block sends the progress. A session's block only closes.
         if number != signal.SIGINT or (self._script_owns_session and not self._is_leaving):
             self._is_leaving = True  # A second Ctrl+C ends the wait.
