@@ -176,9 +176,6 @@ class RunStatus:
     run_id: str = status_field("", "ID of the run, 32 hexadecimal digits.")
     run_name: str = status_field("", "Name of the run, or the first digits of its ID if it has no name.")
     script: str = status_field("", "File name of the training script; empty if unknown.")
-    end_marker: str = status_field(
-        "", "Marks the run's final model files: the run ID, and a counter if the run was extended or rolled back."
-    )
     phase: str = status_field("", "One of waiting, recovering, transferring, syncing, running or finished.", "phase")
     stop_reason: str = status_field("", "Reason why the run is stopping or has stopped; otherwise empty.")
     lost_progress: dict[str, str] = status_field(
@@ -318,7 +315,6 @@ def build_status(
     status = RunStatus(
         run_id=machine.run_id.hex(),
         run_name=machine.config.name or machine.run_id.hex()[:8],
-        end_marker=machine.config.end_marker(machine.run_id).hex(),
         phase=phase,
         stop_reason=machine.ending.stop_reason or "",
         lost_progress=machine.ending.all_lost_progress,

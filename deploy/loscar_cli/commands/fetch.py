@@ -73,8 +73,6 @@ def run(args: Namespace) -> int:
     for (other, _), address in zip(fetched, shards, strict=True):
         if other.run_id != status.run_id:
             raise RunMismatchError(f"{address} serves run {other.run_name}, not {status.run_name}")
-    if args.config_from is None and status.phase == "finished":
-        save = partial(save_model, end_marker=status.end_marker)
     layout = concat_shard_layouts([model.layout for _, model in fetched])
     vector = first.vector if len(fetched) == 1 else np.concatenate([model.vector for _, model in fetched])
     with explain_write_error(f"--output {output}"):

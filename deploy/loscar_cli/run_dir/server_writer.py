@@ -110,10 +110,7 @@ class ServerRunWriter:
             self._run_dir.write_summary(summarize_directory(state.config, status, list(members), self._run_dir))
             if state.config.shard.count == 1:
                 replica = state.replica
-                end_marker = state.config.end_marker(state.run_id).hex()
-                await asyncio.to_thread(
-                    save_model, self._run_dir.model, state.layout, replica.vector, replica.buffers, end_marker
-                )
+                await asyncio.to_thread(save_model, self._run_dir.model, state.layout, replica.vector, replica.buffers)
         except (OSError, ResourceError) as error:  # Log it now, because the server may linger for a long time.
             log.error("--output: %s", error)
             raise

@@ -23,7 +23,6 @@ from loscar_core.protocol.global_model_replica import Floats, as_bytes
 from loscar_core.protocol.model_layout import Layout, TensorSpec, tensor_offsets
 from loscar_proto.system.atomic_files import open_atomic
 
-_END_MARKER_KEY = "end_marker"
 _CHUNK_VALUES = 1 << 20
 """Number of values that are converted and written at a time, to bound memory use."""
 
@@ -52,9 +51,7 @@ def encode_safetensors_header(
     return len(text).to_bytes(8, "little") + text
 
 
-def save_model(
-    path: Path, layout: Layout, vector: Floats, buffers: Floats, end_marker: str = "", *, is_shared: bool = False
-) -> None:
+def save_model(path: Path, layout: Layout, vector: Floats, buffers: Floats, *, is_shared: bool = False) -> None:
     """Write a model atomically. Equal models produce identical files.
 
     Args:
@@ -62,7 +59,6 @@ def save_model(
         layout: Names, shapes and dtypes of the tensors.
         vector: Flat float32 parameters in the layout's order.
         buffers: Flat float32 buffers in the layout's order.
-        end_marker: For a final model, the run's ID and restart counter in hexadecimal; otherwise empty.
         is_shared: Whether other processes, such as the other workers, may write `path` at the same time.
     """
     # Write the widest dtypes first, so that every tensor is aligned.
@@ -75,8 +71,6 @@ def save_model(
         key=lambda item: (-np.dtype(_file_dtype(item[0])).itemsize, item[0].name),
     )
     metadata = {"format": "pt"}  # Hugging Face's `from_pretrained` rejects other formats.
-    if end_marker:
-        metadata[_END_MARKER_KEY] = end_marker
     with open_atomic(path, is_shared=is_shared) as file:
         file.write(
             encode_safetensors_header(((spec.name, _file_dtype(spec), spec.shape) for spec, _ in tensors), metadata)

@@ -61,10 +61,9 @@ class FinalModelWriter:
         """Save `final`, or else the local model, to `path` or else a new file in `directory`. Return the file."""
         model = self._servers.flat_model
         vector, buffers = final or (model.read_parameters(), model.read_buffers())
-        end_marker = self._servers.status.end_marker if final else ""
         target = path or _create_new_file(directory)
         try:
-            save_model(target, model.layout, vector, buffers, end_marker, is_shared=True)
+            save_model(target, model.layout, vector, buffers, is_shared=True)
         except BaseException:
             if path is None:
                 target.unlink()
