@@ -7,13 +7,14 @@ import logging
 import signal
 import socket
 from collections.abc import Mapping
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from pathlib import Path
 from typing import Any
 
-from loscar_cli.launch.processes import ChildProcess, ChildProcesses
+from loscar_cli.launch.processes import ChildProcess, start_child
 from loscar_core.errors import PortInUseError
 from loscar_proto.rpc.address import check_port_free
+from loscar_proto.system.log_rotation import rotate_if_large
 
 log = logging.getLogger("loscar")
 
@@ -45,12 +46,14 @@ class LocalServer:
     def __init__(self, settings: Mapping[str, Any], log_file: Path) -> None:
         self._settings = {**settings, "json": True}
         self._log_file = log_file
-        self._children = ChildProcesses()
+        self._stack = AsyncExitStack()
         self._is_stopping = False
 
     async def start(self) -> Any:
         """Start the server, and return the addresses that `loscar server --json` announces when it is ready."""
-        self._child = await self._children.start("loscar_cli server", self._settings, self._log_file, read_stdout=True)
+        self._child = await start_child(
+            self._stack, "loscar_cli server", self._settings, self._log_file, read_stdout=True
+        )
         return await self._child.read_announcement()
 
     async def supervise(self) -> None:
@@ -65,7 +68,8 @@ class LocalServer:
                 await asyncio.wait_for(self._child.process.wait(), LOG_ROTATION_INTERVAL_S)
             status = self._child.process.returncode
             if status is None:
-                self._children.rotate_logs()
+                with suppress(OSError):  # A full disk must not end the run.
+                    rotate_if_large(self._log_file)
             elif status in (0, PAUSED_EXIT_STATUS):
                 return
             elif status > 0 or self._is_stopping or num_restarts == MAX_RESTARTS:
@@ -87,4 +91,4 @@ class LocalServer:
 
     async def close(self) -> None:
         """Terminate the server, and wait for its exit. `supervise` must have been cancelled."""
-        await self._children.stop_all()
+        await self._stack.aclose()

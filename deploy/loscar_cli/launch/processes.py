@@ -25,7 +25,6 @@ from loscar_cli.log_format import FORMAT_ENV_VAR
 from loscar_core.backports import tomllib
 from loscar_core.errors import LoscarError, WorkerFailedError, all_errors
 from loscar_proto.system.atomic_files import write_atomic
-from loscar_proto.system.log_rotation import rotate_if_large
 from loscar_proto.system.processes import terminate_self
 
 TERMINATE_TIMEOUT_S = 10.0
@@ -66,6 +65,18 @@ class ChildProcess:
             raise self.to_error(f"the {self.name} did not start")
         return json.loads(line)
 
+    async def stop(self) -> None:
+        """Terminate the child if it is running, and kill it if it has not exited after `TERMINATE_TIMEOUT_S`."""
+        if self.process.returncode is not None:
+            return
+        with contextlib.suppress(ProcessLookupError):
+            self.process.terminate()
+            try:
+                await asyncio.wait_for(self.process.wait(), TERMINATE_TIMEOUT_S)
+            except asyncio.TimeoutError:
+                self.process.kill()
+        await self.process.wait()
+
     def last_error(self) -> str:
         """Return the last error message in the child's log, or the log's last line if it has no error message."""
         return self._read_error()[0]
@@ -94,67 +105,37 @@ def child_error(text: str, status: int | None) -> LoscarError:
     return error_types.get(status or 0, WorkerFailedError)(text)
 
 
-class ChildProcesses:
-    """The child processes of one run."""
+async def start_child(
+    stack: contextlib.AsyncExitStack, program: str, settings: Mapping[str, Any], log: Path, *, read_stdout: bool = False
+) -> ChildProcess:
+    """Start `python -m PROGRAM --exit-with-parent --config FILE`. The child is named after its log file.
 
-    def __init__(self) -> None:
-        self.all: list[ChildProcess] = []
-
-    async def start(
-        self, program: str, settings: Mapping[str, Any], log: Path, *, read_stdout: bool = False
-    ) -> ChildProcess:
-        """Start `python -m PROGRAM --exit-with-parent --config FILE`. The child is named after its log file.
-
-        Args:
-            program: Module name and leading arguments, such as "loscar_cli server".
-            settings: Contents of the configuration file, which is written next to the log.
-            log: File that receives the child's output.
-            read_stdout: If true, standard output goes to a pipe instead of the log.
-        """
-        log.parent.mkdir(parents=True, exist_ok=True)
-        config = log.with_suffix(".toml")
-        write_atomic(config, tomli_w.dumps(settings))
-        # The children share this machine's cores, so each gets one compute thread by default.
-        environment = dict(os.environ, PYTHONUNBUFFERED="1", OMP_NUM_THREADS=os.environ.get("OMP_NUM_THREADS", "1"))
-        environment[FORMAT_ENV_VAR] = "text"  # `last_error` parses the text format.
-        with log.open("ab") as file:
-            log_start = file.tell()
-            process = await asyncio.create_subprocess_exec(
-                *module_command(*program.split(), "--exit-with-parent", "--config", str(config)),
-                stdin=asyncio.subprocess.PIPE,
-                stdout=asyncio.subprocess.PIPE if read_stdout else file,
-                stderr=file,
-                start_new_session=True,
-                env=environment,
-            )
-        child = ChildProcess(log.stem, process, log, log_start)
-        self.all.append(child)
-        return child
-
-    def rotate_logs(self) -> None:
-        for child in self.all:
-            with contextlib.suppress(OSError):  # A full disk must not end the run.
-                rotate_if_large(child.log)
-
-    async def stop_all(self) -> None:
-        """Terminate all running children, and kill those that have not exited after `TERMINATE_TIMEOUT_S`."""
-        running = [child for child in self.all if child.process.returncode is None]
-        for child in running:
-            with contextlib.suppress(ProcessLookupError):
-                child.process.terminate()
-        if not running:
-            return
-        waits = {asyncio.create_task(child.process.wait()) for child in running}
-        _, pending = await asyncio.wait(waits, timeout=TERMINATE_TIMEOUT_S)
-        if pending:
-            self.kill_all()
-            await asyncio.wait(pending)
-
-    def kill_all(self) -> None:
-        for child in self.all:
-            if child.process.returncode is None:
-                with contextlib.suppress(ProcessLookupError):
-                    child.process.kill()
+    Args:
+        stack: Stops the child when it is closed.
+        program: Module name and leading arguments, such as "loscar_cli server".
+        settings: Contents of the configuration file, which is written next to the log.
+        log: File that receives the child's output.
+        read_stdout: If true, standard output goes to a pipe instead of the log.
+    """
+    log.parent.mkdir(parents=True, exist_ok=True)
+    config = log.with_suffix(".toml")
+    write_atomic(config, tomli_w.dumps(settings))
+    # The children share this machine's cores, so each gets one compute thread by default.
+    environment = dict(os.environ, PYTHONUNBUFFERED="1", OMP_NUM_THREADS=os.environ.get("OMP_NUM_THREADS", "1"))
+    environment[FORMAT_ENV_VAR] = "text"  # `last_error` parses the text format.
+    with log.open("ab") as file:
+        log_start = file.tell()
+        process = await asyncio.create_subprocess_exec(
+            *module_command(*program.split(), "--exit-with-parent", "--config", str(config)),
+            stdin=asyncio.subprocess.PIPE,
+            stdout=asyncio.subprocess.PIPE if read_stdout else file,
+            stderr=file,
+            start_new_session=True,
+            env=environment,
+        )
+    child = ChildProcess(log.stem, process, log, log_start)
+    stack.push_async_callback(child.stop)
+    return child
 
 
 def init_child_process() -> dict[str, Any]:

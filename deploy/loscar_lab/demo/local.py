@@ -17,7 +17,7 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from loscar_cli.launch.local_server import LocalServer, find_free_port
-from loscar_cli.launch.processes import ChildProcess, ChildProcesses, child_error
+from loscar_cli.launch.processes import ChildProcess, child_error, start_child
 from loscar_cli.launch.script import ScriptOptions, ScriptWorkers, task_command
 from loscar_cli.monitor.display import StatusDisplay
 from loscar_cli.monitor.trackers import ExperimentTrackerGroup, open_trackers
@@ -204,9 +204,7 @@ class LocalRun:
                 **({} if worker.data_dir is None else {"data_dir": str(worker.data_dir)}),
             }
             log = self._run_dir.log("evaluator")
-            children = ChildProcesses()
-            stack.push_async_callback(children.stop_all)
-            self._evaluator = await children.start("loscar_lab.demo.evaluator", settings, log)
+            self._evaluator = await start_child(stack, "loscar_lab.demo.evaluator", settings, log)
 
     # --- Monitoring ---
 

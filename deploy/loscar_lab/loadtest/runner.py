@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 
 from loscar._sync.connection import ConnectionOptions
-from loscar_cli.launch.processes import ChildProcesses
+from loscar_cli.launch.processes import start_child
 from loscar_core.errors import ConfigError, LimitMissedError, RunMismatchError
 from loscar_core.protocol.messages import LeaveReason
 from loscar_core.protocol.model_layout import Layout, TensorSpec
@@ -78,7 +78,7 @@ class LoadTest:
         self.workers: list[SyntheticWorker] = []
         self._options = options
         self._security = security
-        self._children = ChildProcesses()
+        self._children = AsyncExitStack()
         self._clients: list[AdminClient] = []
         self._tasks: list[asyncio.Task[None]] = []
         self._generator_pids = [os.getpid()]
@@ -96,7 +96,7 @@ class LoadTest:
         """
         async with AsyncExitStack() as stack:
             directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="loscar-load-")))
-            stack.push_async_callback(self._children.stop_all)
+            stack.push_async_callback(self._children.aclose)
             servers = servers or [await self._start_server(i, settings, directory) for i in range(self._options.shards)]
             for index, server in enumerate(servers):
                 self._clients.append(await stack.enter_async_context(AdminClient(server, self._security)))
@@ -123,7 +123,7 @@ class LoadTest:
             "min_workers": self._options.stages[0],
         }
         log_file = directory / str(index) / "server.log"
-        child = await self._children.start("loscar_cli server", settings, log_file, read_stdout=True)
+        child = await start_child(self._children, "loscar_cli server", settings, log_file, read_stdout=True)
         return str((await child.read_announcement())["listening"])
 
     def _check_server(self, server: str, shard: Shard, status: RunStatus) -> None:
@@ -149,7 +149,7 @@ class LoadTest:
             "server_link": str(self._options.server_link),
         }
         program = "loscar_lab.loadtest.link_emulator_process"
-        child = await self._children.start(program, settings, directory / "links.log", read_stdout=True)
+        child = await start_child(self._children, program, settings, directory / "links.log", read_stdout=True)
         self._generator_pids.append(child.process.pid)
         targets = []
         for server, ports in zip(servers, await child.read_announcement(), strict=True):

@@ -21,7 +21,7 @@ from controlled_link import ControlledLink
 from chaos_run.faults import LEASE_S, Fault
 from chaos_run.options import ChaosOptions
 from loscar._sync.retry_policy import MAX_BACKOFF_S
-from loscar_cli.launch.processes import ChildProcess, ChildProcesses
+from loscar_cli.launch.processes import ChildProcess, start_child
 from loscar_cli.options import to_settings
 from loscar_core.errors import LoscarError, WorkerFailedError
 from loscar_core.server.status import RunStatus
@@ -120,7 +120,7 @@ class ChaosRun:
         self.workers = [Process(f"w{i}") for i in range(options.workers)]
         self._options = options
         self._faults = faults
-        self._children = ChildProcesses()
+        self._children = contextlib.AsyncExitStack()
         self._port = free_port()
         specs = [LinkSpec.parse(LINKS[-1 - i % len(LINKS)]) for i in range(options.workers)]
         self._links = [ControlledLink("127.0.0.1", self._port, spec, seed=i) for i, spec in enumerate(specs)]
@@ -156,7 +156,7 @@ class ChaosRun:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
             await self._client.close()
-            await self._children.stop_all()
+            await self._children.aclose()
             for link in self._links:
                 await link.close()
 
@@ -204,7 +204,7 @@ class ChaosRun:
         while True:
             process.killed = False
             program, settings = self._command(process)
-            process.child = await self._children.start(program, settings, self.directory / f"{process.name}.log")
+            process.child = await start_child(self._children, program, settings, self.directory / f"{process.name}.log")
             process.starts += 1
             status = await process.child.process.wait()
             if self._ending or (status == 0 and not process.killed):
