@@ -148,7 +148,7 @@ class VersionMismatchError(ProtocolError):
 
 
 class RunMismatchError(ProtocolError):
-    """The server hosts a different run from the one that the worker asked for or has a checkpoint of."""
+    """The server hosts a different run from the one that the worker asked for."""
 
     summary = "the server hosts a different run"
     exit_code = 7

@@ -281,7 +281,6 @@ class WorkerStateMachine:
             ProtocolError: If the server violates the protocol.
             RoundMismatchError: If the server is stale, because this worker has seen a later term.
             RunMismatchError: If the server serves another shard.
-            RunFinishedError: If the worker already has the final model of the server's run.
             ReplicaDivergedError: If the worker's replica diverges twice in a row.
         """
         match message:

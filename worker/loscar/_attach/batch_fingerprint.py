@@ -46,7 +46,6 @@ class BatchFingerprinter:
 
     def __init__(self) -> None:
         self._servers: ServerGroup | None = None
-        self._steps_at_join = 0
         self._inputs: list[bytes] = []  # A digest of each observed call.
         self._num_first_step_inputs: int | None = None  # Set by the first optimizer step.
         self._gradient: bytes | None = None
@@ -57,7 +56,6 @@ class BatchFingerprinter:
     def on_join(self, servers: ServerGroup) -> None:
         """Continue with the second step."""
         self._servers = servers
-        self._steps_at_join = servers.stats.steps
         self.observe(observing=True)
 
     def before_step(self, optimizer: Optimizer) -> None:
@@ -66,10 +64,10 @@ class BatchFingerprinter:
             self._num_first_step_inputs = len(self._inputs)
             self._gradient = _digest_gradient(optimizer)
             self.observe(observing=servers is not None)  # A trainer joins before its first step.
-        elif servers is not None and servers.stats.steps > self._steps_at_join:
+        elif servers is not None and servers.stats.steps > 0:
             first = self._inputs[: self._num_first_step_inputs]
             second = self._inputs[self._num_first_step_inputs :]
-            if first and not second and servers.stats.steps == self._steps_at_join + 1:
+            if first and not second and servers.stats.steps == 1:
                 return  # This is another optimizer of the first step.
             inputs_vary = first and not set(second) <= set(first)
             self._servers = None
