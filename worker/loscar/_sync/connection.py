@@ -38,7 +38,6 @@ from loscar_core.errors import (
     ReplicaDivergedError,
     RoundMismatchError,
     RunMismatchError,
-    SupersededError,
     VersionMismatchError,
 )
 from loscar_core.protocol.messages import (
@@ -600,8 +599,6 @@ class Connection:
         if goodbye.reason in RECONNECT_REASONS:
             self._monitor.on_goodbye(goodbye.reason)
             raise ConnectError(goodbye.detail or goodbye.reason.value)
-        if goodbye.reason is LeaveReason.SUPERSEDED:
-            raise SupersededError(goodbye.detail)
         if goodbye.reason is LeaveReason.FINISHED and not self._run_ended:
             raise InterruptedRunError(f"the run was ended before it began: {goodbye.detail}")
 
