@@ -10,6 +10,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+from observed_simulation import ObservedSimulation, SimulatedMerge
 from safetensors.numpy import load_file
 
 from loscar.tasks import ArrayDataset, load_task
@@ -20,7 +21,7 @@ from loscar_core.protocol.config import FinalRound, RunConfig
 from loscar_core.selection.selectors import SelectionKind
 from loscar_lab.netem.link_spec import parse_links
 from loscar_lab.simulator.cpu import CpuCosts
-from loscar_lab.simulator.result import SimulatedMerge, WorkerChurn
+from loscar_lab.simulator.result import WorkerChurn
 from loscar_lab.simulator.simulator import Simulation, SimulationPlan, SimulationResult, summarize
 
 
@@ -115,7 +116,7 @@ def test_straggler_rounds_are_excluded_from_evaluation(monkeypatch: pytest.Monke
         merged.add((merge.worker, merge.record.kind))
 
     monkeypatch.setattr(Simulation, "_collect_model", lambda _, index, __: exposed.add((index, last[index])))
-    Simulation(plan, on_merge=on_merge).run()
+    ObservedSimulation(plan, on_merge=on_merge).run()
     assert (2, "async") in merged
     assert exposed == {(0, "train"), (1, "train"), (2, "train")}
 

@@ -12,6 +12,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
+from observed_simulation import ObservedSimulation, SimulatedMerge
 from processes import Processes
 from torch import nn
 
@@ -25,8 +26,8 @@ from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.round_plan import RoundKind
 from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_lab.netem.link_spec import parse_links
-from loscar_lab.simulator.result import SimulatedMerge, WorkerChurn
-from loscar_lab.simulator.simulator import Simulation, SimulationPlan
+from loscar_lab.simulator.result import WorkerChurn
+from loscar_lab.simulator.simulator import SimulationPlan
 
 HEARTBEAT_INTERVAL_S = 2.0
 """Interval between the heartbeats of a simulated worker."""
@@ -51,8 +52,8 @@ def test_all_workers_see_the_same_progress(end: dict[str, Any]) -> None:
         latest = [seen[session][-1] for session in sessions]
         spread.append(max(latest) - min(latest))
 
-    simulation = Simulation(
-        SimulationPlan(load_task("tiny_task:Tiny"), config, 3, links, step_s, **options), None, on_merge
+    simulation = ObservedSimulation(
+        SimulationPlan(load_task("tiny_task:Tiny"), config, 3, links, step_s, **options), on_merge
     )
     before = [worker.session for worker in simulation._workers]
     assert [session.stats.progress for session in before] == [0, 0, 0]

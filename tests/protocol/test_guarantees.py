@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 import torch
 from audit_records import AuditRecords
+from observed_simulation import ObservedSimulation, SimulatedMerge
 from rules import no_inclusion
 from small_sizes import POLICY_SIZES
 from torch.nn.utils import parameters_to_vector
@@ -38,7 +39,6 @@ from loscar_core.worker import state_machine
 from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_core.worker.sync_schedule import SyncSchedule
 from loscar_lab.commands.simulate import simulation_plan
-from loscar_lab.simulator.result import SimulatedMerge
 from loscar_lab.simulator.simulator import Simulation, SimulationPlan, SimulationResult
 from loscar_lab.trainer import Trainer
 
@@ -71,7 +71,7 @@ def simulate(*plan: Any) -> tuple[SimulationResult, float]:
         nonlocal waited_s
         waited_s += merge.record.waited_s if merge.record.kind == "train" else 0.0
 
-    return Simulation(make_plan(*plan), on_merge=merged).run(), waited_s
+    return ObservedSimulation(make_plan(*plan), on_merge=merged).run(), waited_s
 
 
 # --- Guarantees ---------------------------------------------------------------------------------------------
@@ -102,7 +102,7 @@ def worker_outage_does_not_stall_rounds(seed: int) -> None:
     """The last worker is unreachable from second 10 to 25, without its connection closing."""
     merged: list[list[float]] = [[], [], []]
     plan = make_plan(seed, 3, "30s", "1", f"{LINK};{LINK};{LINK},outage=15s@10s")
-    Simulation(plan, on_merge=lambda merge: merged[merge.worker].append(merge.record.merged_s)).run()
+    ObservedSimulation(plan, on_merge=lambda merge: merged[merge.worker].append(merge.record.merged_s)).run()
     assert len([at for at in merged[0] if 12 < at < 24]) > 12, "rounds waited for the unreachable worker"
     assert len([at for at in merged[2] if at > 26]) > 4, "the worker did not rejoin"
 

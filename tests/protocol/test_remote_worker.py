@@ -6,6 +6,7 @@ from functools import partial
 
 import pytest
 from cluster import Cluster
+from observed_simulation import ObservedSimulation, SimulatedMerge
 from proxy_task import PROXY_SIZE, ProxyTask
 
 from loscar_core.compression.dtypes import WireDtype
@@ -14,8 +15,7 @@ from loscar_core.protocol.config import RunConfig
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.phases.split_run import on_micro_batch_report
 from loscar_lab.netem.link_spec import LinkSpec
-from loscar_lab.simulator.result import SimulatedMerge, SimulationPlan
-from loscar_lab.simulator.simulator import Simulation
+from loscar_lab.simulator.result import SimulationPlan
 from loscar_lab.simulator.worker_state import SimulatedWorker
 
 
@@ -44,11 +44,11 @@ def count_stragglers(*links: str) -> int:
     specs, config = tuple(map(LinkSpec.parse, links)), RunConfig(split_work=True, duration_s=200)
     plan = SimulationPlan(ProxyTask(), config, len(links), specs, (2.0,) * len(links), payload_scale=4e6 / PROXY_SIZE)
     merges: list[SimulatedMerge] = []
-    Simulation(plan, on_merge=merges.append).run()
+    ObservedSimulation(plan, on_merge=merges.append).run()
     return len({merge.worker for merge in merges if merge.record.kind == "async"})
 
 
-class LateJoinerSimulation(Simulation):
+class LateJoinerSimulation(ObservedSimulation):
     """A simulation whose second worker starts while the run is under way."""
 
     def _start_worker(self, worker: SimulatedWorker) -> None:

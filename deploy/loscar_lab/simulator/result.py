@@ -6,7 +6,6 @@ import math
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
-from loscar.round_record import RoundRecord
 from loscar.tasks import Task
 from loscar_cli.run_dir.summary import build_summary
 from loscar_core.errors import ConfigError
@@ -102,15 +101,6 @@ class SimulationPlan:
                 raise ConfigError(f"{name} must have one entry for each of {self.workers} workers, got {len(values)}")
         if min(self.step_s) <= 0:
             raise ConfigError("--step-time must be positive in a simulation")
-
-
-@dataclass(frozen=True, slots=True)
-class SimulatedMerge:
-    """A round that worker number `worker` has merged, with the total bytes on the worker's downlink until then."""
-
-    worker: int
-    record: RoundRecord
-    wire_down: int
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,7 +10,7 @@ from __future__ import annotations
 import gc
 import random
 from argparse import Namespace
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import Any
@@ -37,7 +37,6 @@ from loscar_lab.simulator.recorder import Recorder
 from loscar_lab.simulator.result import (
     GlobalModel,
     SimulatedEvaluation,
-    SimulatedMerge,
     SimulationPlan,
     SimulationResult,
     summarize,
@@ -59,18 +58,11 @@ class Simulation:
 
     Args:
         recorder: Writes rounds, evaluations and the server's status to a run directory. None writes nothing.
-        on_merge: Called after each merge of each worker.
     """
 
-    def __init__(
-        self,
-        plan: SimulationPlan,
-        recorder: Recorder | None = None,
-        on_merge: Callable[[SimulatedMerge], None] | None = None,
-    ) -> None:
+    def __init__(self, plan: SimulationPlan, recorder: Recorder | None = None) -> None:
         self._plan = plan
         self._recorder = recorder
-        self._on_merge = on_merge
         self._result = SimulationResult()
         self._events = EventQueue()
         self._server = ServerStateMachine(plan.config, plan.server_limits, RUN_ID, 0.0)
@@ -256,8 +248,6 @@ class Simulation:
             self._result.distances.append((record.round, record.distance))
         if self._recorder is not None:
             self._recorder.record_round(f"w{index}", record)
-        if self._on_merge is not None:
-            self._on_merge(SimulatedMerge(index, record, self._workers[index].downlink.bytes_sent))
         kind = RoundKind[record.kind.upper()]
         # A final round makes the local models equal, and a straggler's rounds are numbered separately.
         if kind.ends_training or kind.is_async:
