@@ -21,6 +21,7 @@ from functools import cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeAlias
 
+from loscar_cli.extras import require_package
 from loscar_cli.log_format import LOG_FORMATS
 from loscar_cli.worker_options import TaskOptions
 from loscar_core.backports import tomllib
@@ -385,6 +386,13 @@ def add_tracker_options(parser: ArgumentParser) -> None:
 
 
 # --- Conversion of parsed arguments to configuration objects ---
+
+
+def read_metrics_address(args: Namespace) -> str | None:
+    """Return the value of `--metrics`, if any. Raises ConfigError if it is empty or its package is missing."""
+    if args.metrics is not None:
+        require_package("prometheus-client", "metrics", "--metrics")
+    return reject_empty("--metrics", args.metrics)
 
 
 def read_target_loss(args: Namespace) -> float | None:

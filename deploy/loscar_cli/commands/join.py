@@ -73,8 +73,8 @@ def run(args: Namespace) -> int:
         silence_grpc_log()
         from loscar_cli.launch.run_monitor import monitor_run
         from loscar_cli.launch.script import ScriptOptions, ScriptWorkers
-        from loscar_cli.monitor.prometheus import open_metrics_endpoint
         from loscar_core.protocol.config import run_id_from_name
+        from loscar_proto.prometheus import open_metrics_endpoint
         from loscar_proto.rpc.address import LAUNCH_DIR, find_default_server, parse_address, parse_servers
         from loscar_proto.system import event_loops
 
@@ -92,7 +92,7 @@ def run(args: Namespace) -> int:
     servers = args.server or find_default_server() or DEFAULT_SERVER
     if servers.startswith("@"):  # The script may change its directory.
         servers = f"@{Path(servers[1:]).absolute()}"
-    with open_metrics_endpoint(options.reject_empty("--metrics", args.metrics)) as probe:
+    with open_metrics_endpoint(options.read_metrics_address(args)) as probe:
         metrics = None if probe is None else parse_address(probe.address, "--metrics")
     is_single_worker = worker.slot is not None or args.device != "auto"
     script = ScriptOptions(

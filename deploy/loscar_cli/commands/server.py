@@ -54,7 +54,6 @@ def run(args: Namespace) -> int:
         from loscar_cli.monitor.dashboard.app import open_dashboard
         from loscar_cli.monitor.dashboard.history import StatusHistory
         from loscar_cli.monitor.progress_log import log_progress
-        from loscar_cli.monitor.prometheus import open_metrics_endpoint
         from loscar_cli.monitor.trackers import check_trackers
         from loscar_cli.run_dir.server_writer import ServerRunWriter
         from loscar_cli.run_dir.writer import RunDirectory
@@ -65,6 +64,7 @@ def run(args: Namespace) -> int:
             format_private_address_note,
             issue_server_join_url,
         )
+        from loscar_proto.prometheus import open_metrics_endpoint
         from loscar_proto.rpc.join_url import JoinUrlIssuer
         from loscar_proto.system import event_loops
         from loscar_proto.system.memory import tune_malloc_for_server
@@ -95,7 +95,7 @@ def run(args: Namespace) -> int:
         log_format.set_context(run=server.run_name, run_id=run_id_from_name(server.run_name).hex())
 
     with (
-        open_metrics_endpoint(options.reject_empty("--metrics", args.metrics)) as endpoint,
+        open_metrics_endpoint(options.read_metrics_address(args)) as endpoint,
         open_dashboard(options.reject_empty("--dashboard", args.dashboard), server.security) as dashboard,
     ):
         metrics = None

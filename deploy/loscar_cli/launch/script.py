@@ -33,6 +33,7 @@ from loscar_core.errors import ConfigError, ResourceError
 from loscar_proto.system.atomic_files import check_writable, explain_write_error
 from loscar_proto.system.claims import try_claim
 from loscar_proto.system.files import lock_exclusively
+from loscar_proto.system.log_rotation import rotate_if_large
 from loscar_proto.system.processes import forward_signal, start_command, to_exit_status
 from loscar_proto.system.signals import ShutdownSignalHandler
 
@@ -239,6 +240,9 @@ class ScriptWorkers:
         first_failure = 0
         while running:
             await asyncio.sleep(POLL_INTERVAL_S)
+            for log_file in filter(None, (worker.log_file for worker in running)):
+                with suppress(OSError):  # A full disk must not end the run.
+                    rotate_if_large(log_file)
             for worker in [worker for worker in running if worker.process.poll() is not None]:
                 running.remove(worker)
                 status = worker.read_exit_status()

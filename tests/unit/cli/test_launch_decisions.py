@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import shutil
 import socket
 import subprocess
@@ -10,11 +11,14 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from processes import wait_until
 
 from loscar_cli.launch.gpus import VISIBLE_DEVICES, plan_worker_environments
 from loscar_cli.launch.run_history import Invocation, RunHistory
+from loscar_cli.launch.script import ScriptOptions, ScriptWorkers
 from loscar_cli.tls import join_urls
 from loscar_core.errors import ConfigError
+from loscar_proto.system.log_rotation import MAX_FILE_BYTES
 
 COMMAND = ["python", "train.py", "--config=run.yaml", "--out", "result.json"]
 
@@ -113,3 +117,27 @@ def test_join_url_has_the_address_of_the_lan_beside_that_of_a_vpn(monkeypatch: p
     monkeypatch.setattr("psutil.net_if_stats", lambda: {name: SimpleNamespace(isup=name != "eth1") for name in hosts})
     monkeypatch.setattr(join_urls, "_outbound_address", lambda: hosts["tun0"])
     assert join_urls.advertised_addresses("0.0.0.0:7", None) == "10.8.0.6:7,192.168.1.20:7"
+
+
+def test_large_log_of_a_worker_is_rotated(tmp_path: Path) -> None:
+    command = [sys.executable, "-c", f"print('x' * {MAX_FILE_BYTES}, flush=True); import signal; signal.pause()"]
+    script = ScriptOptions(
+        command=command,
+        name="w",
+        num_workers=1,
+        model_path=None,
+        log_dir=tmp_path,
+        log_level="info",
+        environment={},
+        is_background=True,
+    )
+    workers = ScriptWorkers(script)
+
+    async def supervise() -> None:
+        waiting = asyncio.create_task(workers.wait())
+        await asyncio.to_thread(wait_until, (tmp_path / "w.log.1").exists, "the log is rotated")
+        waiting.cancel()
+
+    with workers.started(seed=None):
+        asyncio.run(supervise())
+    assert (tmp_path / "w.log").stat().st_size == 0

@@ -44,6 +44,7 @@ from loscar.network_options import NetworkOptions
 from loscar.round_record import RoundRecord
 from loscar.session import Session
 from loscar_core.errors import ConfigError, LoscarError, SessionFailedError
+from loscar_proto.prometheus import start_metrics_endpoint
 from loscar_proto.rpc.address import format_address
 from loscar_proto.system.processes import terminate_when_unlocked
 
@@ -171,17 +172,11 @@ class ScriptProcess:
         (self._report_dir / JOINED_FILE).touch()
 
     def _serve_metrics(self, session: Session, host: str, port: int) -> None:
-        from prometheus_client import CollectorRegistry, ProcessCollector, disable_created_metrics, start_http_server
-
         from loscar.metrics import WorkerMetrics
 
         if self._metrics is None:
-            disable_created_metrics()  # type: ignore[no-untyped-call]
             self._metrics = WorkerMetrics()
-            registry = CollectorRegistry()
-            ProcessCollector(registry=registry)
-            registry.register(self._metrics)
-            start_http_server(port, host, registry)
+            start_metrics_endpoint(host, port).registry.register(self._metrics)
         self._metrics.session = session
         session.internals.step_listeners.append(self._metrics.record_step)
         log.info("metrics at http://%s/metrics", format_address(host, port))

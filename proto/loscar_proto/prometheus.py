@@ -7,11 +7,10 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
-from loscar_cli.extras import require_package
 from loscar_proto.rpc.address import format_address, make_listen_error, parse_address
 
 if TYPE_CHECKING:
@@ -27,10 +26,11 @@ IDLE_TIMEOUT_S = 10.0
 
 @dataclass(frozen=True, slots=True)
 class MetricsEndpoint:
-    """A running Prometheus endpoint: its HOST:PORT address and the registry that it serves."""
+    """A running Prometheus endpoint: its HOST:PORT address, the registry that it serves, and how to stop it."""
 
     address: str
     registry: CollectorRegistry
+    stop: Callable[[], None]
 
 
 @contextlib.contextmanager
@@ -38,14 +38,21 @@ def open_metrics_endpoint(listen: str | None) -> Iterator[MetricsEndpoint | None
     """Serve Prometheus metrics during the block and yield the endpoint, or yield None if `listen` is None.
 
     Raises:
-        ConfigError: If prometheus_client is not installed.
+        ConfigError: If the address is malformed.
         PortInUseError: If the address cannot be bound.
     """
     if listen is None:
         yield None
         return
-    host, port = parse_address(listen, OPTION_FLAG)
-    require_package("prometheus-client", "metrics", OPTION_FLAG)
+    endpoint = start_metrics_endpoint(*parse_address(listen, OPTION_FLAG))
+    try:
+        yield endpoint
+    finally:
+        endpoint.stop()
+
+
+def start_metrics_endpoint(host: str, port: int) -> MetricsEndpoint:
+    """Serve Prometheus metrics from a daemon thread. Raises PortInUseError if the address cannot be bound."""
     from prometheus_client import CollectorRegistry, ProcessCollector, disable_created_metrics, start_http_server
 
     disable_created_metrics()  # type: ignore[no-untyped-call]  # Omit the *_created series.
@@ -59,12 +66,13 @@ def open_metrics_endpoint(listen: str | None) -> Iterator[MetricsEndpoint | None
     server.RequestHandlerClass.timeout = IDLE_TIMEOUT_S
     server.handle_error = _log_request_error
     server.set_app(_catch_collector_errors(server.get_app()))
-    try:
-        yield MetricsEndpoint(format_address(host, server.server_port), registry)
-    finally:
+
+    def stop() -> None:
         server.shutdown()
         server.server_close()
         thread.join()
+
+    return MetricsEndpoint(format_address(host, server.server_port), registry, stop)
 
 
 def _catch_collector_errors(app: WSGIApplication) -> WSGIApplication:
