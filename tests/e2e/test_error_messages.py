@@ -255,7 +255,7 @@ sys.exit(main())
         ("torch", "run --task tiny_task:Tiny"),
         ("torch", "simulate --task tiny_task:Tiny"),
         ("uvloop", "server --listen 127.0.0.1:0"),
-        ("torch", "join --task digits 127.0.0.1:1 --connect-timeout 1s"),
+        ("grpc", "join --task digits 127.0.0.1:1 --connect-timeout 1s"),
     ],
 )
 def test_ctrl_c_during_a_lazy_import_is_not_lost(
