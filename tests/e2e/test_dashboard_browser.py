@@ -157,9 +157,9 @@ def test_page_warns_about_lost_progress(processes: Processes, open_url: OpenUrl)
     page = open_dashboard(open_url, own_run)
     warning = page.locator("#warnings")
     assert warning.is_hidden()
-    workers[1].signal(signal.SIGSTOP)  # The final round cannot finish before the worker is killed.
+    workers[1].signal_group(signal.SIGSTOP)  # The final round cannot finish before the worker is killed.
     assert processes.loscar("stop", server.address, *token_flags(TOKEN)).wait() == 0
-    workers[1].signal(signal.SIGKILL)
+    workers[1].signal_group(signal.SIGKILL)
     playwright.expect(warning).to_contain_text("the final model lacks progress of worker w1")
     playwright.expect(warning).to_be_in_viewport()
 
@@ -180,7 +180,7 @@ def test_page_reports_a_killed_worker(run: DashboardRun, open_url: OpenUrl, acti
     playwright.expect(page.locator("#workers tbody tr", has_text="victim")).to_have_count(1)
     playwright.expect(page.locator("#loss li", has_text="victim")).to_be_visible()
     active = int(tile(page, "workers").split()[0])
-    victim.signal(signal.SIGKILL)
+    victim.signal_group(signal.SIGKILL)
     left = events.filter(has_text="victim left")
     playwright.expect(left).to_have_count(1)
     playwright.expect(left).to_contain_text("the connection broke, or the process died")

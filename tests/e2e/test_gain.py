@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import signal
 import sys
 from pathlib import Path
@@ -52,7 +53,11 @@ def test_gain_matches_the_script_alone_and_survives_a_server_restart(processes: 
     final = read_statuses(output)[-1]
     assert final.alone_s == pytest.approx(float(alone.out.split()[0]), rel=0.15)
     assert [share.name for share in final.shares] == ["fast", "slow"]
-    assert final.shares[0].share_fraction == pytest.approx(2 / 3, abs=0.1)
+    num_fast, num_slow = (int(re.findall(r"computed (\d+) of the script's", worker.err)[0]) for worker in workers)
+    assert (
+        1.3 < num_fast / num_slow < 5
+    )  # The slow worker's longer evaluations and the outage raise this ratio above 2.
+    assert final.shares[0].share_fraction == pytest.approx(num_fast / (num_fast + num_slow), abs=0.03)
     last_loss = next(float(line.split()[1]) for line in workers[0].out.splitlines() if line[:1].isdigit())
     assert (final.validation_loss, final.validation_step) == (pytest.approx(last_loss), None)
     assert final.loss == pytest.approx(last_loss, rel=0.3)

@@ -133,9 +133,11 @@ def test_every_dashboard_query_returns_data(
         return all(queries.values())
 
     all_found()
-    victim.signal(signal.SIGSTOP)  # If it were killed at once, it might already have contributed to the open round.
+    victim.signal_group(
+        signal.SIGSTOP
+    )  # If it were killed at once, it might already have contributed to the open round.
     wait_until(lambda: [m.name for m in status_of(server.address).members] == ["w1"], "the worker times out")
-    victim.signal(signal.SIGKILL)
+    victim.signal_group(signal.SIGKILL)
     victim.wait()
     with grpc.insecure_channel(server.address) as channel, RawStream(channel) as stream:
         stream.send(b"\xff")

@@ -16,6 +16,7 @@ SCRIPT = """
 import os, resource, signal, sys, threading
 import loscar, torch
 from loscar._sync.connection import Connection
+from loscar_lab.trainer import choose_device
 
 def leave_after_duplicate(*arguments, leave=Connection.leave):
     if sys.argv[1:] == [str(int(signal.SIGTERM))]:
@@ -26,7 +27,7 @@ Connection.leave = leave_after_duplicate
 resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
 model = torch.nn.Linear(64, 1, bias=False)
 torch.nn.init.zeros_(model.weight)
-with loscar.join(None, model) as session:
+with loscar.join(None, model.to(choose_device("auto"))) as session:
     for _ in range(10):
         model.weight.data += 2**-7
         session.step()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import signal
 import socket
 import threading
@@ -236,7 +235,7 @@ def test_run_continues_as_workers_leave_for_different_reasons(processes: Process
     for process, name in zip(signaled, ("term", "int"), strict=True):
         assert departures(server, name)[-1].reason == "left"
         assert process.out == ""
-    os.killpg(killed.pid, signal.SIGKILL)
+    killed.signal_group(signal.SIGKILL)
     assert departures(server, "kill")[-1].reason == "stream-closed"
     wait_for_rounds(server.address)
     assert [m.name for m in status_of(server.address).members] == ["stay"]
@@ -279,7 +278,7 @@ def test_worker_waiting_for_the_run_to_start_leaves_immediately(processes: Proce
     server = processes.server("--min-workers", "2")
     waiting = worker(processes, server.address, "--name", "alone")
     wait_until(lambda: [m.name for m in status_of(server.address).members] == ["alone"], "the worker joins")
-    os.killpg(waiting.pid, signal.SIGINT)
+    waiting.signal_group(signal.SIGINT)
     assert waiting.wait() == 130
     assert departures(server, "alone")[-1].reason == "left"
     server.signal(signal.SIGINT)
@@ -293,7 +292,7 @@ def test_worker_interrupted_before_its_welcome_leaves_cleanly(processes: Process
     with closing(SwitchableProxy(server.address, "rtt=2s")) as gate:
         waiting = worker(processes, gate.address, "--name", "alone")
         wait_until(lambda: [m.name for m in status_of(server.address).members] == ["alone"], "the hello arrives")
-        os.killpg(waiting.pid, signal.SIGINT)
+        waiting.signal_group(signal.SIGINT)
         assert waiting.wait() == 130
         assert departures(server, "alone")[-1].reason == "left"
 

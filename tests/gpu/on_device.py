@@ -200,13 +200,12 @@ def test_a_run_does_not_wait_for_its_devices(processes: Processes) -> None:
     run(processes, FIRST, SECOND)
 
 
-def test_workers_choose_the_device_and_resume_on_it(processes: Processes, tmp_path: Path) -> None:
-    """The workers use default settings. One of them leaves and resumes from its checkpoint."""
+def test_workers_choose_the_device_and_rejoin_on_it(processes: Processes, tmp_path: Path) -> None:
+    """The workers use default settings. One of them leaves and joins again."""
     server, reports_file = processes.server("--min-workers", "2"), tmp_path / "reports"
 
     def start(name: str) -> Process:
-        files = {option: str(tmp_path / f"{name}.{option}") for option in ("checkpoint", "save-model")}
-        flags = {"task": "tiny_task:Normalised", "name": name, **files}
+        flags = {"task": "tiny_task:Normalised", "name": name, "save-model": tmp_path / f"{name}.save-model"}
         arguments = [f"--{option}={value}" for option, value in flags.items()]
         return processes.loscar("join", server.address, *arguments, cwd=HARNESS, PRETEND_REPORTS=str(reports_file))
 
@@ -217,9 +216,9 @@ def test_workers_choose_the_device_and_resume_on_it(processes: Processes, tmp_pa
     first, second = start("first"), start("second")
     wait_for_rounds()
     first.signal(signal.SIGTERM)
-    assert first.wait() == 0, first.err
+    assert first.wait() == 128 + signal.SIGTERM, first.err
     first = start("first")
-    first.wait_for_output("first resumes from")
+    first.wait_for_output("first joined run")
     wait_for_rounds()
     server.end_run()
     assert [first.wait(), second.wait()] == [0, 0], first.err + second.err

@@ -79,13 +79,13 @@ def test_other_device_types_do_not_wait_either(kind: str, build: Build, tmp_path
     ("kind", "tests"),
     [  # DistributedDataParallel on CUDA needs a timer that only CUDA builds of PyTorch have.
         ("XPU", "integration/test_ranks.py -k two_groups -m slow"),
-        ("CUDA", "e2e/test_preempted.py -k preempted_worker_resumes"),
+        ("CUDA", "e2e/test_preempted.py"),
     ],
 )
 def test_complete_runs_use_the_device_with_synchronized_streams(
     kind: str, tests: str, build: Build, tmp_path: Path
 ) -> None:
-    """The runs cover process groups, and a worker that leaves and resumes."""
+    """The runs cover process groups, and a worker that leaves and joins again."""
     reports = run_with_device(build(kind), pytest_command(tests, tmp_path), tmp_path, 1e-5)
     assert "wait" in reports, "nothing has used the device"
     assert "unordered" not in reports

@@ -142,6 +142,10 @@ class Process:
     def signal(self, number: signal.Signals) -> None:
         self.popen.send_signal(number)
 
+    def signal_group(self, number: signal.Signals) -> None:
+        """Signal the command together with its script, as a terminal or the failure of a machine does."""
+        os.killpg(self.pid, number)
+
     def wait_for_output(self, text: str, deadline_s: float = DEADLINE_S) -> None:
         """Wait until `text` appears in the standard output or standard error of the process."""
 

@@ -276,7 +276,7 @@ def test_real_workers_lose_one_and_end_with_one_model(processes: Processes, tmp_
         flags = ("--name", f"w{i}", "--step-time", "10ms", "--threads", "1", "--save-model", str(tmp_path / f"{i}"))
         workers.append(processes.loscar("join", *arguments, *flags, cwd=HARNESS))
     wait_until(lambda: status_of(servers[0].address).round >= 5, "rounds advance")
-    workers[2].signal(signal.SIGKILL)
+    workers[2].signal_group(signal.SIGKILL)
     assert [worker.wait() for worker in workers[:2]] == [0, 0]
     assert (tmp_path / "0").read_bytes() == (tmp_path / "1").read_bytes()
     assert "MissingStateError" not in servers[0].err

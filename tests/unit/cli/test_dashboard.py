@@ -134,7 +134,7 @@ def test_dashboard_reports_worker_crash_and_closes_connections_on_shutdown(proce
         "the dashboard has taken another sample",
     )
     assert all(point[0] > state["sample"] for points in later["losses"].values() for point in points)
-    workers[1].signal(signal.SIGKILL)
+    workers[1].signal_group(signal.SIGKILL)
     state_after_crash = wait_until(
         lambda: s if (s := get_state(url, later["sample"]))["events"] else None, "the dashboard reports the departure"
     )

@@ -99,7 +99,7 @@ def _run_with_killed_worker(processes: Processes, out: Path) -> RunOutput:
         return bool(lines) and all(w["loss"] is not None for w in json.loads(lines[-1])["members"] or [{"loss": None}])
 
     wait_until(reported, "both workers have reported a loss")
-    [victim] = [p for p in descendants(process.pid) if p.cmdline()[-1].endswith("w1.toml")]
+    [victim] = [p for p in descendants(process.pid) if '"name": "w1"' in p.environ().get("LOSCAR_ATTACH", "")]
     victim.kill()
 
     def noticed() -> bool:
