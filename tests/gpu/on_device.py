@@ -182,6 +182,7 @@ def assert_no_waits(reports: Iterable[pretend.Report]) -> None:
     """Assert that no step and no message waited for a device, and that all streams were synchronized."""
     for kind, what, thread, where in reports:
         assert kind == "wait", f"unsynchronized streams: {what} in {where}"
+        where = where.rpartition("prepare_for_signal")[2]  # A signal ends the step in which its handler runs.
         assert "session.step" not in where, f"a step has waited {what} in {where}"
         assert "trainer.step" not in where, f"a step has waited {what} in {where}"
         assert thread != "loscar", f"the event loop has waited {what} in {where}"

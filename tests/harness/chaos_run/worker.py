@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from argparse import Namespace
+from argparse import ArgumentParser, Namespace
 from pathlib import Path
 
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
@@ -14,7 +14,7 @@ from loscar._join import internal_join_options
 from loscar.tasks import load_task
 from loscar_cli import log_format
 from loscar_cli.launch.processes import init_child_process
-from loscar_cli.options import read_dataclass_options
+from loscar_cli.options import add_dataclass_options, read_dataclass_options, to_arguments
 from loscar_cli.worker_options import TaskOptions, WorkerOptions
 from loscar_lab.train_task import join_run, make_trainer, train_step
 
@@ -25,12 +25,12 @@ def train(settings: Namespace) -> None:
     task = load_task(options.task)
     model = task.make_model(options.seed)
     task.make_optimizer(model)  # The first optimizer takes seconds, for which the run must not wait.
-    audit_log = AuditLog(Path(settings.folder), settings.name, model)
+    audit_log = AuditLog(settings.folder, settings.name, model)
     register_optimizer_step_pre_hook(audit_log.before_step)
     register_optimizer_step_post_hook(audit_log.after_step)
     with internal_join_options(observer=audit_log):
         network = loscar.NetworkOptions(**timeouts)
-        session = join_run(model, settings.server, name=settings.name, slot=settings.slot, network=network)
+        session = join_run(model, settings.server, name=settings.name, slot=int(settings.slot), network=network)
     with session:
         trainer = make_trainer(options, task, model, session)
         while not session.finished:
@@ -38,10 +38,19 @@ def train(settings: Namespace) -> None:
     audit_log.close(session)
 
 
-if __name__ == "__main__":
+def main() -> int:
+    parser = ArgumentParser(prog="python -m chaos_run.worker")
+    add_dataclass_options(parser, WorkerOptions)
+    add_dataclass_options(parser, TaskOptions)
+    parser.add_argument("--folder", type=Path, required=True)
     log_format.configure("info", "text")
     try:
-        train(Namespace(**init_child_process()))
+        train(parser.parse_args(to_arguments(init_child_process()) if "--config" in sys.argv else None))
     except loscar.LoscarError as error:
         log_format.report_error(error)
-        sys.exit(error.exit_code)
+        return error.exit_code
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
