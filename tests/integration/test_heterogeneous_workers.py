@@ -110,6 +110,8 @@ def test_heterogeneous_machines_end_with_the_same_model(processes: Processes) ->
             assert gate.wait(60)
         initial = {name: buffer.clone() for name, buffer in workers[0].model.named_buffers()}
         wait_until(lambda: workers[0].model.book.started and workers[1].model.book.started, "both workers train")
+        # If only one worker has a round, recovery waits for the start delay, and the spectral norms drift apart.
+        wait_until(lambda: status_of(server.address).round >= 2, "both workers have a round")
         server.popen.kill()
         server.wait()
         server = processes.server(*flags, listen=server.address)

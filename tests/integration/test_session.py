@@ -137,7 +137,9 @@ def join(server: Server, trainer: Trainer, name: str = "w", **options: Any) -> S
 
 def test_two_workers_end_with_the_same_model(processes: Processes) -> None:
     """The workers start with different models, and the run adopts one of them. Both end with the global model."""
-    server = processes.server("--density", "0.3", "--local-steps", "2", "--min-workers", "2", "--rounds", "6")
+    # The threads may take very unequal numbers of steps, and the divergence guard would defer the larger update.
+    flags = ("--density", "0.3", "--local-steps", "2", "--divergence-factor", "off")
+    server = processes.server(*flags, "--min-workers", "2", "--rounds", "6")
     trainers = [Trainer(0), Trainer(1)]
     rounds: list[list[RoundRecord]] = [[], []]
 
