@@ -239,8 +239,8 @@ class RejectedError(LoscarError):
     hint = "try again later; if the server is full, raise its --max-workers"
 
 
-class LeadPendingError(RejectedError):
-    """The worker that defines a new run has not joined it yet. The other workers keep trying."""
+class MainWorkerPendingError(RejectedError):
+    """The main worker has not joined a new run yet. The other workers keep trying."""
 
 
 class SupersededError(LoscarError):

@@ -334,7 +334,7 @@ class MicroBatchScheduler:
         assignment = MicroBatchAssignment(frontier, held, self.ledger, self.cells_per_step, largest_share)
         if (lead := self.lead) is worker:
             return assignment
-        return replace(assignment, lead_position=lead.report.position, has_lead_ended=lead.report.has_ended)
+        return replace(assignment, main_position=lead.report.position, has_main_ended=lead.report.has_ended)
 
     def _assign_free_ticks(self, requester: ScheduledWorker, now: float) -> int:
         """Assign the ticks that a loop reaches within the requester's lookahead, and return its next free tick."""

@@ -188,8 +188,8 @@ class MicroBatchAssignment:
         cells_per_step: Number of equal parts of a step that the server assigns separately.
         largest_share: The fraction of the recent assignments that went to the fastest worker.
         loss: The recent training loss of the other workers, if they report one.
-        lead_position: The position of the lead worker's loop, or None if this worker is the lead.
-        has_lead_ended: Whether that loop has ended, so that the run ends at its position.
+        main_position: The position of the lead worker's loop, or None if this worker is the lead.
+        has_main_ended: Whether that loop has ended, so that the run ends at its position.
         has_other_values: Whether this loop reads the run's sample indices, but always gets other values for them.
     """
 
@@ -199,8 +199,8 @@ class MicroBatchAssignment:
     cells_per_step: int = 1
     largest_share: float = 1.0
     loss: float | None = None
-    lead_position: int | None = None
-    has_lead_ended: bool = False
+    main_position: int | None = None
+    has_main_ended: bool = False
     has_other_values: bool = False
 
     def __post_init__(self) -> None:

@@ -64,6 +64,8 @@ class RunConfig:
         generation: Increases with each rollback or extension of the run. A state of an earlier generation never
             replaces one of a later generation, even if it has more rounds.
         generation_round: Round of the state from which this generation started.
+        main_worker: With `split_work`, the name of the worker whose loop, evaluations and files are the run's. It is
+            empty until a worker joins, unless the server's options name one.
     """
 
     density: float | None = option(
@@ -135,6 +137,7 @@ class RunConfig:
     start_id: int = 0
     generation: int = 0
     generation_round: int = 0
+    main_worker: str = ""
 
     def __post_init__(self) -> None:
         check_bounds(self)

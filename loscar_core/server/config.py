@@ -52,7 +52,9 @@ class ServerLimits:
     """
 
     min_workers: int | None = option(None, "number of workers that round 1 waits for", "N", minimum=1)
-    lead_worker: str | None = option(None, "the worker that defines the model, the settings and the end", "NAME")
+    main_worker: str | None = option(
+        None, "the worker whose loop, evaluations and files are the run's (default: the first to join)", "NAME"
+    )
     start_delay_s: float = option(5.0, "without --min-workers, start this long after the last join", "TIME", minimum=0)
     worker_timeout_s: float = option(15.0, "remove a worker that is silent for this long", "TIME", exclusive_minimum=0)
     round_timeout_s: float = option(
@@ -84,6 +86,8 @@ class ServerLimits:
 
     def __post_init__(self) -> None:
         check_bounds(self)
+        if self.main_worker == "":
+            raise ConfigError("--main-worker must not be empty")
         if self.min_workers is not None and self.min_workers > self.max_workers:
             raise ConfigError(
                 f"--min-workers must be at most --max-workers ({self.max_workers}), got {self.min_workers}"

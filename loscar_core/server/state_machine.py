@@ -14,8 +14,8 @@ from dataclasses import replace
 
 from loscar_core.data.micro_batch_schedule import MicroBatchScheduler
 from loscar_core.errors import (
-    LeadPendingError,
     LoscarError,
+    MainWorkerPendingError,
     MalformedMessageError,
     MissingStateError,
     ModelMismatchError,
@@ -87,15 +87,16 @@ class ServerStateMachine(ServerState):
         self.layout = saved.layout
         self.terms = TermTracker(saved.term)
         self.micro_batches = MicroBatchScheduler(
-            self.limits.heartbeat_s, saved.micro_batches, saved.account.loop, self.limits.lead_worker
+            self.limits.heartbeat_s, saved.micro_batches, saved.account.loop, self.limits.main_worker
         )
         self.accountant = Accountant(saved.account, splits_work=saved.config.split_work)
         self.enter_phase(ServerPhase.RECOVERING)
         self.handler = Recovery(self, is_recovering=True, checkpoint=saved)
-        self.config = replace(self.config, generation=saved.config.generation)
+        saved_config = self.with_named_main_worker(saved.config)
+        self.config = replace(self.config, generation=saved_config.generation, main_worker=saved_config.main_worker)
         self.ending = RunEndState.from_checkpoint(saved)
         if saved.finish_reason:
-            self.config = saved.config
+            self.config = saved_config
             self.handler.finish(saved.finish_reason)
 
     @property
@@ -387,6 +388,10 @@ class ServerStateMachine(ServerState):
                     "Machines that started before now share a seed, and draw the same batches unless the script seeds "
                     "its sampling with session.slot. To avoid that, start the run with --no-split-work"
                 )
+        if self.config.split_work and not self.config.main_worker:
+            # A worker that returns to a restarted server knows the run's main worker.
+            known = full_hello.config.main_worker if full_hello.config else ""
+            self.config = replace(self.config, main_worker=known or hello.name)
         if self.terms.on_hello(hello) and self.phase is ServerPhase.SYNCING and self.handler.aggregator is not None:
             self.terms.start_term(self.handler.aggregator.replica)
             for member in self.members.by_peer.values():
@@ -433,8 +438,10 @@ class ServerStateMachine(ServerState):
         if needs_state and not hello.layout.has_mixvr_state:
             raise MissingStateError("the run's method is mixvr, but the worker's model lacks its buffers")
         if self.layout is None:
-            if self.limits.lead_worker not in (None, hello.name) and not hello.has_model_state:
-                raise LeadPendingError(f"waiting until worker {self.limits.lead_worker} begins to train")
+            if self.limits.main_worker not in (None, hello.name) and not hello.has_model_state:
+                raise MainWorkerPendingError(
+                    f"waiting until the main worker, {self.limits.main_worker}, begins to train"
+                )
             size = hello.layout.num_parameters + hello.layout.buffer_size
             if size > self.limits.max_parameters:
                 raise RejectedError(

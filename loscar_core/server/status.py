@@ -246,7 +246,8 @@ class RunStatus:
     first_round: int = status_field(0, "First round that this server process committed; 0 if there is none yet.")
     digest: int = status_field(0, "Checksum of the global model.")
     min_workers: int | None = status_field(None, "Number of workers that round 1 waits for; null if not set.")
-    lead_worker: str = status_field("", "Name of the worker that defines the run; empty if not set.")
+    main_worker: str = status_field("", "Name of the main worker; empty if the run has none yet.")
+    reserved_name: str = status_field("", "The server's --main-worker, which `loscar join` takes only with --name.")
     heartbeat_s: float = status_field(2.0, "Seconds between two heartbeats of a worker.")
     protocol_version: int = status_field(0, "Protocol version of the server.")
     method: str = status_field("", "Name of the training method, without its options.")
@@ -337,7 +338,8 @@ def build_status(
         first_round=first_round,
         digest=replica.digest if replica else 0,
         min_workers=machine.limits.min_workers,
-        lead_worker=machine.limits.lead_worker or "",
+        main_worker=machine.config.main_worker,
+        reserved_name=machine.limits.main_worker or "",
         heartbeat_s=machine.limits.heartbeat_s,
         protocol_version=PROTOCOL_VERSION,
         method=policy.method,

@@ -22,8 +22,8 @@ import grpc
 from loscar_core.compression.packed import PackedCodec, load_kernels
 from loscar_core.errors import (
     ConnectError,
-    LeadPendingError,
     LoscarError,
+    MainWorkerPendingError,
     MalformedMessageError,
     MissingStateError,
     StopDeniedError,
@@ -271,7 +271,7 @@ class ParameterService:
             case fx.StreamRejected(peer, error):
                 stream = self.streams.by_peer.get(peer)
                 # A task's worker learns the run's method from MissingStateError, and joins again at once.
-                if stream is not None and not isinstance(error, MissingStateError | LeadPendingError):
+                if stream is not None and not isinstance(error, MissingStateError | MainWorkerPendingError):
                     self.admission.record_rejection(stream.caller.address, stream.name, error)
             case fx.RunStarted() | fx.MemberJoined():
                 self._load_kernels_if_worthwhile()

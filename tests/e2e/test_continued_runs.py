@@ -134,7 +134,7 @@ def test_mistyped_joiner_is_refused_although_it_is_ready_first(processes: Proces
     second.command = sys.executable, "-c", mistyped
     first.allow(0)
     second.start("join", first.launch())
-    second.process.wait_for_output("waiting until worker a begins to train", WAIT_S)
+    second.process.wait_for_output("waiting until the main worker, a, begins to train", WAIT_S)
     first.allow(STEPS - 1)
     assert second.process.wait(WAIT_S) == ConfigError.exit_code
     assert "lr is 2.0 instead of 0.02" in second.process.err

@@ -29,7 +29,7 @@ def test_two_machines_hold_rounds_at_the_pace_of_their_link() -> None:
 
 
 def test_worker_that_reports_before_the_lead_gets_no_work_until_its_settings_are_compared() -> None:
-    cluster = Cluster(2, RunConfig(steps=60), limits=ServerLimits(min_workers=2, lead_worker="w0"))
+    cluster = Cluster(2, RunConfig(steps=60), limits=ServerLimits(min_workers=2, main_worker="w0"))
     cluster.connect_all()
     cluster.drain()
     server = cluster.machine.handler.server

@@ -134,7 +134,7 @@ def _make_server_settings(args: Namespace, run_name: str, history: RunHistory) -
     run_dir = args.output.absolute() / run_name
     return {
         "min_workers": 1,
-        "lead_worker": options.reject_empty("--name", args.name) or socket.gethostname().partition(".")[0],
+        "main_worker": options.reject_empty("--name", args.name) or socket.gethostname().partition(".")[0],
         **({"advertise": host} if is_loopback(host) else {}),  # Otherwise the server would issue no join URL.
         **given,
         "listen": format_address(host, history.port),
@@ -178,7 +178,7 @@ async def _launch(args: Namespace, selected: SelectedRun, settings: dict[str, An
     local_url = f"@{args.output.absolute() / JoinUrlIssuer.LOCAL_URL_FILE}"
     script = ScriptOptions(
         command=args.command,
-        name=settings["lead_worker"],
+        name=settings["main_worker"],
         num_workers=options.read_workers(args),
         model_path=run_dir / "model.safetensors",
         log_dir=run_dir / "logs",

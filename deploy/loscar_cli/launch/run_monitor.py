@@ -52,7 +52,7 @@ class RunMonitor:
 
     def try_claim_name(self, name: str) -> bool:
         """Reserve a worker's name if it is free. The status lacks workers that another command is still starting."""
-        taken = {self.status.lead_worker, *(member.name for member in self.status.members)}
+        taken = {self.status.reserved_name, *(member.name for member in self.status.members)}
         return name not in taken and try_claim(Path(tempfile.gettempdir()), self._key + name)
 
     async def refresh(self) -> None:

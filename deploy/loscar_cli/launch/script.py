@@ -156,6 +156,8 @@ class ScriptWorkers:
         monitor.own_names = [worker.name for worker in self._workers]
         for worker in self._workers:
             monitor.try_claim_name(worker.name)
+            if monitor.status.config["split_work"] and monitor.status.main_worker not in ("", worker.name):
+                (worker.report_dir / script_report.NOT_MAIN_FILE).touch()
         first = self._workers[0]
         with warn_about_missing_hook(first.process.pid, first.joined_marker.exists) as lacks_hook:
             status = await self.wait()
@@ -248,7 +250,7 @@ class ScriptWorkers:
                 status = worker.read_exit_status()
                 first_failure = first_failure or status
                 if running and worker is self._workers[0] and not worker.joined_marker.exists():
-                    self.stop(signal.SIGTERM)  # The others would wait for their lead forever.
+                    self.stop(signal.SIGTERM)  # The others would wait for the main worker forever.
                 if status and worker is not self._workers[0] and self.stop_signal is None:
                     log.error("%s", worker.describe_exit())
         return first_failure

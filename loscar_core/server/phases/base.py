@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator
+from dataclasses import replace
 
 from loscar_core.backports import StrEnum
 from loscar_core.data.micro_batch_schedule import MicroBatchScheduler
@@ -96,8 +97,8 @@ class ServerState:
     handler: PhaseHandler
 
     def __init__(self, config: RunConfig, limits: ServerLimits, run_id: bytes, now: float) -> None:
-        self.config = config
         self.limits = limits
+        self.config = self.with_named_main_worker(config)
         self.run_id = run_id
         self.own_start_id = config.start_id
         self.phase = ServerPhase.WAITING
@@ -107,9 +108,13 @@ class ServerState:
         self.accountant = Accountant()
         self.members = MemberTable(limits, now)
         self.terms = TermTracker()
-        self.micro_batches = MicroBatchScheduler(limits.heartbeat_s, lead_name=limits.lead_worker)
+        self.micro_batches = MicroBatchScheduler(limits.heartbeat_s, lead_name=limits.main_worker)
         self.now = now
         self.effects: list[fx.ServerEffect] = []
+
+    def with_named_main_worker(self, config: RunConfig) -> RunConfig:
+        """Return `config` with the main worker that the options name. A host may be renamed before a run resumes."""
+        return replace(config, main_worker=self.limits.main_worker or config.main_worker)
 
     def enter_phase(self, phase: ServerPhase) -> None:
         """Switch to `phase`, which must be an allowed successor of the current phase."""

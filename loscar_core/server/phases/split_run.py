@@ -72,7 +72,7 @@ def on_micro_batch_report(server: ServerState, member: Member, report: MicroBatc
     worker = scheduler.workers[member.incarnation]
     reference = scheduler.reference
     if reference is None or (reference.disconnected_s is not None and not scheduler.ledger.done):
-        if server.members.names.by_name.get(server.limits.lead_worker or member.name) not in (None, member):
+        if server.members.names.by_name.get(server.limits.main_worker or member.name) not in (None, member):
             worker.is_excluded = True  # The lead reports next, and this worker may then be refused.
             return MicroBatchAssignment(report.position)
         reference = scheduler.reference = worker

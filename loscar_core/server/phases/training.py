@@ -86,6 +86,7 @@ class Training(PhaseHandler):
     ) -> None:
         super().__init__(server)
         run_config = server.config if config is None else config.with_server_overrides(server.config)
+        run_config = server.with_named_main_worker(run_config)
         replica.vector, replica.buffers = (np.require(v, requirements="W") for v in (replica.vector, replica.buffers))
         self.clock = RunClock(elapsed_s)
         if residual_lost_round is None:

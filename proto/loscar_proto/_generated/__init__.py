@@ -1,3 +1,3 @@
 """Generated from proto/loscar/v1/parameter_server.proto: `make proto`."""
 
-SHA256 = "1c65593560ab92e7618bf2e466ad2303ef3acb5a4c866fe74868d517808d482d"
+SHA256 = "666b462634e4b2270f2051633c487e2049f9456a5c60c2ff7cce86b04d0acb6a"

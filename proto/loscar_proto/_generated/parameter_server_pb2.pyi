@@ -226,7 +226,7 @@ class Shard(_message.Message):
     def __init__(self, index: _Optional[int] = ..., count: _Optional[int] = ...) -> None: ...
 
 class RunConfig(_message.Message):
-    __slots__ = ("seed", "density", "selection", "wire_dtype", "merge", "local_steps", "sync_interval_s", "overlap_steps", "rounds", "duration_s", "max_steps", "final_round", "method", "shard", "name", "aggregation", "generation", "generation_round", "split_work", "steps", "outer_step", "start_id")
+    __slots__ = ("seed", "density", "selection", "wire_dtype", "merge", "local_steps", "sync_interval_s", "overlap_steps", "rounds", "duration_s", "max_steps", "final_round", "method", "shard", "name", "aggregation", "generation", "generation_round", "split_work", "steps", "outer_step", "start_id", "main_worker")
     SEED_FIELD_NUMBER: _ClassVar[int]
     DENSITY_FIELD_NUMBER: _ClassVar[int]
     SELECTION_FIELD_NUMBER: _ClassVar[int]
@@ -249,6 +249,7 @@ class RunConfig(_message.Message):
     STEPS_FIELD_NUMBER: _ClassVar[int]
     OUTER_STEP_FIELD_NUMBER: _ClassVar[int]
     START_ID_FIELD_NUMBER: _ClassVar[int]
+    MAIN_WORKER_FIELD_NUMBER: _ClassVar[int]
     seed: int
     density: float
     selection: int
@@ -271,7 +272,8 @@ class RunConfig(_message.Message):
     steps: int
     outer_step: str
     start_id: int
-    def __init__(self, seed: _Optional[int] = ..., density: _Optional[float] = ..., selection: _Optional[int] = ..., wire_dtype: _Optional[str] = ..., merge: _Optional[str] = ..., local_steps: _Optional[int] = ..., sync_interval_s: _Optional[float] = ..., overlap_steps: _Optional[int] = ..., rounds: _Optional[int] = ..., duration_s: _Optional[float] = ..., max_steps: _Optional[int] = ..., final_round: _Optional[str] = ..., method: _Optional[str] = ..., shard: _Optional[_Union[Shard, _Mapping]] = ..., name: _Optional[str] = ..., aggregation: _Optional[str] = ..., generation: _Optional[int] = ..., generation_round: _Optional[int] = ..., split_work: bool = ..., steps: _Optional[int] = ..., outer_step: _Optional[str] = ..., start_id: _Optional[int] = ...) -> None: ...
+    main_worker: str
+    def __init__(self, seed: _Optional[int] = ..., density: _Optional[float] = ..., selection: _Optional[int] = ..., wire_dtype: _Optional[str] = ..., merge: _Optional[str] = ..., local_steps: _Optional[int] = ..., sync_interval_s: _Optional[float] = ..., overlap_steps: _Optional[int] = ..., rounds: _Optional[int] = ..., duration_s: _Optional[float] = ..., max_steps: _Optional[int] = ..., final_round: _Optional[str] = ..., method: _Optional[str] = ..., shard: _Optional[_Union[Shard, _Mapping]] = ..., name: _Optional[str] = ..., aggregation: _Optional[str] = ..., generation: _Optional[int] = ..., generation_round: _Optional[int] = ..., split_work: bool = ..., steps: _Optional[int] = ..., outer_step: _Optional[str] = ..., start_id: _Optional[int] = ..., main_worker: _Optional[str] = ...) -> None: ...
 
 class Hello(_message.Message):
     __slots__ = ("protocol_version", "run_id", "name", "incarnation", "slot", "layout", "vector_checksum", "term", "members", "position", "digest", "term_history", "recent_rounds", "any_run", "partial_snapshot", "shard", "config", "is_bandwidth_limited", "trains_all_batches")
@@ -512,15 +514,15 @@ class MicroBatchReport(_message.Message):
     def __init__(self, per_step: _Optional[int] = ..., total_steps: _Optional[int] = ..., takes_whole_steps: bool = ..., generation: _Optional[int] = ..., position: _Optional[int] = ..., frontier: _Optional[int] = ..., held: _Optional[_Iterable[int]] = ..., trained: _Optional[_Iterable[int]] = ..., ledger: _Optional[_Union[MicroBatchLedger, _Mapping]] = ..., compute_s: _Optional[float] = ..., skip_s: _Optional[float] = ..., lookahead_s: _Optional[float] = ..., steps: _Optional[_Iterable[_Union[StepFingerprint, _Mapping]]] = ..., settings: _Optional[_Iterable[_Union[ScriptSetting, _Mapping]]] = ..., is_interrupted: bool = ...) -> None: ...
 
 class MicroBatchAssignment(_message.Message):
-    __slots__ = ("frontier", "held", "ledger", "cells_per_step", "largest_share", "loss", "lead_position", "has_lead_ended", "has_other_values")
+    __slots__ = ("frontier", "held", "ledger", "cells_per_step", "largest_share", "loss", "main_position", "has_main_ended", "has_other_values")
     FRONTIER_FIELD_NUMBER: _ClassVar[int]
     HELD_FIELD_NUMBER: _ClassVar[int]
     LEDGER_FIELD_NUMBER: _ClassVar[int]
     CELLS_PER_STEP_FIELD_NUMBER: _ClassVar[int]
     LARGEST_SHARE_FIELD_NUMBER: _ClassVar[int]
     LOSS_FIELD_NUMBER: _ClassVar[int]
-    LEAD_POSITION_FIELD_NUMBER: _ClassVar[int]
-    HAS_LEAD_ENDED_FIELD_NUMBER: _ClassVar[int]
+    MAIN_POSITION_FIELD_NUMBER: _ClassVar[int]
+    HAS_MAIN_ENDED_FIELD_NUMBER: _ClassVar[int]
     HAS_OTHER_VALUES_FIELD_NUMBER: _ClassVar[int]
     frontier: int
     held: _containers.RepeatedScalarFieldContainer[int]
@@ -528,10 +530,10 @@ class MicroBatchAssignment(_message.Message):
     cells_per_step: int
     largest_share: float
     loss: float
-    lead_position: int
-    has_lead_ended: bool
+    main_position: int
+    has_main_ended: bool
     has_other_values: bool
-    def __init__(self, frontier: _Optional[int] = ..., held: _Optional[_Iterable[int]] = ..., ledger: _Optional[_Union[MicroBatchLedger, _Mapping]] = ..., cells_per_step: _Optional[int] = ..., largest_share: _Optional[float] = ..., loss: _Optional[float] = ..., lead_position: _Optional[int] = ..., has_lead_ended: bool = ..., has_other_values: bool = ...) -> None: ...
+    def __init__(self, frontier: _Optional[int] = ..., held: _Optional[_Iterable[int]] = ..., ledger: _Optional[_Union[MicroBatchLedger, _Mapping]] = ..., cells_per_step: _Optional[int] = ..., largest_share: _Optional[float] = ..., loss: _Optional[float] = ..., main_position: _Optional[int] = ..., has_main_ended: bool = ..., has_other_values: bool = ...) -> None: ...
 
 class Heartbeat(_message.Message):
     __slots__ = ("timestamp_ns", "round", "report", "micro_batches")

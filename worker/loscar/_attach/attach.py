@@ -28,6 +28,7 @@ from loscar._attach.batch_fingerprint import BatchFingerprinter
 from loscar._attach.local_state import find_saved_position
 from loscar._attach.loop import POSITION_KEY, Loop
 from loscar._attach.loop_gate import LoopFactory, LoopGate
+from loscar._attach.main_worker import record_role
 from loscar._attach.model_discovery import (
     find_model,
     has_stepped,
@@ -392,6 +393,7 @@ class AttachContext:
             self.session = join(self._servers, model, optimizer=optimizer, **options)
         finally:
             self.is_joining = False
+        record_role(is_main=self.session.status.is_main_worker)
         return self.session
 
 

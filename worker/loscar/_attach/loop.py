@@ -440,7 +440,7 @@ class ScriptLoop(Loop):
         self._may_have_ended = False
         splitter = self.splitter
         is_suspect = self._may_stop_by_mistake and not self._history.asks_if_catching_up
-        if is_suspect and splitter is not None and splitter.is_lead and self._step != splitter.expected_steps:
+        if is_suspect and splitter is not None and splitter.is_main and self._step != splitter.expected_steps:
             if self.is_behind:  # The server cannot judge a loop that ends exactly at the run's position.
                 raise behind_run_error(f"has ended at step {self._step}")
             log.warning(

@@ -29,10 +29,12 @@ import torch
 
 from loscar._attach.attach import AttachContext, RunFinishedExit, attached_blocks
 from loscar._attach.final_model import FinalModelWriter
+from loscar._attach.main_worker import record_role
 from loscar._attach.script_report import (
     ATTACH_ENV_VAR,
     INTERRUPT_RECEIPT_FILE,
     JOINED_FILE,
+    NOT_MAIN_FILE,
     PARENT_LOCK_FILE,
     SERVER_READY_FILE,
     FailureRecord,
@@ -76,6 +78,7 @@ class ScriptProcess:
         self._script_owns_session = False  # Whether the script has called `loscar.join`.
         self._json_formatter = self._configure_log()
         self._wait_for_server()
+        record_role(is_main=not (self._report_dir / NOT_MAIN_FILE).exists())
 
         self._outer_block = AttachContext(None, exit_on_finish=False, options={"name": self._name}, spans_process=True)
         self._block = self._outer_block.__enter__()  # The block that has the session.

@@ -21,6 +21,9 @@ STATE_DIR_ENV_VAR = "LOSCAR_STATE_DIR"
 PARENT_LOCK_FILE, SERVER_READY_FILE = "parent.lock", "ready"
 """The process that has started the command locks one while it lives, and creates the other once the server answers."""
 
+NOT_MAIN_FILE = "not-main"
+"""A file with which that process tells the command that the run has another main worker."""
+
 INTERRUPT_RECEIPT_FILE = "interrupted"
 """A file with which the command tells that process that it has received SIGINT."""
 

@@ -116,7 +116,7 @@ class TrainerIntegration:
         return self._training_session is not None and self._training_session.finished and not self._is_quiet(step)
 
     def _agree_on_stop(self, *, wants_to_stop: bool) -> bool:
-        return wants_to_stop if self._splitter is None else self._splitter.agree_on_stop(wants_to_stop=wants_to_stop)
+        return wants_to_stop and (self._splitter is None or self._splitter.is_main)
 
     def _load_global_model(self) -> bool:
         """Load the global model until its scope is closed, and return False if the local model stays instead."""

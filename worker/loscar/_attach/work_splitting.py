@@ -146,7 +146,6 @@ class WorkSplitter:
         self.local_state = LocalState(session)
         self._has_trained = False
         self._is_interrupted = False
-        self._is_awaited = False  # Whether the other workers wait to see if this loop continues.
         self._may_have_other_data = True
         self._session = session
         self._connection = servers.primary_connection
@@ -188,8 +187,8 @@ class WorkSplitter:
         return self._cursor.assignment.loss
 
     @property
-    def is_lead(self) -> bool:
-        return self._cursor.assignment.lead_position is None
+    def is_main(self) -> bool:
+        return self._sync.communicator.status.is_main_worker
 
     @property
     def has_peers(self) -> bool:
@@ -205,25 +204,19 @@ class WorkSplitter:
         assignment = self._cursor.assignment
         if self._has_trained:
             return False
-        if assignment.has_lead_ended:
-            return step * TICKS_PER_STEP < (assignment.lead_position or 0)
+        if assignment.has_main_ended:
+            return step * TICKS_PER_STEP < (assignment.main_position or 0)
         run_step = max(assignment.ledger.end // TICKS_PER_STEP, self._sync.communicator.status.global_steps)
         return step < run_step or (0 < step == run_step and not self._session.finished)
 
     @property
     def _is_at_end_of_run(self) -> bool:
         assignment = self._cursor.assignment
-        return assignment.has_lead_ended and self._step * TICKS_PER_STEP >= (assignment.lead_position or 0)
+        return assignment.has_main_ended and self._step * TICKS_PER_STEP >= (assignment.main_position or 0)
 
-    def _has_lead_passed(self) -> bool:
+    def _has_main_passed(self) -> bool:
         assignment = self._cursor.assignment
-        return not assignment.has_lead_ended and (assignment.lead_position or 0) > self._step * TICKS_PER_STEP
-
-    def agree_on_stop(self, *, wants_to_stop: bool) -> bool:
-        """Return whether the lead stops early after the current step. The other workers wait for its decision."""
-        self._is_awaited = True
-        self._poll_until(lambda: self.is_lead or self._cursor.assignment.has_lead_ended or self._has_lead_passed())
-        return wants_to_stop if self.is_lead else self._is_at_end_of_run
+        return not assignment.has_main_ended and (assignment.main_position or 0) > self._step * TICKS_PER_STEP
 
     def _poll_until(self, is_done: Callable[[], bool]) -> None:
         """Exchange reports with the server until `is_done`, unless it is unreachable or the run is ending."""
@@ -299,9 +292,6 @@ class WorkSplitter:
             self.owns_next_step = start == self._cursor.position and stop >= start + 2 * TICKS_PER_STEP
             buffers = self._session.internals.flat_model.buffers
             buffers.keeps_moving_averages = is_own or (stop > 0 and self._num_computed > 0)
-        if self._is_awaited:
-            self._is_awaited = False
-            self._connection.request_heartbeat()
         self._scaled_statistics.close()
         scale_running_statistics(self._norm_layers, round(stride), self._scaled_statistics)
         self._num_passes += 1
@@ -472,7 +462,7 @@ class WorkSplitter:
             self.local_state.save_optimizers(self._stats.script_steps[-1])
 
     def finish(self) -> None:
-        """Report that the script's loop has ended. Wait for the final model, or leave if the lead trains on."""
+        """Report that the script's loop has ended. Wait for the final model, or leave if the run goes on."""
         self._scaled_statistics.close()
         if self._session.finished or self._session.closed or self._stats.draining:
             return
@@ -487,8 +477,8 @@ class WorkSplitter:
             self._compute_timer.mean_s,
             self._skip_timer.mean_s,
         )
-        self._session.internals.should_stop_waiting = lambda: not self._is_interrupted and self._has_lead_passed()
-        if not self._session.finish() and self._has_lead_passed():
+        self._session.internals.should_stop_waiting = lambda: not self._is_interrupted and self._has_main_passed()
+        if not self._session.finish() and self._has_main_passed():
             log.warning("this script has ended at step %d, and the run continues on the other machines", self._step)
             self.on_interrupt()
             self._session.drain(DRAIN_TIMEOUT_S)

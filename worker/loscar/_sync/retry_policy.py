@@ -9,7 +9,14 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from loscar_core.errors import ConnectError, LeadPendingError, LoscarError, ProxyError, RejectedError, ServerLostError
+from loscar_core.errors import (
+    ConnectError,
+    LoscarError,
+    MainWorkerPendingError,
+    ProxyError,
+    RejectedError,
+    ServerLostError,
+)
 from loscar_proto.rpc.address import explain_unreachable
 from loscar_proto.rpc.stream_cuts import CutHistory, StreamCut
 
@@ -111,10 +118,10 @@ class RetryPolicy:
         Raises:
             LoscarError: If the timeout has expired.
         """
-        if isinstance(cause, LeadPendingError):  # The lead may prepare its data for hours.
-            if self._logged_error is not LeadPendingError:
+        if isinstance(cause, MainWorkerPendingError):  # Its data may take hours to prepare.
+            if self._logged_error is not MainWorkerPendingError:
                 log.info("%s", cause)
-            self._logged_error = LeadPendingError
+            self._logged_error = MainWorkerPendingError
             self.restart()
             return INITIAL_BACKOFF_S
         made_progress = self._record_progress(outcome)

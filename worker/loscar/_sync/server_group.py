@@ -44,7 +44,7 @@ JOIN_POLL_INTERVAL_S = 0.1
 WELCOME_POLL_INTERVAL_S = 0.02
 
 PER_SHARD_SETTINGS = frozenset(
-    ("seed", "shard", "rounds", "duration_s", "max_steps", "start_id", "generation", "generation_round")
+    ("seed", "shard", "rounds", "duration_s", "max_steps", "start_id", "generation", "generation_round", "main_worker")
 )
 """Settings that may differ between the servers of a run. Each server makes its own selections, and only the primary
 ends the run."""
@@ -107,6 +107,7 @@ class ServerGroup:
             seed=config.seed,
             method=communicator.method,
             splits_work=config.split_work,
+            is_main_worker=engine_status.is_main_worker,
             joined_at_start=self._joined_at_start,
             draining=stats.draining,
             in_final_round=self.in_final_round,

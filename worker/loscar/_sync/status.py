@@ -71,6 +71,11 @@ class EngineStatus(NamedTuple):
         return "" if self.config is None else self.config.name or self.run_id.hex()
 
     @property
+    def is_main_worker(self) -> bool:
+        """Whether this is the main worker of a run that splits work. In other runs, every worker counts as one."""
+        return self.config is None or not self.config.split_work or self.config.main_worker == self.name
+
+    @property
     def has_peers(self) -> bool:
         """Whether other workers take part in the run. A straggler's rounds have only one member."""
         return self.members > 1 or (self.plan is not None and self.plan.kind.is_async)
@@ -105,6 +110,7 @@ class SessionStatus:
         seed: The server's `--seed`.
         method: The training method that the server has chosen for the run.
         splits_work: Whether the server assigns micro-batches, because it has `--steps` or `--split-work`.
+        is_main_worker: False if the run splits work and another worker's evaluations, logs and files are the run's.
         joined_at_start: Whether this worker joined before the first round was committed.
         draining: Whether the worker has called `Session.finish` and waits for the end of the run.
         in_final_round: Whether the worker has sent its model for the run's final round and waits for the result.
@@ -144,6 +150,7 @@ class SessionStatus:
     seed: int
     method: Method
     splits_work: bool
+    is_main_worker: bool
     joined_at_start: bool
     draining: bool
     in_final_round: bool
