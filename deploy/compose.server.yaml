@@ -14,6 +14,8 @@ services:
       service: server
     environment:
       LOSCAR_ADVERTISE: ${LOSCAR_ADVERTISE:?set it to this machine's address, as the workers reach it}
+      # The LOSCAR_NAME of the machine that evaluates and saves. By default, that is the first to join.
+      LOSCAR_MAIN_WORKER: ${LOSCAR_MAIN_WORKER:-}
     ports:
       - "${LOSCAR_PUBLISH:-50051}:50051"
 

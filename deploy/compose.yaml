@@ -32,13 +32,13 @@ x-settings: &settings
   LOSCAR_SEED: ${LOSCAR_SEED:-}
   LOSCAR_LOG_FORMAT: ${LOSCAR_LOG_FORMAT:-text}
   LOSCAR_PROJECT_DIR: /project
+  LOSCAR_MAIN_WORKER: "*worker[-_]1"
   LOSCAR_IDLE_WHEN_FAILED: "yes"
 
 x-worker-settings: &worker-settings
   <<: *settings
   LOSCAR_JOIN: "@/project/.loscar/join-url"
   LOSCAR_SERVERS: server:50051
-  LOSCAR_MAIN_WORKER: "*worker[-_]1"
   LOSCAR_LINK: ${LOSCAR_LINK:-}
   LOSCAR_THREADS: ${LOSCAR_THREADS:-}
   LOSCAR_DEVICE: ${LOSCAR_DEVICE:-auto}

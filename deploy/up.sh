@@ -89,7 +89,7 @@ start_run() {
         export LOSCAR_RUN_NAME
     fi
     run_dir=$state_dir/${LOSCAR_RUN_NAME:-loscar}
-    rm -rf "$state_dir"/{failed,crashes} "$run_dir"/{files,done,environment,unseen}
+    rm -rf "$state_dir"/{failed,crashes} "$run_dir"/{files,done,environment,unseen,main-worker}
     [ -z "$has_server" ] || rm -f "$state_dir/join-url"
     quietly compose up --detach "${arguments[@]}"
     # The containers create this directory, because their user may be another one.
@@ -107,18 +107,33 @@ poll() {
         echo "The containers have stopped before the end of the run. To continue it, repeat the command." >&2
         exit 143
     fi
-    for container in $(containers 'server|shard|worker.*'); do
-        # The other workers have usually failed for the same reason.
-        ! docker exec "$container" test -e /tmp/failed 2>/dev/null || break
+    local container= survivor= other
+    for other in $(containers 'server|shard|worker.*'); do
+        if docker exec "$other" test -e /tmp/failed 2>/dev/null; then
+            container=${container:-$other} # The other workers have usually failed for the same reason.
+        elif containers 'worker.*' | grep -x "$other" >/dev/null; then
+            survivor=$other
+        fi
     done
+    container=${container:-$other}
+    # Before the training has begun, the others would wait for the failed worker forever.
+    if [[ -n $LOSCAR_COMMAND && -n $survivor ]] && ! is_finished && has_training_begun &&
+        containers 'worker.*' | grep -x "$container" >/dev/null; then
+        [ -n "$has_reported_failure" ] || echo "loscar: $container has failed, and the other workers train on." >&2
+        has_reported_failure=1
+        return 0
+    fi
     kill "$follower" 2>/dev/null && [ "$container" = "$followed" ] || docker logs --tail 20 "$container" >&2
     quietly compose stop
     echo "loscar: $container has failed, so all containers were stopped. Correct the cause and repeat the command." >&2
     exit "$(cat "$state_dir/failed")"
 }
 
+has_training_begun() { docker logs "$(containers server)" 2>&1 | grep -E '(started|resumed) training' >/dev/null; }
+
+# The scripts of the other workers finish in their own time.
 is_finished() {
-    [ -z "$has_workers" ] || { [ -z "$(containers 'worker.*')" ] && [ -e "$run_dir/done" ]; } || return
+    [ -z "$has_workers" ] || { [[ -n $LOSCAR_COMMAND || -z $(containers 'worker.*') ]] && [ -e "$run_dir/done" ]; } || return
     [ -z "$has_server" ] || { [ -e "$run_dir/summary.json" ] && [ -e "$run_dir/report.html" ]; }
 }
 

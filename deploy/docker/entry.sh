@@ -71,6 +71,18 @@ on_exit() {
     exit "$status"
 }
 
+configure_splitting() {
+    local main=${LOSCAR_MAIN_WORKER:-}
+    if [[ $main == *[*?[]* ]]; then # Only that worker knows which name its engine has given it.
+        wait_for_file "$run_dir/main-worker"
+        main=$(<"$run_dir/main-worker")
+        # Until that worker removes this file, `make up` continues the run even if its training has finished.
+        [ -e "$run_dir/done" ] || touch "$run_dir/script-pending"
+    fi
+    options+=(--split-work)
+    option --main-worker "$main"
+}
+
 configure_server() {
     option --listen 0.0.0.0:50051
     option --density "${LOSCAR_DENSITY:-}"
@@ -85,7 +97,7 @@ configure_server() {
     # The server prints its join URL, which is a secret, and logs everything else to standard error.
     [ -z "${LOSCAR_ADVERTISE:-}" ] || exec >/dev/null
     if [ -n "${LOSCAR_COMMAND:-}" ]; then
-        [[ $extra == *--no-split-work* ]] || options+=(--split-work)
+        [[ $extra == *--no-split-work* ]] || configure_splitting
         extra=${extra//--no-split-work/}
     fi
     if [[ ${LOSCAR_SHARD:-0/1} != 0/* ]]; then
@@ -248,6 +260,10 @@ if [ "$role" = server ]; then
     [ -z "$project" ] || configure_server
 else
     option --name "$name"
+    if [[ -n ${LOSCAR_COMMAND:-} && -n ${LOSCAR_MAIN_WORKER:-} ]] && is_main_worker; then
+        echo "$name" >"$run_dir/main-worker.part"
+        mv "$run_dir/main-worker.part" "$run_dir/main-worker"
+    fi
     option --connect-timeout "${LOSCAR_CONNECT_TIMEOUT:-}"
     # PyTorch would start a thread for every core of the host, whatever the container's CPU limit is.
     threads=${LOSCAR_THREADS:-$(awk -v cpus="${LOSCAR_CPUS:-0}" 'BEGIN { if (cpus > 0) print int(cpus + 0.999) }')}
@@ -257,9 +273,7 @@ else
     [ -z "$project" ] || activate_environment
     if [ -z "${LOSCAR_COMMAND:-}" ]; then
         configure_task
-    elif [ -e "$run_dir/summary.json" ]; then
-        [ -e "$run_dir/done" ] || ! is_main_worker ||
-            fail "the script did not reach its end after training. The final model is $run_dir/model.safetensors"
+    elif [ -e "$run_dir/summary.json" ] && { [ -e "$run_dir/done" ] || ! is_main_worker; }; then
         echo "Run ${run_dir##*/} has finished. Set LOSCAR_RUN_NAME to start another one."
         exit 0
     else
@@ -275,4 +289,7 @@ run "${loscar[@]}" "$role" "${options[@]}" $extra "$@" "${command[@]}" || {
     [ "$status$role" = 7join ] && [ -e "$run_dir/summary.json" ] && ! is_main_worker || exit "$status"
 }
 [ "${#command[@]}" = 0 ] || rm -rf "$run_dir/copies/$name"
-[ "$role" != join ] || [ -z "$project" ] || [ -n "$is_stopping" ] || ! is_main_worker || touch "$run_dir/done"
+if [[ $role == join && -n $project && -z $is_stopping ]] && is_main_worker; then
+    rm -f "$run_dir/script-pending"
+    touch "$run_dir/done"
+fi

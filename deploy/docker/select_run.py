@@ -14,6 +14,7 @@ invocation = Invocation.describe(os.environ["LOSCAR_COMMAND"].split(), settings)
 try:
     history = RunHistory(LAUNCH_DIR)
     selected = history.select(invocation, sys.argv[1] or None)
+    history.claim(selected.name)
 except ConfigError as error:
     sys.exit(f"loscar: {error}\n  {error.hint}".replace("--run-name", "LOSCAR_RUN_NAME"))
 history.record(selected.name, invocation)

@@ -6,6 +6,9 @@ time, so that no worker waits for the network.
 
 A tick is free if it is neither done nor held. The ticks of a worker that leaves become free again, and go to a worker
 whose loop has not passed them. A loop cannot go back, so the remaining ones are never trained.
+
+The main worker's loop sets the pace and the end. A loop that falls behind it, or falls silent, loses the ticks that
+another loop can still take. While the main worker evaluates, the others train on up to its next evaluation.
 """
 
 from __future__ import annotations
@@ -47,6 +50,15 @@ MAX_OLD_GAPS = 256
 MAX_HARMLESS_UNTRAINED_FRACTION = 0.02
 """Fraction of untrained micro-batches above which a run is incomplete. Every worker that leaves takes a few with it."""
 
+SLOW_PASS_FACTOR = 2.0
+"""A micro-batch may take this multiple of its usual time before its loop counts as delayed."""
+
+MAX_LAG_S = 1.0
+"""A loop that follows the main worker's by more than this and a slow micro-batch gets no work until it catches up."""
+
+HUNG_LOOP_S = 3600.0
+"""A loop that stands still for this long is not evaluating anymore, so the run goes on as if it had left."""
+
 MAX_COMPARED_STEPS = 1024
 FORGET_WORKER_AFTER_S = 600.0
 
@@ -59,6 +71,14 @@ class MicroBatchCounts(NamedTuple):
     @property
     def is_incomplete(self) -> bool:
         return self.never_trained > MAX_HARMLESS_UNTRAINED_FRACTION * self.trained
+
+
+class _Milestone(NamedTuple):
+    """The run's position at a server time, and the number of micro-batches that a worker had begun by then."""
+
+    position: int = 0
+    reached_s: float = 0.0
+    num_begun: float = 0.0
 
 
 @dataclass(slots=True)
@@ -76,6 +96,9 @@ class ScheduledWorker:
         are_settings_checked: Whether the settings have been compared with the run's.
         num_trained: Number of micro-batches that the worker has reported as trained.
         num_unsent: Estimated number of those that no round had collected when it lost its connection.
+        own_steps: Number of updates that its optimizer has applied, including those under a previous server.
+        milestone: A position of the run that the loop has yet to reach.
+        lag_s: Seconds by which the loop is known to follow the run, apart from computing its own micro-batches.
     """
 
     name: str
@@ -91,6 +114,28 @@ class ScheduledWorker:
     are_settings_checked: bool = False
     num_trained: int = 0
     num_unsent: int = 0
+    own_steps: int = 0
+    milestone: _Milestone = field(default_factory=_Milestone)
+    lag_s: float = 0.0
+
+    def is_running(self, now: float) -> bool:
+        """Return whether the loop is connected, and has neither ended nor hung."""
+        return self.disconnected_s is None and self.report.lookahead_s > 0 and now - self.advanced_s < HUNG_LOOP_S
+
+    def measure_lag(self, run_position: int, now: float) -> None:
+        """Update `lag_s` from the report just received."""
+        begun = subtract_ranges(self.report.held, [(self.report.position, MAX_TICK)])
+        num_begun = self.num_trained + self.count_micro_batches(total_length(begun))
+        position, reached_s, num_begun_before = self.milestone
+        delay_s = now - reached_s - (num_begun - num_begun_before) * self.report.compute_s
+        if self.report.position < min(position, run_position):
+            self.lag_s = max(self.lag_s, delay_s)
+        else:
+            self.lag_s = min(self.lag_s, delay_s) if self.report.position < run_position else 0.0
+            self.milestone = _Milestone(run_position, now, num_begun)
+
+    def compute_s_for(self, ticks: int) -> float:
+        return self.count_micro_batches(ticks) * self.report.compute_s
 
     def record_script(self, report: MicroBatchReport) -> None:
         self.settings = self.settings or {setting.name: setting for setting in report.settings}
@@ -133,6 +178,11 @@ class _Candidate:
         distance = self.worker.count_micro_batches(tick - report.position)
         return self.worker.reported_s + distance * report.skip_s + self.num_queued * extra_s
 
+    def would_be_overtaken(self, tick: int, horizon_s: float) -> bool:
+        """Return whether `tick` lies beyond this loop's next evaluation, which it does not reach by `horizon_s`."""
+        is_near = self.has_room and self.start_time_s(tick) <= horizon_s
+        return self.worker.report.position < self.worker.report.next_pause <= tick and not is_near
+
 
 def _next_boundary(tick: int, per_step: int) -> int:
     """Return the first tick after `tick` at which one of `per_step` equal parts of a step begins."""
@@ -148,12 +198,14 @@ class MicroBatchScheduler:
             and a worker that has been silent for twice as long receives no further ticks.
         ledger: The ledger from a checkpoint, if the run is resumed.
         script: The description of the script from that checkpoint.
-        lead_name: The worker that leads the run whenever it trains.
 
     Attributes:
         workers: The workers by incarnation, in the order of their first reports.
         reference: The loop with which the others are compared. Its worker may have left.
-        loop_end: The tick at which the lead's loop has ended, else that of a loop which it has not passed, or 0.
+        main: The latest process of the main worker, or None if none has reported to this server.
+        expected_steps: The known or estimated number of the script's steps, or 0.
+        ended_worker: The worker whose loop has ended the run's training, or None.
+        loop_ended_s: Server time at which that became known.
 
     Example:
         >>> scheduler = MicroBatchScheduler(heartbeat_s=2.0)
@@ -167,33 +219,72 @@ class MicroBatchScheduler:
         heartbeat_s: float,
         ledger: MicroBatchLedger = MicroBatchLedger(),
         script: MicroBatchReport | None = None,
-        lead_name: str | None = None,
     ) -> None:
         self.reference: ScheduledWorker | None = None
         if script is not None:
             self.reference = ScheduledWorker("", script, 0.0, 0.0, disconnected_s=0.0)
             self.reference.record_script(script)
-        self._lead_name = lead_name
-        self._ended_lead: ScheduledWorker | None = None
+        self.main: ScheduledWorker | None = None
+        self.expected_steps = 0
+        self.ended_worker: ScheduledWorker | None = None
+        self.loop_ended_s = math.inf
         self.ledger = ledger
         self.workers: dict[bytes, ScheduledWorker] = {}
         self._heartbeat_s = heartbeat_s
         self._adopted = replace(ledger, done=())  # The counts of previous servers.
         self._first_report_s = math.inf
         self._last_report = MicroBatchReport(per_step=1)
-        self.loop_end = 0
         self._frontier = 0  # This server has made or adopted no assignment from this tick on.
         self._reserved: list[TickRange] = []
         self._reserved_until_s = 0.0
         self._recent: deque[tuple[bytes, int]] = deque(maxlen=SHARE_WINDOW)  # The worker and size of each assignment.
 
     @property
-    def lead(self) -> ScheduledWorker:
-        """The worker whose loop ends the run: of those that train, the named one, or else the oldest."""
-        return self._ended_lead or max(
-            self.workers.values(),
-            key=lambda w: (w.disconnected_s is None, w.has_trained, w.name == self._lead_name),
-        )
+    def loop_end(self) -> int:
+        """The tick at which the run's training ends, or 0 while the script's loop goes on."""
+        return 0 if self.ended_worker is None else self.ended_worker.report.position
+
+    def _run_position(self, now: float) -> int:
+        """Return the position of the main worker's loop, or that of the furthest loop while the main one is away."""
+        if self.main is not None and self.main.has_trained and self.main.is_running(now):
+            return self.main.report.position
+        return max((w.report.position for w in self.workers.values() if w.disconnected_s is None), default=0)
+
+    def _find_ended_worker(self, now: float) -> ScheduledWorker | None:
+        """Return the main worker if its loop has ended, or in its absence a worker that has taken the last step."""
+        if self.main is not None and self.main.report.has_ended:
+            return self.main
+        ended = (worker for worker in self.workers.values() if worker.report.has_ended)
+        furthest = max(ended, key=lambda worker: worker.report.position, default=None)
+        if furthest is None:
+            return None
+        # A script may also end for a reason of its own machine, such as a time limit.
+        is_complete = 0 < self.expected_steps * TICKS_PER_STEP <= furthest.report.position
+
+        def may_go_further(worker: ScheduledWorker) -> bool:
+            if worker is self.main:
+                return worker.has_trained or not is_complete
+            is_relevant = self.expected_steps > 0 or (worker.has_trained and not self._is_lagging(worker))
+            return worker.report.position > furthest.report.position or (is_relevant and not is_complete)
+
+        return None if any(w.is_running(now) and may_go_further(w) for w in self.workers.values()) else furthest
+
+    def estimate_pass_s(self, worker: ScheduledWorker) -> float:
+        """Return the usual seconds of a worker's micro-batch. A new worker may not have measured them yet."""
+        return max(worker.report.compute_s, (self.main or worker).report.compute_s)
+
+    def estimate_saved_s(self, worker: ScheduledWorker) -> float:
+        """Return the seconds that the loop which has ended the run would have needed for a worker's micro-batches."""
+        assert self.ended_worker is not None
+        trained = max(worker.num_trained, worker.own_steps) * TICKS_PER_STEP // worker.report.per_step
+        held = total_length(subtract_ranges(worker.held, [(self.loop_end, MAX_TICK)]))
+        return self.ended_worker.compute_s_for(trained + held)
+
+    def _is_lagging(self, worker: ScheduledWorker) -> bool:
+        return worker is not self.main and worker.lag_s > MAX_LAG_S + SLOW_PASS_FACTOR * self.estimate_pass_s(worker)
+
+    def _is_silent(self, worker: ScheduledWorker, now: float) -> bool:
+        return now - worker.reported_s > 2 * self._heartbeat_s
 
     def drop(self, num_micro_batches: float) -> None:
         """Record that the updates of trained micro-batches did not reach the model."""
@@ -247,8 +338,17 @@ class MicroBatchScheduler:
                 ticks[incarnation] += size
         return {incarnation: size / ticks.total() for incarnation, size in ticks.items()}
 
-    def record(self, incarnation: bytes, name: str, report: MicroBatchReport, now: float) -> None:
-        """Record a worker's position and what it has trained."""
+    def record(
+        self,
+        incarnation: bytes,
+        name: str,
+        report: MicroBatchReport,
+        now: float,
+        *,
+        is_main: bool = False,
+        own_steps: int = 0,
+    ) -> None:
+        """Record a worker's position and what it has trained. `ScheduledWorker` describes `own_steps`."""
         worker = self.workers.get(incarnation)
         is_returning = worker is None or worker.disconnected_s is not None
         if worker is None:
@@ -263,7 +363,8 @@ class MicroBatchScheduler:
         worker.reported_s = now
         worker.disconnected_s = None
         worker.num_unsent = 0
-        worker.has_trained |= bool(report.trained)
+        worker.own_steps = own_steps
+        worker.has_trained |= bool(report.trained or own_steps)
         worker.record_script(report)
         if is_returning:
             self._adopt_assignments(worker, now)
@@ -272,13 +373,12 @@ class MicroBatchScheduler:
         worker.held = subtract_ranges(worker.held, passed)
         if not report.lookahead_s:
             worker.held = []
-        if report.has_ended:
-            self.loop_end = max(self.loop_end, report.position)
-        lead = self.lead
-        if lead.report.has_ended:
-            self._ended_lead, self.loop_end = lead, lead.report.position
-        elif lead.report.position > self.loop_end:
-            self.loop_end = 0
+        if is_main:
+            self.main = worker
+        worker.measure_lag(self._run_position(now), now)
+        if not self.loop_end:
+            self.ended_worker = self._find_ended_worker(now)
+            self.loop_ended_s = now
         for other in self.workers.values():
             other.held = subtract_ranges(other.held, self.ledger.done)
         positions = (w.report.position for w in self.workers.values() if w.has_trained and w.disconnected_s is None)
@@ -327,22 +427,30 @@ class MicroBatchScheduler:
     def assign(self, incarnation: bytes, now: float) -> MicroBatchAssignment:
         """Extend the schedule as far as a worker has asked in the report just recorded, and return its assignment."""
         worker = self.workers[incarnation]
+        if worker.report.lookahead_s and not (worker.is_excluded or self._is_lagging(worker)):
+            self._release_delayed_ticks(worker.report.position, now)
         frontier = self._assign_free_ticks(worker, now) if worker.report.lookahead_s else worker.report.position
         self._frontier = max(self._frontier, frontier)
         largest_share = max(self.shares().values(), default=1.0)
         held = tuple(worker.held[:MAX_REPORTED_RANGES])
         assignment = MicroBatchAssignment(frontier, held, self.ledger, self.cells_per_step, largest_share)
-        if (lead := self.lead) is worker:
-            return assignment
-        return replace(assignment, main_position=lead.report.position, has_main_ended=lead.report.has_ended)
+        return replace(assignment, run_position=self._run_position(now), loop_end=self.loop_end)
+
+    def _release_delayed_ticks(self, position: int, now: float) -> None:
+        """Free the ticks from `position` on that lagging or silent workers hold, before another loop skips them."""
+        for worker in self.workers.values():
+            if self._is_lagging(worker) or self._is_silent(worker, now):
+                worker.held = subtract_ranges(worker.held, [(max(position, worker.report.position), MAX_TICK)])
 
     def _assign_free_ticks(self, requester: ScheduledWorker, now: float) -> int:
         """Assign the ticks that a loop reaches within the requester's lookahead, and return its next free tick."""
         candidates = [
             _Candidate(key, w, w.count_micro_batches(total_length(subtract_ranges(w.held, [(0, w.report.position)]))))
             for key, w in self.workers.items()
-            if w.disconnected_s is None and w.report.lookahead_s and now - w.reported_s <= 2 * self._heartbeat_s
+            if w.disconnected_s is None and w.report.lookahead_s and not self._is_silent(w, now)
         ]
+        punctual = {c.incarnation for c in candidates if not self._is_lagging(c.worker)}
+        main = next((c for c in candidates if c.worker is self.main and c.worker.is_running(now)), None)
         cells_per_step = self.cells_per_step
         earliest = max(self.ledger.position, min(candidate.worker.report.position for candidate in candidates))
         unavailable = [*self.ledger.done, *(ticks for worker in self.workers.values() for ticks in worker.held)]
@@ -354,6 +462,10 @@ class MicroBatchScheduler:
                 stop = min(gap_stop, _next_boundary(start, cells_per_step))
                 able = [candidate for candidate in candidates if candidate.worker.report.position <= start]
                 able = [candidate for candidate in able if not candidate.worker.is_excluded] or able
+                able = [candidate for candidate in able if candidate.incarnation in punctual] or able
+                able = self._without_late_finishers(able, start, stop)
+                if main is not None and main.would_be_overtaken(start, horizon_s):
+                    able = [main]
                 chosen = _choose(able, start, stop, horizon_s)
                 if chosen is None and start == requester.report.position:
                     # Its loop waits at these ticks, so its queue of later ones would never get shorter.
@@ -366,6 +478,16 @@ class MicroBatchScheduler:
                     stop = requester.report.position
                 start = stop
         return MAX_TICK // 2
+
+    def _without_late_finishers(self, able: list[_Candidate], start: int, stop: int) -> list[_Candidate]:
+        """Leave out the slow workers that would still compute the ticks [start, stop) when the others have ended."""
+        num_left = (self.expected_steps * TICKS_PER_STEP - start) / (stop - start)
+        durations_s = [candidate.worker.compute_s_for(stop - start) for candidate in able]
+        if num_left <= 0 or min(durations_s, default=0.0) <= 0:
+            return able
+        left_s = num_left / sum(1 / duration_s for duration_s in durations_s)
+        limit_s = max(left_s / SLOW_PASS_FACTOR, SLOW_PASS_FACTOR * min(durations_s))
+        return [candidate for candidate, duration_s in zip(able, durations_s, strict=True) if duration_s <= limit_s]
 
     def _grant(self, candidate: _Candidate, start: int, stop: int) -> None:
         worker = candidate.worker
@@ -403,12 +525,12 @@ class MicroBatchScheduler:
         return released
 
     def has_work_left(self, worker: ScheduledWorker) -> bool:
-        """Return whether the run needs a worker's loop to continue, after another script's loop has ended."""
-        remaining = subtract_ranges(
-            [(max(self.ledger.position, worker.report.position), self.loop_end)], self.ledger.done
-        )
-        remaining += subtract_ranges(worker.held, [(self.loop_end, MAX_TICK)])
-        return worker.has_trained or bool(remaining) or not self.loop_end
+        """Return whether a worker holds a micro-batch before `loop_end`, or can still take one that is free."""
+        taken = [ticks for other in self.workers.values() for ticks in other.held]
+        ahead = [(max(self.ledger.position, worker.report.position), self.loop_end)]
+        can_take_more = worker.report.lookahead_s > 0 and worker.has_trained and not worker.is_excluded
+        free = subtract_ranges(ahead, [*self.ledger.done, *taken]) if can_take_more else []
+        return bool(free or subtract_ranges(worker.held, [(self.loop_end, MAX_TICK)]))
 
 
 def _choose(able: list[_Candidate], start: int, stop: int, horizon_s: float) -> _Candidate | None:

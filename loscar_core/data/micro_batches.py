@@ -35,6 +35,10 @@ STRIDE_WINDOW = 16
 """Number of recent and of upcoming assignments from which a worker estimates its share of the work."""
 
 
+NUM_COMPARED_PAUSES = 4
+MIN_STEPS_TO_UNKNOWN_PAUSE = 16
+
+
 def behind_run_error(action: str) -> ConfigError:
     """Return the error for a script that has acted on the evaluations of steps that it has skipped."""
     return ConfigError(
@@ -147,6 +151,7 @@ class MicroBatchReport:
         steps: The steps that have ended since the previous report.
         settings: The script's settings, until the first reply.
         is_interrupted: Whether the loop has ended through an error or a signal, and is sending its last updates.
+        next_pause: The tick at which the loop is expected to evaluate or save next, or 0 while it catches up.
     """
 
     per_step: int
@@ -164,6 +169,7 @@ class MicroBatchReport:
     steps: tuple[StepFingerprint, ...] = ()
     settings: tuple[ScriptSetting, ...] = ()
     is_interrupted: bool = False
+    next_pause: int = 0
 
     @property
     def has_ended(self) -> bool:
@@ -188,8 +194,8 @@ class MicroBatchAssignment:
         cells_per_step: Number of equal parts of a step that the server assigns separately.
         largest_share: The fraction of the recent assignments that went to the fastest worker.
         loss: The recent training loss of the other workers, if they report one.
-        main_position: The position of the lead worker's loop, or None if this worker is the lead.
-        has_main_ended: Whether that loop has ended, so that the run ends at its position.
+        run_position: The position of the main worker's loop, or in its absence that of the furthest loop.
+        loop_end: The tick at which the run's training ends, or 0 while the script's loop goes on.
         has_other_values: Whether this loop reads the run's sample indices, but always gets other values for them.
     """
 
@@ -199,8 +205,8 @@ class MicroBatchAssignment:
     cells_per_step: int = 1
     largest_share: float = 1.0
     loss: float | None = None
-    main_position: int | None = None
-    has_main_ended: bool = False
+    run_position: int = 0
+    loop_end: int = 0
     has_other_values: bool = False
 
     def __post_init__(self) -> None:
@@ -211,6 +217,38 @@ class MicroBatchAssignment:
     def fastest_stride(self) -> float:
         """Number of the script's steps that pass for each one in which the fastest worker has a micro-batch."""
         return max(1.0, 1 / (self.largest_share * self.cells_per_step))
+
+
+class PauseForecast:
+    """Predicts where a loop pauses next to evaluate or save its model, from where it has paused so far.
+
+    An evaluation must not see the training of later steps, so the other workers do not run far beyond that position.
+
+    Example:
+        >>> forecast = PauseForecast()
+        >>> forecast.record(50 * TICKS_PER_STEP)
+        >>> [forecast.next_after(step * TICKS_PER_STEP) // TICKS_PER_STEP for step in (50, 99, 100)]
+        [100, 100, 150]
+    """
+
+    def __init__(self) -> None:
+        self._last = 0
+        self._intervals: deque[int] = deque(maxlen=NUM_COMPARED_PAUSES)
+
+    def record(self, position: int) -> None:
+        """Record that the loop has paused at the tick `position`."""
+        if position > self._last:
+            self._intervals.append(position - self._last)
+            self._last = position
+
+    def next_after(self, position: int) -> int:
+        """Return the tick of the first pause after `position`. The loop may be pausing at `position` right now."""
+        interval = max(self._intervals, default=0)  # Shorter ones may be due to a busy machine.
+        distance = position - self._last
+        if distance < interval:
+            return self._last + interval
+        is_regular = distance == interval > 0
+        return position + (distance if is_regular else max(distance, MIN_STEPS_TO_UNKNOWN_PAUSE * TICKS_PER_STEP))
 
 
 class MicroBatchCursor:

@@ -48,8 +48,10 @@ class MissingFinalUpdateTracker:
 
     def _has_nothing_left(self, member: Member) -> bool:
         """Return whether a worker has been given no work for so long that regular rounds have taken all its steps."""
-        if not self._aggregator.policy.needs_every_update or not self._aggregator.is_idle(member):
+        if not self._aggregator.policy.needs_every_update:
             return False
+        if not self._aggregator.is_idle(member):
+            return member.incarnation in self._aggregator.abandoned and not member.stats.report.steps
         record = self._aggregator.weighting.work.records[member.name]
         return record.total_steps == record.max_steps
 
@@ -77,6 +79,8 @@ class MissingFinalUpdateTracker:
         }
 
     def _late_reason(self, member: Member) -> str:
+        if member.incarnation in self._aggregator.abandoned:
+            return "its script or its connection stood still at the end, and waiting would have prolonged the run"
         if self._aggregator.is_idle(member):
             return "it has taken no steps recently, so the final round did not wait for it"
         return f"its contribution did not arrive within --round-timeout ({self._aggregator.limits.round_timeout_s:g} s)"

@@ -86,9 +86,7 @@ class ServerStateMachine(ServerState):
         self.run_id = saved.run_id
         self.layout = saved.layout
         self.terms = TermTracker(saved.term)
-        self.micro_batches = MicroBatchScheduler(
-            self.limits.heartbeat_s, saved.micro_batches, saved.account.loop, self.limits.main_worker
-        )
+        self.micro_batches = MicroBatchScheduler(self.limits.heartbeat_s, saved.micro_batches, saved.account.loop)
         self.accountant = Accountant(saved.account, splits_work=saved.config.split_work)
         self.enter_phase(ServerPhase.RECOVERING)
         self.handler = Recovery(self, is_recovering=True, checkpoint=saved)
@@ -240,6 +238,8 @@ class ServerStateMachine(ServerState):
             self.dismiss(member, LeaveReason.LEASE_EXPIRED, f"no message for {self.limits.worker_timeout_s:g} s")
         self.handler.tick()
         self._advance()
+        if self.micro_batches.loop_end:
+            self._stop_if_trained()
         return self._flush()
 
     def next_wakeup(self) -> float | None:
@@ -329,7 +329,13 @@ class ServerStateMachine(ServerState):
         steps = self.run_steps
         reply = HeartbeatReply(heartbeat.timestamp_ns, num_pending, steps, run_round, assignment, is_discarded)
         self.send(member, reply)
-        if report.done and (reason := self.handler.find_reason_to_end()) is not None:
+        if self.micro_batches.loop_end:
+            self._advance()  # The report may have changed whom the end of the run waits for.
+        if report.done or self.micro_batches.loop_end:
+            self._stop_if_trained()
+
+    def _stop_if_trained(self) -> None:
+        if (reason := self.handler.find_reason_to_end()) is not None:
             self._stop(reason)
 
     def _on_stop_request(self, member: Member, request: StopRun) -> None:

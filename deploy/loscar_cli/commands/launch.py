@@ -17,7 +17,7 @@ from loscar_cli import options
 from loscar_cli.commands import silence_grpc_log
 from loscar_cli.extras import require_torch
 from loscar_cli.launch.local_server import LocalServer, find_free_port
-from loscar_cli.launch.run_history import Invocation, RunHistory, SelectedRun
+from loscar_cli.launch.run_history import SCRIPT_PENDING_FILE, VACANCY_FILE, Invocation, RunHistory, SelectedRun
 from loscar_cli.log_format import announce
 from loscar_cli.run_dir.writer import RunDirectory
 from loscar_cli.worker_options import WorkerOptions
@@ -103,6 +103,7 @@ def run(args: Namespace) -> int:
     run_options = {**options.explicit_options(RunConfig, args), "no_split_work": args.no_split_work}
     invocation = Invocation.describe(args.command, run_options)
     selected = history.select(invocation, args.run_name)
+    history.claim(selected.name)
     settings = _make_server_settings(args, selected.name, history)
     history.record(selected.name, invocation)
     run_dir = args.output / selected.name
@@ -174,12 +175,14 @@ async def _launch(args: Namespace, selected: SelectedRun, settings: dict[str, An
     from loscar_core.data.micro_batch_schedule import MicroBatchCounts
 
     run_dir = args.output / selected.name
+    pending = run_dir / SCRIPT_PENDING_FILE
     server = LocalServer(settings, run_dir / "logs" / "server.log")
     local_url = f"@{args.output.absolute() / JoinUrlIssuer.LOCAL_URL_FILE}"
     script = ScriptOptions(
         command=args.command,
         name=settings["main_worker"],
         num_workers=options.read_workers(args),
+        starts_only_first=RunDirectory.is_complete(run_dir),
         model_path=run_dir / "model.safetensors",
         log_dir=run_dir / "logs",
         log_level=args.log_level,
@@ -202,13 +205,26 @@ async def _launch(args: Namespace, selected: SelectedRun, settings: dict[str, An
                 if (run_seed := int(monitor.status.config["seed"])) != seed and seed is not None:
                     raise ConfigError(f"--seed must be {run_seed} to continue {selected.name}, got {seed}")
                 _announce_start(args, selected, addresses)
+                if monitor.status.config["split_work"]:
+                    pending.touch()
                 status = await workers.train(monitor)
+                if workers.has_first_succeeded or not monitor.status.config["split_work"]:
+                    pending.unlink(missing_ok=True)
                 if not (monitor.is_finished or workers.stop_signal):
-                    await _serve_other_workers(monitor, workers, supervision)
+                    if await _serve_other_workers(monitor, workers, supervision, run_dir / VACANCY_FILE):
+                        announce(f"Another `loscar launch` continues {selected.name}.")
+                        return status
         finally:
             await _stop_server(server, supervision)
+            (run_dir / VACANCY_FILE).unlink(missing_ok=True)
     if monitor.is_finished:
         announce(f"Report: {run_dir / 'report.html'}")
+        if pending.exists():
+            announce(
+                f"The script has not reached its end, but the final model is {run_dir / 'model.safetensors'}. The same "
+                f"command gives it to the script without training again; if you edit the script, add --run-name "
+                f"{selected.name}. To train again, choose a new --run-name."
+            )
         counts = monitor.status.micro_batches
         if not status and counts and MicroBatchCounts(**counts).is_incomplete:
             raise IncompleteRunError(f"the final model lacks {counts['never_trained']:,} micro-batches")
@@ -225,6 +241,9 @@ def _announce_start(args: Namespace, selected: SelectedRun, addresses: dict[str,
 
     if selected.note is not None:
         announce(selected.note)
+    if RunDirectory.is_complete(args.output / selected.name):
+        announce(f"Resuming {selected.name}, which is trained, so that the script can evaluate and save its model.")
+        return
     action = "Starting" if selected.is_new else "Resuming"
     announce(f"{action} {selected.name}. To add a machine that has the same script and data, run there:")
     shared = ["--extra-buffers", ",".join(args.extra_buffers)] if args.extra_buffers else []
@@ -234,8 +253,14 @@ def _announce_start(args: Namespace, selected: SelectedRun, addresses: dict[str,
     announce(f"Dashboard: {addresses['dashboard']}")
 
 
-async def _serve_other_workers(monitor: RunMonitor, workers: ScriptWorkers, supervision: asyncio.Task[None]) -> None:
-    """After this machine's command has failed, wait until the others have finished or left, or a signal arrives."""
+async def _serve_other_workers(
+    monitor: RunMonitor, workers: ScriptWorkers, supervision: asyncio.Task[None], vacancy: Path
+) -> bool:
+    """After this machine's command has failed, wait until the others have finished or left, or a signal arrives.
+
+    Returns:
+        Whether another `launch` has asked for the run meanwhile, by deleting the file `vacancy`.
+    """
 
     def has_other_workers() -> bool:
         last_departures = {left.name: left for left in monitor.status.departures}.values()
@@ -243,14 +268,18 @@ async def _serve_other_workers(monitor: RunMonitor, workers: ScriptWorkers, supe
         return not {*absent, *(member.name for member in monitor.status.members)} <= set(monitor.own_names)
 
     if not has_other_workers():
-        return
+        return False
+    vacancy.touch()
     announce(
         "The script has ended on this machine, and the other machines continue. To train here again, run "
-        "`loscar join -- COMMAND` in another terminal. Ctrl+C saves the run and pauses it."
+        "the same command in another terminal. Ctrl+C saves the run and pauses it."
     )
     while has_other_workers() and not (monitor.is_finished or workers.stop_signal or supervision.done()):
+        if not vacancy.exists():
+            return True
         await asyncio.wait([supervision], timeout=POLL_INTERVAL_S)
     await monitor.summarize()
+    return False
 
 
 async def _stop_server(server: LocalServer, supervision: asyncio.Task[None]) -> None:

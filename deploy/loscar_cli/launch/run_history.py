@@ -11,6 +11,7 @@ import json
 import re
 import shlex
 import shutil
+import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass
@@ -27,6 +28,14 @@ from loscar_proto.system.claims import try_claim
 
 SOURCE_SUFFIXES = frozenset({".py", ".sh", ".yaml", ".yml", ".toml", ".json"})
 """A change to such a file among the command's arguments begins a new run. Other files may be the script's output."""
+
+SCRIPT_PENDING_FILE = "script-pending"
+"""A run's directory has this file until the main worker's script has evaluated and saved the final model."""
+
+VACANCY_FILE = "main-worker-vacant"
+"""A run's directory has this file while `launch` only serves other machines. It ends when the file is deleted."""
+
+TAKEOVER_TIMEOUT_S, TAKEOVER_POLL_INTERVAL_S = 600.0, 0.1
 
 
 @dataclass(frozen=True)
@@ -74,22 +83,19 @@ class SelectedRun(NamedTuple):
 
 
 class RunHistory:
-    """The file `launch.json` in the directory of `loscar launch`. Only one process may open it at a time.
+    """The file `launch.json` in the directory of `loscar launch`. Only one process may change it at a time.
 
     Attributes:
         port: The port in the join URL, or None before the first run.
 
     Raises:
-        ConfigError: If the directory is in use or cannot be written, or the file is damaged.
+        ConfigError: If the directory cannot be written, or the file is damaged.
     """
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
         self._file = directory / "launch.json"
-        if not try_claim(directory, "launch"):
-            raise ConfigError(f"another `loscar launch` is running in {directory}").with_hint(
-                "add a worker to its run with `loscar join -- COMMAND`, or choose another directory with --output"
-            )
+        self._is_claimed = try_claim(directory, "launch")
         try:
             if directory == LAUNCH_DIR or not any(directory.glob("[!.]*")):
                 write_atomic(directory / ".gitignore", "*\n")  # The directory holds the server's private key.
@@ -132,7 +138,26 @@ class RunHistory:
         return name not in self._runs and not (self._directory / name).exists()
 
     def _is_unfinished(self, name: str) -> bool:
-        return (self._directory / name).is_dir() and not RunDirectory.is_complete(self._directory / name)
+        run_dir = self._directory / name
+        return (run_dir / SCRIPT_PENDING_FILE).exists() or (run_dir.is_dir() and not RunDirectory.is_complete(run_dir))
+
+    def claim(self, name: str) -> None:
+        """Reserve the directory for the run `name`. Take that run over from a `launch` whose script has failed.
+
+        Raises:
+            ConfigError: If another process keeps using the directory.
+        """
+        deadline_s = time.monotonic()
+        with suppress(FileNotFoundError):
+            (self._directory / name / VACANCY_FILE).unlink()
+            deadline_s += TAKEOVER_TIMEOUT_S  # The other process saves the run first.
+        while not self._is_claimed:
+            if time.monotonic() >= deadline_s:
+                raise ConfigError(f"another `loscar launch` is running in {self._directory}").with_hint(
+                    "add a worker to its run with `loscar join -- COMMAND`, or choose another directory with --output"
+                )
+            time.sleep(TAKEOVER_POLL_INTERVAL_S)
+            self._is_claimed = try_claim(self._directory, "launch")
 
     def record(self, name: str, invocation: Invocation) -> None:
         """Make `name` the latest run."""

@@ -61,6 +61,7 @@ class ScriptOptions:
         join: Keyword arguments of `loscar.join`.
         network: Keyword arguments of `NetworkOptions`.
         metrics: Host and port of the first worker's Prometheus metrics, or None. Further workers use the next ports.
+        starts_only_first: Whether the other workers are left out, because the run has nothing to train anymore.
         is_background: Whether the caller owns the terminal, its signals and the final model. All output then goes to
             NAME.log in `log_dir`.
     """
@@ -76,6 +77,7 @@ class ScriptOptions:
     network: Mapping[str, Any] = field(default_factory=dict)
     metrics: tuple[str, int] | None = None
     exit_on_finish: bool = False
+    starts_only_first: bool = False
     is_background: bool = False
 
 
@@ -119,7 +121,14 @@ class ScriptWorkers:
         self._options = options
         self._model_path = _resolve_model_path(options.model_path)
         self._environments = plan_worker_environments(options.command, options.num_workers)
+        if options.starts_only_first:
+            self._environments = self._environments[:1]
         self._workers: list[_Worker] = []
+
+    @property
+    def has_first_succeeded(self) -> bool:
+        """Whether the first worker has exited with the status 0. Read this after `wait`."""
+        return self._workers[0].read_exit_status() == 0
 
     @contextmanager
     def started(self, seed: int | None, monitor: RunMonitor | None = None) -> Iterator[None]:

@@ -244,6 +244,7 @@ class Member:
         is_contributing: Whether it has contributed since it joined or last missed a round. New rounds leave out the
             other members (R11).
         stop_acked: Whether it has requested the end of the run, or repeated such a request.
+        is_sending_final_update: Whether it has begun to contribute to a round that ends its training.
     """
 
     peer: int
@@ -257,6 +258,7 @@ class Member:
     straggler_aggregator: Aggregator | None = None
     is_contributing: bool = False
     stop_acked: bool = False
+    is_sending_final_update: bool = False
     name: str = field(init=False)
     incarnation: bytes = field(init=False)
     _logged: set[OneTimeWarning] = field(default_factory=set)

@@ -108,7 +108,7 @@ class ServerState:
         self.accountant = Accountant()
         self.members = MemberTable(limits, now)
         self.terms = TermTracker()
-        self.micro_batches = MicroBatchScheduler(limits.heartbeat_s, lead_name=limits.main_worker)
+        self.micro_batches = MicroBatchScheduler(limits.heartbeat_s)
         self.now = now
         self.effects: list[fx.ServerEffect] = []
 

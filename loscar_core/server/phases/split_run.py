@@ -1,6 +1,6 @@
-"""The server's part in a run that splits a script's work: it compares the loops, assigns their work, and ends the run.
+"""The server's part in a run that splits a script's work: it compares the loops, and assigns their work.
 
-The lead's loop is the reference for all others. Checkpoints describe it, so a restarted script is compared too.
+The main worker's loop is the reference for all others. Checkpoints describe it, so a restarted script is compared too.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from loscar_core.data.micro_batches import (
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.messages import LogMessage
 from loscar_core.server.membership.member import RECENT_LATENCY_SAMPLES, Member, OneTimeWarning
-from loscar_core.server.phases.base import ServerState
+from loscar_core.server.phases.base import ServerPhase, ServerState
 
 NUM_COMPARED_STEPS = 4
 """Loops differ if this many steps in a row do. A single step may differ by chance."""
@@ -29,15 +29,6 @@ MAX_SCHEDULE_LAG_STEPS, RATE_TOLERANCE = 8, 0.05
 """Some loops omit their scheduler's step after an overflow, which only the machine that computes the step notices."""
 
 MAX_REPORTED_DIFFERENCES = 8
-
-ALL_WORKERS_DONE, ALL_BATCHES_DONE = "all workers have finished training", "all micro-batches are trained"
-"""The stop reasons of a run that has ended with its script."""
-
-HUNG_STEP_FACTOR = 4.0
-"""A loop is not considered hung before it has stood still for this many times the duration of a computed step."""
-
-LONGER_SCRIPT_FACTOR = 30.0
-"""A script that trains on after another has stopped early gets this much more time, because it may be evaluating."""
 
 MIN_AVERAGES_PER_RUN = 8
 """With fewer averages of each weight, a second machine makes the model worse (docs/development/design.md)."""
@@ -59,6 +50,8 @@ def on_micro_batch_report(server: ServerState, member: Member, report: MicroBatc
             "back. Start the script again, from its first step or an earlier checkpoint, so that the undone steps are "
             "trained again"
         )
+    if server.phase is ServerPhase.FINISHED:  # Whatever the loop has trained since then is not in the model.
+        return MicroBatchAssignment(report.position, ledger=scheduler.ledger, loop_end=scheduler.loop_end)
     known = scheduler.workers.get(member.incarnation)
     num_trained = known.num_trained if known else 0
     run_position = min(scheduler.loop_end or scheduler.ledger.end, scheduler.ledger.end)
@@ -66,14 +59,18 @@ def on_micro_batch_report(server: ServerState, member: Member, report: MicroBatc
     has_trained = num_trained or report.trained or member.stats.report.steps
     if report.has_ended and report.position < run_position and not has_trained:
         raise behind_run_error(f"has ended at step {report.position // TICKS_PER_STEP}")
-    scheduler.record(member.incarnation, member.name, report, server.now)
+    is_main = member.name == server.config.main_worker
+    scheduler.expected_steps = server.total_steps or 0
+    scheduler.record(
+        member.incarnation, member.name, report, server.now, is_main=is_main, own_steps=member.stats.report.steps
+    )
     for name, count in scheduler.release_departed(server.now):
         server.log(f"reassigning the {count} micro-batches of worker {name} to the workers that have not passed them")
     worker = scheduler.workers[member.incarnation]
     reference = scheduler.reference
     if reference is None or (reference.disconnected_s is not None and not scheduler.ledger.done):
-        if server.members.names.by_name.get(server.limits.main_worker or member.name) not in (None, member):
-            worker.is_excluded = True  # The lead reports next, and this worker may then be refused.
+        if server.members.names.by_name.get(server.config.main_worker) not in (None, member):
+            worker.is_excluded = True  # The main worker reports next, and this worker may then be refused.
             return MicroBatchAssignment(report.position)
         reference = scheduler.reference = worker
     if not worker.are_settings_checked:
@@ -83,7 +80,7 @@ def on_micro_batch_report(server: ServerState, member: Member, report: MicroBatc
     has_other_values = reference is not worker and _compare_steps(server, member, worker, reference)
     if server.is_quarantined(member):
         scheduler.drop(worker.num_trained - num_trained)
-    if scheduler.lead is not worker:
+    if not is_main:
         _exclude_if_link_is_too_slow(server, member, worker)
     elif worker.has_trained and reference is not worker:
         # A script that has resumed from its own checkpoint cannot tell its initial settings.
@@ -229,27 +226,6 @@ def _has_other_rate(own: StepFingerprint, reference: ScheduledWorker) -> bool:
     margin = max(rates) - min(rates) + RATE_TOLERANCE * max(rates)
     are_known = own.learning_rate > 0 and max(rates) > 0
     return are_known and abs(own.learning_rate - reference.steps[own.step].learning_rate) > margin
-
-
-def find_reason_to_end(server: ServerState) -> str | None:
-    """Return why the run can end although some scripts have not ended, or None if it cannot."""
-    hung = []
-    for member in server.members.workers():
-        worker = server.micro_batches.workers.get(member.incarnation)
-        is_downloading = worker is None and not member.hello.has_model_state and server.micro_batches.loop_end > 0
-        has_no_work = is_downloading or (worker is not None and not server.micro_batches.has_work_left(worker))
-        if member.stats.report.done or has_no_work:
-            continue
-        if worker is None:
-            return None
-        step_s = worker.report.compute_s * worker.report.per_step
-        timeout_s = max(server.limits.round_timeout_s, HUNG_STEP_FACTOR * step_s)
-        if worker.report.position > server.micro_batches.loop_end:
-            timeout_s *= LONGER_SCRIPT_FACTOR
-        if server.now - worker.advanced_s < timeout_s:
-            return None
-        hung.append(f"the script of worker {member.name} has stood still for {server.now - worker.advanced_s:.0f} s")
-    return ", and ".join(hung) or ALL_BATCHES_DONE
 
 
 def report_counts(server: ServerState, complete_workers: set[bytes]) -> None:

@@ -29,7 +29,7 @@ from loscar_core.server import effects as fx
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
 from loscar_core.server.membership.member import Member, OneTimeWarning
 from loscar_core.server.missing_final_updates import MissingFinalUpdateTracker, describe_missing_final_update
-from loscar_core.server.phases import split_run
+from loscar_core.server.phases import split_run, split_run_end
 from loscar_core.server.phases.base import PhaseHandler, ServerPhase, ServerState
 from loscar_core.server.replication.catch_up import CatchUpSender
 from loscar_core.server.rounds.barrier import AggregateBuckets, NoWorkers, RestartRound, RoundBarrier, WaitForWorkers
@@ -111,6 +111,7 @@ class Training(PhaseHandler):
         self._traffic = TrafficEstimator()
         self._has_postponed_buckets = False
         self._has_reported_counts = False
+        self._end_deadlines: dict[bytes, float] = {}
 
         # The server changes last, so that an error above leaves it in a phase that fits its handler.
         # Members need a new welcome if the term or the configuration changes.
@@ -245,9 +246,15 @@ class Training(PhaseHandler):
         elif self.server.phase is ServerPhase.RUNNING:
             if self._has_training_worker():
                 self.clock.start(self.now)
+            self._abandon_late_workers()
             self._end_lone_pause_if_needed()
             self._advance_rounds()
             self.stragglers.end_overdue_stragglers(self.now)
+
+    def _abandon_late_workers(self) -> None:
+        """Stop waiting for the workers that have passed their deadline at the end of a run that splits work."""
+        self._end_deadlines = split_run_end.find_deadlines(self.server, self.aggregator)
+        self.aggregator.set_abandoned({worker for worker, due_s in self._end_deadlines.items() if due_s <= self.now})
 
     def _end_lone_pause_if_needed(self) -> None:
         """Ask a lone worker for its progress at once if another worker joins or becomes ready, or the run ends."""
@@ -596,11 +603,13 @@ class Training(PhaseHandler):
             self.server.broadcast(message)
 
     def find_reason_to_end(self) -> str | None:
-        if self.server.phase is not ServerPhase.RUNNING or self.aggregator.disconnected.reconnect_deadlines(self.now):
+        may_return = self.aggregator.disconnected.reconnect_deadlines(self.now).keys() - self.aggregator.abandoned
+        if self.server.phase is not ServerPhase.RUNNING or may_return or not self.members.by_peer:
             return None
         if all(member.stats.report.done for member in self.members.workers()):
-            return split_run.ALL_WORKERS_DONE
-        return split_run.find_reason_to_end(self.server) if self.server.config.split_work else None
+            return split_run_end.ALL_WORKERS_DONE
+        is_trained = split_run_end.are_last_batches_trained(self.server, self.aggregator)
+        return split_run_end.LOOP_HAS_ENDED if is_trained else None
 
     def finish(self, reason: str) -> None:
         self._end(reason)
@@ -639,6 +648,7 @@ class Training(PhaseHandler):
             yield barrier.hard_deadline_s
         else:
             yield barrier.next_deadline(self.now)
+        yield from (due_s for worker, due_s in self._end_deadlines.items() if worker not in self.aggregator.abandoned)
         yield self._promotion_time(barrier)
         yield from barrier.pending_workers.values()
         if self.server.ending.stop_reason is not None:

@@ -11,7 +11,7 @@ carries it out.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from operator import itemgetter
 
@@ -84,6 +84,7 @@ class RoundBarrier:
 
     Args:
         is_idle: Returns whether a member's contribution would have no weight.
+        abandoned: Incarnations of the workers for which the round does not wait. The caller may change the set.
     """
 
     def __init__(
@@ -94,6 +95,7 @@ class RoundBarrier:
         members: MemberTable,
         disconnected: DisconnectedWorkers,
         is_idle: Callable[[Member], bool],
+        abandoned: Collection[bytes] = (),
     ) -> None:
         self.timing = timing
         self._round = round_
@@ -101,6 +103,7 @@ class RoundBarrier:
         self._members = members
         self._disconnected = disconnected
         self._is_idle = is_idle
+        self._abandoned = abandoned
         self.pending_workers: Mapping[bytes, float] = {}  # Deadlines of the last decision, if it was `WaitForWorkers`.
         self.no_workers_since_s: float | None = None  # Start of the current series of `NoWorkers` decisions.
         self._final_bucket_s = -math.inf  # When a final round last received a bucket.
@@ -220,8 +223,8 @@ class RoundBarrier:
                 return
             self._awaited.pop()
 
-    def on_member_returned(self) -> None:
-        """Discard the cached timeouts, because a participant has become active again."""
+    def discard_timeouts(self) -> None:
+        """Discard the cached timeouts, because the round now waits for other participants."""
         self._timeouts = None
 
     # Steps of a decision
@@ -241,8 +244,10 @@ class RoundBarrier:
         members = self._members.workers()
         # These workers have nothing more to send, whether or not they are connected.
         done = {self._round.slots[slot] for slot in self._round.fully_contributed_slots()}
-        for member in filter(self._is_idle, members):
-            done |= {member.incarnation, *self._disconnected.matching_incarnations(member)}
+        done.update(self._abandoned)
+        for member in members:
+            if self._is_idle(member) or member.incarnation in self._abandoned:
+                done |= {member.incarnation, *self._disconnected.matching_incarnations(member)}
         deadlines = self._absent_worker_deadlines(done, now)
         if self._round.has_aggregated_buckets:
             # The round cannot restart anymore, so only its participants can still contribute.
@@ -303,6 +308,8 @@ class RoundBarrier:
 
     def _deadline_of(self, member: Member) -> float:
         """Return the server time after which buckets may close without `member`."""
+        if member.incarnation in self._abandoned:
+            return -math.inf
         if not self._is_final:
             return self.timing.pause_end_s + member.deadline_s(self._limits, self.timing.size_ratio)
         timeout_s = self._limits.round_timeout_s
@@ -314,7 +321,7 @@ class RoundBarrier:
     def _give_up_time(self, member: Member) -> float:
         """Return the server time after which a late member is no longer expected, unless it sends something."""
         deadline_s = self._deadline_of(member)
-        if self._is_final and self._is_idle(member):
+        if member.incarnation in self._abandoned or (self._is_final and self._is_idle(member)):
             return deadline_s
         return max(deadline_s, member.stats.last_contribution_s) + self._limits.round_timeout_s
 

@@ -92,6 +92,7 @@ class StragglerTable:
             for aggregator in working
             if (aggregator.member.is_contributing or aggregator.member.stats.rounds_contributed)
             and not aggregator.ended
+            and aggregator.member.incarnation not in self._sync.abandoned
         ]
 
     def end_overdue_stragglers(self, now: float) -> None:

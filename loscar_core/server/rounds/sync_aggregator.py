@@ -81,6 +81,7 @@ class SyncAggregator(Aggregator):
             stragglers' updates. None if the server has no such progress to keep.
         barrier: The waiting conditions of the open round; None if no round is open.
         disconnected: Workers that have dropped out of the rounds and may return.
+        abandoned: Incarnations of the workers for which the end of the run does not wait anymore.
         late_members: Active members whose contribution to the last committed round was incomplete.
         weighting: Chooses the weights of all contributions, including those of stragglers.
         straggler_buffers: The stragglers' latest buffers, which the final round averages with the others.
@@ -101,6 +102,7 @@ class SyncAggregator(Aggregator):
         self.residual_lost_round = residual_lost_round
         self.barrier: RoundBarrier | None = None
         self.disconnected = DisconnectedWorkers(limits.recovery_timeout_s)
+        self.abandoned: set[bytes] = set()
         self.late_members: list[Member] = []
         self.pace = Pace.TUNED
         needs_residual = residual is not None or config.wire_dtype is not WireDtype.FLOAT32
@@ -199,7 +201,9 @@ class SyncAggregator(Aggregator):
         first_opened_s = self.barrier.timing.first_opened_s if reopened and self.barrier is not None else now
         reference_bytes = min(self._recent_round_bytes, default=self.tuner.round_bytes)
         timing = RoundTiming(first_opened_s, self.pause_end_s, size_ratio=_round_bytes(plan) / reference_bytes)
-        self.barrier = RoundBarrier(accumulator, timing, self.limits, self.members, self.disconnected, self.is_idle)
+        self.barrier = RoundBarrier(
+            accumulator, timing, self.limits, self.members, self.disconnected, self.is_idle, self.abandoned
+        )
 
     def end(self) -> None:
         super().end()
@@ -288,6 +292,7 @@ class SyncAggregator(Aggregator):
         accumulator = aggregator.open_round
         if accumulator is None:
             raise RoundMismatchError(f"contribution to round {message.round} while none is open")
+        member.is_sending_final_update |= accumulator.plan.kind.ends_training
         if not self._is_participant(member):
             return False
         if message.bucket == 0:
@@ -331,7 +336,14 @@ class SyncAggregator(Aggregator):
         """Let the open round wait again for one of its participants that has reconnected and caught up."""
         if self.barrier is not None and self._is_participant(member):
             member.become_active()
-            self.barrier.on_member_returned()
+            self.barrier.discard_timeouts()
+
+    def set_abandoned(self, incarnations: set[bytes]) -> None:
+        """Choose the workers for which no round waits. Their updates are still included if they arrive in time."""
+        if incarnations != self.abandoned and self.barrier is not None:
+            self.barrier.discard_timeouts()
+        self.abandoned.clear()  # The barrier shares this set.
+        self.abandoned |= incarnations
 
     def on_member_left(self, member: Member, now: float, *, permanently: bool) -> None:
         """Expect a departed worker back unless it has left permanently."""

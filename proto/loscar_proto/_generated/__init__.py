@@ -1,3 +1,3 @@
 """Generated from proto/loscar/v1/parameter_server.proto: `make proto`."""
 
-SHA256 = "666b462634e4b2270f2051633c487e2049f9456a5c60c2ff7cce86b04d0acb6a"
+SHA256 = "a0cb14dd173ccce574221875f1895c92dd840d747bb82ffb47cb203716162d77"

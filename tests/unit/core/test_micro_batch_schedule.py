@@ -99,7 +99,7 @@ def simulate(*workers: SimulatedWorker, restart_s: float = math.inf, seed: int =
         elif kind == "loop":
             heapq.heappush(events, (now + worker.advance(now), next(order), kind, index, None))
         else:
-            scheduler.record(key, str(index), worker.report(), now)
+            scheduler.record(key, str(index), worker.report(), now, is_main=index == 0)
             scheduler.release_departed(now)
             reply = scheduler.assign(key, now)
             if generator.random() > 0.2:

@@ -300,7 +300,7 @@ class AttachContext:
             return
         elif session.status.splits_work:
             self._gate.history.on_training_end = self._release_model
-            self._gate.start(session, optimizer, None if session.finished else make_loop)
+            self._gate.start(session, optimizer, make_loop)
         else:
             self._close_gate()  # Training runs without any patches until the run has finished.
 

@@ -287,7 +287,7 @@ class Loop:
             return
         if self.splitter is not None:
             self.splitter.finish()
-        if self._num_steps_after_end:
+        if self._num_steps_after_end and self._session.status.is_main_worker:
             log.warning("the run ended before this script, which skipped its last %d steps", self._num_steps_after_end)
         self.has_ended = True
         self.is_skipping = self._session.internals.step_counter.is_step_skipped = False

@@ -110,7 +110,10 @@ class LoopGate:
         """
         self._session = session
         self._patches.thread_id = threading.get_ident()
-        if session.finished:
+        splits_work = session.status.splits_work
+        if splits_work and session.finished:
+            log.warning("the run has already finished, so the script skips its training and gets the final model")
+        elif session.finished:
             log.info(
                 "the run has finished, so the script's remaining training steps are skipped; "
                 "`loscar join --exit-on-finish` would end the script now, without its own evaluation and saving"
@@ -125,7 +128,7 @@ class LoopGate:
         history = self.history
         self._step_depth = _module_depth(call_site())
         history.backward_sites[:] = [site for site in history.backward_sites if _module_depth(site) <= self._step_depth]
-        make_loop = make_loop or (AskingLoop if history.num_questions and not session.finished else ReplayedLoop)
+        make_loop = make_loop or (AskingLoop if history.num_questions and splits_work else ReplayedLoop)
         self.loop = make_loop(session, optimizer, self._patches, history)
         self._patch_step(optimizer)
         self._patches.before_step(self._patch_step)

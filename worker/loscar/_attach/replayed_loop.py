@@ -43,7 +43,7 @@ class ReplayedLoop(ScriptLoop):
 
     def __init__(self, session: Session, optimizer: Optimizer, patches: Patches, history: ScriptHistory) -> None:
         super().__init__(session, optimizer, patches, history)
-        if not session.finished:
+        if session.status.splits_work:
             self._start_at_saved_position().slow_skip_remedy = ASK_REMEDY
         self._parameters = list(session.internals.flat_model.parameters)
         self._training_sites: set[CallSite] = set()

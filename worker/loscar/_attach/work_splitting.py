@@ -7,6 +7,7 @@ reports with the heartbeats and stores the server's assignments.
 from __future__ import annotations
 
 import logging
+import math
 import time
 from collections import deque
 from collections.abc import Callable
@@ -31,6 +32,7 @@ from loscar_core.data.micro_batches import (
     MAX_REPORTED_STEPS,
     TICKS_PER_STEP,
     MicroBatchReport,
+    PauseForecast,
     ScriptSetting,
     StepFingerprint,
 )
@@ -65,7 +67,10 @@ A late joiner uses the same time. With a shorter lookahead than the others, it w
 TIMED_PASSES, TIMING_PERIOD_PASSES = 8, 61
 """A host runs ahead of its GPU. To measure it, the worker waits for it during this share of its computed passes."""
 
-POLL_INTERVAL_S = 0.1
+MIN_PAUSE_S, MIN_PAUSE_PASSES = 0.25, 3
+"""A loop that needs this time plus that of so many micro-batches between two steps has evaluated or saved."""
+
+REQUEST_INTERVAL_S = 0.025
 OUTAGE_WARNING_S = 5.0
 
 EFFICIENCY_CHECK_PASSES = 20
@@ -170,6 +175,8 @@ class WorkSplitter:
         self._skip_timer = _PassTimer()
         self._running_timer: _PassTimer | None = None
         self._pass_started_s = 0.0
+        self._pauses = PauseForecast()
+        self._next_pause = 0  # As last reported.
         self._is_synchronous = all(storage.is_cpu for storage in session.internals.flat_model.storages)
         self._min_lookahead_s = MIN_LOOKAHEAD_S
         self._num_passes = 0
@@ -204,29 +211,36 @@ class WorkSplitter:
         assignment = self._cursor.assignment
         if self._has_trained:
             return False
-        if assignment.has_main_ended:
-            return step * TICKS_PER_STEP < (assignment.main_position or 0)
+        if assignment.loop_end:
+            return step * TICKS_PER_STEP < assignment.loop_end
         run_step = max(assignment.ledger.end // TICKS_PER_STEP, self._sync.communicator.status.global_steps)
         return step < run_step or (0 < step == run_step and not self._session.finished)
 
     @property
     def _is_at_end_of_run(self) -> bool:
-        assignment = self._cursor.assignment
-        return assignment.has_main_ended and self._step * TICKS_PER_STEP >= (assignment.main_position or 0)
+        return 0 < self._cursor.assignment.loop_end <= self._step * TICKS_PER_STEP
 
-    def _has_main_passed(self) -> bool:
+    def _has_run_passed(self) -> bool:
         assignment = self._cursor.assignment
-        return not assignment.has_main_ended and (assignment.main_position or 0) > self._step * TICKS_PER_STEP
+        return not (self.is_main or assignment.loop_end) and assignment.run_position > self._step * TICKS_PER_STEP
+
+    @property
+    def _is_run_ending(self) -> bool:
+        plan = self._sync.communicator.status.plan
+        return plan is not None and plan.kind.ends_training
+
+    def pause(self) -> None:
+        """Announce an evaluation or a checkpoint, during which the other workers train on up to the next one."""
+        with self._mailbox.condition:
+            self._pauses.record(self._cursor.position)
+        self._connection.request_heartbeat()
 
     def _poll_until(self, is_done: Callable[[], bool]) -> None:
         """Exchange reports with the server until `is_done`, unless it is unreachable or the run is ending."""
         started_s = time.perf_counter()
-        while not is_done() and self._connection.connected:
-            plan = self._sync.communicator.status.plan
-            if plan is not None and plan.kind.ends_training:
-                break
+        while not is_done() and self._connection.connected and not self._is_run_ending:
             self._request_more()
-            time.sleep(POLL_INTERVAL_S / 5)
+            time.sleep(REQUEST_INTERVAL_S)
         self._stats.record_wait(time.perf_counter() - started_s)
         self._sync.mailbox.raise_if_failed()
 
@@ -267,6 +281,10 @@ class WorkSplitter:
         is_timed = self._is_synchronous or self._num_computed % TIMING_PERIOD_PASSES < TIMED_PASSES
         self._wait_for_device(is_needed=is_timed)
         self._stop_timer()
+        usual_s = MIN_PAUSE_S + MIN_PAUSE_PASSES * self._compute_timer.mean_s
+        if not batch.index and self._pass_started_s and self._busy_s() - self._pass_started_s > usual_s:
+            with self._mailbox.condition:
+                self._pauses.record(self._cursor.position)
         if not batch.index and self._is_at_end_of_run:
             self.finish()
             return 0.0
@@ -292,6 +310,9 @@ class WorkSplitter:
             self.owns_next_step = start == self._cursor.position and stop >= start + 2 * TICKS_PER_STEP
             buffers = self._session.internals.flat_model.buffers
             buffers.keeps_moving_averages = is_own or (stop > 0 and self._num_computed > 0)
+        if self.is_main and 0 < self._next_pause <= self._cursor.position:
+            self._next_pause = 0
+            self._connection.request_heartbeat()  # The other workers may be waiting here.
         self._scaled_statistics.close()
         scale_running_statistics(self._norm_layers, round(stride), self._scaled_statistics)
         self._num_passes += 1
@@ -369,27 +390,31 @@ class WorkSplitter:
     def _wait_for_assignment(self, batch: MicroBatch) -> bool:
         """Return whether a micro-batch is this worker's. This waits only if the server has not said so yet."""
         started_s = time.perf_counter()
+        requested_s = -math.inf
         has_waited = has_warned = False
         # All micro-batches of such a step follow its first one.
         index = self._per_step if self.takes_whole_steps and batch.index else batch.index
         while (is_own := self._cursor.is_own(batch.step, index, self._per_step)) is None:
             self._sync.mailbox.raise_if_failed()
-            if self._sync.communicator.status.run_finished or self._session.closed or self._stats.draining:
+            if self._is_run_ending or self._session.closed or self._stats.draining:
                 return False
             is_outage = not self._connection.connected and time.perf_counter() > started_s + OUTAGE_WARNING_S
             if is_outage and not has_warned:
                 has_warned = True
                 log.warning("training pauses until the server is reachable and assigns further micro-batches")
-            self._request_more()
+            # The server assigns nothing while this loop is too far ahead of the main worker's.
+            if not self._mailbox.awaits_micro_batches and time.perf_counter() >= requested_s + REQUEST_INTERVAL_S:
+                requested_s = time.perf_counter()
+                self._request_more()
             has_waited = True
-            self._mailbox.condition.wait(POLL_INTERVAL_S)
+            self._mailbox.condition.wait(REQUEST_INTERVAL_S)
         queued = total_length(self._cursor.upcoming) * self._per_step / TICKS_PER_STEP
         if 2 * queued * self._compute_timer.mean_s < self._lookahead_s and 2 * queued < MAX_HELD_MICRO_BATCHES:
             self._request_more()
         if has_waited:
-            waited_s = time.perf_counter() - started_s
-            self._stats.record_wait(waited_s)
-            self._min_lookahead_s = min(max(self._min_lookahead_s, 4 * waited_s), MAX_REGULAR_LOOKAHEAD_S)
+            self._stats.record_wait(time.perf_counter() - started_s)
+            reply_s = time.perf_counter() - max(started_s, requested_s)
+            self._min_lookahead_s = min(max(self._min_lookahead_s, 4 * reply_s), MAX_REGULAR_LOOKAHEAD_S)
         return is_own
 
     def _request_more(self) -> None:
@@ -410,6 +435,7 @@ class WorkSplitter:
     def _make_report(self) -> MicroBatchReport:
         steps = tuple(self._ended_steps)
         self._ended_steps.clear()
+        self._next_pause = self._pauses.next_after(self._cursor.position) if self._has_trained else 0
         return replace(
             self._cursor.make_report(self._per_step),
             total_steps=self.total_steps,
@@ -419,6 +445,7 @@ class WorkSplitter:
             skip_s=self._skip_timer.mean_s,
             lookahead_s=0.0 if self._stats.draining or self._is_interrupted else self._lookahead_s,
             is_interrupted=self._is_interrupted,
+            next_pause=self._next_pause,
             steps=steps,
             settings=self._settings if self._mailbox.needs_settings else (),
         )
@@ -439,8 +466,7 @@ class WorkSplitter:
             if applies:  # This replaces the entry of a step that a gradient scaler has omitted.
                 self._stats.script_steps[self._stats.steps :] = [self._step]
             self._mailbox.make_micro_batch_report = self._make_report
-        plan = self._sync.communicator.status.plan
-        if plan is not None and plan.kind.ends_training:
+        if self._is_run_ending:
             self._connection.request_heartbeat()  # The server is about to log the final counts.
 
     def scale_step(self, optimizer: Optimizer, undo: ExitStack) -> None:
@@ -477,8 +503,8 @@ class WorkSplitter:
             self._compute_timer.mean_s,
             self._skip_timer.mean_s,
         )
-        self._session.internals.should_stop_waiting = lambda: not self._is_interrupted and self._has_main_passed()
-        if not self._session.finish() and self._has_main_passed():
+        self._session.internals.should_stop_waiting = lambda: not self._is_interrupted and self._has_run_passed()
+        if not self._session.finish() and self._has_run_passed():
             log.warning("this script has ended at step %d, and the run continues on the other machines", self._step)
             self.on_interrupt()
             self._session.drain(DRAIN_TIMEOUT_S)
