@@ -19,12 +19,14 @@ class MissingFinalUpdateTracker:
         self._aggregator = aggregator
         self._contributors: set[bytes] | None = None  # Workers in every final round that this server has committed.
         self.complete_stragglers: set[bytes] = set()  # Whose last asynchronous update was applied in full.
+        self._abandoned: set[bytes] = set()
         self._disconnected: dict[bytes, str] = {}
 
     def on_final_round(self, final_round: RoundAccumulator) -> None:
         """Record the contributors of a committed final round."""
         included = {final_round.slots[slot] for slot in final_round.fully_contributed_slots()}
         self._contributors = included if self._contributors is None else self._contributors & included
+        self._abandoned |= self._aggregator.abandoned
         self._disconnected |= self._aggregator.disconnected.names_by_worker()
 
     def on_run_finished(self) -> dict[str, str]:
@@ -48,12 +50,7 @@ class MissingFinalUpdateTracker:
 
     def _has_nothing_left(self, member: Member) -> bool:
         """Return whether a worker has been given no work for so long that regular rounds have taken all its steps."""
-        if not self._aggregator.policy.needs_every_update:
-            return False
-        if not self._aggregator.is_idle(member):
-            return member.incarnation in self._aggregator.abandoned and not member.stats.report.steps
-        record = self._aggregator.weighting.work.records[member.name]
-        return record.total_steps == record.max_steps
+        return self._aggregator.policy.needs_every_update and self._aggregator.has_sent_all_steps(member)
 
     def missed_final_round(self, member: Member) -> bool:
         """Return whether a worker that joins the finished run had trained in it without contributing to its end."""
@@ -79,7 +76,7 @@ class MissingFinalUpdateTracker:
         }
 
     def _late_reason(self, member: Member) -> str:
-        if member.incarnation in self._aggregator.abandoned:
+        if member.incarnation in self._abandoned:
             return "its script or its connection stood still at the end, and waiting would have prolonged the run"
         if self._aggregator.is_idle(member):
             return "it has taken no steps recently, so the final round did not wait for it"

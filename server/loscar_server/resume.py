@@ -62,7 +62,8 @@ def load_start_state(store: CheckpointStore | None, options: ServerOptions) -> t
     if restarted is not None:
         saved = restarted
     elif saved.finish_reason:
-        log.warning(
+        log.log(
+            logging.INFO if options.limits.main_worker else logging.WARNING,  # That worker returns for the model.
             "the run finished at round %d after %.0f s and %d steps (%s), so this server only serves its model. "
             "To continue it, raise %s; to start a new run from it, use --init-from",
             saved.replica.position.round,

@@ -94,10 +94,10 @@ def start_slowly(machine: Machine, *options: str) -> Process:
     return launch
 
 
-def start_pair(desktop: Machine, old_pc: Machine) -> tuple[Process, Process]:
+def start_pair(desktop: Machine, old_pc: Machine, *options: str) -> tuple[Process, Process]:
     desktop.slow.touch()
     old_pc.slow.touch()
-    launch = desktop.launch()
+    launch = desktop.launch(*options)
     join = old_pc.join(launch)
     desktop.wait_for_passes(launch, 10)
     old_pc.wait_for_passes(join, 10)
@@ -221,6 +221,51 @@ def test_other_machine_finishes_the_run_after_the_first_script_has_failed(deskto
     assert re.search(r"^Finished|The model lacks \d of 600 ", launch.err, re.MULTILINE)
     saved = load_file(desktop.directory / ".loscar/run-1/model.safetensors")
     torch.testing.assert_close(saved, dict(old_pc.result()["model"]), rtol=0, atol=0)
+
+    (desktop.directory / "fail").unlink()
+    expect_success(desktop.launch())
+    assert len(desktop.result()["computed"]) < 10
+    assert_same_model(desktop.result(), old_pc.result())
+    desktop.launch().wait_for_output("Starting run-2", WAIT_S)
+
+
+@pytest.mark.slow
+def test_same_command_takes_over_the_run_while_the_other_machine_trains(desktop: Machine, old_pc: Machine) -> None:
+    launch, join = start_pair(desktop, old_pc)
+    (desktop.directory / "fail").touch()
+    launch.wait_for_output("the other machines continue", WAIT_S)
+    (desktop.directory / "fail").unlink()
+    assert desktop.launch(command=(*COMMAND, "other")).wait(WAIT_S) == ConfigError.exit_code
+    again = desktop.launch("--recovery-timeout", "1h")
+    assert launch.wait(WAIT_S) == 1
+    desktop.wait_for_passes(again, 10)
+    desktop.slow.unlink()
+    old_pc.slow.unlink()
+    expect_success(again, join)
+    assert_same_model(desktop.result(), old_pc.result())
+    assert (desktop.result()["is_main"], old_pc.result()["is_main"]) == (True, False)
+
+
+@pytest.mark.slow
+@pytest.mark.ci
+def test_launch_ends_while_the_loop_of_another_machine_stands_still(desktop: Machine, old_pc: Machine) -> None:
+    launch, join = start_pair(desktop, old_pc, "--round-timeout", "1h")
+    (old_pc.directory / "evaluating").touch()
+    desktop.slow.unlink()
+    expect_success(launch)
+    (old_pc.directory / "evaluating").unlink()
+    expect_success(join)
+    assert_same_model(desktop.result(), old_pc.result())
+
+
+@pytest.mark.slow
+def test_slow_copy_of_the_script_neither_delays_launch_nor_replaces_its_files(desktop: Machine) -> None:
+    script = desktop.directory / "train.py"
+    script.write_text(
+        script.read_text().replace("optimizer.zero_grad()", "optimizer.zero_grad(); time.sleep(not is_main)")
+    )
+    expect_success(desktop.launch("--workers", "2", "--min-workers", "2"))
+    assert desktop.result()["is_main"]
 
 
 @pytest.mark.slow

@@ -2,7 +2,7 @@
 
 Usage: launch_script.py STEPS. The script writes `result-GPU.pt`, where GPU is the value of CUDA_VISIBLE_DEVICES. While
 a file named `slow` exists, a micro-batch takes longer, so that a test can act during the run. A file named `fail` makes
-the script raise an exception.
+the script raise an exception, and one named `evaluating` holds its loop.
 """
 
 import os
@@ -15,9 +15,12 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
+import loscar
+
 ACCUMULATION = 2
 SLOW_PASS_S = 0.2
 
+is_main = loscar.is_main_worker()
 computed: list[int] = []
 
 
@@ -36,6 +39,8 @@ inputs = torch.randn(int(sys.argv[1]), ACCUMULATION, 16, 8)
 for step, micro_batches in enumerate(inputs):  # noqa: B007
     if Path("fail").exists():
         raise RuntimeError("the script has a bug")
+    while Path("evaluating").exists():
+        time.sleep(0.05)
     for x in micro_batches:
         loss = (model(x)[:, 0] - x[:, :4].sum(dim=1)).square().mean()
         (loss / ACCUMULATION).backward()
@@ -45,4 +50,4 @@ for step, micro_batches in enumerate(inputs):  # noqa: B007
 test_x = inputs[0, 0]
 test_loss = (model(test_x)[:, 0] - test_x[:, :4].sum(dim=1)).square().mean().item()
 result = {"model": model.state_dict(), "computed": computed, "draws": repr(draws), "test_loss": test_loss}
-torch.save(result, f"result-{os.environ.get('CUDA_VISIBLE_DEVICES', '')}.pt")
+torch.save(result | {"is_main": is_main}, f"result-{os.environ.get('CUDA_VISIBLE_DEVICES', '')}.pt")

@@ -146,7 +146,7 @@ class _Schedule:
         limits = ServerLimits(
             min_workers=n,
             worker_timeout_s=30.0 if chaos.jumps else 1e6,
-            heartbeat_s=1.0,
+            heartbeat_s=10.0 if chaos.script_steps else 1.0,  # A worker that misses two heartbeats loses its work.
             round_timeout_s=2.0 if chaos.deadlines else 1e6,
             recovery_timeout_s=100.0,
             start_delay_s=1.0,

@@ -7,8 +7,7 @@ from dataclasses import replace
 from loscar_core.data.micro_batches import MicroBatchCursor, MicroBatchReport
 
 PER_STEP = 2
-COMPUTE_S = 0.3
-LOOKAHEAD_S = 2.0
+LOOKAHEAD_PASSES = 6.5
 
 
 class SplitLoop:
@@ -16,11 +15,14 @@ class SplitLoop:
 
     Attributes:
         trained: Numbers of the micro-batches that this loop's optimizer steps have trained.
+        compute_s: The duration of a micro-batch that the loop reports. The default is so long that no worker is ever
+            too late for the end of the run, however the events are ordered.
     """
 
     def __init__(self, total_steps: int) -> None:
         self.cursor = MicroBatchCursor()
         self.trained: list[int] = []
+        self.compute_s = 300.0
         self._total_steps = total_steps
         self._next = 0
         self._computed: list[int] = []
@@ -51,6 +53,6 @@ class SplitLoop:
         return replace(
             self.cursor.make_report(PER_STEP),
             total_steps=self._total_steps,
-            compute_s=COMPUTE_S,
-            lookahead_s=0.0 if self.has_ended else LOOKAHEAD_S,
+            compute_s=self.compute_s,
+            lookahead_s=0.0 if self.has_ended else LOOKAHEAD_PASSES * self.compute_s,
         )

@@ -28,15 +28,15 @@ def test_two_machines_hold_rounds_at_the_pace_of_their_link() -> None:
     assert count_stragglers("none", "rtt=100ms,rate=1mbit") == 0
 
 
-def test_worker_that_reports_before_the_lead_gets_no_work_until_its_settings_are_compared() -> None:
+def test_worker_that_reports_before_the_main_one_gets_no_work_until_its_settings_are_compared() -> None:
     cluster = Cluster(2, RunConfig(steps=60), limits=ServerLimits(min_workers=2, main_worker="w0"))
     cluster.connect_all()
     cluster.drain()
     server = cluster.machine.handler.server
-    lead, joiner = (server.members.names.by_name[name] for name in ("w0", "w1"))
+    main, joiner = (server.members.names.by_name[name] for name in ("w0", "w1"))
     report = MicroBatchReport(per_step=1, compute_s=1.0, lookahead_s=4.0)
     on_micro_batch_report(server, joiner, report)
-    assert on_micro_batch_report(server, lead, report).held == ((0, 5 * TICKS_PER_STEP),)
+    assert on_micro_batch_report(server, main, report).held == ((0, 5 * TICKS_PER_STEP),)
     assert on_micro_batch_report(server, joiner, report).held
 
 

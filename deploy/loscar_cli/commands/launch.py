@@ -210,10 +210,10 @@ async def _launch(args: Namespace, selected: SelectedRun, settings: dict[str, An
                 status = await workers.train(monitor)
                 if workers.has_first_succeeded or not monitor.status.config["split_work"]:
                     pending.unlink(missing_ok=True)
-                if not (monitor.is_finished or workers.stop_signal):
-                    if await _serve_other_workers(monitor, workers, supervision, run_dir / VACANCY_FILE):
-                        announce(f"Another `loscar launch` continues {selected.name}.")
-                        return status
+                goes_on = not (monitor.is_finished or workers.stop_signal)
+                if goes_on and await _serve_other_workers(monitor, workers, supervision, run_dir / VACANCY_FILE):
+                    announce(f"Another `loscar launch` continues {selected.name}.")
+                    return status
         finally:
             await _stop_server(server, supervision)
             (run_dir / VACANCY_FILE).unlink(missing_ok=True)
@@ -241,13 +241,15 @@ def _announce_start(args: Namespace, selected: SelectedRun, addresses: dict[str,
 
     if selected.note is not None:
         announce(selected.note)
+    join = ["loscar", "join"]
     if RunDirectory.is_complete(args.output / selected.name):
-        announce(f"Resuming {selected.name}, which is trained, so that the script can evaluate and save its model.")
-        return
-    action = "Starting" if selected.is_new else "Resuming"
-    announce(f"{action} {selected.name}. To add a machine that has the same script and data, run there:")
+        announce(f"Resuming {selected.name}, which is trained. To give its model to another machine's script too, run:")
+        join += ["--run-name", selected.name]
+    else:
+        action = "Starting" if selected.is_new else "Resuming"
+        announce(f"{action} {selected.name}. To add a machine that has the same script and data, run there:")
     shared = ["--extra-buffers", ",".join(args.extra_buffers)] if args.extra_buffers else []
-    announce(f"    {shlex.join(['loscar', 'join', addresses['join'], *shared, '--', *args.command])}")
+    announce(f"    {shlex.join([*join, addresses['join'], *shared, '--', *args.command])}")
     if (note := format_private_address_note(addresses["join"])) is not None:
         announce(note)
     announce(f"Dashboard: {addresses['dashboard']}")

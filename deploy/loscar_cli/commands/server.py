@@ -107,7 +107,7 @@ def run(args: Namespace) -> int:
 
         run_writer = None
         if args.resume and args.output is not None and RunDirectory.is_complete(args.output):
-            log.warning("--output %s already contains a finished run; nothing more is written there", args.output)
+            log.info("--output %s already contains a finished run; nothing more is written there", args.output)
         elif args.output is not None:
             run_writer = ServerRunWriter(args)
 

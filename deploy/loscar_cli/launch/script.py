@@ -260,6 +260,9 @@ class ScriptWorkers:
                 first_failure = first_failure or status
                 if running and worker is self._workers[0] and not worker.joined_marker.exists():
                     self.stop(signal.SIGTERM)  # The others would wait for the main worker forever.
+                if worker is self._workers[0] and not status:
+                    for other in running:
+                        (other.report_dir / script_report.FIRST_EXITED_FILE).touch()
                 if status and worker is not self._workers[0] and self.stop_signal is None:
                     log.error("%s", worker.describe_exit())
         return first_failure

@@ -47,7 +47,9 @@ def _find_deadline(
 ) -> float:
     scheduler, limits = server.micro_batches, server.limits
     is_done = member is not None and member.stats.report.done
-    has_sent_all = not worker.has_trained or (member is not None and not is_done and aggregator.is_idle(member))
+    has_sent_all = not worker.has_trained or (
+        member is not None and not is_done and aggregator.has_sent_all_steps(member)
+    )
     if has_sent_all and not scheduler.has_work_left(worker):
         return -math.inf
     run_s = server.handler.elapsed_s(server.now) - (server.now - scheduler.loop_ended_s)

@@ -310,9 +310,11 @@ class SyncAggregator(Aggregator):
                 is_straggler=member.straggler_aggregator is not None,
                 was_deferred=self.weighting.guard.verdict(member.name) is Verdict.DEFER,
             )
-            if accumulator.plan.kind.is_regular:
-                fraction = accumulator.plan.count / self.replica.vector.size
-                self.weighting.work.records[member.name].sweeps_since_step += fraction
+            record = self.weighting.work.records[member.name]
+            # During a long step or an evaluation, a worker contributes without having read its model.
+            is_current = bool(message.values or message.run_steps) and message.total_steps == record.max_steps
+            if accumulator.plan.kind.is_regular and is_current:
+                record.sweeps_since_step += accumulator.plan.count / self.replica.vector.size
         if not accumulator.add(member.slot, message):
             return False
         member.stats.last_transfer_s = now
@@ -342,8 +344,9 @@ class SyncAggregator(Aggregator):
         """Choose the workers for which no round waits. Their updates are still included if they arrive in time."""
         if incarnations != self.abandoned and self.barrier is not None:
             self.barrier.discard_timeouts()
-        self.abandoned.clear()  # The barrier shares this set.
-        self.abandoned |= incarnations
+        if self.accepts_async_updates:  # Otherwise the round has already closed buckets without them.
+            self.abandoned.clear()
+        self.abandoned.update(incarnations)  # The barrier shares this set.
 
     def on_member_left(self, member: Member, now: float, *, permanently: bool) -> None:
         """Expect a departed worker back unless it has left permanently."""
@@ -396,6 +399,13 @@ class SyncAggregator(Aggregator):
         # On a slow link, a worker needs much longer than the window to deliver its last steps.
         is_sending = member.straggler_aggregator is not None or member.stats.last_transfer_s > self.opened_s
         return not is_sending or work.records[member.name].update_steps == 0
+
+    def has_sent_all_steps(self, member: Member) -> bool:
+        """Return whether regular rounds have collected the member's training, apart from its quantization error."""
+        record = self.weighting.work.records.get(member.name)
+        if record is None or record.incarnation != member.incarnation or not record.max_steps:
+            return not member.stats.report.steps
+        return record.sweeps_since_step >= 1 and not record.update_steps
 
     def commit(self, term: int, now: float) -> None:
         """Commit the open round, which must be fully averaged. Suspend the workers that missed it."""

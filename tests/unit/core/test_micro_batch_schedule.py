@@ -19,11 +19,13 @@ from loscar_core.data.micro_batches import (
     MicroBatchAssignment,
     MicroBatchCursor,
     MicroBatchReport,
+    PauseForecast,
 )
 from loscar_core.data.ranges import total_length
 from loscar_core.errors import MalformedMessageError
 
 STEPS = 400
+EVALUATION_STEPS = 50
 SKIP_S = 0.002
 HEARTBEAT_S = 2.0
 
@@ -39,6 +41,7 @@ class SimulatedWorker:
         joins_s: float = 0.0,
         fails_s: float = math.inf,
         lengths: dict[int, int] | None = None,
+        evaluation_s: float = 0.0,
     ) -> None:
         self.compute_s = compute_s
         self.per_step = per_step
@@ -48,6 +51,9 @@ class SimulatedWorker:
         self.trained: list[tuple[int, int]] = []
         self.wait_times: list[float] = []
         self.finished_s: float | None = None
+        self.step_times = [0.0]
+        self._evaluation_s = evaluation_s
+        self._pauses = PauseForecast()
         self._lengths = lengths or {}
         self._step = self._index = 0
         self._begun: list[tuple[int, int]] = []
@@ -55,6 +61,7 @@ class SimulatedWorker:
     def report(self) -> MicroBatchReport:
         lookahead_s = 6.0 if self.finished_s is None else 0.0
         report = self.cursor.make_report(self.per_step)
+        report = replace(report, next_pause=self._pauses.next_after(report.position))
         return replace(report, compute_s=self.compute_s, skip_s=SKIP_S, lookahead_s=lookahead_s)
 
     def advance(self, now: float) -> float:
@@ -65,6 +72,10 @@ class SimulatedWorker:
             self._begun = []
             self._step, self._index = self._step + 1, 0
             self.cursor.pass_empty_ticks(self._step * TICKS_PER_STEP)
+            self.step_times.append(now)
+            if self._evaluation_s and self._step % EVALUATION_STEPS == 0:
+                self._pauses.record(self.cursor.position)
+                return self._evaluation_s
         if self._step == STEPS:
             self.finished_s = now
             return math.inf
@@ -78,9 +89,12 @@ class SimulatedWorker:
         return self.compute_s if is_own else SKIP_S
 
 
-def simulate(*workers: SimulatedWorker, restart_s: float = math.inf, seed: int = 0) -> MicroBatchScheduler:
+def simulate(
+    *workers: SimulatedWorker, restart_s: float = math.inf, seed: int = 0, expected_steps: int = 0
+) -> MicroBatchScheduler:
     """Run the workers' loops to their end over a round trip of 1 s that loses a fifth of the replies."""
     scheduler = MicroBatchScheduler(HEARTBEAT_S)
+    scheduler.expected_steps = expected_steps
     generator, order = random.Random(seed), count()
     events: list[tuple[float, int, str, int, MicroBatchAssignment | None]] = []
     for index, worker in enumerate(workers):
@@ -245,3 +259,30 @@ def test_run_waits_for_the_first_micro_batches_of_a_slow_worker() -> None:
     ended = MicroBatchReport(per_step=1, position=2 * TICKS_PER_STEP, trained=((TICKS_PER_STEP, 2 * TICKS_PER_STEP),))
     scheduler.record(b"fast", "fast", ended, now=1.0)
     assert scheduler.has_work_left(scheduler.workers[b"slow"])
+
+
+def test_slow_worker_gets_no_micro_batch_that_it_would_finish_after_the_others() -> None:
+    fast, slow = SimulatedWorker(), SimulatedWorker(25.0)
+    assert simulate(fast, slow, expected_steps=STEPS).counts.never_trained == 0
+    assert slow.trained
+    assert (slow.finished_s or math.inf) < (fast.finished_s or 0.0) + HEARTBEAT_S
+
+
+def test_worker_that_falls_behind_in_its_evaluations_loses_its_work_to_the_main_worker() -> None:
+    main, slow = SimulatedWorker(evaluation_s=2.0), SimulatedWorker(1.0, evaluation_s=60.0)
+    assert simulate(main, slow).counts.never_trained == 0
+    assert max(slow.trained) < (2 * EVALUATION_STEPS, 0)
+
+
+def test_others_train_while_the_main_worker_evaluates_but_not_far_beyond_its_next_evaluation() -> None:
+    main, other = SimulatedWorker(1.0, evaluation_s=400.0), SimulatedWorker(1.0)
+    assert simulate(main, other).counts.never_trained == 0
+    assert len(other.trained) > 0.8 * 3 * STEPS
+    for step in range(EVALUATION_STEPS, STEPS, EVALUATION_STEPS):
+        assert other.step_times[step + 10] > main.step_times[step], "the evaluation would see much later steps"
+
+
+def test_silent_worker_loses_the_micro_batches_that_another_loop_has_not_passed() -> None:
+    scheduler = MicroBatchScheduler(HEARTBEAT_S)
+    assert request(scheduler, b"asleep", 0.0) == [0, 3]
+    assert request(scheduler, b"awake", 5.0, position=TICKS_PER_STEP // 4) == [1, 4]

@@ -102,6 +102,7 @@ class AttachContext:
         self._gate: LoopGate | None = None
         self._has_ended = False
         self.exit_on_finish = exit_on_finish
+        self.is_superfluous: Callable[[], bool] = lambda: False  # If true, it acts like `exit_on_finish`.
         self._spans_process = spans_process
         self.is_joining = False  # Whether a call of `loscar.join` is this block's and not the script's.
         self._batches = BatchFingerprinter()
@@ -275,7 +276,11 @@ class AttachContext:
             if self._schedule is not None:
                 self._schedule.before_step(optimizer, has_run_finished=self.session.finished)
             self._start_gate_if_needed(self.session, optimizer)
-        if self.exit_on_finish and self.session.finished and optimizer not in self._unrelated:
+        if (
+            self.session.finished
+            and (self.exit_on_finish or self.is_superfluous())
+            and optimizer not in self._unrelated
+        ):
             raise RunFinishedExit
 
     def explain(self, error: BaseException) -> None:

@@ -32,6 +32,7 @@ from loscar._attach.final_model import FinalModelWriter
 from loscar._attach.main_worker import record_role
 from loscar._attach.script_report import (
     ATTACH_ENV_VAR,
+    FIRST_EXITED_FILE,
     INTERRUPT_RECEIPT_FILE,
     JOINED_FILE,
     NOT_MAIN_FILE,
@@ -133,6 +134,9 @@ class ScriptProcess:
             session = join(**self._override(arguments))
         if self._script_owns_session:
             self._adopt(session, arguments["model"])
+        if not session.status.is_main_worker:
+            # A copy on a slow GPU would keep the command running, and replace the first copy's files.
+            self._block.is_superfluous = (self._report_dir / FIRST_EXITED_FILE).exists
         self._report_join(session)
         return session
 

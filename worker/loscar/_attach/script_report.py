@@ -24,6 +24,9 @@ PARENT_LOCK_FILE, SERVER_READY_FILE = "parent.lock", "ready"
 NOT_MAIN_FILE = "not-main"
 """A file with which that process tells the command that the run has another main worker."""
 
+FIRST_EXITED_FILE = "first-exited"
+"""A file with which that process tells further copies of the command that the first copy has succeeded."""
+
 INTERRUPT_RECEIPT_FILE = "interrupted"
 """A file with which the command tells that process that it has received SIGINT."""
 

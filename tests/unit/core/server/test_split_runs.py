@@ -237,14 +237,14 @@ def test_work_of_a_worker_that_leaves_is_reassigned_from_the_position_of_another
     assert "reassigning the 3 micro-batches of worker w1" in log(server)
 
 
-def test_hung_worker_delays_the_end_by_the_round_timeout_and_its_micro_batches_are_counted() -> None:
-    server = ScriptedServer(config={"steps": 2}, limits={"round_timeout_s": 10.0}).start(1, 2)
-    for _ in range(3):
+def test_hung_worker_delays_the_end_only_briefly_and_its_micro_batches_are_counted() -> None:
+    server = ScriptedServer(config={"steps": 2}).start(1, 2)
+    for _ in range(2):
         assert server.machine.ending.stop_reason is None
         report(server, 2, position=TICKS_PER_STEP // 4, trained=micro_batches(0), compute_s=0.1)
         report(server, 1, position=2 * TICKS_PER_STEP, trained=micro_batches(0, 3, 4, 5, 6), lookahead_s=0.0)
-        server.now += 6
-    assert server.machine.ending.stop_reason == "the script of worker w2 has stood still for 12 s"
+        server.now += 5
+    assert server.machine.ending.stop_reason == "the script's loop has ended"
     server.send(2, Leave(LeaveReason.LEFT))  # It has never sent its one update.
     for _ in ("open round", "final round"):
         server.contribute(1)
@@ -257,7 +257,7 @@ def test_worker_that_is_still_skipping_forward_does_not_delay_the_end() -> None:
     server = start(1, 2)
     report(server, 2)
     report(server, 1, position=TICKS_PER_STEP, trained=micro_batches(0, 1, 2, 3), lookahead_s=0.0)
-    assert server.machine.ending.stop_reason == "all micro-batches are trained"
+    assert server.machine.ending.stop_reason == "the script's loop has ended"
 
 
 def test_worker_that_is_still_downloading_does_not_delay_the_end() -> None:
