@@ -18,6 +18,7 @@ model = torch.nn.Sequential(torch.nn.Linear(8, HIDDEN), torch.nn.Tanh(), torch.n
 model[0].weight.register_hook(lambda _: time.sleep(0.5 if os.path.exists("/project/slow") else 0.02))
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
 for x in torch.utils.data.DataLoader(torch.randn(9600, 8), batch_size=16):
+    assert not (os.getcwd() == "/project" and os.path.exists("fail")), "the main script crashes"
     (model(x)[:, 0] - x.sum(dim=1)).square().mean().backward()
     optimizer.step()
     optimizer.zero_grad()

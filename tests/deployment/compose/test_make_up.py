@@ -127,6 +127,24 @@ def test_same_command_resumes_a_paused_run_and_then_starts_the_next(host: Host) 
         assert " 0 never trained\n" in output
 
 
+def test_first_worker_is_the_main_worker_and_gets_the_model_after_its_crash(host: Host) -> None:
+    arguments, settings = "--scale worker-slower=0", {"CPUS": "0.5", "CPUS_SLOW": "1"}  # The other one is ready first.
+    (host.project / "slow").touch()
+    up = host.make_up(arguments, **settings)
+    up.wait_for_output("\nstep ", DEADLINE_S)
+    assert re.search(r"worker[-_]1$", host.stack.wait_for_status(bool, "a status")["main_worker"])
+    (host.project / "fail").touch()
+    up.wait_for_output("the other workers train on", DEADLINE_S)
+    (host.project / "slow").unlink()
+    output_of(up, status=2)
+    final = load_file(host.project / ".loscar/run-1/model.safetensors")
+
+    (host.project / "fail").unlink()
+    shutil.rmtree(host.project / "out")
+    assert "Resuming run-1" in output_of(host.make_up(arguments, **settings))
+    torch.testing.assert_close(dict(torch.load(host.project / "out/model.pt")), final, rtol=0, atol=0)
+
+
 def test_task_ends_with_its_summary_and_accuracy(host: Host) -> None:
     output = output_of(host.make_up(ONE_WORKER, COMMAND="", TASK="digits", ROUNDS="100"))
     assert "Finished in" in output

@@ -226,8 +226,8 @@ class WorkSplitter:
 
     @property
     def _is_run_ending(self) -> bool:
-        plan = self._sync.communicator.status.plan
-        return plan is not None and plan.kind.ends_training
+        plan = self._sync.communicator.status.plan  # None once the server of a finished run has exited.
+        return self._sync.mailbox.run_end is not None or (plan is not None and plan.kind.ends_training)
 
     def pause(self) -> None:
         """Announce an evaluation or a checkpoint, during which the other workers train on up to the next one."""

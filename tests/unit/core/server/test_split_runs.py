@@ -239,6 +239,7 @@ def test_work_of_a_worker_that_leaves_is_reassigned_from_the_position_of_another
 
 def test_hung_worker_delays_the_end_only_briefly_and_its_micro_batches_are_counted() -> None:
     server = ScriptedServer(config={"steps": 2}).start(1, 2)
+    report(server, 1, position=TICKS_PER_STEP)
     for _ in range(2):
         assert server.machine.ending.stop_reason is None
         report(server, 2, position=TICKS_PER_STEP // 4, trained=micro_batches(0), compute_s=0.1)
@@ -377,6 +378,9 @@ def test_idle_worker_that_misses_the_final_round_is_named_only_if_it_has_unsent_
         server.drained(2)
     server.contribute(1)
     server.tick(server.now + 3)
+    if unsent_steps:
+        assert server.machine.phase is ServerPhase.RUNNING
+        server.tick(server.now + server.machine.limits.round_timeout_s)
     assert server.machine.phase is ServerPhase.FINISHED
     assert ("w2" in server.machine.ending.lost_progress) == bool(unsent_steps)
 
