@@ -94,10 +94,10 @@ def start_slowly(machine: Machine, *options: str) -> Process:
     return launch
 
 
-def start_pair(desktop: Machine, old_pc: Machine, *options: str) -> tuple[Process, Process]:
+def start_pair(desktop: Machine, old_pc: Machine) -> tuple[Process, Process]:
     desktop.slow.touch()
     old_pc.slow.touch()
-    launch = desktop.launch(*options)
+    launch = desktop.launch()
     join = old_pc.join(launch)
     desktop.wait_for_passes(launch, 10)
     old_pc.wait_for_passes(join, 10)
@@ -249,7 +249,10 @@ def test_same_command_takes_over_the_run_while_the_other_machine_trains(desktop:
 @pytest.mark.slow
 @pytest.mark.ci
 def test_launch_ends_while_the_loop_of_another_machine_stands_still(desktop: Machine, old_pc: Machine) -> None:
-    launch, join = start_pair(desktop, old_pc, "--round-timeout", "1h")
+    launch = start_slowly(desktop, "--round-timeout", "1h")
+    old_pc.slow.touch()
+    join = old_pc.loscar("join", "--server-timeout", "0.1s", *shlex.split(join_line(launch))[2:])
+    old_pc.wait_for_passes(join, 10)
     (old_pc.directory / "evaluating").touch()
     desktop.slow.unlink()
     expect_success(launch)

@@ -228,7 +228,8 @@ class Connection:
             except BaseException as error:
                 if not isinstance(error, LoscarError):
                     log.debug("the background task failed", exc_info=error)
-                on_failure(error)
+                if not self._run_ended:  # A loop in a long evaluation loads the final model after the server's exit.
+                    on_failure(error)
                 if not isinstance(error, Exception):
                     raise
 
