@@ -58,7 +58,7 @@ MIN_LOOKAHEAD_S = 0.2
 MAX_REGULAR_LOOKAHEAD_S = 30.0
 """Bounds of how far ahead a worker knows its micro-batches. A long time hides outages, but a failure affects more."""
 
-LOOKAHEAD_RUN_FRACTION = 0.05
+LOOKAHEAD_RUN_FRACTION = 0.02
 """The lookahead grows with the run's time, so that a failure or a change of speed affects little of a run.
 
 A late joiner uses the same time. With a shorter lookahead than the others, it would get its work in bursts.
