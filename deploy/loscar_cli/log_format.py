@@ -37,21 +37,27 @@ def _escape(line: str) -> str:
 
 
 class WarningRelay(logging.Handler):
-    """Passes the text of each warning to a function, including those from before `connect` was called."""
+    """Passes the warnings of a server process to the run's status, including those from before `connect` was called.
+
+    A warning lasts as long as the process, unless its record has one of these attributes: `applies`, a function that
+    tells whether the problem persists, or `is_in_status`, if the status has another source for it.
+    """
 
     def __init__(self) -> None:
         super().__init__(logging.WARNING)
-        self._pending: list[str] = []
-        self._deliver: Callable[[str], None] = self._pending.append
+        self._pending: list[logging.LogRecord] = []
+        self._add_condition: Callable[[Callable[[], bool], str], None] | None = None
 
     def emit(self, record: logging.LogRecord) -> None:
-        if not getattr(record, "is_temporary", False):  # The status lists such a problem only while it lasts.
-            self._deliver(record.getMessage())
+        if self._add_condition is None:
+            self._pending.append(record)
+        elif not getattr(record, "is_in_status", False):
+            self._add_condition(getattr(record, "applies", lambda: True), record.getMessage())
 
-    def connect(self, deliver: Callable[[str], None]) -> None:
-        self._deliver = deliver
-        for text in self._pending:
-            deliver(text)
+    def connect(self, add_condition: Callable[[Callable[[], bool], str], None]) -> None:
+        self._add_condition = add_condition
+        for record in self._pending:
+            self.emit(record)
 
 
 _json_formatter: JsonFormatter | None = None

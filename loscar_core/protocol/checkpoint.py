@@ -49,7 +49,7 @@ class RunAccount:
     """What a run's status shows of its past.
 
     Attributes:
-        warnings: The latest warnings, oldest first.
+        warnings: The latest warnings about the run's result, oldest first.
         validation, script, total_steps: What the workers have sent in these fields of `WorkReport`.
         outage_s: Seconds that workers have spent in the run while its clock stood still, as without a server.
         loop: The settings and last steps of the script, with which a restarted script is compared.

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
+from collections.abc import Callable, Hashable
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
@@ -40,6 +41,13 @@ class Share(NamedTuple):
     saved_s: float | None = None
     helps: bool | None = None
     alone_s: float | None = None
+
+
+class _Condition(NamedTuple):
+    """The text of a warning, and the function that tells whether it applies at present."""
+
+    text: str
+    applies: Callable[[], bool]
 
 
 class Gain(NamedTuple):
@@ -103,13 +111,35 @@ class Accountant:
         self.batch_rates: dict[str, RecentRate] = {}
         self._shared: dict[str, _SharedTime] = {}
         self._total_work = 0.0
+        self._conditions: dict[Hashable, _Condition] = {}
 
     def export_state(self) -> RunAccount:
         return replace(self.account, workers=tuple(self.workers.values()))
 
     def add_warning(self, text: str) -> None:
+        """Record a fact about the run's result, which stays in its status and its checkpoints."""
         if text not in self.account.warnings:
             self.account = replace(self.account, warnings=(*self.account.warnings, text)[-MAX_WARNINGS:])
+
+    def add_condition(self, applies: Callable[[], bool], text: str, topic: Hashable = None) -> None:
+        """Show a warning whenever `applies` returns True, in place of an earlier warning with that topic or text.
+
+        Checkpoints omit it, because the next server detects the condition itself if it persists.
+        """
+        conditions = self._conditions
+        conditions[topic or text] = _Condition(text, applies)
+        if len(conditions) > MAX_WARNINGS:
+            # Forget the oldest warning that has ended, or else the oldest of all.
+            del conditions[min(conditions, key=lambda key: conditions[key].applies())]
+
+    def end_condition(self, topic: Hashable) -> None:
+        """Remove the warning with this topic, if there is one."""
+        self._conditions.pop(topic, None)
+
+    @property
+    def warnings(self) -> tuple[str, ...]:
+        """The facts about the result, followed by the conditions that apply at present."""
+        return (*self.account.warnings, *(text for text, applies in self._conditions.values() if applies()))
 
     def record(self, name: str, incarnation: bytes, report: WorkerReport, elapsed_s: float) -> None:
         """Record a heartbeat that has arrived at the run time `elapsed_s`."""

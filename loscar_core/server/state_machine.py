@@ -50,7 +50,7 @@ from loscar_core.server.aggregation.accumulator import RoundAccumulator
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.membership.member import CallerIdentity, Member, OneTimeWarning
 from loscar_core.server.membership.terms import TermTracker
-from loscar_core.server.phases.base import PhaseHandler, ServerPhase, ServerState
+from loscar_core.server.phases.base import TURNED_AWAY, PhaseHandler, ServerPhase, ServerState
 from loscar_core.server.phases.recovery import Recovery
 from loscar_core.server.phases.split_run import on_micro_batch_report
 from loscar_core.server.run_termination import RunEndState
@@ -350,7 +350,7 @@ class ServerStateMachine(ServerState):
             self._stop(request.reason)
         elif member.should_warn_once(OneTimeWarning.STOP_DENIED):
             text = f"worker {member.name} ({member.caller}) asked to stop the run, but its join URL does not allow that"
-            self.warn(text, member)
+            self.warn_while(lambda: self.takes_part(member) and self.ending.stop_reason is None, text, member)
 
     def _check_term_of(self, message: WorkerMessage) -> None:
         """Reject a message whose term is missing or later than any term that this server knows."""
@@ -407,6 +407,7 @@ class ServerStateMachine(ServerState):
             member.is_contributing = True
         self.effects.append(fx.MemberJoined(member.name, member.slot, caller))
         self.send_welcome(member)
+        self.accountant.end_condition((TURNED_AWAY, member.name))
         self._warn_about_buffers(member)
         self.handler.on_member_joined(member, full_hello)
         self._advance()
@@ -423,7 +424,7 @@ class ServerStateMachine(ServerState):
                     f"worker {member.name}: {first}{more}. Each worker keeps its own values. If the model's output "
                     "depends on such buffers, name them in --extra-buffers or `extra_buffers`"
                 )
-                self.warn(text, member)
+                self.warn_while(lambda: self.takes_part(member), text, member)
                 return
 
     def _check_run(self, hello: Hello) -> None:
@@ -556,7 +557,7 @@ def warn_about_batches(server: ServerState, member: Member) -> None:
     )
     unwarned = [m for m in (member, *concerned) if m.should_warn_once(OneTimeWarning.BATCHES)]
     if unwarned:
-        server.warn(text, *unwarned)
+        server.warn_while(lambda: server.takes_part(member) and any(map(server.takes_part, concerned)), text, *unwarned)
 
 
 def _list_names(members: Sequence[Member]) -> str:

@@ -184,7 +184,7 @@ class RunStatus:
     micro_batches: dict[str, int] = status_field(
         {}, "In a run that splits a script's work, the numbers `trained`, `repeated` and `never_trained` at its end."
     )
-    warnings: tuple[str, ...] = status_field((), "The latest 16 warnings, oldest first.")
+    warnings: tuple[str, ...] = status_field((), "Up to 16 warnings about the result, then the current problems.")
     step: int = status_field(0, "The run's step count.", "step")
     total_steps: int | None = status_field(None, "Step at which the run is expected to end, or null.", "total steps")
     loss: float | None = status_field(None, "Recent training loss of all workers; null if unknown.", "loss")
@@ -396,7 +396,7 @@ def _with_account(status: RunStatus, machine: ServerStateMachine) -> RunStatus:
     return replace(
         status,
         script=account.script,
-        warnings=account.warnings,
+        warnings=accountant.warnings,
         loss=accountant.loss,
         validation_loss=validation.loss if validation and math.isfinite(validation.loss) else None,
         validation_step=validation.step if validation and not validation.is_final else None,

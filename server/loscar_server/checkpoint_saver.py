@@ -91,9 +91,11 @@ class CheckpointSaver:
         except Exception as error:  # Training without checkpoints is better than stopping the run.
             reason = error.strerror if isinstance(error, OSError) else repr(error)
             if self._machine.phase is ServerPhase.FINISHED:
-                log.error("the final model could not be saved: %s; retrying until this server exits", reason)
+                text = "the final model could not be saved: %s; retrying until this server exits"
             else:
-                log.error("no checkpoint could be written: %s; training continues, and the last one is kept", reason)
+                text = "no checkpoint could be written: %s; training continues, and the last one is kept"
+            last_saved_at_s = self._saved_at_s
+            log.error(text, reason, extra={"applies": lambda: self._saved_at_s == last_saved_at_s})
             return
         self.saved_position = state.replica.position
         self._saved_at_s = time.monotonic()

@@ -132,7 +132,7 @@ class ServerProcess:
     def _handle_effect(self, effect: fx.ServerEffect) -> None:
         line = format_effect(effect)
         if line is not None:
-            log.log(*line)
+            log.log(*line, extra={"is_in_status": isinstance(effect, fx.LogLine)})
         if self._event_log is not None:
             self._event_log.record(effect, self.service.machine.terms.current)
         if isinstance(effect, fx.RunStarted):

@@ -99,7 +99,7 @@ def test_worker_of_the_original_run_is_refused_after_the_recovery_timeout(rounds
     server.hello(1, **report)
     assert isinstance(server.error(1), RoundMismatchError)
     assert 1 not in server.sent
-    assert "that run was started again" in server.machine.accountant.account.warnings[-1]
+    assert "that run was started again" in server.machine.accountant.warnings[-1]
 
 
 def reconnect_all(run: Cluster, seconds: int) -> None:

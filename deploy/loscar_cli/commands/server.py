@@ -114,7 +114,7 @@ def run(args: Namespace) -> int:
         tasks = []  # The event loop references tasks only weakly. It cancels them when it ends.
 
         def on_ready(process: ServerProcess) -> None:
-            warnings.connect(process.service.machine.accountant.add_warning)
+            warnings.connect(process.service.machine.accountant.add_condition)
             tasks.append(asyncio.create_task(log_progress(process.service.current_status), name="progress log"))
             if run_writer is not None:
                 run_writer.start(process.service)

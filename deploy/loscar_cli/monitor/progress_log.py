@@ -43,7 +43,8 @@ class ProgressLog:
         warnings: list[str] = [
             WarningLine(f"warning: {text}") for text in status.warnings if text not in self._warnings
         ]
-        self._warnings = status.warnings or self._warnings
+        if status.warnings or status.phase == ServerPhase.RUNNING.value:  # A new server may not know them yet.
+            self._warnings = status.warnings
         if status.phase == ServerPhase.FINISHED.value:
             return warnings
         return [*self._membership_lines(status, own_names), *warnings]

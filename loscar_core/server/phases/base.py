@@ -6,7 +6,7 @@ There are two handlers: `Recovery` while the server has no replica, and `Trainin
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Hashable, Iterator
 from dataclasses import replace
 
 from loscar_core.backports import StrEnum
@@ -35,6 +35,9 @@ from loscar_core.server.membership.member_table import MemberTable
 from loscar_core.server.membership.terms import TermTracker
 from loscar_core.server.rounds.sync_aggregator import SyncAggregator
 from loscar_core.server.run_termination import RunEndState
+
+TURNED_AWAY = "turned away"
+"""With a worker's name, the topic of the warning that says why the server has stopped or refused that worker."""
 
 
 class ServerPhase(StrEnum):
@@ -111,6 +114,7 @@ class ServerState:
         self.micro_batches = MicroBatchScheduler(limits.heartbeat_s)
         self.now = now
         self.effects: list[fx.ServerEffect] = []
+        self._final_incarnations: set[bytes] = set()
 
     def with_named_main_worker(self, config: RunConfig) -> RunConfig:
         """Return `config` with the main worker that the options name. A host may be renamed before a run resumes."""
@@ -120,6 +124,8 @@ class ServerState:
         """Switch to `phase`, which must be an allowed successor of the current phase."""
         assert phase in PHASE_TRANSITIONS[self.phase], f"from {self.phase} to {phase}"
         self.phase = phase
+        if phase is ServerPhase.FINISHED:
+            self._final_incarnations = {member.incarnation for member in self.members.workers()}
 
     @property
     def replica(self) -> GlobalModelReplica | None:
@@ -177,8 +183,34 @@ class ServerState:
         self.effects.append(fx.LogLine(text))
 
     def warn(self, text: str, *members: Member | None) -> None:
-        """Log a warning and keep it for the status. Also send it to the logs of those `members` that are connected."""
+        """Warn of a fact about the run's result: in the log, in those of `members`, and for good in the status."""
         self.accountant.add_warning(text)
+        self._log_warning(text, members)
+
+    def warn_while(
+        self, applies: Callable[[], bool], text: str, *members: Member | None, topic: Hashable = None
+    ) -> None:
+        """Warn of a condition that can end. Unlike `warn`, this leaves no trace in checkpoints.
+
+        Args:
+            applies: Returns whether the status shows the warning. For a worker's condition, it includes `takes_part`.
+            members: Workers that also log the warning.
+            topic: Identifies the condition if its text varies, so that the new text replaces the previous one.
+        """
+        self.accountant.add_condition(applies, text, topic)
+        self._log_warning(text, members)
+
+    def takes_part(self, member: Member) -> bool:
+        """Return whether a member's process is connected, on any stream, or has stayed until the run finished."""
+        current = self.members.names.by_name.get(member.name)
+        is_connected = current is not None and current.incarnation == member.incarnation
+        return is_connected or member.incarnation in self._final_incarnations
+
+    def _show_until_return(self, name: str, text: str) -> None:
+        """Show in the status why a worker was turned away, until a worker of that name joins."""
+        self.accountant.add_condition(lambda: True, text, topic=(TURNED_AWAY, name))
+
+    def _log_warning(self, text: str, members: tuple[Member | None, ...]) -> None:
         self.effects.append(fx.LogLine(text, is_warning=True))
         self.effects += [fx.SendToPeers((member.peer,), LogMessage(text)) for member in members if member is not None]
 
@@ -224,7 +256,7 @@ class ServerState:
                 f"worker {hello.name} holds round {hello.position.round} of a run with this name, but that run was "
                 "started again: to recover it, stop the other workers and restart this server without its checkpoints"
             )
-            self.accountant.add_warning(text)
+            self._show_until_return(hello.name, text)
             raise RoundMismatchError(text)
 
     def reject_peer(self, peer: int, error: LoscarError) -> None:
@@ -235,7 +267,7 @@ class ServerState:
             # The worker exits after these errors, so the final round must not wait for its return.
             exits = isinstance(error, ConfigError | DivergedError | JoinUrlRevokedError)
             if exits:
-                self.accountant.add_warning(f"worker {member.name} was stopped: {error}")
+                self._show_until_return(member.name, f"worker {member.name} was stopped: {error}")
             self.remove(member, LeaveReason.REJECTED, str(error), exits=exits)
 
     def dismiss(self, member: Member, reason: LeaveReason, detail: str) -> None:

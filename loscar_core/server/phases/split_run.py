@@ -74,7 +74,7 @@ def on_micro_batch_report(server: ServerState, member: Member, report: MicroBatc
             return MicroBatchAssignment(report.position)
         reference = scheduler.reference = worker
     if not worker.are_settings_checked:
-        _compare_settings(server, worker, reference)
+        _compare_settings(server, member, worker, reference)
         worker.are_settings_checked = True
         worker.is_excluded = False
     has_other_values = reference is not worker and _compare_steps(server, member, worker, reference)
@@ -149,7 +149,7 @@ def _loss_of_others(server: ServerState, member: Member, shares: dict[bytes, flo
     return total / total_share if total_share and isfinite(total / total_share) else None
 
 
-def _compare_settings(server: ServerState, worker: ScheduledWorker, reference: ScheduledWorker) -> None:
+def _compare_settings(server: ServerState, member: Member, worker: ScheduledWorker, reference: ScheduledWorker) -> None:
     """Raise ConfigError if a joining script trains in another way, and warn both workers of other differences."""
     ours, theirs = worker.settings, reference.settings
     if not (ours and theirs):
@@ -170,7 +170,8 @@ def _compare_settings(server: ServerState, worker: ScheduledWorker, reference: S
     other = f"worker {reference.name}" if reference.disconnected_s is None else "the run so far"
     for difference in differences[:MAX_REPORTED_DIFFERENCES]:
         text = f"worker {worker.name} differs from {other}: {difference}"
-        server.warn(text, *map(server.members.names.by_name.get, (worker.name, reference.name)))
+        concerned = map(server.members.names.by_name.get, (worker.name, reference.name))
+        server.warn_while(lambda: server.takes_part(member), text, *concerned)
 
 
 def _compare_steps(server: ServerState, member: Member, worker: ScheduledWorker, reference: ScheduledWorker) -> bool:

@@ -129,7 +129,8 @@ class Training(PhaseHandler):
         for flag, limit in recovered.with_server_overrides(self.server.config).run_length_limits.items():
             if limit != (previous := recovered.run_length_limits[flag]):
                 old, new = ("unlimited" if value is None else f"{value:.12g}" for value in (previous, limit))
-                self.server.warn(f"{flag} changes from {old} to {new} for the rest of the run")
+                text = f"{flag} changes from {old} to {new} for the rest of the run"
+                self.server.warn_while(lambda: self.server.phase is not ServerPhase.FINISHED, text)
 
     def on_enter(self) -> None:
         """Send each connected worker what it lacks of the server's global model."""
@@ -398,10 +399,10 @@ class Training(PhaseHandler):
         while guard.notices:
             name, text = guard.notices.pop(0)
             self.server.log(text)
-            if guard.is_quarantined(name):
-                self.server.accountant.add_warning(text)
+            if guard.is_quarantined(name) and name in by_name:
+                self._show_quarantine(by_name[name], text)
                 record = self.aggregator.weighting.work.records.get(name)
-                if name in by_name and record is not None:  # The steps of its trial are discarded too.
+                if record is not None:  # The steps of its trial are discarded too.
                     steps = record.update_steps + record.max_steps - record.total_steps
                     self.server.micro_batches.drop(by_name[name].stats.count_micro_batches(steps))
             if name in by_name:
@@ -410,6 +411,12 @@ class Training(PhaseHandler):
             if name in by_name:
                 text = f"worker {name} has diverged: its large updates keep making its loss much worse"
                 self.server.reject_peer(by_name[name].peer, DivergedError(text))
+
+    def _show_quarantine(self, member: Member, text: str) -> None:
+        server = self.server
+        server.accountant.add_condition(
+            lambda: server.takes_part(member) and server.is_quarantined(member), text, topic=("quarantine", member.name)
+        )
 
     @property
     def _has_final_round(self) -> bool:

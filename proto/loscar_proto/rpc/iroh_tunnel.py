@@ -153,7 +153,7 @@ class TunnelListener:
                 self.warnings = ()
             except asyncio.TimeoutError:
                 if not self.warnings:
-                    log.warning("%s", warning, extra={"is_temporary": True})
+                    log.warning("%s", warning, extra={"is_in_status": True})
                 self.warnings = (warning,)
             await asyncio.sleep(TIMEOUT_S)
 

@@ -1,0 +1,54 @@
+"""Tests of how long a warning stays in a run's status."""
+
+from __future__ import annotations
+
+from scripted_server import ScriptedServer
+
+from loscar_core.errors import ConfigError
+from loscar_core.protocol.messages import Heartbeat, WorkerReport
+from loscar_core.server.accounting import MAX_WARNINGS
+from loscar_core.server.status import build_status
+
+
+def shown(server: ScriptedServer) -> tuple[str, ...]:
+    return build_status(server.machine, server.now).warnings
+
+
+def test_warning_about_identical_batches_lasts_while_both_processes_take_part() -> None:
+    server = ScriptedServer().start(1, 2)
+    for peer in (1, 2):
+        server.send(peer, Heartbeat(timestamp_ns=0, round=0, report=WorkerReport(batch_fingerprint=7)))
+    (warning,) = shown(server)
+    server.drop(1)
+    assert shown(server) == ()
+    server.hello(3, "w1")
+    assert shown(server) == (warning,)
+    server.hello(4, "w1", incarnation=b"restarted worker")
+    assert shown(server) == ()
+
+
+def test_warning_about_a_stopped_worker_ends_for_good_when_it_returns() -> None:
+    server = ScriptedServer().start(1, 2)
+    server.machine.reject(2, ConfigError("its data differs"), server.now)
+    assert shown(server) == ("worker w2 was stopped: its data differs",)
+    server.hello(3, "w2")
+    server.drop(3)
+    assert shown(server) == ()
+
+
+def test_checkpoint_keeps_facts_but_no_conditions() -> None:
+    server = ScriptedServer().start(1)
+    server.machine.warn_while(lambda: True, "a condition")
+    server.machine.warn("a fact")
+    *_, saved = server.machine.iter_saved_state()
+    assert shown(server) == ("a fact", "a condition")
+    assert saved.account.warnings == ("a fact",)
+
+
+def test_condition_is_replaced_within_its_topic_but_not_by_ended_conditions() -> None:
+    server = ScriptedServer()
+    for text in ("needs 3 s", "needs 4 s"):
+        server.machine.warn_while(lambda: True, text, topic="link")
+    for number in range(2 * MAX_WARNINGS):
+        server.machine.warn_while(lambda: False, str(number))
+    assert shown(server) == ("needs 4 s",)
