@@ -197,6 +197,7 @@ class MicroBatchAssignment:
         run_position: The position of the main worker's loop, or in its absence that of the furthest loop.
         loop_end: The tick at which the run's training ends, or 0 while the script's loop goes on.
         has_other_values: Whether this loop reads the run's sample indices, but always gets other values for them.
+        checkpoint_step: The script's step in the server's newest checkpoint, or 0.
     """
 
     frontier: int
@@ -208,6 +209,7 @@ class MicroBatchAssignment:
     run_position: int = 0
     loop_end: int = 0
     has_other_values: bool = False
+    checkpoint_step: int = 0
 
     def __post_init__(self) -> None:
         if not 0 < self.largest_share <= 1 <= self.cells_per_step or not isfinite(self.loss or 0.0):

@@ -1,3 +1,3 @@
 """Generated from proto/loscar/v1/parameter_server.proto: `make proto`."""
 
-SHA256 = "a0cb14dd173ccce574221875f1895c92dd840d747bb82ffb47cb203716162d77"
+SHA256 = "ae9a625ab997f62075cc1f36dffa9b59c82f7bac96e1d1dd12f8088d8b79650a"

@@ -516,7 +516,7 @@ class MicroBatchReport(_message.Message):
     def __init__(self, per_step: _Optional[int] = ..., total_steps: _Optional[int] = ..., takes_whole_steps: bool = ..., generation: _Optional[int] = ..., position: _Optional[int] = ..., frontier: _Optional[int] = ..., held: _Optional[_Iterable[int]] = ..., trained: _Optional[_Iterable[int]] = ..., ledger: _Optional[_Union[MicroBatchLedger, _Mapping]] = ..., compute_s: _Optional[float] = ..., skip_s: _Optional[float] = ..., lookahead_s: _Optional[float] = ..., steps: _Optional[_Iterable[_Union[StepFingerprint, _Mapping]]] = ..., settings: _Optional[_Iterable[_Union[ScriptSetting, _Mapping]]] = ..., is_interrupted: bool = ..., next_pause: _Optional[int] = ...) -> None: ...
 
 class MicroBatchAssignment(_message.Message):
-    __slots__ = ("frontier", "held", "ledger", "cells_per_step", "largest_share", "loss", "run_position", "loop_end", "has_other_values")
+    __slots__ = ("frontier", "held", "ledger", "cells_per_step", "largest_share", "loss", "run_position", "loop_end", "has_other_values", "checkpoint_step")
     FRONTIER_FIELD_NUMBER: _ClassVar[int]
     HELD_FIELD_NUMBER: _ClassVar[int]
     LEDGER_FIELD_NUMBER: _ClassVar[int]
@@ -526,6 +526,7 @@ class MicroBatchAssignment(_message.Message):
     RUN_POSITION_FIELD_NUMBER: _ClassVar[int]
     LOOP_END_FIELD_NUMBER: _ClassVar[int]
     HAS_OTHER_VALUES_FIELD_NUMBER: _ClassVar[int]
+    CHECKPOINT_STEP_FIELD_NUMBER: _ClassVar[int]
     frontier: int
     held: _containers.RepeatedScalarFieldContainer[int]
     ledger: MicroBatchLedger
@@ -535,7 +536,8 @@ class MicroBatchAssignment(_message.Message):
     run_position: int
     loop_end: int
     has_other_values: bool
-    def __init__(self, frontier: _Optional[int] = ..., held: _Optional[_Iterable[int]] = ..., ledger: _Optional[_Union[MicroBatchLedger, _Mapping]] = ..., cells_per_step: _Optional[int] = ..., largest_share: _Optional[float] = ..., loss: _Optional[float] = ..., run_position: _Optional[int] = ..., loop_end: _Optional[int] = ..., has_other_values: bool = ...) -> None: ...
+    checkpoint_step: int
+    def __init__(self, frontier: _Optional[int] = ..., held: _Optional[_Iterable[int]] = ..., ledger: _Optional[_Union[MicroBatchLedger, _Mapping]] = ..., cells_per_step: _Optional[int] = ..., largest_share: _Optional[float] = ..., loss: _Optional[float] = ..., run_position: _Optional[int] = ..., loop_end: _Optional[int] = ..., has_other_values: bool = ..., checkpoint_step: _Optional[int] = ...) -> None: ...
 
 class Heartbeat(_message.Message):
     __slots__ = ("timestamp_ns", "round", "report", "micro_batches")
