@@ -181,9 +181,11 @@ class RunConfig:
             "--steps": self.steps,
         }
 
-    def end_marker(self, run_id: bytes) -> bytes:
-        """Return bytes that identify this end of the run: its ID, followed by its restart counter unless that is 0."""
-        return run_id + self.generation.to_bytes(8, "big") if self.generation else run_id
+    @property
+    def has_automatic_pace(self) -> bool:
+        """Whether the server is free to choose the size, the wire dtype and the frequency of rounds."""
+        settings = self.density, self.wire_dtype, self.sync_interval_s, self.rounds
+        return all(setting is None for setting in settings) and not self.has_fixed_sync_schedule
 
     def with_server_overrides(self, server: RunConfig) -> RunConfig:
         """Return this configuration with the shard, the name and the length limits taken from `server`.

@@ -204,6 +204,17 @@ def make_regular_plan(
     return RoundPlan(round_, kind, selection, count, wire_dtype)
 
 
+def is_lone_sweep_round(plan: RoundPlan, config: RunConfig, num_parameters: int, memory_policy: MemoryPolicy) -> bool:
+    """Return whether a round is part of a sweep that a lone worker sends from one copy of its model.
+
+    The plan shows this, because the auto-tuner of a run that splits work never chooses float32.
+    """
+    is_possible = config.has_automatic_pace and TrainingPolicy.for_run(config).saves_consistent_models
+    is_lossless = plan.kind is RoundKind.TRAIN and plan.wire_dtype is WireDtype.FLOAT32
+    shortest_sweep = rounds_to_cover_model(num_parameters, memory_policy.final_round_count)
+    return is_possible and is_lossless and rounds_to_cover_model(num_parameters, plan.count) <= shortest_sweep
+
+
 def num_final_rounds(config: RunConfig, num_parameters: int, sizes: TransferSizes) -> int:
     """Return the number of final rounds that follow the last training round."""
     plan = plan_round(config, num_parameters, sizes, 1, 1, WireDtype.FLOAT32, stopping=True)

@@ -11,7 +11,7 @@ from functools import lru_cache
 from itertools import takewhile
 
 from loscar_core.compression.dtypes import WireDtype
-from loscar_core.methods.loscar_sgd import LoscarSgd, PaperLoscarSgd
+from loscar_core.methods.loscar_sgd import LoscarSgd, MergeKind, PaperLoscarSgd
 from loscar_core.protocol.config import Aggregation, OuterStepMode, RunConfig
 from loscar_core.selection.selectors import SelectionKind
 
@@ -46,6 +46,8 @@ class TrainingPolicy:
         stretches_sweeps: Whether the auto-tuner saves CPU time by averaging less often as training goes on.
         tunes_early: Whether the workers report their speeds so soon that the auto-tuner need not wait for heartbeats.
         spares_lone_worker: Whether a lone worker beside the server gets rare and lossless rounds.
+        saves_consistent_models: Whether that worker sends each sweep from one copy of its model, and checkpoints wait
+            for the end of a sweep. Only the delay-corrected merge keeps the steps that follow such a copy.
     """
 
     method: str
@@ -65,6 +67,7 @@ class TrainingPolicy:
     stretches_sweeps: bool
     tunes_early: bool
     spares_lone_worker: bool
+    saves_consistent_models: bool
 
     @staticmethod
     @lru_cache(maxsize=16)
@@ -75,6 +78,7 @@ class TrainingPolicy:
         is_paper = method == PaperLoscarSgd.name
         splits_work = config.split_work
         scales_optimizer = splits_work and not is_paper
+        merge = config.merge.value if is_default or is_paper else method
 
         limited_by = _find_setting_without_outer_step(config, method)
         has_outer_momentum = limited_by is None
@@ -86,7 +90,7 @@ class TrainingPolicy:
 
         return TrainingPolicy(
             method=method,
-            merge=config.merge.value if is_default or is_paper else method,
+            merge=merge,
             aggregation=config.aggregation or (Aggregation.ADAPTIVE if is_default else Aggregation.MEAN),
             weighs_by_batch_size=not splits_work,
             needs_every_update=splits_work,
@@ -104,6 +108,9 @@ class TrainingPolicy:
             stretches_sweeps=splits_work,
             tunes_early=splits_work,
             spares_lone_worker=splits_work,
+            saves_consistent_models=splits_work
+            and merge == MergeKind.DELAY_CORRECTED.value
+            and config.shard.count == 1,
         )
 
     @property

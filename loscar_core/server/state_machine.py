@@ -85,6 +85,7 @@ class ServerStateMachine(ServerState):
         self.config.check_can_resume(saved.config)
         self.run_id = saved.run_id
         self.layout = saved.layout
+        self.checkpoint_step = saved.replica.steps
         self.terms = TermTracker(saved.term)
         self.micro_batches = MicroBatchScheduler(self.limits.heartbeat_s, saved.micro_batches, saved.account.loop)
         self.accountant = Accountant(saved.account, splits_work=saved.config.split_work)
@@ -117,6 +118,17 @@ class ServerStateMachine(ServerState):
     def has_opened_round(self) -> bool:
         """Whether this server has the global model, and is past the start of the run."""
         return self.replica is not None and self.phase in (ServerPhase.RUNNING, ServerPhase.FINISHED)
+
+    @property
+    def is_model_torn(self) -> bool:
+        """Whether the parts of the global model are from such different steps that it must not be a checkpoint."""
+        return self.handler.aggregator is not None and self.handler.aggregator.is_torn
+
+    @property
+    def has_interrupted_worker(self) -> bool:
+        """Whether a script that a signal or an error has ended is still sending its last steps."""
+        workers = self.micro_batches.workers.values()
+        return any(worker.report.is_interrupted and worker.disconnected_s is None for worker in workers)
 
     @property
     def residual(self) -> Floats | None:

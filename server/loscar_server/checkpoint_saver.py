@@ -9,6 +9,7 @@ import math
 import time
 
 from loscar_core.protocol.term_history import Position
+from loscar_core.server import effects as fx
 from loscar_core.server.phases.base import ServerPhase
 from loscar_core.server.state_machine import ServerStateMachine
 from loscar_server.checkpoint import CheckpointStore
@@ -20,8 +21,8 @@ log = logging.getLogger("loscar.server")
 class CheckpointSaver:
     """Saves the run's state periodically and when the server closes.
 
-    At most one checkpoint is written at a time. A failed write is logged and does not stop the run. All methods must be
-    called on the event loop that owns the state machine.
+    At most one checkpoint is written at a time, and none while the model is torn. A failed write is logged and does not
+    stop the run. All methods must be called on the event loop that owns the state machine.
 
     Args:
         store: Directory to write to. `close` releases it.
@@ -39,10 +40,15 @@ class CheckpointSaver:
         self._saved_at_s = -math.inf
         self._save_requested = asyncio.Event()
         self._write_task: asyncio.Task[None] | None = None
+        self._is_overdue = False  # Whether the model was torn when the last checkpoint was due.
         self._closed = False
 
-    def request_save_if_end_is_at_risk(self) -> None:
-        """Request an early checkpoint if only a checkpoint can preserve the end of the run."""
+    def on_effect(self, effect: fx.ServerEffect) -> None:
+        """Request a checkpoint before the end of the interval if this event of the state machine calls for one."""
+        if self._is_overdue and not self._machine.is_model_torn:
+            self._save_requested.set()
+        if isinstance(effect, fx.RunStarted) and effect.position.round == 0 and self._machine.config.split_work:
+            self._save_requested.set()  # The scripts' files belong to this start of the run, which must survive.
         if self._machine.end_reasons != self._saved_end_reasons and not self._machine.members.by_peer:
             self._save_requested.set()  # No worker is left to relay the stop request to the next server.
 
@@ -56,11 +62,12 @@ class CheckpointSaver:
                 await self.save()
 
     async def save(self) -> None:
-        """Write a checkpoint, unless the state has not changed since the last one."""
+        """Write a checkpoint, unless the state has not changed since the last one, or the model is torn."""
         while self._write_task is not None and not self._write_task.done():
             await asyncio.wait({self._write_task})  # Awaiting the task directly would forward a cancellation to it.
         replica = self._machine.replica
-        if replica is None:
+        self._is_overdue = self._machine.is_model_torn
+        if replica is None or self._is_overdue:
             return
         if replica.position == self.saved_position and self._machine.end_reasons == self._saved_end_reasons:
             return
@@ -85,8 +92,9 @@ class CheckpointSaver:
     async def _write(self) -> None:
         try:
             state = await copy_state(self._machine, self._store.allocate_file_backed_array)
-            if state is None:
-                return  # A recovery has discarded the state in the meantime.
+            self._is_overdue = self._machine.is_model_torn
+            if state is None or self._is_overdue:
+                return  # A recovery has discarded the state in the meantime, or a sweep has begun.
             path = await asyncio.to_thread(self._store.write, state)
         except Exception as error:  # Training without checkpoints is better than stopping the run.
             reason = error.strerror if isinstance(error, OSError) else repr(error)
@@ -98,6 +106,7 @@ class CheckpointSaver:
             log.error(text, reason, extra={"applies": lambda: self._saved_at_s == last_saved_at_s})
             return
         self.saved_position = state.replica.position
+        self._machine.checkpoint_step = state.replica.steps
         self._saved_at_s = time.monotonic()
         self._saved_end_reasons = state.finish_reason, state.pending_stop_reason
         log.debug("wrote checkpoint %s", path)

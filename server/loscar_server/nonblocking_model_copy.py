@@ -29,8 +29,8 @@ async def copy_state(machine: ServerStateMachine, allocate: CopyAllocator | None
 
     vector_out = await allocate_for(None if machine.replica is None else machine.replica.vector)
     residual_out = await allocate_for(machine.residual)
-    state = None
-    for result in machine.iter_saved_state(vector_out, residual_out):
-        state = result
+    for state in machine.iter_saved_state(vector_out, residual_out):
+        if state is not None:
+            return state  # At once, so that the caller still finds the machine in this state.
         await asyncio.sleep(0)
-    return state
+    return None

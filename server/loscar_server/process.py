@@ -48,6 +48,11 @@ log = logging.getLogger("loscar.server")
 SECOND_INTERRUPT_WINDOW_S = 5.0
 """Time after a first Ctrl+C within which a second one finishes the run instead of pausing it."""
 
+INTERRUPT_REPORT_S, MAX_LAST_STEPS_WAIT_S = 1.0, 20.0
+"""Seconds that a pausing server gives scripts to report that they end too, and to send their last steps."""
+
+POLL_INTERVAL_S = 0.05
+
 
 def format_effect(effect: fx.ServerEffect) -> tuple[int, str] | None:
     """Return the log level and message for an event that the state machine emits, or None if it is not logged."""
@@ -140,7 +145,7 @@ class ServerProcess:
                 log.debug("memory policy: %s", aggregator.memory_policy.name)
             self._report_ignored_options()
         if self._saver is not None:
-            self._saver.request_save_if_end_is_at_risk()
+            self._saver.on_effect(effect)
         if self._on_effect is not None:
             self._on_effect(effect)
 
@@ -228,6 +233,19 @@ class ServerProcess:
         if self._timer_task is not None and self._timer_task.done():
             self._timer_task.result()
 
+    async def collect_last_steps(self) -> None:
+        """Wait for the scripts that are ending too, as when a service manager signals all of a machine's processes."""
+        machine = self.service.machine
+        if self._saver is None or not machine.config.split_work:
+            return
+        started_s = time.monotonic()
+        await self._saver.save()  # The manager may kill this process before the wait is over.
+        while machine.members.by_peer and machine.phase is ServerPhase.RUNNING:
+            limit_s = MAX_LAST_STEPS_WAIT_S if machine.has_interrupted_worker else INTERRUPT_REPORT_S
+            if time.monotonic() > started_s + limit_s:
+                return
+            await asyncio.sleep(POLL_INTERVAL_S)
+
     async def close(self) -> None:
         """Disconnect all workers, write a last checkpoint and release the port."""
         for task in self._tasks:
@@ -248,7 +266,7 @@ class ServerProcess:
     def check_saved(self, what: str) -> None:
         """Raise `ResourceError` about `what` if checkpoints are enabled, but lack the model. Call after `close`."""
         replica = self.service.machine.replica
-        if self._saver is None or replica is None:
+        if self._saver is None or replica is None or self.service.machine.is_model_torn:
             return
         if replica.position not in (self._saver.saved_position, self._resumed_position):
             raise ResourceError(
@@ -269,6 +287,8 @@ class ServerProcess:
             change = "" if self._options.resume is True else " with a plain --resume"
         is_saved = self._saver is not None and replica.position == self._saver.saved_position
         state = "which is saved" if is_saved else "which the workers hold"
+        if self._saver is not None and self.service.machine.is_model_torn:
+            state += f" (without them, it resumes at step {self.service.machine.checkpoint_step})"
         text = "paused run %s at round %d, %s; to continue, repeat the command%s"
         log.info(text, name, replica.position.round, state, change)
 
@@ -301,9 +321,10 @@ async def serve(
     exit_requested = asyncio.Event()
     pause_requested = asyncio.Event()
     pause_timer: asyncio.TimerHandle | None = None
+    may_scripts_end_too = False
 
     def on_signal(number: signal.Signals, is_repeated: bool) -> None:
-        nonlocal pause_timer
+        nonlocal pause_timer, may_scripts_end_too
         machine = process.service.machine
         has_run = machine.replica is not None or len(machine.members) > 0
         if pause_requested.is_set():
@@ -317,6 +338,7 @@ async def serve(
             exit_requested.set()
         elif number != signal.SIGINT or exit_requested.is_set() or not has_run:
             log.info("pausing the run; repeat the signal to exit immediately")
+            may_scripts_end_too = number.name != "SIGUSR1"  # `loscar launch` sends that after its script has exited.
             pause_requested.set()
             if pause_timer is not None:
                 pause_timer.cancel()
@@ -342,6 +364,8 @@ async def serve(
     try:
         await asyncio.wait({run_task, pause_task}, return_when=asyncio.FIRST_COMPLETED)
         if not run_task.done():
+            if may_scripts_end_too:
+                await process.collect_last_steps()
             await process.close()
             process.log_paused()
             process.check_saved("the latest progress")

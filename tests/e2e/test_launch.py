@@ -20,6 +20,7 @@ from processes import Process, Processes, alive, descendants, wait_until
 from safetensors.torch import load_file
 
 from loscar_core.errors import ConfigError, ConnectError, PortInUseError, ResourceError
+from loscar_server.checkpoint import read_checkpoint
 
 pytestmark = pytest.mark.timeout(300)
 
@@ -280,6 +281,40 @@ def test_checkpoint_that_cannot_be_written_is_reported_on_the_terminal(desktop: 
     assert launch.wait(WAIT_S) == ResourceError.exit_code
     assert "the latest progress of run run-1 is not in" in launch.err
     assert "Saved" not in launch.err
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("how", ["closed terminal", "shutdown", "between optimizers", "power failure"])
+def test_checkpoints_of_a_large_model_hold_one_step_and_the_run_trains_the_rest(how: str, desktop: Machine) -> None:
+    def saved_steps() -> list[int]:
+        paths = sorted(desktop.directory.glob(".loscar/run-1/checkpoints/state-*.safetensors"))
+        replicas = [read_checkpoint(path).replica for path in paths]
+        for replica in replicas:
+            assert replica.vector.min() == replica.vector.max() == replica.steps
+        return [replica.steps for replica in replicas]
+
+    shutil.copy(ROOT / "tests/harness/counting_script.py", desktop.directory / "train.py")
+    launch = start_slowly(desktop, "--checkpoint-every", "1s", "--keep-checkpoints", "99")
+    family = [psutil.Process(launch.pid), *descendants(launch.pid)]
+    if how == "closed terminal":
+        os.killpg(launch.pid, signal.SIGHUP)
+    elif how == "between optimizers":
+        (desktop.directory / "signal").touch()
+    elif how == "shutdown":
+        for process in family:
+            process.terminate()
+    else:
+        wait_until(lambda: any(saved_steps()), "a checkpoint with training", WAIT_S)
+        for number in (signal.SIGSTOP, signal.SIGKILL):
+            for process in family:
+                process.send_signal(number)
+    wait_until(lambda: not any(map(alive, family)), "all processes exit", WAIT_S)
+    assert saved_steps()[-1] >= 10
+
+    desktop.slow.unlink()
+    expect_success(resumed := desktop.launch())
+    assert (desktop.directory / "counts.txt").read_text() == str(STEPS)
+    assert " 0 never trained" in resumed.err
 
 
 @pytest.mark.slow

@@ -114,6 +114,74 @@ def test_best_checkpoint_that_a_continued_loop_replaces_is_kept(address: str, ca
     assert Path(message.split()[-1]).read_bytes() == best
 
 
+def flip_a_stored_bit(path: Path) -> None:
+    """`torch.load` of PyTorch 2.13 does not notice this."""
+    content = bytearray(path.read_bytes())
+    content[content.index(torch.load(path)[1]["state"][0]["exp_avg"].numpy().tobytes())] ^= 1
+    path.write_bytes(content)
+
+
+DAMAGES: dict[str, Callable[[Path], object]] = {
+    "truncated": lambda path: os.truncate(path, 100),
+    "flipped bit": flip_a_stored_bit,
+    "other structure": lambda path: torch.save({"state": 1}, path),
+    "other shapes": lambda path: torch.save(([[[2, 2], [1]], [[STEPS]]], torch.load(path)[1]), path),
+    "other groups": lambda path: torch.save((torch.load(path)[0], Adam([torch.ones(1)]).state_dict()), path),
+    "future step": lambda path: path.rename(path.with_name("Adam1-23-w.pt")),
+}
+
+
+@pytest.mark.parametrize("damage", DAMAGES)
+def test_unusable_optimizer_state_gives_a_warning_and_a_fresh_optimizer(
+    damage: str, address: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    run(address, interrupt_at=22)
+    for path in list(Path().glob(".loscar/state-*/Adam1-*")):
+        DAMAGES[damage](path)
+    continued = run(address)
+    assert caplog.text.count("so the optimizer starts afresh") == 1
+    assert continued.optimizer.state[continued.model.marks]["step"] == STEPS - 22
+
+
+def test_run_with_the_same_name_uses_neither_the_state_nor_the_position_of_another(
+    processes: Processes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    options = "--min-workers", "1", "--split-work", "--run-name", "run-2"
+    old, refusing, new = (processes.server(*options).address for _ in range(3))
+    with pytest.raises(KeyboardInterrupt), loscar.attach(old, name="w"):
+        train_with_average(interrupt_at=12)
+    with pytest.raises(ConfigError, match="checkpoint that this run did not write"), loscar.attach(refusing, name="w"):
+        train_with_average()
+    Path("own.pt").unlink()
+    with loscar.attach(new, name="w"):
+        result = train_with_average()
+    Path("own.pt").unlink()
+    torch.testing.assert_close(result, train_with_average())
+
+
+def train_with_average(interrupt_at: int | None = None) -> tuple[torch.Tensor, list[float]]:
+    """Train with an own checkpoint after each epoch of four steps, and return a moving average and a history."""
+    torch.manual_seed(0)
+    model, batches = nn.Linear(4, 1), torch.randn(4, 2, 4)
+    optimizer, average, history = Adam(model.parameters(), 0.01), torch.zeros(1, 4), []
+    if Path("own.pt").exists():
+        weights, state, average, history = torch.load("own.pt")
+        model.load_state_dict(weights)
+        optimizer.load_state_dict(state)
+    for epoch in range(len(history), 6):
+        for step, inputs in enumerate(batches, 4 * epoch):
+            if step == interrupt_at:
+                raise KeyboardInterrupt
+            optimizer.zero_grad()
+            model(inputs).square().mean().backward()
+            optimizer.step()
+            average.lerp_(model.weight.detach(), 0.1)
+        history.append(model.bias.item())
+        torch.save((model.state_dict(), optimizer.state_dict(), average, history), "own.pt")
+    return average, history
+
+
 CHANGES: dict[str, Callable[[Path], object]] = {
     "torch": lambda path: torch.save(1, f=path),
     "safetensors": lambda path: save_file({"x": torch.ones(1)}, str(path)),

@@ -92,6 +92,7 @@ class ServerState:
         ending: The reasons for the end of the run and of this process.
         micro_batches: Assigns micro-batches to the workers if the run splits a script's work.
         reported_steps: The run's largest step count in the members' local models, which are ahead of the global model.
+        checkpoint_step: The run's step count in the newest checkpoint, or 0.
         accountant: Keeps the workers' shares, the losses and the warnings for the run's status.
         now: Server time of the current event, in seconds.
         effects: The effects that the current event has produced so far.
@@ -108,6 +109,7 @@ class ServerState:
         self.layout: Layout | None = None
         self.ending = RunEndState()
         self.reported_steps = 0
+        self.checkpoint_step = 0
         self.accountant = Accountant()
         self.members = MemberTable(limits, now)
         self.terms = TermTracker()

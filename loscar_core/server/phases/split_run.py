@@ -94,7 +94,12 @@ def on_micro_batch_report(server: ServerState, member: Member, report: MicroBatc
     if server.handler.aggregator is not None:
         step = max(other.report.position for other in scheduler.workers.values()) / TICKS_PER_STEP
         server.handler.aggregator.on_work_assigned(member, assignment, shares.get(member.incarnation, 0.0), step)
-    return replace(assignment, loss=_loss_of_others(server, member, shares), has_other_values=has_other_values)
+    return replace(
+        assignment,
+        loss=_loss_of_others(server, member, shares),
+        has_other_values=has_other_values,
+        checkpoint_step=server.checkpoint_step,
+    )
 
 
 def _refusal(reference: ScheduledWorker, difference: str, remedy: str = "Use the same command") -> ConfigError:

@@ -593,7 +593,8 @@ class Training(PhaseHandler):
             server.ending.stop(f"the run has reached {steps} steps")
         if max_rounds is not None and last_round >= max_rounds:
             server.ending.stop("all rounds are done")
-        return self.aggregator.next_plan(stopping=server.ending.stop_reason is not None)
+        remaining_s = math.inf if duration_s is None else duration_s - self.elapsed_s(self.now)
+        return self.aggregator.next_plan(stopping=server.ending.stop_reason is not None, remaining_s=remaining_s)
 
     def _open(self, plan: RoundPlan, *, reopened: bool = False) -> None:
         if plan.kind is RoundKind.END:

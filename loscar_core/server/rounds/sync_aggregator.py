@@ -27,10 +27,11 @@ from loscar_core.protocol.round_plan import (
     RoundKind,
     RoundPlan,
     covers_all_coordinates,
+    is_lone_sweep_round,
     make_end_of_run_plan,
     plan_round,
 )
-from loscar_core.selection.selectors import Indexer
+from loscar_core.selection.selectors import Indexer, SelectionKind, rounds_to_cover_model
 from loscar_core.server.aggregation.accumulator import RoundAccumulator, WeightFn
 from loscar_core.server.aggregation.aggregator import Aggregator
 from loscar_core.server.aggregation.autotune import AutoTuner
@@ -44,12 +45,13 @@ from loscar_core.server.membership.disconnected_workers import DisconnectedWorke
 from loscar_core.server.membership.member import MAX_LATENCY_SAMPLES, Member, MemberState
 from loscar_core.server.membership.member_table import MemberTable
 from loscar_core.server.rounds.barrier import RoundBarrier, RoundTiming
+from loscar_core.server.rounds.step_consistency import StepConsistency
 
 ROUND_RATE_MARGIN = 2.0
 """Factor by which the recent rate of rounds may exceed the run's average rate."""
 
 LONE_WORKER_PAUSE_S = 5.0
-"""Time between the rounds of a lone worker, which only keep the checkpoints and downloads current."""
+"""Mean time between the rounds of a lone worker, which only keep the checkpoints and downloads current."""
 
 NUM_SMALL_LONE_ROUNDS, MAX_SMALL_LONE_STEPS = 3, 32
 """The first rounds leave most weights alone, so that a machine which starts a little later need not download them."""
@@ -115,6 +117,8 @@ class SyncAggregator(Aggregator):
         self.members = members
         self.weighting = ContributionWeighting(config, limits.divergence_factor, layout)
         self.rows = RowIndex(layout)
+        is_from_worker = 0 < replica.position.round == residual_lost_round  # It may be in the middle of a sweep.
+        self._consistency = StepConsistency(replica.vector.size, is_consistent=not is_from_worker)
         self._recent_round_bytes: deque[int] = deque(maxlen=MAX_LATENCY_SAMPLES)
         self._copies: list[list[tuple[Floats, Floats]]] = []  # The sources and targets of each copy in progress.
 
@@ -124,8 +128,18 @@ class SyncAggregator(Aggregator):
         in_file = self.limits.file_allocator(size) if self.memory_policy.residual_on_disk else None
         return np.zeros(size, np.float32) if in_file is None else in_file
 
-    def next_plan(self, *, stopping: bool) -> RoundPlan:
-        """Return the plan of the round after the last committed one. `stopping` says whether the run is ending."""
+    @property
+    def is_torn(self) -> bool:
+        """Whether the parts of the model are from such different steps that a run must not resume from it."""
+        return self.policy.saves_consistent_models and not (self.ended or self._consistency.is_consistent)
+
+    def next_plan(self, *, stopping: bool, remaining_s: float = math.inf) -> RoundPlan:
+        """Return the plan of the round after the last committed one.
+
+        Args:
+            stopping: Whether the run is ending.
+            remaining_s: Seconds until the run reaches its `--duration`.
+        """
         round_ = self.replica.position.round + 1
         num_parameters = self.replica.vector.size
         sizes = self.limits.sizes
@@ -141,13 +155,20 @@ class SyncAggregator(Aggregator):
         if collects_last_updates and any(guard.has_large_update(m.name) for m in self.members.workers()):
             # A deferred update holds many steps, and four bits would round its smaller values to zero for good.
             wire_dtype = max(wire_dtype, WireDtype.INT8, key=lambda dtype: dtype.itemsize)
-        return plan_round(self.config, num_parameters, sizes, round_, self.tuner.count, wire_dtype, stopping=stopping)
+        config = self.config
+        if self.pace is Pace.LONE_WORKER:
+            config = replace(config, selection=SelectionKind.RANGE)  # Nothing is averaged, and ranges cover the model.
+        plan = plan_round(config, num_parameters, sizes, round_, self.tuner.count, wire_dtype, stopping=stopping)
+        if is_lone_sweep_round(plan, self.config, num_parameters, self.memory_policy) and self._consistency.has_changed:
+            # The rounds of a sweep follow each other at once, so that the model is torn only for a short time.
+            sweep_pause_s = LONE_WORKER_PAUSE_S * rounds_to_cover_model(num_parameters, plan.count)
+            self.tuner.pause_s = 0.0 if self.is_torn else min(sweep_pause_s, remaining_s)
+        return plan
 
     def choose_pace(self) -> Pace:
         """Return the pace that suits the current members."""
-        config, workers = self.config, self.members.workers()
-        is_automatic = (config.density, config.wire_dtype, config.sync_interval_s, config.rounds) == (None,) * 4
-        if not is_automatic or config.has_fixed_sync_schedule or len(self.workers_counted_in_mean()) > 1:
+        workers = self.members.workers()
+        if not self.config.has_automatic_pace or len(self.workers_counted_in_mean()) > 1:
             return Pace.TUNED
         if self.policy.spares_lone_worker and len(workers) == 1 and workers[0].is_first_and_local:
             return Pace.LONE_WORKER
@@ -296,6 +317,8 @@ class SyncAggregator(Aggregator):
         if not self._is_participant(member):
             return False
         if message.bucket == 0:
+            if aggregator is self:
+                self._consistency.on_contribution(member.slot, message)
             member.stats.local_steps = message.local_steps
             member.stats.overlap_steps = message.overlap_steps
             if message.samples_per_step and self.policy.weighs_by_batch_size:
@@ -414,6 +437,9 @@ class SyncAggregator(Aggregator):
         assert self.barrier is not None
         plan = accumulator.plan
         accumulator.commit(term, self.members.slots.roster)
+        self._consistency.on_commit(accumulator, is_frequent=self.pace is Pace.TUNED)
+        if self.pace is Pace.LONE_WORKER:  # The usual bound on the count's rise would let a resumed run repeat steps.
+            self.replica.steps = max(self.replica.steps, self._consistency.completed_step)
         self.log.append(plan.round, accumulator.aggregated_chunks())
         self._update_copies(accumulator.indexer)
         if plan.kind is RoundKind.FINAL:

@@ -131,6 +131,11 @@ class AttachContext:
         """Whether the script has reached the end of the training with which it joined."""
         return self._has_ended or (self.loop is not None and self.loop.has_ended)
 
+    @property
+    def is_updating(self) -> bool:
+        """Whether only some of the parameters may have received the current step."""
+        return self._gate is not None and self._gate.is_updating
+
     def __reduce__(self) -> tuple[Callable[[], AttachContext], tuple[()]]:
         """Pickle only the arguments. Lightning's `ddp_spawn` sends the callbacks to its processes in this way."""
         return partial(AttachContext, self._servers, exit_on_finish=self.exit_on_finish, options=self.options), ()

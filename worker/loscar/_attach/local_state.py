@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import logging
 import os
+import re
 import shutil
 import time
+import zipfile
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 from urllib.parse import quote
 from weakref import WeakKeyDictionary
 
@@ -30,7 +32,9 @@ from loscar_proto.system.atomic_files import open_atomic
 
 log = logging.getLogger("loscar.worker")
 
-MIN_SAVE_INTERVAL_S, MAX_SAVING_FRACTION = 5.0, 0.005
+MIN_SAVE_INTERVAL_S, MAX_SAVING_FRACTION = 4.0, 0.005
+"""The interval is below a lone worker's pause, so that a small model's optimizer is saved with each of its sweeps."""
+
 EXPECTED_PARAMETERS_PER_S = 25e6
 """The speed of saving until it is measured: Adam's two moments at 200 MB/s."""
 
@@ -47,19 +51,61 @@ def find_saved_position(optimizer: Optimizer) -> str | None:
     if not any(state_root().glob("state-*/weights-*")):
         return None
     files = state_root().glob(f"state-*/weights-{digest_weights(optimizer)}")
-    return next((file.read_text(encoding="ascii") for file in files), None)
+    newest = max(files, key=os.path.getmtime, default=None)  # An earlier run may have had the same weights.
+    return None if newest is None else newest.read_text(encoding="ascii")
+
+
+class _SavedState(NamedTuple):
+    step: int
+    is_own: bool
+    path: Path
+
+
+def _read(path: Path) -> Any:
+    """Load a file, after verifying the checksums that `torch.save` writes and `torch.load` ignores."""
+    with zipfile.ZipFile(path) as archive:
+        has_checksums = any(entry.CRC for entry in archive.infolist())  # A script can turn them off.
+        if has_checksums and archive.testzip() is not None:
+            raise ValueError("its checksums are wrong")
+    return torch.load(path, map_location="cpu", weights_only=True)
+
+
+def _describe_shapes(optimizer: Optimizer) -> list[list[list[int]]]:
+    return [[list(parameter.shape) for parameter in group["params"]] for group in optimizer.param_groups]
+
+
+def _load_state(optimizer: Optimizer, shapes: object, state: dict[str, Any]) -> None:
+    """Load a state, but keep the options that the script controls. After an error, the optimizer is as before."""
+    if shapes != _describe_shapes(optimizer):  # PyTorch would notice this only in the next step, if at all.
+        raise ValueError("it belongs to other parameters or groups")
+    groups, fresh_state = optimizer.param_groups, optimizer.state
+    for group, saved_group in zip(groups, state["param_groups"], strict=True):
+        saved_group |= {name: group[name] for name in SCHEDULED_OPTIONS if name in group}
+    try:
+        optimizer.load_state_dict(state)
+    except Exception:
+        optimizer.state = fresh_state
+        raise
+    else:
+        for group, loaded in zip(groups, optimizer.param_groups, strict=True):
+            group.update(loaded)
+    finally:
+        optimizer.param_groups = groups  # The script or a wrapper may hold these dictionaries.
 
 
 class LocalState:
     """The files of one worker in one run. A failure to read or write them only causes a warning.
 
+    Args:
+        generation: The run's generation. A rollback makes the earlier files obsolete.
+
     Attributes:
         created_at: The `time.time()` at which the run first had a worker in this directory, or None if that is now.
     """
 
-    def __init__(self, session: Session) -> None:
+    def __init__(self, session: Session, generation: int) -> None:
         self._session = session
-        self._directory = state_root() / f"state-{session.status.end_marker}"
+        self._directory = state_root() / f"state-{session.status.start_id}-{generation}"
         self._indices: WeakKeyDictionary[Optimizer, int] = WeakKeyDictionary()
         self._num_optimizers = 0
         self._has_warned = False
@@ -84,15 +130,14 @@ class LocalState:
                 log.warning("cannot save %s (%s); set %s to change its directory", kind, error, STATE_DIR_ENV_VAR)
             self._has_warned = True
 
-    def load(self, kind: str, *, from_any_worker: bool = False) -> Any:
-        """Return the saved value, or None. A worker may have another name than before its restart."""
-        others = self._directory.glob(f"{kind}-*.pt") if from_any_worker else ()
-        for path in filter(Path.exists, [self._path(kind), *others]):
-            try:
-                return torch.load(path, map_location="cpu", weights_only=True)
-            except Exception as error:
-                log.warning("cannot load %s (%s), so that state starts afresh", path, type(error).__name__)
-        return None
+    def load(self, kind: str) -> Any:
+        """Return the saved value, or None."""
+        path = self._path(kind)
+        try:
+            return _read(path) if path.exists() else None
+        except Exception as error:
+            log.warning("cannot load %s (%s), so that state starts afresh", path, type(error).__name__)
+            return None
 
     def record_position(self, optimizer: Optimizer, position: str) -> None:
         with suppress(OSError):
@@ -108,25 +153,48 @@ class LocalState:
         interval_s = max(MIN_SAVE_INTERVAL_S, duration_s / MAX_SAVING_FRACTION, self._session.status.elapsed_s / 50)
         self.save_due_s = time.perf_counter() + interval_s
 
-    def save_optimizers(self, step: int) -> None:
+    def _find_states(self, optimizer: Optimizer) -> list[_SavedState]:
+        """Return the saved states of `optimizer`, oldest first. A worker may have had another name before."""
+        pattern = re.compile(rf"(?P<kind>{re.escape(self.register(optimizer))}-(?P<step>\d+))-")
+        return sorted(
+            _SavedState(int(match["step"]), is_own=path == self._path(match["kind"]), path=path)
+            for path in self._directory.glob("*.pt")
+            if (match := pattern.match(path.name))
+        )
+
+    def save_optimizers(self, step: int, checkpoint_step: int) -> None:
+        """Save the states after `step` steps, and delete the earlier ones that no restart can need.
+
+        After a power failure, the run returns to the server's checkpoint. That is at `checkpoint_step` now, and the
+        next one may still precede `step`, so the last state up to each of the two remains.
+        """
         started_s = time.perf_counter()
         for optimizer in filter(has_stepped, self._indices):
-            self.save(self.register(optimizer), (step, optimizer.state_dict()))
+            older = [state for state in self._find_states(optimizer) if state.is_own and state.step != step]
+            limits = checkpoint_step, step
+            needed = {max((state for state in older if state.step <= limit), default=None) for limit in limits}
+            for state in older:
+                if state not in needed:
+                    with suppress(OSError):
+                        state.path.unlink()
+            self.save(f"{self.register(optimizer)}-{step}", (_describe_shapes(optimizer), optimizer.state_dict()))
         self._schedule_save(time.perf_counter() - started_s)
 
     def restore_optimizer(self, optimizer: Optimizer, step: int) -> None:
-        """Load the saved state before the first update, unless the script has loaded one or it is far too old."""
-        saved = None if has_stepped(optimizer) else self.load(self.register(optimizer), from_any_worker=True)
-        if saved is None or 2 * saved[0] < step:
+        """Load the last state up to `step` before the first update, unless the script has loaded one."""
+        states = [] if has_stepped(optimizer) else self._find_states(optimizer)
+        usable = [state for state in states if step / 2 <= state.step <= step]
+        if not usable:
+            if step and any(state.is_own for state in states):
+                log.warning("no saved state is from step %d or shortly before, so the optimizer starts afresh", step)
             return
-        saved_step, state = saved
-        groups = optimizer.param_groups
-        for group, saved_group in zip(groups, state["param_groups"], strict=False):
-            saved_group |= {name: group[name] for name in SCHEDULED_OPTIONS if name in group}
-        optimizer.load_state_dict(state)
-        for group, loaded in zip(groups, optimizer.param_groups, strict=True):
-            group.update(loaded)
-        optimizer.param_groups = groups  # The script or a wrapper may hold these dictionaries.
+        saved_step, _, path = usable[-1]
+        try:
+            _load_state(optimizer, *_read(path))
+        except Exception as error:
+            reason = error if isinstance(error, ValueError) else type(error).__name__
+            log.warning("cannot load %s (%s), so the optimizer starts afresh", path, reason)
+            return
         model = self._session.internals.flat_model
         model.shadow_weights.match_memory_order(optimizer)
         if saved_step != step:  # The optimizer's own copy of the weights would take the model back.

@@ -45,7 +45,7 @@ from loscar_core.errors import ConfigError
 log = logging.getLogger("loscar.worker")
 
 POSITION_KEY = "loscar_position"
-"""Key in the first parameter group of an optimizer's state dict, which holds the run's ID and the script's step."""
+"""Key in the first parameter group of an optimizer's state dict, which holds the run's `start_id` and the step."""
 
 ESTIMATE_INTERVAL_STEPS = 16
 """Steps between two estimates of the script's length, after the first ones."""
@@ -326,18 +326,18 @@ class ScriptLoop(Loop):
         self._skipped_until = 0
         self._may_stop_by_mistake = False  # Because it has evaluated one model in all the steps that it has skipped.
         self._owner = os.getpid(), threading.get_ident()
-        self._run_id = session.status.run_id
+        self._start_id = session.status.start_id
         self._loops = TrainingLoops(history.setup_stacks, history.started_at)
 
     def _start_at_saved_position(self) -> WorkSplitter:
         """Start splitting at the step that the optimizer's loaded state shows, or else at the script's first step."""
-        run_id, _, position = self._optimizer.param_groups[0].get(POSITION_KEY, "").partition(":")
-        if run_id != self._run_id and has_stepped(self._optimizer):
+        start_id, _, position = self._optimizer.param_groups[0].get(POSITION_KEY, "").partition(":")
+        if start_id != self._start_id and has_stepped(self._optimizer):
             raise cannot_split_error(
                 "it resumes from a checkpoint that this run did not write, so its step is unknown",
                 "start the script from its first step, from which it will skip forward",
             )
-        first_step = self._first_step = int(position) if run_id == self._run_id else 0
+        first_step = self._first_step = int(position) if start_id == self._start_id else 0
         self._loops.record_step()
         epochs = None if first_step else self._loops.outermost_range(accumulates=len(self._history.backward_sites) > 1)
         splitter = self._start_splitting(first_step, {"the loop": epochs} if epochs else {})
@@ -352,7 +352,7 @@ class ScriptLoop(Loop):
 
     def _add_position(self, _: Optimizer, state_dict: dict[str, Any]) -> None:
         # In the optimizer itself, a changing value would make `torch.compile` compile every step again.
-        state_dict["param_groups"][0][POSITION_KEY] = f"{self._run_id}:{self._step}"
+        state_dict["param_groups"][0][POSITION_KEY] = f"{self._start_id}:{self._step}"
 
     @property
     def _learning_rate(self) -> float:
@@ -430,7 +430,7 @@ class ScriptLoop(Loop):
         splitter = self.splitter
         if splitter is not None and not self.is_behind and os.getpid() == self._owner[0]:
             if self._step > 1:  # After a first step with a learning rate of 0, the weights are those of a new start.
-                splitter.local_state.record_position(self._optimizer, f"{self._run_id}:{self._step}")
+                splitter.local_state.record_position(self._optimizer, f"{self._start_id}:{self._step}")
             if splitter.has_peers and self._saved_at_step is None:
                 log.info("checkpoints before the last step hold this machine's local model, which is near the run's")
             self._saved_at_step = self._step if splitter.has_peers else self._saved_at_step

@@ -8,6 +8,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from typing import Any
+from weakref import WeakSet
 
 import torch
 from torch.amp import GradScaler
@@ -85,6 +86,9 @@ class LoopGate:
         self._is_in_backward = False
         self._is_in_step = False
         self._num_step_calls = 0
+        self._optimizers: WeakSet[Optimizer] = WeakSet()
+        self._unfinished: WeakSet[Optimizer] = WeakSet()  # Optimizers that have yet to complete the latest update.
+        self._passes_at_update = -1
         self._patches.replace(torch.autograd, "backward", self._on_backward)
         self._patches.replace(GradScaler, "step", self._on_scaler_step)
         self._patches.replace(GradScaler, "unscale_", self._on_unscale)
@@ -209,6 +213,13 @@ class LoopGate:
 
     # --- Optimizer steps ------------------------------------------------------------------------------------
 
+    @property
+    def is_updating(self) -> bool:
+        """Whether only some of the parameters may have received the current step."""
+        if self.loop is None or self.loop.splitter is None:
+            return False
+        return bool(self._unfinished) and self._passes_at_update == self.loop.num_passes
+
     def _patch_step(self, optimizer: Optimizer) -> None:
         """Put `_on_step` between PyTorch's step hooks and the update rule of the optimizer's class."""
         cell = find_update_rule(type(optimizer).step)
@@ -296,6 +307,10 @@ class LoopGate:
         assert session is not None
         assert loop is not None
         self._num_step_calls += 1
+        self._optimizers.add(optimizer)
+        if self._passes_at_update != loop.num_passes:
+            self._unfinished = self._optimizers.copy()
+            self._passes_at_update = loop.num_passes
         applies = loop.on_step(optimizer)
         splitter = loop.splitter
         # After the end of the run, the session still has to undo what a forward pass did to the buffers.
@@ -309,6 +324,7 @@ class LoopGate:
 
     def _after_step(self, optimizer: Optimizer) -> None:
         if self.loop is not None and not self._is_in_step and self._is_own(optimizer):
+            self._unfinished.discard(optimizer)
             self.loop.after_step()
 
 

@@ -11,6 +11,7 @@ import _thread
 import gc
 import json
 import logging
+import math
 import os
 import signal
 import sys
@@ -58,6 +59,8 @@ log = logging.getLogger("loscar.worker")
 
 MAX_SERVER_START_S = 1800.0
 SIGNAL_RETRY_S = 0.01
+MAX_UPDATE_WAIT_S = 5.0
+"""A signal waits this long for the optimizers of a step. One of them may hang, or take no step this time."""
 
 
 class ScriptProcess:
@@ -73,6 +76,7 @@ class ScriptProcess:
         self._report_dir = Path(self._settings["report_dir"])
         self._pid = os.getpid()  # Forked children inherit the handlers and must ignore them.
         self._stop_signal: int | None = None
+        self._first_signal_s = math.inf
         self._is_leaving = False
         self._is_terminating = False
         self._metrics: WorkerMetrics | None = None
@@ -240,7 +244,9 @@ class ScriptProcess:
                 (self._report_dir / INTERRUPT_RECEIPT_FILE).touch()
         self._stop_signal = self._stop_signal or number
         self._block.on_signal()
-        if is_in_critical_section(frame):
+        self._first_signal_s = min(self._first_signal_s, time.monotonic())
+        would_tear_model = self._block.is_updating and time.monotonic() < self._first_signal_s + MAX_UPDATE_WAIT_S
+        if would_tear_model or is_in_critical_section(frame):
             threading.Timer(SIGNAL_RETRY_S, _thread.interrupt_main, [number]).start()
             return False
         self._is_terminating = number != signal.SIGINT

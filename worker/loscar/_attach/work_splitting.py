@@ -148,13 +148,14 @@ class WorkSplitter:
         self.takes_whole_steps = False
         self.slow_skip_remedy = ""
         self.owns_next_step = False
-        self.local_state = LocalState(session)
+        self.local_state = LocalState(session, config.generation)
         self._has_trained = False
         self._is_interrupted = False
         self._may_have_other_data = True
         self._session = session
         self._connection = servers.primary_connection
         self._sync = servers.primary
+        self._sync.copies_sweeps = False
         self._stats = servers.primary.stats
         self._generation = config.generation
         self._policy = TrainingPolicy.for_run(config)
@@ -251,7 +252,10 @@ class WorkSplitter:
         run = self._sync.communicator.status
         is_restart = run.welcome is not None and (run.welcome.recovering or run.welcome.pending_workers > 0)
         run_position = max(run.global_steps, run.step_offset or 0) * TICKS_PER_STEP
-        if not is_restart or self._applies_first_step or self._cursor.position < run_position:
+        # In a later term, even the model of round 0 is from the server's checkpoint and not from this script.
+        has_old_start = run.position.round == 0 and run.welcome is not None and run.welcome.term > 1
+        has_own_model = self._applies_first_step and not has_old_start
+        if not is_restart or has_own_model or self._cursor.position < run_position:
             return False
         self._cursor.position = run_position  # The first step marks the steps in between as done.
         self._applies_first_step = self._has_trained = True
@@ -288,9 +292,9 @@ class WorkSplitter:
         if not batch.index and self._is_at_end_of_run:
             self.finish()
             return 0.0
-        if not batch.index and time.perf_counter() > self.local_state.save_due_s:
+        if not batch.index:
             with self._stats.count_overhead():
-                self.local_state.save_optimizers(batch.step)
+                self._save_step(batch.step)
         self._record_fingerprint(batch)
         with self._mailbox.condition:
             self._per_step = min(batch.per_step, MAX_MICRO_BATCHES_PER_STEP)
@@ -327,6 +331,17 @@ class WorkSplitter:
         weight = min(weight, 1.0 if self.takes_whole_steps else float(self._cursor.assignment.cells_per_step))
         self._step_weights[batch.index :] = [weight]
         return weight
+
+    def _save_step(self, step: int) -> None:
+        """Copy a lone worker's model and save the optimizers as far as that is due, after `step` complete steps."""
+        has_copied = self._sync.copy_sweep()
+        if has_copied:
+            self._connection.request_heartbeat()  # The checkpoint's ledger needs all steps of the copy.
+        if time.perf_counter() < self.local_state.save_due_s:
+            return
+        # A lone worker's run resumes from one of its copies, so the optimizers should be from the same step.
+        if has_copied or not self._sync.communicator.is_in_lone_sweep:
+            self.local_state.save_optimizers(step, self._cursor.assignment.checkpoint_step)
 
     def needs_batch(self, step: int, index: int, distance: int) -> bool:
         """Return whether to load a micro-batch that follows the next one after `distance` passes."""
@@ -485,7 +500,7 @@ class WorkSplitter:
         self._is_interrupted = True
         self._connection.request_heartbeat()
         if self._stats.script_steps:
-            self.local_state.save_optimizers(self._stats.script_steps[-1])
+            self.local_state.save_optimizers(self._stats.script_steps[-1], self._cursor.assignment.checkpoint_step)
 
     def finish(self) -> None:
         """Report that the script's loop has ended. Wait for the final model, or leave if the run goes on."""

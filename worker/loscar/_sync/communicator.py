@@ -42,7 +42,7 @@ from loscar_core.methods.loscar_sgd import LoscarSgd, MergeKind
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.global_model_replica import Floats, read_only_view
 from loscar_core.protocol.messages import Contribution, WorkerMessage
-from loscar_core.protocol.round_plan import RoundKind, RoundPlan
+from loscar_core.protocol.round_plan import RoundKind, RoundPlan, is_lone_sweep_round
 from loscar_core.worker.effects import (
     AggregateUpdate,
     CatchUpUpdate,
@@ -165,6 +165,20 @@ class Communicator:
         """The parameters that the training thread should copy after its current step, for each upcoming round."""
         prefetcher = self._prefetcher
         return {} if prefetcher is None else prefetcher.prefetch_requests
+
+    @property
+    def sweep_requests(self) -> Mapping[RoundPlan, PreparedSelection]:
+        """The parts of the model that a lone worker should copy all at once; a new object for each request."""
+        prefetcher = self._prefetcher
+        return {} if prefetcher is None else prefetcher.sweep_requests
+
+    @property
+    def is_in_lone_sweep(self) -> bool:
+        """Whether the open round takes its values from a copy of the whole model."""
+        status, size = self.status, self._flat_model.layout.num_parameters
+        if self._prefetcher is None or status.plan is None or status.config is None:
+            return False
+        return is_lone_sweep_round(status.plan, status.config, size, self.memory_policy)
 
     def submit_values(self, captured: LocalValues) -> None:
         """Hand the model values copied for a round to the I/O thread, which encodes and sends them. Does not block."""

@@ -103,6 +103,8 @@ class ModelSync:
         finished: Whether the server has ended the run and all updates are merged.
         run_end: The notification of the run's end, which holds the final model if there is one.
         spreads_merges: Whether a merge or prefetch may be spread over several steps.
+        copies_sweeps: Whether `advance` calls `copy_sweep`. A caller that knows when all of a step's optimizers have
+            finished does that itself.
     """
 
     def __init__(
@@ -117,6 +119,7 @@ class ModelSync:
         self.mailbox = communicator.mailbox
         self.copier = ValueCapturer(flat_model, communicator, stats)
         self.spreads_merges = True
+        self.copies_sweeps = True
         self._step_started_s = math.inf
         self._merge_deadline_s = math.inf  # At which the current merge must pause.
         self.round = 0
@@ -233,6 +236,8 @@ class ModelSync:
             match schedule.next_action(update, announcement, clock()):
                 case TrainingAction.TRAIN:
                     self.copier.prefetch(slice_s, schedule, is_merging=False)
+                    if self.copies_sweeps:
+                        self.copy_sweep()
                     break
                 case TrainingAction.MERGE:
                     self._merge_in_progress = self._merge_next_update()
@@ -243,6 +248,10 @@ class ModelSync:
                     return TrainingAction.WAIT, version
         self._step_started_s = clock()
         return TrainingAction.TRAIN, mailbox.version
+
+    def copy_sweep(self) -> bool:
+        """Copy the whole model if a lone worker's sweep begins, and return whether it does."""
+        return self.copier.copy_sweep(self.schedule, is_merging=self._merge_in_progress is not None)
 
     def continue_merge(self, deadline_s: float = math.inf) -> bool:
         """Continue applying a partially merged update until about `deadline_s`, and return whether it is complete."""

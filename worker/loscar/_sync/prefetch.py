@@ -2,6 +2,8 @@
 
 The model changes only in optimizer steps, so a copy that was made after the last step is still current when a round
 opens. The training thread makes the copies. The I/O thread, which runs this module, requests and sends them.
+
+A lone worker copies its whole model at once instead, so that the global model is that of one step after each sweep.
 """
 
 from __future__ import annotations
@@ -14,7 +16,7 @@ from math import ceil
 from loscar._sync.thread_mailbox import LocalValues, PendingRound, StagedValues
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.indexing import PreparedSelection
-from loscar_core.protocol.round_plan import MAX_COPY_FRACTION_PER_STEP, RoundKind, RoundPlan
+from loscar_core.protocol.round_plan import MAX_COPY_FRACTION_PER_STEP, RoundKind, RoundPlan, is_lone_sweep_round
 from loscar_core.selection.selectors import Indexer, rounds_to_cover_model
 from loscar_core.worker.effects import AggregateUpdate, ContributionsResolved, ModelUpdate, RoundOpened
 from loscar_core.worker.state_machine import WorkerStateMachine
@@ -95,6 +97,7 @@ class Prefetcher:
     Attributes:
         prefetch_requests: The coordinates to copy after the current step. Replaced, never modified, because the
             training thread reads it.
+        sweep_requests: Likewise, the coordinates of all rounds of a lone worker's sweep, to copy between two steps.
         used_values: For each recent round number, the step counts and time of the copy that was sent.
     """
 
@@ -108,6 +111,7 @@ class Prefetcher:
         sync_interval_s: float | None,
     ) -> None:
         self.prefetch_requests: dict[RoundPlan, PreparedSelection] = {}
+        self.sweep_requests: dict[RoundPlan, PreparedSelection] = {}
         self.used_values: dict[int, StagedValues] = {}
         self._engine = engine
         self._flat_model = flat_model
@@ -153,6 +157,7 @@ class Prefetcher:
         """Stop handling the open round and return it. The worker may or may not have contributed to it."""
         pending = self._open_round
         self._open_round = self._awaiting_copy = None
+        self.sweep_requests = {}
         return pending
 
     def on_update(self, sequence_number: int, update: ModelUpdate) -> None:
@@ -179,7 +184,7 @@ class Prefetcher:
             return
         announcement = pending.announcement
         plan = announcement.plan
-        if not can_prefetch(plan):
+        if not (can_prefetch(plan) or self._is_lone(plan)):
             self._open_round = None
             self.prefetch_requests = {}
             self._defer_to_training_thread(pending)
@@ -189,8 +194,15 @@ class Prefetcher:
         self.used_values = {number: staged for number, staged in self.used_values.items() if number >= plan.round - 1}
         self._contribute_if_staged()
         self._request_copies(plan)
+        if self._is_lone(plan):
+            return  # No other worker waits for this round.
         steps_per_copy = 1 if self._staged is None else self._staged.num_step_boundaries
         self._call_later(self._rate.capture_timeout_s(steps_per_copy), lambda: self._on_timeout(announcement))
+
+    def _is_lone(self, plan: RoundPlan) -> bool:
+        config = self._engine.run.config
+        assert config is not None
+        return is_lone_sweep_round(plan, config, self._num_parameters, self._engine.memory_policy)
 
     def _on_timeout(self, announcement: RoundOpened) -> None:
         """Send an empty update if no parameters were copied in time, so that a long step does not delay the round."""
@@ -217,7 +229,7 @@ class Prefetcher:
             return
         # If these coordinates were in a round since the copy was made, the copy holds no new progress.
         values = None if plan in self._missed_updates else copies[plan]
-        if values is None and not self._rate.rounds_to_prefetch:
+        if values is None and (self._is_lone(plan) or not self._rate.rounds_to_prefetch):
             return  # Only a waiting round requests a new copy now, as after an outage.
         previous_steps = max((used.steps for used in self.used_values.values()), default=staged.steps)
         self._awaiting_copy = None
@@ -230,6 +242,12 @@ class Prefetcher:
     def _request_copies(self, plan: RoundPlan) -> None:
         """Ask the training thread to copy the parameters of the open round, if still needed, and of upcoming rounds."""
         num_parameters = self._num_parameters
+        if self._is_lone(plan):
+            length = 0 if self._awaiting_copy is None else rounds_to_cover_model(num_parameters, plan.count)
+            sweep = (canonical_round_plan(plan, num_parameters, offset) for offset in range(length))
+            self.prefetch_requests = {}
+            self.sweep_requests = {key: self.prepare_selection(key) for key in sweep}
+            return
         offsets = range(1 if self._awaiting_copy is None else 0, self._rate.rounds_to_prefetch + 1)
         is_limited = self._engine.memory_policy.works_in_ranges
         if is_limited:  # If rounds are frequent enough to reach the limit, the open round does not wait for its copy.

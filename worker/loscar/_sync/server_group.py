@@ -103,7 +103,7 @@ class ServerGroup:
             incarnation=engine_status.incarnation.hex(),
             run_name=engine_status.run_name,
             run_id=engine_status.run_id.hex(),
-            end_marker=config.end_marker(engine_status.run_id).hex(),
+            start_id=f"{config.start_id:016x}",
             seed=config.seed,
             method=communicator.method,
             splits_work=config.split_work,

@@ -105,8 +105,7 @@ class SessionStatus:
         incarnation: Identifier of this worker's process, as 32 hexadecimal digits.
         run_name: The server's `--run-name`, or `run_id` if the run has no name.
         run_id: Identifier of the run, as 32 hexadecimal digits.
-        end_marker: Hexadecimal ID that marks this run as completed. It changes if the run gets a higher limit or is
-            rolled back.
+        start_id: 16 random hexadecimal digits, which distinguish this run from others with the same name and `run_id`.
         seed: The server's `--seed`.
         method: The training method that the server has chosen for the run.
         splits_work: Whether the server assigns micro-batches, because it has `--steps` or `--split-work`.
@@ -146,7 +145,7 @@ class SessionStatus:
     incarnation: str
     run_name: str
     run_id: str
-    end_marker: str
+    start_id: str
     seed: int
     method: Method
     splits_work: bool

@@ -10,6 +10,7 @@ from loscar._sync.training_stats import TrainingStats
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.host_copy import HostCopy
 from loscar._torch.indexing import PreparedSelection
+from loscar_core.array_pool import ArrayPool
 from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.worker.sync_schedule import SyncSchedule
 
@@ -27,6 +28,7 @@ class ValueCapturer:
         self._has_fresh_buffers = False  # Whether a step has changed the buffers since they were last copied.
         self._saved_buffers: HostCopy | None = None
         self._copies: dict[RoundPlan, HostCopy | None] = {}  # Of the last prefetch.
+        self._served_sweep: object = None  # The last request for a sweep, which remains until the copy has arrived.
 
     def on_step(self) -> None:
         self._has_fresh_buffers = True
@@ -65,8 +67,7 @@ class ValueCapturer:
             requests = self._communicator.prefetch_requests
             if not requests:
                 return
-            # An update that is only partially merged has left the mailbox, but the copy may lack it.
-            num_merged = self._communicator.mailbox.num_merged - (1 if is_merging else 0)
+            num_merged = self._count_merged(is_merging=is_merging)
             self._prefetch_in_progress = self._copy_incrementally(requests, num_merged, schedule)
             self._num_step_boundaries = 0
         self._num_step_boundaries += 1
@@ -74,6 +75,31 @@ class ValueCapturer:
         for _ in self._prefetch_in_progress:
             return
         self._prefetch_in_progress = None
+
+    def _count_merged(self, *, is_merging: bool) -> int:
+        # An update that is only partially merged has left the mailbox, but the copy may lack it.
+        return self._communicator.mailbox.num_merged - (1 if is_merging else 0)
+
+    def copy_sweep(self, schedule: SyncSchedule, *, is_merging: bool) -> bool:
+        """Copy the whole model without a pause if a lone worker's sweep begins, and return whether it does."""
+        requests = self._communicator.sweep_requests
+        if not requests or requests is self._served_sweep:
+            return False
+        self._served_sweep = requests
+        self._prefetch_in_progress = None
+        self._num_step_boundaries = 1
+        self._copies = {}
+        on_disk = self._communicator.memory_policy.spills_to_disk
+        for plan, selection in requests.items():
+            # The shared pool would keep the memory of a whole model after the sweep.
+            pool = self._communicator.array_pool if on_disk else ArrayPool()
+            self._copies[plan] = copy = HostCopy(selection.size, pool, on_disk=on_disk)
+            for _ in self._flat_model.gather_incrementally(selection, copy, lambda: False):
+                pass
+            if on_disk:
+                copy.values()  # Lets the next part reuse the pinned memory, which PyTorch never releases.
+        self._submit_copies(self._count_merged(is_merging=is_merging), schedule)
+        return True
 
     def _copy_incrementally(
         self, requests: Mapping[RoundPlan, PreparedSelection], num_merged: int, schedule: SyncSchedule
@@ -97,6 +123,9 @@ class ValueCapturer:
             yield from self._flat_model.gather_incrementally(
                 selection, copy, lambda: len(requests) == 1 and is_past_deadline()
             )
+        self._submit_copies(num_merged, schedule)
+
+    def _submit_copies(self, num_merged: int, schedule: SyncSchedule) -> None:
         staged = StagedValues(
             values=self._copies,
             buffers=self._take_buffers(),

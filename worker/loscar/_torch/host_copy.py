@@ -23,9 +23,9 @@ class PendingCopy(NamedTuple):
 class HostCopy:
     """A float32 vector in host memory that is filled by possibly asynchronous copies from a device."""
 
-    def __init__(self, size: int, pool: ArrayPool) -> None:
+    def __init__(self, size: int, pool: ArrayPool, *, on_disk: bool = False) -> None:
         self.pending_copies: list[PendingCopy] = []
-        self._values = torch.from_numpy(pool.allocate(size))
+        self._values = torch.from_numpy(pool.allocate_on_disk(size) if on_disk else pool.allocate(size))
 
     def add(self, values: Tensor, positions: StorageIndex) -> None:
         """Copy `values` to `positions` of the vector. On a GPU this only queues the copy."""

@@ -450,3 +450,21 @@ def test_final_round_collects_a_deferred_update_with_eight_bits() -> None:
     aggregator = start_trial().machine.handler.aggregator
     assert aggregator is not None
     assert aggregator.next_plan(stopping=True).wire_dtype is WireDtype.INT8
+
+
+def test_model_is_torn_from_a_download_until_frequent_rounds_have_covered_it() -> None:
+    server = start_alone()
+    steps = iter(range(1, 99))
+
+    def train_round() -> bool:
+        step = next(steps)
+        message = server.contribution(run_steps=step, update_steps=1, total_steps=step)
+        for member in server.machine.members.active():
+            server.send(member.peer, message)
+        return server.machine.is_model_torn
+
+    server.hello(2)
+    assert [train_round() for _ in range(6)] == [False] + [True] * 5
+    server.drained(2)
+    server.ready(2)
+    assert [train_round() for _ in range(7)] == [True] * 4 + [False] * 3
