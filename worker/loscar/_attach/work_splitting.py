@@ -163,9 +163,9 @@ class WorkSplitter:
         self._mailbox = self._connection.micro_batches
         self._cursor = self._mailbox.cursor
         self._cursor.position = first_step * TICKS_PER_STEP
-        self._applies_first_step = (
-            session.status.joined_at_start or 0 < first_step == self._sync.communicator.status.global_steps
-        )
+        is_at_run = first_step == self._sync.communicator.status.global_steps
+        # A run may resume from a checkpoint that has rounds, but no step yet.
+        self._applies_first_step = session.status.joined_at_start or (is_at_run and (first_step > 0 or self.is_main))
         self._per_step = 1
         self._first_step = first_step
         self._prefetch_distance = 0
