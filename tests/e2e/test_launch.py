@@ -456,3 +456,18 @@ def test_script_starts_beside_the_server_and_waits_for_it(desktop: Machine, is_i
     assert (desktop.directory / "progress").exists() != is_interrupted
     assert (launch.wait(WAIT_S) == 0) != is_interrupted, launch.err
     assert "Traceback" not in launch.err
+
+
+@pytest.mark.slow
+def test_script_that_fails_after_training_loses_no_file_in_its_next_start(desktop: Machine) -> None:
+    script = desktop.directory / "train.py"
+    first_line = "open('log.txt', 'w').close()\n"
+    last_lines = "if not Path('fixed').exists():\n    Path('log.txt').write_text('true curve')\n    sys.exit(1)\n"
+    script.write_text(first_line + script.read_text() + last_lines)
+    assert desktop.launch().wait(WAIT_S) == 1
+    (desktop.directory / "fixed").touch()
+    expect_success(resumed := desktop.launch())
+    assert resumed.err.count("are not restored") == 1
+    (copies,) = re.findall(r"copies are in (.*)", resumed.err)
+    assert Path(copies, "log.txt").read_text() == "true curve"
+    assert not list(desktop.directory.glob(".loscar/run-1/state-*/*.pt"))

@@ -127,7 +127,7 @@ DAMAGES: dict[str, Callable[[Path], object]] = {
     "other structure": lambda path: torch.save({"state": 1}, path),
     "other shapes": lambda path: torch.save(([[[2, 2], [1]], [[STEPS]]], torch.load(path)[1]), path),
     "other groups": lambda path: torch.save((torch.load(path)[0], Adam([torch.ones(1)]).state_dict()), path),
-    "future step": lambda path: path.rename(path.with_name("Adam1-23-w.pt")),
+    "future step": lambda path: path.rename(path.with_name("optimizer-Adam1-23-w.pt")),
 }
 
 
@@ -136,7 +136,7 @@ def test_unusable_optimizer_state_gives_a_warning_and_a_fresh_optimizer(
     damage: str, address: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     run(address, interrupt_at=22)
-    for path in list(Path().glob(".loscar/state-*/Adam1-*")):
+    for path in list(Path().glob(".loscar/state-*/optimizer-Adam1-*")):
         DAMAGES[damage](path)
     continued = run(address)
     assert caplog.text.count("so the optimizer starts afresh") == 1
@@ -182,6 +182,30 @@ def train_with_average(interrupt_at: int | None = None) -> tuple[torch.Tensor, l
     return average, history
 
 
+def test_loop_that_skips_forward_gets_one_message(address: str, caplog: pytest.LogCaptureFixture) -> None:
+    run(address, interrupt_at=22)
+    assert "not restored" not in caplog.text
+    run(address, asks=False, patience=99)
+    [message] = (message for message in caplog.messages if "not restored" in message)
+    assert "loscar.is_catching_up()" in message
+
+
+@pytest.mark.parametrize("interrupt_at", [12, 14])
+def test_own_checkpoint_restores_the_variables_of_a_loop(
+    interrupt_at: int, address: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    """The steps between that checkpoint and the interrupt are skipped, which the message says."""
+    expected_average, expected_history = train_with_average()
+    Path("own.pt").unlink()
+    with pytest.raises(KeyboardInterrupt), loscar.attach(address, name="w"):
+        train_with_average(interrupt_at)
+    with loscar.attach(address, name="w"):
+        average, history = train_with_average()
+    assert history[:3] == pytest.approx(expected_history[:3])
+    assert ("skips forward from step 12" in caplog.text) == (interrupt_at > 12)
+    torch.testing.assert_close(average, expected_average, rtol=0, atol=1e-6 if interrupt_at == 12 else 1e-3)
+
+
 CHANGES: dict[str, Callable[[Path], object]] = {
     "torch": lambda path: torch.save(1, f=path),
     "safetensors": lambda path: save_file({"x": torch.ones(1)}, str(path)),
@@ -190,6 +214,8 @@ CHANGES: dict[str, Callable[[Path], object]] = {
     "copy": lambda path: shutil.copy(__file__, path),
     "replace": lambda path: os.replace(shutil.copy(__file__, path.parent), path),
     "rename": lambda path: path.rename(path.with_name("previous")),
+    "truncate": lambda path: os.truncate(path, 0),
+    "in place": lambda path: np.memmap(path, mode="r+").fill(0),
     "unlink": lambda path: path.unlink(),
     "rmtree": lambda path: shutil.rmtree(path.parent),
 }
@@ -205,6 +231,17 @@ def test_file_that_a_skipping_loop_destroys_is_put_back(change: str, tmp_path: P
         CHANGES[change](path)
         assert not path.exists() or path.read_bytes() != b"old"
     assert path.read_bytes() == b"old"
+
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_file_that_a_loop_destroys_after_skipping_survives_once(change: str, tmp_path: Path) -> None:
+    path = tmp_path / "checkpoint" / "model.npy"
+    path.parent.mkdir()
+    path.write_text("old")
+    SGD([torch.zeros(1)])
+    with FileGuard((0, time.time()), tmp_path / "backups", lambda: False):
+        CHANGES[change](path)
+    assert [file.read_bytes() for file in tmp_path.rglob("*") if file.is_file()].count(b"old") == 1
 
 
 def fit(model: nn.Module, batches: Any, epochs: range = range(2)) -> None:

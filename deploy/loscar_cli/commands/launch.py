@@ -12,12 +12,12 @@ from argparse import ArgumentParser, Namespace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from loscar._attach.script_report import STATE_DIR_ENV_VAR
+from loscar._attach.script_report import SCRIPT_PENDING_FILE, STATE_DIR_ENV_VAR
 from loscar_cli import options
 from loscar_cli.commands import silence_grpc_log
 from loscar_cli.extras import require_torch
 from loscar_cli.launch.local_server import LocalServer, find_free_port
-from loscar_cli.launch.run_history import SCRIPT_PENDING_FILE, VACANCY_FILE, Invocation, RunHistory, SelectedRun
+from loscar_cli.launch.run_history import VACANCY_FILE, Invocation, RunHistory, SelectedRun
 from loscar_cli.log_format import announce
 from loscar_cli.run_dir.writer import RunDirectory
 from loscar_cli.worker_options import WorkerOptions

@@ -19,6 +19,7 @@ from itertools import count, pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from loscar._attach.script_report import SCRIPT_PENDING_FILE
 from loscar_cli.options import to_arguments
 from loscar_cli.run_dir.writer import RunDirectory
 from loscar_core.errors import ConfigError
@@ -28,9 +29,6 @@ from loscar_proto.system.claims import try_claim
 
 SOURCE_SUFFIXES = frozenset({".py", ".sh", ".yaml", ".yml", ".toml", ".json"})
 """A change to such a file among the command's arguments begins a new run. Other files may be the script's output."""
-
-SCRIPT_PENDING_FILE = "script-pending"
-"""A run's directory has this file until the main worker's script has evaluated and saved the final model."""
 
 VACANCY_FILE = "main-worker-vacant"
 """A run's directory has this file while `launch` only serves other machines. It ends when the file is deleted."""

@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import Any
 
 from loscar._attach import script_report, startup
+from loscar_cli.launch.earlier_files import keep_earlier_files
 from loscar_cli.launch.gpus import VISIBLE_DEVICES, plan_worker_environments
 from loscar_cli.launch.processes import module_command
 from loscar_cli.launch.run_monitor import RunMonitor
@@ -30,6 +31,7 @@ from loscar_cli.log_format import announce, json_context
 from loscar_cli.options import to_arguments, to_settings
 from loscar_cli.worker_options import TASK_SCRIPT, TaskOptions
 from loscar_core.errors import ConfigError, ResourceError
+from loscar_proto.rpc.address import LAUNCH_DIR
 from loscar_proto.system.atomic_files import check_writable, explain_write_error
 from loscar_proto.system.claims import try_claim
 from loscar_proto.system.files import lock_exclusively
@@ -151,6 +153,9 @@ class ScriptWorkers:
         with ExitStack() as stack:
             if not self._options.is_background:
                 stack.enter_context(ShutdownSignalHandler(lambda number, _: self.stop(number)))
+            if is_first_command and not self._options.is_background:
+                state_root = {**os.environ, **self._options.environment}.get(script_report.STATE_DIR_ENV_VAR)
+                stack.enter_context(keep_earlier_files(Path.cwd(), Path(state_root or LAUNCH_DIR).absolute()))
             for environment, name in zip(self._environments, names, strict=False):
                 self._workers.append(self._start(name, environment, seed and seed % 2**32, stack))
             yield

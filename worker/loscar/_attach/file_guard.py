@@ -2,7 +2,10 @@
 
 While the script skips forward, it saves the run's current model under the names of earlier steps. Each file that it
 overwrites, renames or deletes meanwhile is put back before the next micro-batch. Afterward, the script still does not
-know its earlier best result, so a copy remains of each old checkpoint that it replaces. Runs in the training thread.
+know its earlier results, so a copy remains of each old file that it replaces or deletes.
+
+This runs in the training thread, from the first optimizer step on. `loscar launch` and `loscar join` also keep files
+that are changed before that step, or by other threads and programs.
 """
 
 from __future__ import annotations
@@ -43,24 +46,31 @@ class FileGuard(Patches):
         self._backups: dict[Path, Path] = {}
         self._handles: WeakValueDictionary[Path, IO[Any]] = WeakValueDictionary()
         self._is_restoring = False
-        self._has_logged = False
+        self._copied: set[tuple[Path, float]] = set()  # The files with a lasting copy, and their modification times.
         self.callback(self.restore)
         for module in (builtins, io):
             self.replace(module, "open", self._on_open)
         for owner, name in MODEL_WRITERS:
-            self.replace(owner, name, partial(self._on_change, removes=False))
-        for owner, name in ((os, "rename"), (os, "replace"), (os, "remove"), (os, "unlink"), (shutil, "rmtree")):
-            self.replace(owner, name, partial(self._on_change, removes=True))
+            self.replace(owner, name, partial(self._on_write, moves=False))
+        for name in ("rename", "replace"):
+            self.replace(os, name, partial(self._on_write, moves=True))
+        for owner, name in ((os, "remove"), (os, "unlink"), (os, "truncate"), (shutil, "rmtree")):
+            self.replace(owner, name, self._on_delete)
 
     def _on_open(self, open_file: Callable[..., Any], file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
-        paths = self._back_up(file) if "w" in mode and ("b" in mode or self.is_behind()) else []
+        paths = self._back_up(file) if "w" in mode or {"r", "+"} <= set(mode) else []
         handle = open_file(file, mode, *args, **kwargs)
         self._handles |= dict.fromkeys(paths, handle)
         return handle
 
-    def _on_change(self, function: Callable[..., Any], *args: Any, removes: bool, **kwargs: Any) -> Any:
+    def _on_delete(self, delete: Callable[..., Any], path: Any, *args: Any, **kwargs: Any) -> Any:
+        if kwargs.get("dir_fd") is None:  # Otherwise the call is a part of `rmtree`.
+            self._back_up(path)
+        return delete(path, *args, **kwargs)
+
+    def _on_write(self, function: Callable[..., Any], *args: Any, moves: bool, **kwargs: Any) -> Any:
         source, target, *_ = *args, *kwargs.values(), None
-        if removes and kwargs.get("dir_fd") is None and self.is_behind():
+        if moves and self.is_behind():
             self._back_up(source)
         self._back_up(target)
         return function(*args, **kwargs)
@@ -70,16 +80,20 @@ class FileGuard(Patches):
         if self._is_restoring or not isinstance(name, str | os.PathLike):
             return []
         root = Path(name).resolve()
-        if root.parent.parent == self._backup_dir.resolve():  # The worker's own state.
-            return []
         files = (path for path in (root, *root.rglob("*")) if path.is_file() and path not in self._backups)
         protected = [path for path in files if self._period[0] <= path.stat().st_mtime < self._period[1]]
+        if protected and not {root, root.parent}.isdisjoint(self._backup_dir.resolve().glob("state-*")):
+            return []  # The worker's own state.
         for path in protected:
+            version = path, path.stat().st_mtime
+            if version in self._copied:
+                continue
             self._backup_dir.mkdir(parents=True, exist_ok=True)
             backup = Path(shutil.copy2(path, tempfile.mkdtemp(prefix="replaced-", dir=self._backup_dir)))
             if self.is_behind():
                 self._backups[path] = backup
             else:
+                self._copied.add(version)
                 _log_backup(path, backup)
         return protected
 
@@ -94,9 +108,6 @@ class FileGuard(Patches):
                     path.parent.mkdir(parents=True, exist_ok=True)
                     shutil.move(backup, path)
                     backup.parent.rmdir()
-                    if not self._has_logged:
-                        log.info("keeping %s and any other file that the script replaces in steps that it skips", path)
-                    self._has_logged = True
                 del self._backups[path]
         finally:
             self._is_restoring = False

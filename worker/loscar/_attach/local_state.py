@@ -24,7 +24,7 @@ from torch.optim import Optimizer
 
 from loscar._attach.batch_fingerprint import digest_weights
 from loscar._attach.model_discovery import has_stepped
-from loscar._attach.script_report import STATE_DIR_ENV_VAR
+from loscar._attach.script_report import PLAIN_LOOP_FILE, SCRIPT_PENDING_FILE, STATE_DIR_ENV_VAR
 from loscar._torch.private_api import pytree
 from loscar.session import Session
 from loscar_proto.rpc.address import LAUNCH_DIR
@@ -139,6 +139,13 @@ class LocalState:
             log.warning("cannot load %s (%s), so that state starts afresh", path, type(error).__name__)
             return None
 
+    def record_plain_loop(self, started_at: float) -> None:
+        """Let the next start of the script protect the files that were written since the `time.time()` given."""
+        marker = self._directory / PLAIN_LOOP_FILE
+        with suppress(OSError):
+            marker.touch(exist_ok=False)
+            os.utime(marker, (started_at, started_at))
+
     def record_position(self, optimizer: Optimizer, position: str) -> None:
         with suppress(OSError):
             (self._directory / f"weights-{digest_weights(optimizer)}").write_text(position, encoding="ascii")
@@ -147,7 +154,7 @@ class LocalState:
         """Return a name for `optimizer` that it has after a restart too, if all steps pass it to this method."""
         if optimizer not in self._indices:
             self._indices[optimizer] = self._num_optimizers = self._num_optimizers + 1
-        return f"{type(optimizer).__name__}{self._indices[optimizer]}"
+        return f"optimizer-{type(optimizer).__name__}{self._indices[optimizer]}"
 
     def _schedule_save(self, duration_s: float) -> None:
         interval_s = max(MIN_SAVE_INTERVAL_S, duration_s / MAX_SAVING_FRACTION, self._session.status.elapsed_s / 50)
@@ -203,6 +210,12 @@ class LocalState:
         log.info("continuing at step %d with the optimizer's state of step %d", step, saved_step)
 
     def remove(self) -> None:
+        """Delete the files of a finished run, or only the large ones if the script may still fail and start again."""
+        if (self._directory.parent / SCRIPT_PENDING_FILE).exists():
+            for path in self._directory.glob("optimizer-*"):
+                with suppress(OSError):
+                    path.unlink()
+            return
         shutil.rmtree(self._directory, ignore_errors=True)
         with suppress(OSError):
             self._directory.parent.rmdir()

@@ -47,6 +47,13 @@ log = logging.getLogger("loscar.worker")
 POSITION_KEY = "loscar_position"
 """Key in the first parameter group of an optimizer's state dict, which holds the run's `start_id` and the step."""
 
+CATCHING_UP_WARNING = (
+    "catching up: the script skips forward from step %d with the run's latest model. Its own variables, such as a "
+    "moving average or a history, are not restored, so what it computes and logs for the skipped steps is wrong. Its "
+    "earlier files are kept. Leave out such updates and evaluations while `loscar.is_catching_up()`. To keep the "
+    "variables, save them with the model in a checkpoint of your own, and resume from that (docs/guides/runs.md)"
+)
+
 ESTIMATE_INTERVAL_STEPS = 16
 """Steps between two estimates of the script's length, after the first ones."""
 
@@ -342,7 +349,11 @@ class ScriptLoop(Loop):
         epochs = None if first_step else self._loops.outermost_range(accumulates=len(self._history.backward_sites) > 1)
         splitter = self._start_splitting(first_step, {"the loop": epochs} if epochs else {})
         self._step = first_step + self._history.num_omitted_steps
-        self._forgets_results = not first_step
+        is_behind = splitter.is_behind(first_step + 1)
+        self._forgets_results = is_behind or not first_step
+        splitter.local_state.record_plain_loop(self._history.started_at)
+        if is_behind and (splitter.is_main or self._files is not None):
+            log.warning(CATCHING_UP_WARNING, first_step)
         for name in MODEL_READERS:
             self._watch_reads(name)
         for owner, name in MODEL_WRITERS:

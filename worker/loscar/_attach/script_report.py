@@ -18,6 +18,12 @@ ATTACH_ENV_VAR = "LOSCAR_ATTACH"
 STATE_DIR_ENV_VAR = "LOSCAR_STATE_DIR"
 """Names the directory in which workers keep their optimizers' states. The default is `.loscar`."""
 
+SCRIPT_PENDING_FILE = "script-pending"
+"""A run's directory has this file until the main worker's script has evaluated and saved the final model."""
+
+PLAIN_LOOP_FILE = "plain-loop"
+"""A file beside the optimizers' states, as old as the first start of a script that has its own training loop."""
+
 PARENT_LOCK_FILE, SERVER_READY_FILE = "parent.lock", "ready"
 """The process that has started the command locks one while it lives, and creates the other once the server answers."""
 
