@@ -14,6 +14,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from typing import Any, TypeVar, cast
 
+from loscar_core.data.micro_batches import TICKS_PER_STEP
 from loscar_core.options import iter_options
 from loscar_core.protocol.config import PROTOCOL_VERSION, RunConfig
 from loscar_core.protocol.messages import WorkerReport
@@ -119,6 +120,9 @@ class MemberStatus:
         0, "Number of contributions that missed their round; their progress is sent in a later round."
     )
     done: bool = status_field(False, "Whether the worker has stopped training and is waiting for the run to finish.")
+    catch_up_step: int | None = status_field(
+        None, "Step of the worker's script while that skips forward to the run; otherwise null."
+    )
     merged_round: int = status_field(0, "Last round that the worker has applied to its replica.")
     address: str = status_field(
         "", "Host that the worker connects from, or `iroh:` and an ID if it has a route; empty in a simulation."
@@ -413,6 +417,14 @@ def _with_account(status: RunStatus, machine: ServerStateMachine) -> RunStatus:
 _REPORT_FIELDS = {spec.name for spec in fields(WorkerReport)} & {spec.name for spec in fields(MemberStatus)}
 
 
+def _find_catch_up_step(member: Member, machine: ServerStateMachine) -> int | None:
+    worker = machine.micro_batches.workers.get(member.incarnation)
+    if worker is None or worker.has_trained or worker.is_excluded or member.stats.report.steps:
+        return None
+    step = worker.report.position // TICKS_PER_STEP
+    return step if step < machine.run_steps and not worker.report.has_ended else None
+
+
 def _member_status(
     member: Member, machine: ServerStateMachine, now: float, work_fractions: Mapping[str, float]
 ) -> MemberStatus:
@@ -437,6 +449,7 @@ def _member_status(
         deadline_s=member.deadline_s(machine.limits),
         contributed_ago_s=now - member.stats.last_contribution_s if member.stats.last_contribution_s else None,
         contributed=member.stats.rounds_contributed,
+        catch_up_step=_find_catch_up_step(member, machine),
         merged_round=member.stats.merged_round,
         address=member.caller.address,
         join_url_name=member.caller.join_url_name,

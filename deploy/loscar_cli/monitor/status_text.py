@@ -58,9 +58,14 @@ def format_field(name: str, value: Any) -> str:
     return f"{value:,d}" if isinstance(value, int) else str(value)
 
 
+def _format_state(member: MemberStatus) -> str:
+    return member.state if member.catch_up_step is None else "catching up"
+
+
 def format_member_cells(member: MemberStatus, run: RunStatus) -> list[str]:
     """Format a member's status fields in the order of `COLUMNS`."""
     values = {name: format_field(name, getattr(member, name)) for name in COLUMNS}
+    values["state"] = _format_state(member)
     if run.phase == "finished" and member.state == "active":
         values["state"] = "finished"
     elif member.last_seen_s > MISSED_HEARTBEATS_UNTIL_SILENT * run.heartbeat_s:
@@ -195,6 +200,8 @@ def format_progress(status: RunStatus) -> str:
     present = {member.name for member in status.members}
     if unhelpful := [share.name for share in status.shares if share.helps is False and share.name in present]:
         parts.append(f"not helping: {', '.join(unhelpful[:MAX_LISTED_SHARES])}")
+    if behind := [f"{m.name} at step {m.catch_up_step}" for m in status.members if m.catch_up_step is not None]:
+        parts.append(f"catching up: {', '.join(behind[:MAX_LISTED_SHARES])}")
     return "  ".join(parts)
 
 
@@ -222,7 +229,7 @@ def format_notes(status: RunStatus) -> list[str]:
 
 
 def _format_worker_counts(status: RunStatus) -> str:
-    states = Counter(member.state for member in status.members)
+    states = Counter(map(_format_state, status.members))
     text = ", ".join(f"{count} {state}" for state, count in sorted(states.items())) or "none"
     if status.elapsed_s < 0 and status.min_workers is not None:
         text += f"; training starts with {status.min_workers}"

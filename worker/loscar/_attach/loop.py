@@ -354,6 +354,8 @@ class ScriptLoop(Loop):
         splitter.local_state.record_plain_loop(self._history.started_at)
         if is_behind and (splitter.is_main or self._files is not None):
             log.warning(CATCHING_UP_WARNING, first_step)
+        elif is_behind:
+            log.info("catching up: the script skips the steps that the run has already trained")
         for name in MODEL_READERS:
             self._watch_reads(name)
         for owner, name in MODEL_WRITERS:

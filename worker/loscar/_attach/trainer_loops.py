@@ -65,6 +65,8 @@ class _TrainerLoop(Loop):
         if total_steps and splitter.expected_steps not in (None, total_steps):
             log.warning("ignoring --steps %d, because the trainer takes %d", splitter.expected_steps, total_steps)
         splitter.total_steps = total_steps
+        if splitter.is_behind(self._step + 1):
+            log.info("catching up: the trainer skips the steps that the run has already trained")
 
     def _begin_pass(self, batch: object, num_samples: int) -> None:
         """Decide whether the trainer's next micro-batch is this worker's, and set `_weight`."""

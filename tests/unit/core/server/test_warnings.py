@@ -1,9 +1,11 @@
-"""Tests of how long a warning stays in a run's status."""
+"""Tests of how long a warning or a notice stays in a run's status."""
 
 from __future__ import annotations
 
 from scripted_server import ScriptedServer
 
+from loscar_cli.monitor.status_text import format_headline, format_member_cells, format_progress
+from loscar_core.data.micro_batches import TICKS_PER_STEP, MicroBatchLedger, MicroBatchReport
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.messages import Heartbeat, WorkerReport
 from loscar_core.server.accounting import MAX_WARNINGS
@@ -52,3 +54,18 @@ def test_condition_is_replaced_within_its_topic_but_not_by_ended_conditions() ->
     for number in range(2 * MAX_WARNINGS):
         server.machine.warn_while(lambda: False, str(number))
     assert shown(server) == ("needs 4 s",)
+
+
+def test_worker_is_shown_as_catching_up_until_it_reaches_the_run() -> None:
+    server = ScriptedServer(config={"split_work": True}).start(1)
+    ledger = MicroBatchLedger(done=((0, 100 * TICKS_PER_STEP),))
+    for step in (40, 100):
+        loop = MicroBatchReport(1, position=step * TICKS_PER_STEP, ledger=ledger, compute_s=1.0, lookahead_s=2.0)
+        server.send(1, Heartbeat(timestamp_ns=0, round=0, report=WorkerReport(), micro_batches=loop))
+        status = build_status(server.machine, server.now)
+        views = (
+            format_progress(status),
+            format_headline(status)["workers"],
+            format_member_cells(*status.members, status),
+        )
+        assert ["catching up" in view for view in views] == [step < 100] * 3
