@@ -323,6 +323,27 @@ def test_exception_in_a_skipped_pass_names_the_cause_and_the_remedy(split_run: A
     assert "loscar.should_compute()" in note
 
 
+@pytest.mark.parametrize("cause", ["memory", "raise", "evaluation", "end of epoch"])
+def test_unrelated_exception_is_not_blamed_on_a_skipped_pass(cause: str, split_run: Any) -> None:
+    model = nn.Linear(2, 2)
+    optimizer = SGD(model.parameters(), 0.1)
+    loader = torch.utils.data.DataLoader(torch.ones(1 if cause == "end of epoch" else STEPS, 2))
+    with pytest.raises((RuntimeError, KeyError)) as failure, split_run:  # noqa: PT012
+        for _ in range(STEPS):
+            for inputs in loader:
+                model(inputs).sum().backward()
+                optimizer.step()
+                if not split_run.loop.is_skipping:
+                    continue
+                if cause == "memory":
+                    torch.empty(1 << 60)
+                if cause == "raise":
+                    raise RuntimeError("the script has a bug")
+                model.train(cause != "evaluation")
+                optimizer.defaults.pop("misspelled")
+    assert not hasattr(failure.value, "__notes__")
+
+
 def test_model_and_optimizer_leave_the_generator_of_the_script_alone(split_run: Any) -> None:
     """The Muon of heavyball 3.2.1 draws from PyTorch's global generator in each step (heavyball/utils.py)."""
 

@@ -112,7 +112,7 @@ class Loop:
         has_run_model: Whether the model may have changed its buffers since the gate last reset this attribute.
         has_ended: Whether the script's training has ended. Nothing is skipped or patched afterward.
         random_numbers: The generators for code that only some machines run.
-        skip_note: What to tell the user about an exception while `is_skipping` is true.
+        skip_note: What to tell the user about an exception while `may_fail_from_skipping` is true.
     """
 
     skip_note = ""
@@ -139,6 +139,7 @@ class Loop:
         self._num_computed = 0  # Since the last update.
         self._applies_update = False
         self._num_steps_after_end = 0
+        self._is_training_mode = True  # Of the model in the latest pass.
         device = session.internals.flat_model.parameters[0].device
         self.random_numbers = OwnRandomNumbers((torch.initial_seed() + 1 + session.slot) % (1 << 32), device)
 
@@ -160,6 +161,11 @@ class Loop:
     def total_passes(self) -> int:
         """Number of training passes, including those before joining."""
         return self._passes_before_joining + self.num_passes
+
+    @property
+    def may_fail_from_skipping(self) -> bool:
+        """Whether the latest pass was skipped, and the script has not gone on to an evaluation."""
+        return self.is_skipping and self._session.internals.flat_model.module.training == self._is_training_mode
 
     @property
     def may_skip(self) -> bool:
@@ -228,6 +234,7 @@ class Loop:
         batch = MicroBatch(self._step, self._index, self._per_step, data, num_samples, samples, self._learning_rate)
         self._index += 1
         self.num_passes += 1
+        self._is_training_mode = self._session.internals.flat_model.module.training
         self._history.loaded_batch = None
         splitter = self.splitter
         self._weight = 0.0 if splitter is None else splitter.begin_pass(batch)

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import dis
 import logging
+import re
 import sys
+import sysconfig
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
@@ -40,6 +43,10 @@ STEP_IN_BACKWARD = "its optimizer steps inside the backward pass", "step after t
 MIN_PASSES_WITHOUT_OPTIMIZER = 4
 """From this number of backward passes on, each power of two checks whether the script updates its weights by hand."""
 
+MACHINE_ERRORS = LoscarError, OSError, MemoryError, ImportError, torch.cuda.OutOfMemoryError
+MACHINE_ERROR_TEXT = re.compile(r"out of memory|allocate memory|CUDA error|DataLoader worker")
+"""Errors that skipping does not cause. PyTorch reports some of them as a plain RuntimeError."""
+
 LoopFactory = Callable[[Session, Optimizer, Patches, ScriptHistory], Loop]
 
 _open_gates: list[LoopGate] = []
@@ -52,6 +59,20 @@ class _SkippedStepError(Exception):
 def _module_depth(site: CallSite) -> int:
     """Return a number that grows with each call of a module that encloses `site`."""
     return sum(filename == torch.nn.modules.module.__file__ for filename, _ in site)
+
+
+def _has_own_cause(error: Exception) -> bool:
+    """Return whether an error is about the machine, or the script has raised it on purpose."""
+    if isinstance(error, MACHINE_ERRORS) or MACHINE_ERROR_TEXT.search(str(error)):
+        return True
+    entry = error.__traceback__
+    while entry is not None and entry.tb_next is not None:
+        entry = entry.tb_next
+    if entry is None or isinstance(error, AssertionError):  # An assertion may be about what a pass leaves behind.
+        return False
+    code = entry.tb_frame.f_code
+    is_library = "-packages" in code.co_filename or code.co_filename.startswith(sysconfig.get_path("stdlib"))
+    return not is_library and dis.opname[code.co_code[entry.tb_lasti]] == "RAISE_VARARGS"
 
 
 def _iter_parameters(losses: object) -> Iterator[torch.Tensor]:
@@ -149,10 +170,10 @@ class LoopGate:
         self.explain(error)
 
     def explain(self, error: BaseException | None) -> None:
-        """Add a note to an exception that the script has raised in a skipped pass."""
-        if self.loop is None or not self.loop.is_skipping or isinstance(error, LoscarError | OSError):
+        """Add a note to an exception that a skipped pass may have caused."""
+        if self.loop is None or not self.loop.may_fail_from_skipping or not isinstance(error, Exception):
             return
-        if isinstance(error, Exception) and self.loop.skip_note not in getattr(error, "__notes__", ()):
+        if not _has_own_cause(error) and self.loop.skip_note not in getattr(error, "__notes__", ()):
             with suppress(AttributeError):
                 error.__notes__ = [*getattr(error, "__notes__", ()), self.loop.skip_note]  # type: ignore[attr-defined]
 

@@ -84,6 +84,12 @@ class ReplayedLoop(ScriptLoop):
         return max(self._recent_lengths, default=1)
 
     @property
+    def may_fail_from_skipping(self) -> bool:
+        index, length = self._history.loader_position or (0, 0)
+        is_between_epochs = index + 1 == length and not self._has_new_passes
+        return super().may_fail_from_skipping and not is_between_epochs
+
+    @property
     def has_called_model(self) -> bool:
         return self._replay.has_outputs
 
