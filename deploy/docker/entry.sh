@@ -137,7 +137,8 @@ configure_command() {
     for setting in LOSCAR_TASK LOSCAR_PARTITION LOSCAR_NUM_PARTITIONS; do
         [ -z "${!setting:-}" ] || fail "remove $setting, and put all of the script's arguments into LOSCAR_COMMAND"
     done
-    bash -n -c "$LOSCAR_COMMAND" || fail "LOSCAR_COMMAND is not a valid command line"
+    # The shell's own message would repeat the command, which may contain a token.
+    bash -n -c "$LOSCAR_COMMAND" 2>/dev/null || fail "LOSCAR_COMMAND is not a valid command line"
     if [[ $LOSCAR_COMMAND =~ [\;\&\|\<\>*$'\n']|^[A-Za-z0-9_]+= ]]; then
         command=(-- bash -o pipefail -c "$LOSCAR_COMMAND")
     else

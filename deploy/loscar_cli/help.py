@@ -11,6 +11,7 @@ from typing import Any, NoReturn
 
 from loscar_cli.commands import COMMAND_GROUPS, Command
 from loscar_cli.options import read_config_file, to_arguments
+from loscar_core.redaction import redact_command
 
 _MIN_SIMILARITY = 0.75
 _COMMON_GUESSES = {"--port": "--listen", "--host": "--listen", "--workers": "--min-workers", "--steps": "--max-steps"}
@@ -124,7 +125,8 @@ class CommandParser(_Parser):
             options = [word.partition("=")[0] for word in unknown if word.startswith("-")]
             suggestions = [match for option in options for match in self._similar_options(option)]
             # Print only option names if there are any, because a value may be a token.
-            self.error(f"unrecognized arguments: {' '.join(options or unknown)}{_did_you_mean(suggestions)}")
+            shown = options or redact_command(unknown)
+            self.error(f"unrecognized arguments: {' '.join(shown)}{_did_you_mean(suggestions)}")
         return parsed, unknown
 
     def _similar_options(self, option: str) -> list[str]:

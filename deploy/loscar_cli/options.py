@@ -27,6 +27,7 @@ from loscar_cli.worker_options import TaskOptions
 from loscar_core.backports import tomllib
 from loscar_core.errors import ConfigError
 from loscar_core.options import Option, iter_options
+from loscar_core.redaction import redact_command
 from loscar_core.units import read_count, read_duration, read_size, write_count, write_duration
 from loscar_proto.system.files import read_user_text
 
@@ -328,7 +329,7 @@ def check_training_command(command: Sequence[str]) -> None:
             "name a program, as in `-- python train.py`, and check that the shell variables in the command are set"
         )
     if shutil.which(command[0]) is None:
-        raise ConfigError(f"{command[0]}: no such program, or it is not executable").with_hint(
+        raise ConfigError(f"{redact_command(command)[0]}: no such program, or it is not executable").with_hint(
             "check the spelling and PATH, and start a script with its interpreter, as in `python train.py`"
         )
 

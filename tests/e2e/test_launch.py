@@ -471,3 +471,22 @@ def test_script_that_fails_after_training_loses_no_file_in_its_next_start(deskto
     (copies,) = re.findall(r"copies are in (.*)", resumed.err)
     assert Path(copies, "log.txt").read_text() == "true curve"
     assert not list(desktop.directory.glob(".loscar/run-1/state-*/*.pt"))
+
+
+@pytest.mark.slow
+def test_secret_arguments_reach_no_message_and_no_file(desktop: Machine) -> None:
+    script = desktop.directory / "train.py"
+    quiet_failure = "sys.stderr = None; raise RuntimeError(sys.argv, os.environ['API_KEY'])"
+    script.write_text(script.read_text().replace('raise RuntimeError("the script has a bug")', quiet_failure))
+    desktop.slow.touch()
+    first = desktop.launch(command=("env", "API_KEY=s3cret-one", *COMMAND, "--hf_token", "s3cret-two"))
+    desktop.wait_for_passes(first, 4)
+    (desktop.directory / "fail").touch()
+    assert first.wait(WAIT_S) == 1
+    second = desktop.launch(command=("false",))
+    second.wait(WAIT_S)
+    files = b"".join(path.read_bytes() for path in desktop.directory.glob(".loscar/**/*") if path.is_file())
+    assert b"RuntimeError" in files
+    for text in (first.err, second.err, files.decode(errors="replace")):
+        assert "--hf_token" in text
+        assert "s3cret" not in text

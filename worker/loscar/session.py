@@ -12,6 +12,7 @@ import contextlib
 import logging
 import math
 import os
+import sys
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
@@ -49,6 +50,7 @@ from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.messages import LeaveReason, Validation
 from loscar_core.protocol.model_layout import tensor_offsets
 from loscar_core.protocol.training_policy import TrainingPolicy
+from loscar_core.redaction import redact_message
 from loscar_core.worker.run_steps import to_run_steps
 from loscar_core.worker.sync_schedule import TrainingAction
 from loscar_proto.rpc.address import parse_servers
@@ -786,7 +788,8 @@ class Session:
         if error is None or isinstance(error, KeyboardInterrupt):
             self.close()
         else:
-            self.close(LeaveReason.FAILED, f"{type(error).__name__}: {error}"[:MAX_ERROR_DETAIL_LENGTH])
+            detail = redact_message(f"{type(error).__name__}: {error}", sys.argv, os.environ)
+            self.close(LeaveReason.FAILED, detail[:MAX_ERROR_DETAIL_LENGTH])
 
     def _disconnect(self, reason: LeaveReason | None = None, detail: str = "") -> None:
         """Leave the run without touching the model. Does nothing if already closed, or in a forked child."""

@@ -25,6 +25,7 @@ from loscar_core.errors import ConfigError, IncompleteRunError, LoscarError, Por
 from loscar_core.options import DEFAULT_SERVER
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.messages import LeaveReason
+from loscar_core.redaction import PLACEHOLDER, redact_command
 from loscar_core.server.config import ServerLimits
 from loscar_proto.rpc.address import (
     LAUNCH_DIR,
@@ -249,7 +250,10 @@ def _announce_start(args: Namespace, selected: SelectedRun, addresses: dict[str,
         action = "Starting" if selected.is_new else "Resuming"
         announce(f"{action} {selected.name}. To add a machine that has the same script and data, run there:")
     shared = ["--extra-buffers", ",".join(args.extra_buffers)] if args.extra_buffers else []
-    announce(f"    {shlex.join([*join, addresses['join'], *shared, '--', *args.command])}")
+    command = redact_command(args.command)
+    announce(f"    {shlex.join([*join, addresses['join'], *shared, '--', *command])}")
+    if command != args.command:
+        announce(f"Replace {PLACEHOLDER} by the value from your command, which looks like a secret.")
     if (note := format_private_address_note(addresses["join"])) is not None:
         announce(note)
     announce(f"Dashboard: {addresses['dashboard']}")

@@ -23,6 +23,7 @@ from loscar._attach.script_report import SCRIPT_PENDING_FILE
 from loscar_cli.options import to_arguments
 from loscar_cli.run_dir.writer import RunDirectory
 from loscar_core.errors import ConfigError
+from loscar_core.redaction import redact_command
 from loscar_proto.rpc.address import LAUNCH_DIR
 from loscar_proto.system.atomic_files import open_atomic, write_atomic
 from loscar_proto.system.claims import try_claim
@@ -41,7 +42,7 @@ class Invocation:
     """What a run trains.
 
     Attributes:
-        command: The training command.
+        command: The training command, without its secrets.
         options: The options that a run keeps when it is resumed, as command-line arguments.
         checksums: SHA-256 of the scripts and configuration files that the command names, by path.
     """
@@ -53,21 +54,25 @@ class Invocation:
     @classmethod
     def describe(cls, command: Sequence[str], options: Mapping[str, Any]) -> Invocation:
         checksums = {}
-        paths = [Path(word.rpartition("=")[2]) for word in command]
+        words = [*command, *" ".join(command).split()]  # The argument of `bash -c` names files too.
+        paths = [Path(word.rpartition("=")[2]) for word in dict.fromkeys(words)]
         for module in (word.replace(".", "/") for option, word in pairwise(command) if option == "-m"):
             paths += [Path(f"{module}.py"), Path(module, "__main__.py")]
         for path in paths:
             if path.suffix in SOURCE_SUFFIXES:
                 with suppress(OSError):
                     checksums[str(path)] = hashlib.sha256(path.read_bytes()).hexdigest()
-        return cls(list(command), sorted(to_arguments(options)), checksums)
+        redacted = redact_command(command)
+        if redacted != list(command):  # What looks like a secret may be a setting, so a change must still be noticed.
+            checksums["a hidden argument"] = hashlib.sha256(ascii(list(command)).encode()).hexdigest()
+        return cls(redacted, sorted(to_arguments(options)), checksums)
 
     def find_change(self, earlier: Invocation) -> str | None:
         """Return how this invocation differs from an earlier one, or None if it does not."""
         if self.command != earlier.command:
             return f"it ran `{shlex.join(earlier.command)}`"
         if self.options != earlier.options:
-            return f"it was launched with {' '.join(earlier.options) or 'other options'}"
+            return f"it was launched with {' '.join(redact_command(earlier.options)) or 'other options'}"
         changed = (path for path, checksum in earlier.checksums.items() if self.checksums.get(path) != checksum)
         return next((f"{path} has changed" for path in changed), None)
 
@@ -171,5 +176,5 @@ class RunHistory:
 
     def _save(self) -> None:
         content = {"port": self.port, "runs": {name: asdict(run) for name, run in self._runs.items()}}
-        with open_atomic(self._file, mode=0o600) as file:  # A command may contain a secret.
+        with open_atomic(self._file, mode=0o600) as file:  # A command may contain an unrecognized secret.
             file.write(json.dumps(content, indent=2).encode())

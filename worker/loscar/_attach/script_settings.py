@@ -16,11 +16,9 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import CosineAnnealingLR, LambdaLR, LRScheduler, OneCycleLR, PolynomialLR
 
 from loscar_core.data.micro_batches import MAX_REPORTED_SETTINGS, ScriptSetting
+from loscar_core.redaction import PLACEHOLDER, redact_command
 
 MAX_VALUE_LENGTH = 100
-
-SECRET_NAME = re.compile(r"token(?!s|iz)|key|secret|passw|pwd|credential|auth", re.IGNORECASE)
-"""Matches the names of arguments whose values must not leave the machine."""
 
 URL_SECRETS = re.compile(r"://(?:[^/@\s]+@)?([^?\s]*)\S*")
 """Matches the rest of a URL. Its group omits the user information and the query, which may hold a password."""
@@ -40,7 +38,9 @@ def describe_script(
         training |= _iter_hyperparameters(optimizer)
     settings = [_make_setting("the script", _describe_file(script)), _make_setting("the seed", torch.initial_seed())]
     settings += [_make_setting(name, value, must_match=True) for name, value in training.items()]
-    settings += [_make_setting(name, value, is_argument=True) for name, value in _iter_arguments(sys.argv[1:])]
+    settings += [
+        _make_setting(name, value, is_argument=True) for name, value in _iter_arguments(redact_command(sys.argv[1:]))
+    ]
     settings += [_make_setting(name, value) for name, value in _iter_own_modules(script.parent)]
     return tuple(settings[:MAX_REPORTED_SETTINGS])
 
@@ -91,7 +91,7 @@ def _iter_arguments(arguments: Iterable[str]) -> Iterator[tuple[str, object]]:
             values.setdefault(option or str(number), []).append(argument)
     for name, words in values.items():
         text = URL_SECRETS.sub(r"://\1", " ".join(words))
-        yield f"argument {name}", "given" if SECRET_NAME.search(name) or not words else text
+        yield f"argument {name}", "given" if text == PLACEHOLDER or not words else text
 
 
 def scheduled_steps(scheduler: LRScheduler) -> int | None:
