@@ -183,7 +183,8 @@ def test_same_command_resumes_an_interrupted_run(how: str, desktop: Machine, mon
         launch.signal(signal.Signals[how.upper()])
     assert launch.wait(WAIT_S) == {"sigterm": 143, "sigkill": -9, "exception": 1}.get(how, 130), launch.err
     wait_until(lambda: not any(map(alive, children)), "the server and the script exit")
-    assert ("run the same command again" in launch.err) == (how != "sigkill")
+    assert ("run the same command again" in launch.err) == (how not in ("sigkill", "exception"))
+    assert ("run the command with --run-name run-1" in launch.err) == (how == "exception")
     assert ("Traceback" in launch.err) == (how == "exception")
 
     desktop.slow.unlink()

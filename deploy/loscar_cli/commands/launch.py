@@ -9,6 +9,7 @@ import signal
 import socket
 import time
 from argparse import ArgumentParser, Namespace
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -17,7 +18,7 @@ from loscar_cli import options
 from loscar_cli.commands import silence_grpc_log
 from loscar_cli.extras import require_torch
 from loscar_cli.launch.local_server import LocalServer, find_free_port
-from loscar_cli.launch.run_history import VACANCY_FILE, Invocation, RunHistory, SelectedRun
+from loscar_cli.launch.run_history import VACANCY_FILE, Invocation, RunHistory, SelectedRun, advise_restart
 from loscar_cli.log_format import announce
 from loscar_cli.run_dir.writer import RunDirectory
 from loscar_cli.worker_options import WorkerOptions
@@ -110,7 +111,7 @@ def run(args: Namespace) -> int:
     run_dir = args.output / selected.name
     may_discard = selected.is_new
     try:
-        return event_loops.run(_launch(args, selected, settings))
+        return event_loops.run(_launch(args, selected, settings, invocation))
     except LoscarError as error:
         may_discard &= isinstance(error, ConfigError)  # After other errors, the user needs the server's log.
         raise
@@ -169,7 +170,7 @@ def _has_checkpoint(run_dir: Path) -> bool:
     return any(run_dir.glob("checkpoints/state-*"))
 
 
-async def _launch(args: Namespace, selected: SelectedRun, settings: dict[str, Any]) -> int:
+async def _launch(args: Namespace, selected: SelectedRun, settings: dict[str, Any], invocation: Invocation) -> int:
     """Run the server and the workers, and return the exit status of the training command."""
     from loscar_cli.launch.run_monitor import monitor_run
     from loscar_cli.launch.script import ScriptOptions, ScriptWorkers
@@ -191,6 +192,7 @@ async def _launch(args: Namespace, selected: SelectedRun, settings: dict[str, An
         join={"extra_buffers": args.extra_buffers or []},
     )
     workers = ScriptWorkers(script)
+    advise = partial(advise_restart, selected.name, invocation, is_named=args.run_name is not None)
     seed = None if args.no_split_work else options.read_dataclass_options(RunConfig, args)["seed"]
     with workers.started(seed):  # The script imports PyTorch while the server starts.
         starting = asyncio.create_task(server.start())
@@ -211,10 +213,11 @@ async def _launch(args: Namespace, selected: SelectedRun, settings: dict[str, An
                 status = await workers.train(monitor)
                 if workers.has_first_succeeded or not monitor.status.config["split_work"]:
                     pending.unlink(missing_ok=True)
-                goes_on = not (monitor.is_finished or workers.stop_signal)
-                if goes_on and await _serve_other_workers(monitor, workers, supervision, run_dir / VACANCY_FILE):
-                    announce(f"Another `loscar launch` continues {selected.name}.")
-                    return status
+                if not (monitor.is_finished or workers.stop_signal):
+                    advice = advise(status, "To train here again from another terminal")
+                    if await _serve_other_workers(monitor, workers, supervision, run_dir / VACANCY_FILE, advice):
+                        announce(f"Another `loscar launch` continues {selected.name}.")
+                        return status
         finally:
             await _stop_server(server, supervision)
             (run_dir / VACANCY_FILE).unlink(missing_ok=True)
@@ -222,17 +225,17 @@ async def _launch(args: Namespace, selected: SelectedRun, settings: dict[str, An
         announce(f"Report: {run_dir / 'report.html'}")
         if pending.exists():
             announce(
-                f"The script has not reached its end, but the final model is {run_dir / 'model.safetensors'}. The same "
-                f"command gives it to the script without training again; if you edit the script, add --run-name "
-                f"{selected.name}. To train again, choose a new --run-name."
+                f"The script has not reached its end, but the final model is {run_dir / 'model.safetensors'}.",
+                advise(status, "To give it to the script without training again"),
+                "To train again, choose a new --run-name.",
             )
         counts = monitor.status.micro_batches
         if not status and counts and MicroBatchCounts(**counts).is_incomplete:
             raise IncompleteRunError(f"the final model lacks {counts['never_trained']:,} micro-batches")
-    elif _has_checkpoint(run_dir) and status != ConfigError.exit_code:  # The same command would fail again.
+    elif _has_checkpoint(run_dir):
         announce(
-            f"Saved {selected.name} in {run_dir}. To continue it, run the same command again.",
-            "Other machines wait ten minutes for that. Later, run their command again too.",
+            f"Saved {selected.name} in {run_dir}. {advise(status, 'To continue it')}",
+            "Other machines wait ten minutes for this run. Later, run their command again too.",
         )
     return status
 
@@ -260,7 +263,7 @@ def _announce_start(args: Namespace, selected: SelectedRun, addresses: dict[str,
 
 
 async def _serve_other_workers(
-    monitor: RunMonitor, workers: ScriptWorkers, supervision: asyncio.Task[None], vacancy: Path
+    monitor: RunMonitor, workers: ScriptWorkers, supervision: asyncio.Task[None], vacancy: Path, advice: str
 ) -> bool:
     """After this machine's command has failed, wait until the others have finished or left, or a signal arrives.
 
@@ -277,8 +280,8 @@ async def _serve_other_workers(
         return False
     vacancy.touch()
     announce(
-        "The script has ended on this machine, and the other machines continue. To train here again, run "
-        "the same command in another terminal. Ctrl+C saves the run and pauses it."
+        "The script has ended on this machine, and the other machines continue. Ctrl+C saves the run and pauses it.",
+        advice,
     )
     while has_other_workers() and not (monitor.is_finished or workers.stop_signal or supervision.done()):
         if not vacancy.exists():

@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 from loscar._attach.script_report import SCRIPT_PENDING_FILE
 from loscar_cli.options import to_arguments
 from loscar_cli.run_dir.writer import RunDirectory
-from loscar_core.errors import ConfigError
+from loscar_core.errors import ConfigError, ModelChangedError, ModelMismatchError
 from loscar_core.redaction import redact_command
 from loscar_proto.rpc.address import LAUNCH_DIR
 from loscar_proto.system.atomic_files import open_atomic, write_atomic
@@ -33,6 +33,12 @@ SOURCE_SUFFIXES = frozenset({".py", ".sh", ".yaml", ".yml", ".toml", ".json"})
 
 VACANCY_FILE = "main-worker-vacant"
 """A run's directory has this file while `launch` only serves other machines. It ends when the file is deleted."""
+
+INTERRUPTED_STATUSES = frozenset({0, 129, 130, 143})
+"""Exit statuses of a script that has not failed: after its own exit, a closed terminal, Ctrl+C and SIGTERM."""
+
+HIDDEN_ARGUMENT = "a hidden argument"
+"""The key in `Invocation.checksums` for a command that contains secrets."""
 
 TAKEOVER_TIMEOUT_S, TAKEOVER_POLL_INTERVAL_S = 600.0, 0.1
 
@@ -64,7 +70,7 @@ class Invocation:
                     checksums[str(path)] = hashlib.sha256(path.read_bytes()).hexdigest()
         redacted = redact_command(command)
         if redacted != list(command):  # What looks like a secret may be a setting, so a change must still be noticed.
-            checksums["a hidden argument"] = hashlib.sha256(ascii(list(command)).encode()).hexdigest()
+            checksums[HIDDEN_ARGUMENT] = hashlib.sha256(ascii(list(command)).encode()).hexdigest()
         return cls(redacted, sorted(to_arguments(options)), checksums)
 
     def find_change(self, earlier: Invocation) -> str | None:
@@ -75,6 +81,26 @@ class Invocation:
             return f"it was launched with {' '.join(redact_command(earlier.options)) or 'other options'}"
         changed = (path for path, checksum in earlier.checksums.items() if self.checksums.get(path) != checksum)
         return next((f"{path} has changed" for path in changed), None)
+
+
+def advise_restart(name: str, started: Invocation, status: int, goal: str, *, is_named: bool) -> str:
+    """Return a sentence that says how to return to the run `name`, whose script has exited with `status`.
+
+    Args:
+        started: The invocation as it was when the script started.
+        goal: The beginning of the sentence, such as "To continue it".
+        is_named: Whether the command has `--run-name` already.
+    """
+    if status == ModelChangedError.exit_code:
+        return "This script would fail again. Correct it, and start another run with a new --run-name."
+    command = "run the command again" if is_named else f"run the command with --run-name {name}"
+    if status not in INTERRUPTED_STATUSES:  # Without the name, the correction would begin a new run.
+        return f"{goal}, first correct the cause of the error, and then {command}."
+    current = Invocation.describe(started.command, {}).checksums
+    for path, checksum in started.checksums.items():
+        if not is_named and path != HIDDEN_ARGUMENT and current.get(path) != checksum:
+            return f"{goal} although {path} has changed, {command}."
+    return f"{goal}, run the same command again."
 
 
 class SelectedRun(NamedTuple):

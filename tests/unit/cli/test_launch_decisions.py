@@ -14,10 +14,10 @@ import pytest
 from processes import wait_until
 
 from loscar_cli.launch.gpus import VISIBLE_DEVICES, plan_worker_environments
-from loscar_cli.launch.run_history import Invocation, RunHistory
+from loscar_cli.launch.run_history import Invocation, RunHistory, advise_restart
 from loscar_cli.launch.script import ScriptOptions, ScriptWorkers
 from loscar_cli.tls import join_urls
-from loscar_core.errors import ConfigError
+from loscar_core.errors import ConfigError, ModelChangedError
 from loscar_proto.system.log_rotation import MAX_FILE_BYTES
 
 COMMAND = ["python", "train.py", "--config=run.yaml", "--out", "result.json"]
@@ -58,6 +58,27 @@ def test_changed_training_starts_a_new_run_unless_the_old_one_is_named(
     assert reason in str(note)
     assert history.select(invocation, "run-1")[:2] == ("run-1", False)
     assert "Resuming run-1 although" in str(history.select(invocation, "run-1").note)
+
+
+@pytest.mark.parametrize(
+    ("status", "edited", "advice"),
+    [
+        (130, "other.py", "run the same command again"),
+        (130, "train.py", "although train.py has changed, run the command with --run-name run-1"),
+        (1, "other.py", "correct the cause of the error, and then run the command with --run-name run-1"),
+        (ModelChangedError.exit_code, "other.py", "would fail again"),
+    ],
+)
+@pytest.mark.usefixtures("history")
+def test_same_command_is_advised_only_if_it_can_continue_the_run(status: int, edited: str, advice: str) -> None:
+    started = Invocation.describe([*COMMAND, "--token=abc"], {})
+    Path(edited).write_text("second")
+    assert advice in advise_restart("run-1", started, status, "To continue it", is_named=False)
+
+
+def test_changed_secret_is_noticed_but_not_named() -> None:
+    first, second = (Invocation.describe(["train", f"--key={key}"], {}) for key in "ab")
+    assert second.find_change(first) == "a hidden argument has changed"
 
 
 def test_name_of_a_deleted_run_is_not_used_again(history: RunHistory) -> None:
