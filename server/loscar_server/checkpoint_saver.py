@@ -17,6 +17,9 @@ from loscar_server.nonblocking_model_copy import copy_state
 
 log = logging.getLogger("loscar.server")
 
+MAX_QUIET_DELAY_S = 120.0
+"""The user is warned if a torn model delays a checkpoint for longer."""
+
 
 class CheckpointSaver:
     """Saves the run's state periodically and when the server closes.
@@ -40,12 +43,12 @@ class CheckpointSaver:
         self._saved_at_s = -math.inf
         self._save_requested = asyncio.Event()
         self._write_task: asyncio.Task[None] | None = None
-        self._is_overdue = False  # Whether the model was torn when the last checkpoint was due.
+        self._postponed_s: float | None = None  # Since when a checkpoint has been waiting for a torn model.
         self._closed = False
 
     def on_effect(self, effect: fx.ServerEffect) -> None:
         """Request a checkpoint before the end of the interval if this event of the state machine calls for one."""
-        if self._is_overdue and not self._machine.is_model_torn:
+        if self._postponed_s is not None and not self._machine.is_model_torn:
             self._save_requested.set()
         if isinstance(effect, fx.RunStarted) and effect.position.round == 0 and self._machine.config.split_work:
             self._save_requested.set()  # The scripts' files belong to this start of the run, which must survive.
@@ -66,8 +69,7 @@ class CheckpointSaver:
         while self._write_task is not None and not self._write_task.done():
             await asyncio.wait({self._write_task})  # Awaiting the task directly would forward a cancellation to it.
         replica = self._machine.replica
-        self._is_overdue = self._machine.is_model_torn
-        if replica is None or self._is_overdue:
+        if self._postpone_if_torn() or replica is None:
             return
         if replica.position == self.saved_position and self._machine.end_reasons == self._saved_end_reasons:
             return
@@ -82,6 +84,21 @@ class CheckpointSaver:
         self._store.close()
         self._closed = True
 
+    def _postpone_if_torn(self) -> bool:
+        """Postpone the checkpoint that is due if the model is torn, and return whether it is."""
+        if not self._machine.is_model_torn:
+            self._postponed_s = None
+            return False
+        since_s = self._postponed_s = self._postponed_s or time.monotonic()
+        if time.monotonic() >= since_s + MAX_QUIET_DELAY_S and self._machine.members.by_peer:
+            log.warning(
+                "the newest checkpoint remains that of step %d, because the parts of the model are from different "
+                "steps, as they are while a second machine downloads it",
+                self._machine.checkpoint_step,
+                extra={"applies": lambda: self._postponed_s == since_s},
+            )
+        return True
+
     def _should_wait_for_final_checkpoint(self) -> bool:
         """Return whether to skip a periodic checkpoint because it would delay the imminent final one."""
         aggregator = self._machine.handler.aggregator
@@ -92,8 +109,7 @@ class CheckpointSaver:
     async def _write(self) -> None:
         try:
             state = await copy_state(self._machine, self._store.allocate_file_backed_array)
-            self._is_overdue = self._machine.is_model_torn
-            if state is None or self._is_overdue:
+            if state is None or self._postpone_if_torn():
                 return  # A recovery has discarded the state in the meantime, or a sweep has begun.
             path = await asyncio.to_thread(self._store.write, state)
         except Exception as error:  # Training without checkpoints is better than stopping the run.

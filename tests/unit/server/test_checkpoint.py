@@ -850,7 +850,7 @@ def test_checkpoint_failures_are_logged_and_training_continues(processes: Proces
     assert checkpoints_in(directory) == good
     read_checkpoint(good[-1])
     assert not list(directory.glob("*.part"))
-    shutil.rmtree(directory)
+    directory.rename(tmp_path / "moved")  # Deleting it would race with the next checkpoint.
     worker.train_until(
         lambda: "no checkpoint could be written: No such file or directory" in server.err, "the write fails again"
     )
