@@ -151,6 +151,7 @@ configure_command() {
     *) fail "with LOSCAR_COMMAND, LOSCAR_DEVICE must be auto, cpu or cuda, got '$LOSCAR_DEVICE'" ;;
     esac
     option --save-model "$run_dir/model.safetensors"
+    ! is_main_worker || export LOSCAR_STATE_DIR=$run_dir # As with `loscar launch`, so that it sees script-pending.
 }
 
 # shellcheck disable=SC2053  # The variable holds a pattern.

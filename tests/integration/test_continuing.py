@@ -201,7 +201,7 @@ def test_own_checkpoint_restores_the_variables_of_a_loop(
         train_with_average(interrupt_at)
     with loscar.attach(address, name="w"):
         average, history = train_with_average()
-    assert history[:3] == pytest.approx(expected_history[:3])
+    assert history == pytest.approx(expected_history, abs=1e-6)
     assert ("skips forward from step 12" in caplog.text) == (interrupt_at > 12)
     torch.testing.assert_close(average, expected_average, rtol=0, atol=1e-6 if interrupt_at == 12 else 1e-3)
 

@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 from loscar._attach.script_report import SCRIPT_PENDING_FILE
 from loscar_cli.options import to_arguments
 from loscar_cli.run_dir.writer import RunDirectory
-from loscar_core.errors import ConfigError, ModelChangedError, ModelMismatchError
+from loscar_core.errors import ConfigError, ModelChangedError
 from loscar_core.redaction import redact_command
 from loscar_proto.rpc.address import LAUNCH_DIR
 from loscar_proto.system.atomic_files import open_atomic, write_atomic

@@ -1,7 +1,7 @@
 """What a machine keeps on its own disk so that a restarted script continues as if it had not stopped.
 
 The server's checkpoint has the model. This directory has the optimizers' states, a trainer's best result, and the steps
-at which the script saved its own checkpoints. It is removed when the run finishes. The training thread owns it.
+at which the script saved its own checkpoints. The training thread owns it.
 """
 
 from __future__ import annotations
@@ -78,13 +78,13 @@ def _load_state(optimizer: Optimizer, shapes: object, state: dict[str, Any]) -> 
     """Load a state, but keep the options that the script controls. After an error, the optimizer is as before."""
     if shapes != _describe_shapes(optimizer):  # PyTorch would notice this only in the next step, if at all.
         raise ValueError("it belongs to other parameters or groups")
-    groups, fresh_state = optimizer.param_groups, optimizer.state
+    groups, old_state = optimizer.param_groups, optimizer.state
     for group, saved_group in zip(groups, state["param_groups"], strict=True):
         saved_group |= {name: group[name] for name in SCHEDULED_OPTIONS if name in group}
     try:
         optimizer.load_state_dict(state)
     except Exception:
-        optimizer.state = fresh_state
+        optimizer.state = old_state
         raise
     else:
         for group, loaded in zip(groups, optimizer.param_groups, strict=True):
@@ -145,6 +145,8 @@ class LocalState:
         with suppress(OSError):
             marker.touch(exist_ok=False)
             os.utime(marker, (started_at, started_at))
+            for abandoned in set(self._directory.parent.glob(f"state-*/{PLAIN_LOOP_FILE}")) - {marker}:
+                abandoned.unlink()
 
     def record_position(self, optimizer: Optimizer, position: str) -> None:
         with suppress(OSError):
@@ -187,20 +189,21 @@ class LocalState:
             self.save(f"{self.register(optimizer)}-{step}", (_describe_shapes(optimizer), optimizer.state_dict()))
         self._schedule_save(time.perf_counter() - started_s)
 
-    def restore_optimizer(self, optimizer: Optimizer, step: int) -> None:
-        """Load the last state up to `step` before the first update, unless the script has loaded one."""
-        states = [] if has_stepped(optimizer) else self._find_states(optimizer)
+    def restore_optimizer(self, optimizer: Optimizer, step: int, first_step: int) -> None:
+        """Load the last state up to `step` before the first update, if it follows the script's own `first_step`."""
+        states = [state for state in self._find_states(optimizer) if state.step > first_step]
+        outcome = "keeps the state that the script has loaded" if has_stepped(optimizer) else "starts afresh"
         usable = [state for state in states if step / 2 <= state.step <= step]
         if not usable:
-            if step and any(state.is_own for state in states):
-                log.warning("no saved state is from step %d or shortly before, so the optimizer starts afresh", step)
+            if step > first_step and any(state.is_own for state in states):
+                log.warning("no saved state is from step %d or shortly before, so the optimizer %s", step, outcome)
             return
         saved_step, _, path = usable[-1]
         try:
             _load_state(optimizer, *_read(path))
         except Exception as error:
             reason = error if isinstance(error, ValueError) else type(error).__name__
-            log.warning("cannot load %s (%s), so the optimizer starts afresh", path, reason)
+            log.warning("cannot load %s (%s), so the optimizer %s", path, reason, outcome)
             return
         model = self._session.internals.flat_model
         model.shadow_weights.match_memory_order(optimizer)

@@ -487,7 +487,7 @@ class WorkSplitter:
     def scale_step(self, optimizer: Optimizer, undo: ExitStack) -> None:
         """Let the optimizer make up for the steps that this worker omits, until `undo` is closed."""
         if optimizer not in self._scalers:
-            self.local_state.restore_optimizer(optimizer, self._step - 1)
+            self.local_state.restore_optimizer(optimizer, self._step - 1, self._first_step)
             self._scalers[optimizer] = OptimizerScaler(optimizer, self._cursor.position // TICKS_PER_STEP)
         if not self._policy.scales_optimizer:
             return
