@@ -122,6 +122,7 @@ def flip_a_stored_bit(path: Path) -> None:
 
 
 DAMAGES: dict[str, Callable[[Path], object]] = {
+    "never saved": Path.unlink,
     "truncated": lambda path: os.truncate(path, 100),
     "flipped bit": flip_a_stored_bit,
     "other structure": lambda path: torch.save({"state": 1}, path),

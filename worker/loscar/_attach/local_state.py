@@ -195,7 +195,10 @@ class LocalState:
         outcome = "keeps the state that the script has loaded" if has_stepped(optimizer) else "starts afresh"
         usable = [state for state in states if step / 2 <= state.step <= step]
         if not usable:
-            if step > first_step and any(state.is_own for state in states):
+            # A further optimizer may belong to a later stage of the training, and have had no state yet.
+            is_restarted = self.created_at is not None and self._session.status.is_main_worker
+            had_state = any(state.is_own for state in states) or (is_restarted and self._indices[optimizer] == 1)
+            if step > first_step and had_state:
                 log.warning("no saved state is from step %d or shortly before, so the optimizer %s", step, outcome)
             return
         saved_step, _, path = usable[-1]
