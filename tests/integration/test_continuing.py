@@ -144,6 +144,17 @@ def test_unusable_optimizer_state_gives_a_warning_and_a_fresh_optimizer(
     assert continued.optimizer.state[continued.model.marks]["step"] == STEPS - 22
 
 
+def test_optimizer_state_for_the_servers_checkpoint_outlives_later_ones(address: str) -> None:
+    with pytest.raises(KeyboardInterrupt), loscar.attach(address, name="w") as block:  # noqa: PT012
+        script = Script(interrupt_at=22)
+        with suppress(KeyboardInterrupt):
+            script.plain()
+        for step in (30, 40, 50, 60, 70):
+            block.loop.splitter.local_state.save_optimizers(step, checkpoint_step=45)
+        assert sorted(path.name.split("-")[2] for path in Path().glob(".loscar/state-*/*.pt")) == ["40", "60", "70"]
+        raise KeyboardInterrupt
+
+
 def test_run_with_the_same_name_uses_neither_the_state_nor_the_position_of_another(
     processes: Processes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
