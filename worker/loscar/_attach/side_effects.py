@@ -120,9 +120,12 @@ def _hook_variables(hook: Any) -> Mapping[str, object]:
 def _is_read_by(cls: type, attribute: str) -> bool:
     """Return whether a class reads an attribute other than to increment it, or whether its source is unavailable.
 
-    Lightning's hooks and evaluation steps do not count, because they read counters for their logs.
+    Lightning's hooks and evaluation steps do not count, because they read counters for their logs. Nor does
+    TorchMetrics, whose metrics count their updates.
     """
     for base in cls.__mro__[: cls.__mro__.index(nn.Module)]:
+        if base.__module__.startswith("torchmetrics."):
+            continue
         try:
             tree = ast.parse(textwrap.dedent(inspect.getsource(base)))
         except (OSError, TypeError, SyntaxError):
