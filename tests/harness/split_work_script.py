@@ -203,7 +203,11 @@ def trainer(model: Network, output: Path) -> None:
             record["losses"].append(loss.item())
             return loss
 
-    callbacks = []
+    class Rates(transformers.TrainerCallback):
+        def on_step_end(self, *_: Any, **kwargs: Any) -> None:
+            record["rates"].append(kwargs["optimizer"].param_groups[0]["lr"])
+
+    callbacks: list[Any] = [Rates()]
     if "CALLBACK" in os.environ:
         from loscar.integrations.huggingface import LoscarCallback
 
@@ -222,7 +226,6 @@ def trainer(model: Network, output: Path) -> None:
     fit = Trainer(model, arguments, train_dataset=RecordedSamples(samples), callbacks=callbacks)
     fit.train()
     assert (output.with_suffix("") / f"checkpoint-{STEPS}").exists()
-    record["rates"] += [entry["learning_rate"] for entry in fit.state.log_history if "learning_rate" in entry]
     record["logged"] = [entry["loss"] for entry in fit.state.log_history if "loss" in entry]
     if "TRAIN_TWICE" in os.environ:
         fit.train()

@@ -9,6 +9,7 @@ from __future__ import annotations
 import copy
 import itertools
 import logging
+import multiprocessing
 import pickle
 import random
 from collections.abc import Callable, Iterable
@@ -23,7 +24,7 @@ from torch.nn import functional
 from torch.utils.data import DataLoader, Dataset
 
 import loscar
-from loscar._attach.batch_loading import _make_reloader
+from loscar._attach.batch_loading import _load_batch
 from loscar._attach.stand_in import DeferredBatch
 from loscar._attach.work_splitting import WorkSplitter
 from loscar_core.data.micro_batches import MicroBatchCursor
@@ -98,7 +99,9 @@ def test_worker_loads_its_own_batches_with_fresh_random_numbers(options: dict[st
 
     trained = train(run, epochs(loader), record_generators)
     assert_own_batches(trained)
-    assert dataset.loads[-12:].tolist() == [3, 3, 0, 0, 0, 0] * 2
+    assert dataset.loads[-18:-6].tolist() == [3, 3, 0, 0, 0, 0] * 2
+    # Before processes end, they load the stand-ins that the loop still holds.
+    assert dataset.loads[-4:].any() == (options == {"num_workers": 2})
     assert len(trained[..., 3].unique()) == trained[..., 3].numel()
     assert states[0] == states[-1]
 
@@ -113,6 +116,89 @@ def test_evaluation_of_a_skipped_batch_gets_its_values(
     assert_own_batches(train(run, epochs(loader), lambda _, inputs, __: seen.extend(inputs[:, 0].tolist())))
     assert seen == 3 * list(range(NUM_BATCHES * BATCH_SIZE))
     assert "loads all batches, because the script uses their values" in caplog.text
+
+
+class OpenedInProcess(Numbers):
+    """A dataset that only a loader's process can read, and that counts these processes."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.starts = torch.zeros(2).share_memory_()
+
+    def open(self, worker_id: int) -> None:
+        self.starts[worker_id] += 1
+
+    def __getitem__(self, index: int) -> Any:
+        assert torch.utils.data.get_worker_info() is not None
+        return super().__getitem__(index)
+
+
+@pytest.mark.parametrize(
+    ("options", "length"),
+    [
+        ({}, None),
+        ({}, 27),
+        ({"persistent_workers": True}, 27),
+        pytest.param({"persistent_workers": True, "multiprocessing_context": "spawn"}, None, marks=pytest.mark.slow),
+    ],
+    ids=str,
+)
+def test_late_load_uses_the_processes_of_the_loader(options: dict[str, Any], length: int | None, run: Any) -> None:
+    dataset, kept, seen = OpenedInProcess(), [], []
+    loader = DataLoader(dataset, BATCH_SIZE, num_workers=2, worker_init_fn=dataset.open, **options)
+    num_children = len(multiprocessing.active_children())
+
+    def batches() -> Iterable[Any]:
+        for _ in range(3):
+            for number, (inputs, labels) in enumerate(itertools.islice(loader, length)):
+                yield inputs, labels
+                if number == 20:
+                    seen.append(labels.tolist())
+                    assert len(multiprocessing.active_children()) <= num_children + 2
+                if number == 23:
+                    kept.append(labels)
+
+    train(run, batches())
+    assert seen == [[40, 41]] * 3
+    assert [labels.tolist() for labels in kept] == [[46, 47]] * 3
+    assert dataset.starts.tolist() == [1 if options else 3] * 2
+
+
+@pytest.mark.parametrize(
+    ("options", "count"),
+    [
+        ({"batch_size": 1, "shuffle": True}, lambda tokens, _: tokens.numel()),
+        ({"batch_size": 1}, lambda _, output: output.size(1)),
+        ({"batch_size": 2}, lambda tokens, _: tokens.shape[1]),
+        ({"batch_size": 2, "collate_fn": torch.cat}, lambda tokens, _: len(tokens)),
+        ({"batch_size": 4, "collate_fn": nn.utils.rnn.pad_sequence}, lambda tokens, _: tokens.size(0)),
+    ],
+    ids=["single samples", "output", "sorted", "joined", "time first"],
+)
+def test_counter_sees_the_size_of_a_rare_short_batch(options: Any, count: Callable[..., int], run: Any) -> None:
+    lengths = [3 if number in (19, 20, 22) else 4 for number in range(NUM_BATCHES)]
+    samples: Any = [torch.arange(length) for length in lengths for _ in range(options["batch_size"])]
+    model = nn.Embedding(4, 2)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+
+    def count_all() -> list[int]:
+        counts = []
+        for tokens in DataLoader(samples, generator=torch.Generator().manual_seed(1), **options):
+            output = model(tokens)
+            counts.append(count(tokens, output))
+            output.mean().backward()
+            optimizer.step()
+        return counts
+
+    with run:
+        counts = count_all()
+    assert counts == count_all()
+
+
+def test_shapes_of_shuffled_and_stacked_samples_need_no_loading(run: Any) -> None:
+    dataset = Numbers()
+    train(run, epochs(DataLoader(dataset, BATCH_SIZE, shuffle=True)), lambda _, inputs, __: inputs.numel())
+    assert dataset.loads.mean() < 1.5
 
 
 def test_cached_stand_in_is_loaded_when_a_later_pass_trains_it(run: Any) -> None:
@@ -146,7 +232,7 @@ def test_overflows_that_delay_joining_do_not_change_the_next_shuffle(run: Any) -
 def test_batch_can_be_loaded_again_for_the_comparison_of_data(batch_size: int | None, indices: object) -> None:
     samples: Any = torch.randn(4, 3)
     batches = iter(DataLoader(samples, batch_size))
-    assert torch.equal(_make_reloader(batches)(indices), next(batches))
+    assert torch.equal(_load_batch(batches, indices), next(batches))
 
 
 class Captioned(Numbers):
@@ -203,6 +289,6 @@ USES: dict[str, Callable[[Tensor], Any]] = {
 @pytest.mark.parametrize("use", USES.values(), ids=USES)
 def test_any_use_of_a_stand_in_gives_the_result_of_the_true_batch(use: Callable[[Tensor], Any]) -> None:
     true, template = torch.arange(6.0).view(2, 3), torch.full((2, 4), 9.0)
-    stand_in = DeferredBatch(true.clone, 2, has_known_shapes=False).make_stand_in(template)
+    stand_in = DeferredBatch(2, has_known_length=True, has_known_shapes=False).record(true.clone, (), {}, template)
     assert torch.as_tensor(use(stand_in)).tolist() == torch.as_tensor(use(true.clone())).tolist()
     assert (template == 9).all()

@@ -107,7 +107,7 @@ def test_each_batch_is_trained_once_and_all_scripts_save_the_final_model(
     "with_callback", [pytest.param(False, marks=pytest.mark.ci), True], ids=["command", "callback"]
 )
 @pytest.mark.parametrize(("kind", "library"), [("trainer", "transformers"), ("lightning", "lightning")])
-def test_trainers_skip_whole_training_steps_and_log_the_loss_of_the_fleet(
+def test_trainers_skip_whole_training_steps_and_log_their_own_losses(
     kind: str, library: str, with_callback: bool, processes: Processes, tmp_path: Path
 ) -> None:
     pytest.importorskip(library)
@@ -119,9 +119,8 @@ def test_trainers_skip_whole_training_steps_and_log_the_loss_of_the_fleet(
     counts = count_batches(records)
     assert (len(counts), counts.total()) == (STEPS * ACCUMULATION, STEPS * ACCUMULATION)
     for record in records:
-        assert len(record["losses"]) <= len(record["trained"]) + 1  # One pass gives the first loss to log.
+        assert len(record["losses"]) <= len(record["trained"]) + 1  # Lightning computes the first pass of an epoch.
         assert 0.02 < torch.tensor(record["logged"][-12:]).mean() < 1.5
-        assert len(set(record["logged"])) > (0.9 if kind == "trainer" else 0.5) * len(record["logged"])
     assert all(len(record["trained"]) > ACCUMULATION for record in records)
     assert first["rates"] == second["rates"]
     assert first["test_loss"] < 1.0

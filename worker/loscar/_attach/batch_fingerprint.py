@@ -141,7 +141,8 @@ def has_tensors(data: object) -> bool:
 
 def count_samples(data: object) -> int:
     """Return the first dimension of the first tensor in a batch, or 0 if there is none."""
-    return next((len(tensor) for tensor in iter_tensors(data) if tensor.dim()), 0)
+    first = next((tensor for tensor in iter_tensors(data) if tensor.dim()), ())
+    return getattr(first, "num_samples", 0) or len(first)  # `len` may load a stand-in.
 
 
 def _sample(tensor: Tensor, count: int = MAX_SAMPLED_VALUES) -> Tensor:

@@ -17,15 +17,24 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sized
 from contextlib import ExitStack, contextmanager, suppress
 from copy import copy
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from itertools import chain
 from typing import Any, NamedTuple
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakValueDictionary
 
 import numpy as np
 import torch
-from torch.utils.data import DataLoader, IterableDataset, default_collate
+from torch.utils.data import (
+    BatchSampler,
+    DataLoader,
+    IterableDataset,
+    RandomSampler,
+    SubsetRandomSampler,
+    TensorDataset,
+    WeightedRandomSampler,
+    default_collate,
+)
 
 from loscar._attach.batch_fingerprint import BatchHasher, SampleSelection, digest_indices
 from loscar._attach.loop import Loop, ScriptHistory
@@ -33,13 +42,15 @@ from loscar._attach.output_replay import CallSite, call_site
 from loscar._attach.stand_in import DeferredBatch, alias_batch, has_only_tensors
 from loscar._torch.module_calls import iter_tensors
 from loscar._torch.patches import Patches
-from loscar._torch.private_api import LoaderIterator
+from loscar._torch.private_api import ExceptionWrapper, LoaderIterator, MapDatasetFetcher
 
 log = logging.getLogger("loscar.worker")
 
 MAX_LATE_LOADS = 8.0
 LATE_LOADS_PER_STAND_IN = 0.1
 """A loader loads everything once its stand-ins have needed their values too often: in a burst, or at this rate."""
+
+RANDOM_SAMPLERS = RandomSampler, SubsetRandomSampler, WeightedRandomSampler
 
 
 def _seed_generators(seed: int, result: object = None) -> object:
@@ -76,13 +87,12 @@ class _Source:
     """What is known about the epochs of one loader that begin at one place in the script.
 
     Attributes:
-        may_pad: Whether the loader has its own `collate_fn`.
         is_training: Whether a training pass has followed one of the batches.
         template: The latest batch of the usual `size`, or None.
         is_checked: Whether a batch was loaded twice, to see that its indices and its seed determine it.
+        unloaded: The deferred batches whose stand-ins the script still holds.
     """
 
-    may_pad: bool
     is_training: bool = False
     template: object = None
     size: int = 0
@@ -90,6 +100,7 @@ class _Source:
     is_checked: bool = False
     loads_all: bool = False
     late_loads: float = 0.0
+    unloaded: WeakValueDictionary[object, DeferredBatch] = field(default_factory=WeakValueDictionary)
 
     def load_all(self, reason: str) -> None:
         if not self.loads_all:
@@ -104,8 +115,7 @@ class _Source:
             return
         if size == self.size:
             old, new = ([tensor.shape for tensor in iter_tensors(value)] for value in (self.template, batch))
-            # Padded sequences may reach their limit in most batches, but not in all.
-            self.has_fixed_shapes &= old == new and not (self.may_pad and any(len(shape) in (2, 3) for shape in new))
+            self.has_fixed_shapes &= old == new
             if len(old) != len(new):
                 self.load_all("they differ in their number of tensors")
             # Two machines that skip different batches would draw the same samples from a dataset's own generator.
@@ -117,15 +127,46 @@ class _Source:
             self.is_checked = True
         self.template, self.size = alias_batch(batch), size
 
-    def make_stand_in(self, load: Callable[[], object]) -> Any:
+    def make_stand_in(self, iterator: Any, load: Callable[[], object]) -> Any:
+        key = object()
+
         def load_late() -> object:
-            self.late_loads += 1
+            self.late_loads += self.unloaded.pop(key, None) is not None
             if self.late_loads > MAX_LATE_LOADS:
-                self.load_all("the script uses their values outside of the trained model and its loss")
+                self.load_all("the script uses their values or sizes outside of the trained model and its loss")
             return load()
 
         self.late_loads = max(0.0, self.late_loads - LATE_LOADS_PER_STAND_IN)
-        return DeferredBatch(load_late, self.size, has_known_shapes=self.has_fixed_shapes).make_stand_in(self.template)
+        batch = self.unloaded[key] = DeferredBatch(
+            self.size,
+            has_known_length=self.size > 1 and iterator._collate_fn is default_collate,
+            has_known_shapes=self.has_fixed_shapes and self._has_uniform_samples(iterator),
+        )
+        return batch.record(load_late, (), {}, self.template)
+
+    def _has_uniform_samples(self, iterator: Any) -> bool:
+        """Return whether the loader is of a kind whose full batches all have the template's shapes.
+
+        Equal shapes so far do not show that, because most sequences of a dataset may reach its length limit.
+        """
+        stacks, batch_sampler = iterator._collate_fn is default_collate, iterator._index_sampler
+        if stacks and type(iterator._dataset) is TensorDataset:
+            return True
+        if self.size == 1 or type(batch_sampler) is not BatchSampler:
+            return False
+        if stacks and isinstance(batch_sampler.sampler, RANDOM_SAMPLERS):
+            return True  # Samples of unequal shapes would meet in a batch, and could not be stacked.
+        # Square images have been resized or cropped.
+        shapes = [tensor.shape for tensor in iter_tensors(self.template) if tensor.shape != (self.size,)]
+        return bool(shapes) and all(len(shape) == 4 and shape[2] == shape[3] for shape in shapes)
+
+    def release_processes(self, iterator: Any) -> None:
+        """Load the stand-ins that outlive their epoch, if the loader's processes do not."""
+        if iterator._num_workers and not iterator._persistent_workers:
+            batches = list(self.unloaded.values())
+            self.unloaded.clear()  # The script has not asked for them, so they do not count as late loads.
+            for batch in batches:
+                batch.load()
 
 
 @dataclass
@@ -134,7 +175,6 @@ class _Epoch:
 
     sampler: object
     source: _Source
-    reload: Callable[..., Any]
     first_pass: int
     requests: deque[_Request]
     length: int | None = None
@@ -148,28 +188,29 @@ class _Epoch:
         return self.length
 
 
-class _SingleBatch(list[object]):
-    """The sampler of a loader that `BatchLoading` leaves alone."""
+def _is_standard(iterator: object) -> bool:
+    return type(iterator).__module__ == DataLoader.__module__
 
 
-def _make_reloader(iterator: Any) -> Callable[..., Any]:
-    """Return a function that loads the batch with given indices and seed, in a process if `iterator` uses processes."""
-    options = {"dataset": iterator._dataset, "collate_fn": iterator._collate_fn, "generator": torch.Generator()}
-    is_batched = iterator._auto_collation
-    if has_processes := iterator._num_workers > 0:
-        context = iterator._workers[0]._start_method
-        options |= {"num_workers": 1, "worker_init_fn": iterator._worker_init_fn, "multiprocessing_context": context}
-
-    def reload(indices: Any, seed: int = 0) -> Any:
-        seed = seed or secrets.randbits(32)
-        sampler: Any = _SingleBatch([_Request(indices, seed) if has_processes else indices])
-        sampling: dict[str, Any] = (
-            {"batch_sampler": sampler} if is_batched else {"sampler": sampler, "batch_size": None}
+def _load_batch(iterator: Any, indices: Any, seed: int = 0) -> Any:
+    """Load a batch out of turn, in one of the iterator's processes if they are running. The seed 0 is a random one."""
+    seed = seed or secrets.randbits(32)
+    if not (iterator._num_workers and _is_standard(iterator)) or iterator._shutdown:
+        fetcher: Any = MapDatasetFetcher(
+            iterator._dataset, iterator._auto_collation, iterator._collate_fn, drop_last=False
         )
         with _seeded(seed):
-            return next(iter(DataLoader(**sampling, **options)))
-
-    return reload
+            return fetcher.fetch(indices)
+    own_task = -seed  # The iterator's tasks count up from 0.
+    iterator._index_queues[0].put((own_task, _Request(indices, seed)))
+    task, batch = iterator._get_data()
+    while task != own_task:  # Store the prefetched batches as the iterator does if they arrive out of order.
+        iterator._task_info[task] += (batch,)
+        iterator._tasks_outstanding -= 1
+        task, batch = iterator._get_data()
+    if isinstance(batch, ExceptionWrapper):
+        batch.reraise()
+    return batch
 
 
 class BatchLoading:
@@ -198,18 +239,19 @@ class BatchLoading:
         """Return the iterator's current epoch, or None if the indices do not tell what it will yield."""
         dataset = iterator._dataset
         is_map = isinstance(dataset, Sized) and not isinstance(dataset, IterableDataset)
-        if not (is_map and getattr(iterator, "_in_order", True)) or isinstance(iterator._index_sampler, _SingleBatch):
+        if not (is_map and getattr(iterator, "_in_order", True)):
             return None
         epoch = self._epochs.get(iterator)
         if epoch is None or epoch.sampler is not iterator._sampler_iter:  # Persistent workers reuse their iterator.
             site = tuple(line for line in call_site() if line[0] != torch.utils.data.dataloader.__file__)
-            source = _Source(may_pad=iterator._collate_fn is not default_collate)
+            source = _Source()
             with suppress(TypeError):  # The sampler may be a list.
                 source = self._sources.setdefault(iterator._index_sampler, {}).setdefault(site, source)
+            source.release_processes(iterator)  # The script may have left the previous epoch early.
             # The epoch may be older than the patch.
             first_pass = self._count_passes() - iterator._num_yielded
             requests = deque([_Request()] * (getattr(iterator, "_send_idx", 0) - iterator._num_yielded))
-            epoch = _Epoch(iterator._sampler_iter, source, _make_reloader(iterator), first_pass, requests)
+            epoch = _Epoch(iterator._sampler_iter, source, first_pass, requests)
             self._epochs[iterator] = epoch
         return epoch
 
@@ -220,7 +262,7 @@ class BatchLoading:
         loop = self._get_loop()
         indices = draw(iterator)
         number, source = iterator._num_yielded + len(epoch.requests), epoch.source
-        is_standard = type(iterator).__module__ == DataLoader.__module__ and iterator._auto_collation
+        is_standard = _is_standard(iterator) and iterator._auto_collation
         if not (source.is_training and is_standard and isinstance(indices, Sized)):
             epoch.requests.append(_Request(indices))
             return indices
@@ -238,8 +280,6 @@ class BatchLoading:
         return indices
 
     def _on_next_batch(self, load: Callable[[LoaderIterator], Any], iterator: Any) -> Any:
-        if isinstance(iterator._index_sampler, _SingleBatch):
-            return load(iterator)
         history, epoch, loop = self._history, self._find_epoch(iterator), self._get_loop()
         history.latest_dataset = iterator._dataset
         request, batch = (
@@ -249,7 +289,8 @@ class BatchLoading:
             history.loaded_batch = batch
             history.loaded_samples = history.loader_position = None
             if epoch is not None:
-                history.loaded_samples = SampleSelection(request.indices, len(iterator._dataset), epoch.reload)
+                reload = partial(_load_batch, iterator)
+                history.loaded_samples = SampleSelection(request.indices, len(iterator._dataset), reload)
                 if length := epoch.count_batches(iterator):
                     history.loader_position = iterator._num_yielded - 1, length
         return batch
@@ -260,10 +301,12 @@ class BatchLoading:
         """Return the epoch's next request, and its batch or a stand-in for that batch."""
         if iterator._num_yielded:
             epoch.source.is_training |= self._count_passes() > epoch.first_pass
+        if not epoch.requests:  # An iterator with processes draws ahead, so its epoch is over.
+            epoch.source.release_processes(iterator)
         request, batch = self._load_unless_deferred(load, iterator, epoch)
-        reload = partial(epoch.reload, request.indices, request.seed)
+        reload = partial(_load_batch, iterator, request.indices, request.seed)
         if request.is_deferred:
-            return request, epoch.source.make_stand_in(reload)
+            return request, epoch.source.make_stand_in(iterator, reload)
         if request.seed and loop is not None and loop.may_skip:
             epoch.source.learn_from(batch, len(request.indices), reload)
         return request, batch

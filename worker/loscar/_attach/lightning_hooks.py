@@ -11,6 +11,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from loscar._attach.lightning_logs import LightningLogs
 from loscar._attach.trainer_integration import TrainerIntegration, is_early_stopping
 from loscar._attach.trainer_loops import LIGHTNING_PACKAGES, LightningLoop, is_tuning
 from loscar._shared_paths import separate_lightning_checkpoints
@@ -52,6 +53,7 @@ class LightningHooks(TrainerIntegration):
         if self.session is not None and self._run.loop is None:  # The run does not split the work.
             trainer.should_stop = trainer.should_stop or self.session.finished
             return
+        LightningLogs(trainer, self._patches, lambda: self._run.loop)
         # The classes are patched, because an instance's attribute would be pickled.
         for cls in set(map(type, _monitors(trainer))):
             self._patches.replace(cls, "on_train_batch_end", self._unless_quiet)

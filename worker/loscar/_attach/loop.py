@@ -107,19 +107,23 @@ class Loop:
 
     Attributes:
         num_passes: Number of training passes so far, computed or skipped.
-        is_skipping: Whether the latest pass was skipped in a way that may make the script fail.
+        num_skipped: Number of those passes that were not this worker's.
+        is_skipping: Whether the latest pass was skipped, so that its outputs are missing or belong to another batch.
         is_first_step: Whether the current step began before joining, so that all of its passes are computed.
         has_run_model: Whether the model may have changed its buffers since the gate last reset this attribute.
         has_ended: Whether the script's training has ended. Nothing is skipped or patched afterward.
         random_numbers: The generators for code that only some machines run.
         skip_note: What to tell the user about an exception while `may_fail_from_skipping` is true.
+        log_note: What to tell the user once about the numbers that the script logs while it shares its passes.
     """
 
     skip_note = ""
+    log_note = "means and totals that the script computes with its model cover only this machine's batches"
     closure_remedy = ASK_REMEDY  # For an optimizer that evaluates its closure several times.
 
     def __init__(self, session: Session, optimizer: Optimizer, patches: Patches, history: ScriptHistory) -> None:
         self.num_passes = 0
+        self.num_skipped = 0
         self.is_skipping = False
         self.is_first_step = True
         self.has_run_model = True
@@ -154,6 +158,11 @@ class Loop:
         return not self.has_ended and self._splitter is not None and self._splitter.is_behind(self.steps_taken)
 
     @property
+    def skips_earlier_training(self) -> bool:
+        """Whether the script skips steps that the run has trained without it, as after a restart."""
+        return self.is_behind and not self._session.status.joined_at_start
+
+    @property
     def steps_taken(self) -> int:
         return self._step
 
@@ -165,7 +174,7 @@ class Loop:
     @property
     def may_fail_from_skipping(self) -> bool:
         """Whether the latest pass was skipped, and the script has not gone on to an evaluation."""
-        return self.is_skipping and self._session.internals.flat_model.module.training == self._is_training_mode
+        return self.is_skipping and not self.has_ended and self._session.internals.flat_model.module.training == self._is_training_mode
 
     @property
     def may_skip(self) -> bool:
@@ -235,12 +244,16 @@ class Loop:
         self._index += 1
         self.num_passes += 1
         self._is_training_mode = self._session.internals.flat_model.module.training
-        self._history.loaded_batch = None
+        self._history.loaded_batch = self._history.loaded_samples = None
         splitter = self.splitter
         self._weight = 0.0 if splitter is None else splitter.begin_pass(batch)
         if self._weight:
             self._num_computed += 1
             load_stand_ins(inputs)
+        else:
+            self.num_skipped += 1
+            if self.num_skipped == 1 and self._splitter is not None:
+                log.info("%s (docs/guides/split-work.md#logged-numbers)", self.log_note)
         self._restore_files()
 
     def on_backward(self, run: RunBackward, site: CallSite) -> None:
@@ -304,7 +317,7 @@ class Loop:
         if self._num_steps_after_end and self._session.status.is_main_worker:
             log.warning("the run ended before this script, which skipped its last %d steps", self._num_steps_after_end)
         self.has_ended = True
-        self.is_skipping = self._session.internals.step_counter.is_step_skipped = False
+        self._session.internals.step_counter.is_step_skipped = False
         self._patches.close()
         self._restore_files()
 

@@ -33,7 +33,7 @@ from torch.utils import checkpoint
 
 from loscar._attach.model_discovery import live_instances
 from loscar._attach.side_effects import ModuleState, OwnRandomNumbers
-from loscar._attach.stand_in import load_stand_ins
+from loscar._attach.stand_in import has_unknown_shapes, load_stand_ins
 from loscar._attach.work_splitting import cannot_split_error
 from loscar._torch.private_api import DisableTorchFunctionSubclass, disable_dynamo, pytree
 
@@ -448,7 +448,7 @@ class OutputReplay:
         elif is_outdated or not (previous.has_loss or known.has_shapes(shapes, slice(1))):
             reason = "the first dimension of the model's output differs between batches"
         else:
-            self._has_other_shapes |= not known.has_shapes(shapes)
+            self._has_other_shapes |= not known.has_shapes(shapes) or has_unknown_shapes((args, kwargs))
             return self._mark_replayed(previous.rebuild(), compute, args, kwargs)
         self.reasons_to_compute[reason] += self._pass_number not in self._replayed
         self.compute_replayed(self._pass_number, reason)

@@ -40,6 +40,10 @@ class ReplayedLoop(ScriptLoop):
         "its previous output, and neither its hooks nor the backward pass run. If the script needs them, "
         f"{ASK_REMEDY} (docs/guides/split-work.md)."
     )
+    log_note = (
+        "in a batch that this machine skips, the script sees the loss and metrics of its last computed batch, and no "
+        "gradient, so clip_grad_norm_ may return 0. For measured values only, log under `if loscar.should_compute():`"
+    )
 
     def __init__(self, session: Session, optimizer: Optimizer, patches: Patches, history: ScriptHistory) -> None:
         super().__init__(session, optimizer, patches, history)

@@ -59,10 +59,10 @@ class StandIn(Tensor):
         tensors = [leaf for leaf in pytree.tree_leaves((args, kwargs)) if isinstance(leaf, Tensor)]
         batch, *other_batches = {tensor.batch for tensor in tensors if isinstance(tensor, cls)}
         if not (batch.is_loaded or other_batches or "out" in kwargs):
-            old_args, old_kwargs = use_templates((args, kwargs))
+            old_args, old_kwargs = _use_templates((args, kwargs))
             if name in SHAPE_READERS:
                 is_batch_size = (name == "len" or args[1:] == (0,)) and len(old_args[0]) == batch.size
-                if batch.has_known_shapes or is_batch_size:
+                if batch.has_known_shapes or (batch.has_known_length and is_batch_size):
                     return function(*old_args, **old_kwargs)
             elif name in RECORDED and _can_record(name, tensors, batch):
                 if not is_in_place:
@@ -86,12 +86,17 @@ class StandIn(Tensor):
     def as_subclass(self, cls: Any) -> Any:
         return self.load().as_subclass(cls)
 
+    @property
+    def num_samples(self) -> int:
+        """Number of the batch's indices if the first dimension seems to count them, or else 0. It loads nothing."""
+        return self.batch.size if len(self.template) == self.batch.size else 0
+
     def load(self) -> Tensor:
         self.batch.load()
         return self.slot.true_value
 
 
-def use_templates(value: Any) -> Any:
+def _use_templates(value: Any) -> Any:
     """Return `value` with the values of an earlier batch in place of its stand-ins."""
     return pytree.tree_map_only(StandIn, lambda tensor: tensor.template, value)
 
@@ -105,23 +110,20 @@ def _can_record(name: str, tensors: list[Tensor], batch: DeferredBatch) -> bool:
 
 
 class DeferredBatch:
-    """A batch that `load` returns when it is needed.
+    """A batch that is loaded when it is needed. Its first recorded call loads it, and has a template as its result.
 
     Attributes:
-        size: Number of its samples.
-        has_known_shapes: Whether all earlier batches of that size had equal shapes.
+        size: Number of its indices.
+        has_known_length: Whether its tensors have one row for each index. A `collate_fn` may drop or join samples.
+        has_known_shapes: Whether its tensors have the template's shapes.
     """
 
-    def __init__(self, load: Callable[[], object], size: int, *, has_known_shapes: bool) -> None:
+    def __init__(self, size: int, *, has_known_length: bool, has_known_shapes: bool) -> None:
         self.size = size
+        self.has_known_length = has_known_length
         self.has_known_shapes = has_known_shapes
         self.is_loaded = False
-        self._load = load
         self._operations: list[tuple[Callable[..., Any], Any, list[_Slot]]] = []
-
-    def make_stand_in(self, template: object) -> Any:
-        """Return a batch of stand-ins that share their memory with `template`."""
-        return self.record(self._load, (), {}, template)
 
     def record(self, function: Callable[..., Any], args: Any, kwargs: Any, result: Any) -> Any:
         """Remember a call, and return a copy of its `result` with stand-ins in place of the tensors."""
@@ -152,6 +154,10 @@ class DeferredBatch:
 
 def has_stand_ins(value: object) -> bool:
     return any(isinstance(tensor, StandIn) for tensor in iter_tensors(value))
+
+
+def has_unknown_shapes(value: object) -> bool:
+    return any(isinstance(tensor, StandIn) and not tensor.batch.has_known_shapes for tensor in iter_tensors(value))
 
 
 def load_stand_ins(value: object) -> None:

@@ -1,7 +1,7 @@
 """Skips whole calls of `training_step` in the trainers of Transformers and Lightning, without replaying anything.
 
-That also skips the reference models, cached losses and metrics of their descendants. In place of a skipped
-micro-batch's loss, the trainer logs the recent loss of the workers that compute those micro-batches.
+That also skips the reference models, cached losses and metrics of their descendants. `transformers_logs` and
+`lightning_logs` keep the skipped micro-batches out of the trainers' logs.
 """
 
 from __future__ import annotations
@@ -12,6 +12,7 @@ import sys
 import traceback
 from collections.abc import Callable, Mapping
 from contextlib import nullcontext
+from functools import cache, partial
 from typing import Any
 
 import torch
@@ -21,7 +22,8 @@ from torch.optim import Optimizer
 from loscar._attach.batch_fingerprint import count_samples
 from loscar._attach.loop import Loop, ScriptHistory
 from loscar._attach.side_effects import DataFlowTracker, ModuleState
-from loscar._attach.stand_in import has_stand_ins, use_templates
+from loscar._attach.stand_in import has_stand_ins
+from loscar._attach.transformers_logs import TransformersLogs
 from loscar._torch.patches import Patches
 from loscar.session import Session
 
@@ -46,6 +48,10 @@ class _TrainerLoop(Loop):
         "This error occurred after a skipped micro-batch, for which LOSCAR has not called `training_step`. Callbacks "
         "and hooks must not rely on what that method leaves behind (docs/guides/split-work.md)."
     )
+    log_note = (
+        "the trainer logs means over this machine's batches, and omits the gradient norms and totals that would need "
+        "the others. Totals that the script keeps in its training step cover only this machine's batches"
+    )
     closure_remedy = "use another optimizer"
 
     def __init__(
@@ -54,7 +60,6 @@ class _TrainerLoop(Loop):
         super().__init__(session, optimizer, patches, history)
         self._trainer = trainer
         self._step = self.steps_taken
-        self._own_loss: Tensor | None = None  # Of the last computed micro-batch, as a mean over its samples.
         self._num_checked_passes = 0
         self._changed_attributes: list[str] = []  # By the last computed pass.
         self.is_first_step = False  # The callback joins before the first pass.
@@ -79,12 +84,6 @@ class _TrainerLoop(Loop):
         if step != self._step:
             self._step, self._index = step, 0
         self._decide(batch, num_samples)
-
-    @property
-    def _recent_loss(self) -> Tensor | float | None:
-        """The loss to log for a skipped micro-batch, or None if no worker has computed one yet."""
-        others = None if self.splitter is None else self.splitter.loss_of_others
-        return self._own_loss if others is None else others
 
     def _compute(self, model: nn.Module, training_step: Callable[[], Any]) -> Any:
         """Call `training_step`, and refuse a model whose loss depends on what the previous pass has left in it."""
@@ -118,10 +117,6 @@ class _TrainerLoop(Loop):
                 )
         return output
 
-    def _record_loss(self, loss: Tensor) -> None:
-        self._own_loss = loss.detach().float().mean()
-        self._session.report_loss(self._own_loss)
-
 
 class TransformersLoop(_TrainerLoop):
     """The loop of `transformers.Trainer` and its descendants."""
@@ -138,17 +133,20 @@ class TransformersLoop(_TrainerLoop):
                 "its trainer generates the samples of several micro-batches at once",
                 "set steps_per_generation and num_iterations to 1",
             )
-        self._num_operations = 0
+        self.logs = TransformersLogs(trainer)
+        self._count_step_labels: Callable[[], Any] | None = None  # If counting has been postponed.
         patches.replace(trainer, "training_step", self._training_step)
-        patches.replace(trainer, "floating_point_ops", self._count_operations)
         if hasattr(trainer, "_get_num_items_in_batch"):
-            patches.replace(trainer, "_get_num_items_in_batch", _count_labels)
+            patches.replace(trainer, "_get_num_items_in_batch", self._count_labels)
+        if counter := getattr(getattr(trainer.model, "num_parameters", None), "__self__", None):
+            # For `total_flos`, the trainer would visit all modules after each micro-batch, even a skipped one.
+            patches.replace(type(counter), "num_parameters", cache(lambda count, *args, **kw: count(*args, **kw)))
 
-    def _count_operations(self, count: Callable[..., int], inputs: Any) -> int:
-        """Repeat the last estimate for a skipped micro-batch, because the trainer's own visits all modules."""
-        if not self.is_skipping:
-            self._num_operations = count(inputs)
-        return self._num_operations
+    def _count_labels(self, count: Callable[..., Any], batches: list[Any], *args: Any, **kwargs: Any) -> Any:
+        """Count the labels of a step, which loads its batches. Postpone that if the whole step may be skipped."""
+        count_step = partial(count, batches, *args, **kwargs)
+        self._count_step_labels = cache(count_step) if all(map(has_stand_ins, batches)) else None
+        return None if self._count_step_labels else count_step()
 
     @property
     def steps_taken(self) -> int:
@@ -159,24 +157,29 @@ class TransformersLoop(_TrainerLoop):
         return int(self._trainer.args.gradient_accumulation_steps)
 
     def _training_step(
-        self, training_step: Callable[..., Tensor], model: Any, inputs: Any, *args: Any, **kw: Any
-    ) -> Any:
+        self, training_step: Callable[..., Tensor], model: Any, inputs: Any, num_items_in_batch: Any = None
+    ) -> Tensor:
         self._begin_pass(inputs, self._trainer.args.train_batch_size)
-        fraction = self._fraction_of_step(inputs, *args, **kw)
-        recent_loss = self._recent_loss
-        if not self._weight and recent_loss is not None:
+        if not self._weight:
             self.is_skipping = True
-            return torch.as_tensor(recent_loss * fraction, dtype=torch.float32, device=self._trainer.args.device)
-        loss = self._compute(self._trainer.model, lambda: training_step(model, inputs, *args, **kw))
-        self._record_loss(loss / fraction)
+            self.logs.on_skipped_pass(is_earlier_training=self.skips_earlier_training)
+            return torch.zeros((), device=self._trainer.args.device)
+        if num_items_in_batch is None and self._count_step_labels is not None:
+            num_items_in_batch = self._count_step_labels()
+        fraction = self._fraction_of_step(inputs, num_items_in_batch)
+        with self.logs.find_counters():
+            loss: Tensor = self._compute(self._trainer.model, lambda: training_step(model, inputs, num_items_in_batch))
+        self.logs.on_computed_pass(loss, fraction)
+        self._session.report_loss(loss.detach().float() / fraction)
         return loss
 
-    def _fraction_of_step(self, inputs: Any, num_items_in_batch: Any = None, *_: Any, **__: Any) -> Any:
+    def _fraction_of_step(self, inputs: Any, num_items_in_batch: Any) -> Any:
         """Return the weight of a micro-batch in its step's loss, which the trainer logs as the sum of the results."""
         trainer = self._trainer
-        count_labels = getattr(trainer, "_get_num_items_in_batch", None)
-        if num_items_in_batch is not None and count_labels is not None and trainer.args.world_size == 1:
-            count = count_labels([inputs], trainer.args.device)
+        count_labels = getattr(type(trainer), "_get_num_items_in_batch", None)  # The instance's method is patched.
+        is_per_label = num_items_in_batch is not None and getattr(trainer, "loss_is_scaled_for_ga", None) is not False
+        if is_per_label and count_labels is not None:
+            count = count_labels(trainer, [inputs], trainer.args.device)
             if count is not None:
                 total = torch.as_tensor(num_items_in_batch).sum().clamp(min=1)
                 return torch.as_tensor(count).sum().clamp(min=1) / total
@@ -185,12 +188,6 @@ class TransformersLoop(_TrainerLoop):
     def after_step(self) -> None:
         if self.steps_taken + 1 >= int(self._trainer.state.max_steps):
             self.finish()
-
-
-def _count_labels(count: Callable[..., Any], batch_samples: list[Any], *args: Any, **kwargs: Any) -> Any:
-    """Count the labels of a step, assuming that a batch which was not loaded has as many as an earlier one."""
-    batches = [use_templates(dict(b)) if isinstance(b, Mapping) and has_stand_ins(b) else b for b in batch_samples]
-    return count(batches, *args, **kwargs)
 
 
 class LightningLoop(_TrainerLoop):
@@ -205,10 +202,8 @@ class LightningLoop(_TrainerLoop):
         self._start(total_steps, {"the trainer's gradient_clip_val": trainer.gradient_clip_val})
         self._computed_epoch = -1
         self._other_outputs: dict[str, Any] | None = None  # If `training_step` returns a dictionary.
-        self._loss_logs: list[tuple[str, Any, Any]] = []  # The calls of `log` with the loss, without their value.
-        self._logged: list[tuple[Any, tuple[str, Any, Any]]] | None = None  # During `training_step`.
+        self._own_loss = torch.zeros(())  # Of the last computed micro-batch.
         patches.replace(trainer.strategy, "training_step", self._training_step)
-        patches.replace(type(trainer.lightning_module), "log", self._log)  # An instance's attribute would be pickled.
 
     @property
     def steps_taken(self) -> int:
@@ -221,34 +216,20 @@ class LightningLoop(_TrainerLoop):
     def _training_step(self, training_step: Callable[..., Any], batch: Any, *args: Any, **kwargs: Any) -> Any:
         module = self._trainer.lightning_module
         self._begin_pass(batch, count_samples(batch))
-        recent_loss = self._recent_loss
         # Hooks at the end of an epoch expect that `training_step` has collected or logged something.
-        if not self._weight and recent_loss is not None and self._computed_epoch == self._trainer.current_epoch:
+        if not self._weight and self._computed_epoch == self._trainer.current_epoch:
             self.is_skipping = True
-            estimate = torch.as_tensor(recent_loss, dtype=torch.float32, device=module.device).clone()
-            for name, log_args, log_kwargs in self._loss_logs:
-                module.log(name, estimate, *log_args, **log_kwargs)
-            estimate.requires_grad_()
-            return estimate if self._other_outputs is None else {**self._other_outputs, "loss": estimate}
+            previous = self._own_loss.clone().requires_grad_()  # Callbacks expect the usual outputs.
+            return previous if self._other_outputs is None else {**self._other_outputs, "loss": previous}
 
-        logged: list[tuple[Any, tuple[str, Any, Any]]] = []
-        self._logged = logged
-        try:
-            output = self._compute(module, lambda: training_step(batch, *args, **kwargs))
-        finally:
-            self._logged = None
+        output = self._compute(module, lambda: training_step(batch, *args, **kwargs))
         loss = output.get("loss") if isinstance(output, Mapping) else output
         if isinstance(loss, Tensor):
             self._computed_epoch = self._trainer.current_epoch
-            self._record_loss(loss)
-            self._loss_logs = [call for value, call in logged if _is_value_of(value, loss)]
+            self._own_loss = loss.detach().float().mean()
+            self._session.report_loss(self._own_loss)
             self._other_outputs = {**output, "loss": None} if isinstance(output, Mapping) else None
         return output
-
-    def _log(self, log_value: Callable[..., None], module: Any, name: str, value: Any, *args: Any, **kw: Any) -> None:
-        if self._logged is not None:
-            self._logged.append((value, (name, args, kw)))
-        log_value(module, name, value, *args, **kw)
 
     def after_step(self) -> None:
         trainer = self._trainer
@@ -258,10 +239,3 @@ class LightningLoop(_TrainerLoop):
         is_last_epoch = trainer.current_epoch + 1 == trainer.max_epochs
         if trainer.global_step + 1 == trainer.max_steps or (is_last_batch and is_last_epoch):
             self.finish()
-
-
-def _is_value_of(value: object, loss: Tensor) -> bool:
-    """Return whether a logged value is the loss itself, its detached view or its `item()`."""
-    if isinstance(value, Tensor):
-        return value.data_ptr() == loss.data_ptr()
-    return isinstance(value, float) and loss.numel() == 1 and value == loss.item()

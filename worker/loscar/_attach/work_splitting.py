@@ -190,11 +190,6 @@ class WorkSplitter:
         self._mailbox.follows_micro_batches = True
 
     @property
-    def loss_of_others(self) -> float | None:
-        """The recent training loss of the other workers, if they report one."""
-        return self._cursor.assignment.loss
-
-    @property
     def is_main(self) -> bool:
         return self._sync.communicator.status.is_main_worker
 

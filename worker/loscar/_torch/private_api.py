@@ -5,9 +5,10 @@ a PyTorch version without one of them causes that error, and not an ImportError.
 
 The worker also replaces these attributes of other libraries for a while:
 
-- Transformers: `train`, `training_step`, `floating_point_ops` and `_get_num_items_in_batch` of `Trainer`, and
-  `on_evaluate` of early stopping callbacks.
-- Lightning: `Trainer.fit`, `Strategy.training_step`, `LightningModule.log`, the loggers' `log_metrics`, the
+- Transformers: `train`, `training_step`, `log`, `_finalize_training` and `_get_num_items_in_batch` of `Trainer`,
+  a model's `num_parameters`, and `on_evaluate` of early stopping callbacks.
+- Lightning: `Trainer.fit`, `Strategy.training_step`, the training results' `log` and `metrics`, the logger
+  connector's `update_train_step_metrics`, the loggers' `log_metrics`, the
   validation loop's `run`, and the hooks of checkpoint and early stopping callbacks.
 - safetensors: `serialize_file`.
 - Python: `sys.exit`, `sys.excepthook` and `SystemExit.code`. In a restarted script also `open`, `shutil.rmtree`,
@@ -34,6 +35,7 @@ PRIVATE_NAMES = {
     "torch._C:_get_privateuse1_backend_name": "the names of devices",
     "torch._C:_is_tracing": "batch fingerprints",
     "torch._compile:_disable_dynamo": "hooks that torch.compile must not trace",
+    "torch._utils:ExceptionWrapper": "batches that are loaded late",
     "torch.autograd:Variable._execution_engine": "optimizers that step inside the backward pass",
     "torch.autograd:_engine_run_backward": "the loss of a loop that reports none (patched)",
     "torch.mps:_get_default_mps_generator": "random numbers on Apple GPUs",
@@ -44,6 +46,8 @@ PRIVATE_NAMES = {
     "torch.utils.data.dataloader:_BaseDataLoaderIter.__next__": "batch fingerprints (patched)",
     "torch.utils.data.dataloader:_BaseDataLoaderIter._next_index": "the order of the samples (patched)",
     "torch.utils.data.dataloader:_MultiProcessingDataLoaderIter._try_put_index": "batches that are not loaded",
+    "torch.utils.data.dataloader:_MultiProcessingDataLoaderIter._get_data": "batches that are loaded late",
+    "torch.utils.data._utils.fetch:_MapDatasetFetcher": "batches that are loaded late",
     "torch.nn:Module._apply": "casts of the model after its training (patched)",
     "torch:Tensor._version": "changes of tensors",
 }
@@ -94,8 +98,10 @@ def check_private_api() -> None:
 try:
     from torch._C import DisableTorchFunctionSubclass
     from torch._compile import _disable_dynamo as disable_dynamo
+    from torch._utils import ExceptionWrapper
     from torch.nn.modules.batchnorm import _NormBase as NormBase
     from torch.utils import _pytree as pytree
+    from torch.utils.data._utils.fetch import _MapDatasetFetcher as MapDatasetFetcher
     from torch.utils.data.dataloader import _BaseDataLoaderIter as LoaderIterator
 except ImportError:
     check_private_api()
@@ -103,7 +109,9 @@ except ImportError:
 
 __all__ = [
     "DisableTorchFunctionSubclass",
+    "ExceptionWrapper",
     "LoaderIterator",
+    "MapDatasetFetcher",
     "NormBase",
     "check_private_api",
     "disable_dynamo",

@@ -17,6 +17,7 @@ from typing_extensions import Self
 
 from loscar._attach.trainer_integration import TrainerIntegration, is_early_stopping
 from loscar._attach.trainer_loops import TransformersLoop
+from loscar._attach.transformers_logs import TransformersLogs
 from loscar._shared_paths import WORKER_DIR_PREFIX, claim_output_dir
 from loscar._torch.model_metadata import dataset_metadata, tokenizer_metadata
 from loscar_core.errors import ConfigError
@@ -108,6 +109,10 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
         trainer = next(caller for caller in callers if isinstance(caller, Trainer))  # Callbacks do not receive it.
         make_loop = partial(TransformersLoop, trainer)
         self._join(kwargs["model"], kwargs["optimizer"], metadata, make_loop)
+        if isinstance(loop := self._run.loop, TransformersLoop):
+            loop.logs.install(self._patches)
+            # The trainer is iterating over the old list.
+            trainer.callback_handler.callbacks = [_LogFilter(loop.logs), *trainer.callback_handler.callbacks]
         self._stoppers = list(filter(is_early_stopping, trainer.callback_handler.callbacks))
         for stopper in self._stoppers:
             self._patches.replace(stopper, "on_evaluate", self._on_stopper_evaluate)
@@ -161,7 +166,7 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
             self._load_global_model()
 
     def on_log(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
-        if "train_runtime" in kwargs["logs"]:  # Training has ended, possibly through early stopping.
+        if "total_flos" in kwargs["logs"]:  # Only the summary has this key, whereas any entry may have `train_runtime`.
             self._run.finish_training()
 
     def on_save(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
@@ -172,6 +177,18 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
         self._finish()
+
+
+class _LogFilter(TrainerCallback):
+    """The first callback, which removes false numbers. It stays, because later evaluations log the counters too."""
+
+    def __init__(self, logs: TransformersLogs) -> None:
+        self._logs = logs
+
+    def on_log(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
+        for key in self._logs.find_false_keys(kwargs["logs"]):
+            for entry in (kwargs["logs"], *state.log_history[-1:]):
+                entry.pop(key, None)
 
 
 def install(trainer: Trainer, _: ModuleType) -> None:

@@ -1,0 +1,118 @@
+"""Makes the numbers that Lightning's `self.log` records true or absent, although the trainer skips micro-batches.
+
+A step's value was measured in that step, and an epoch's mean covers its computed micro-batches. A gradient's value or
+an epoch's total is logged only if it lacks no micro-batch. The training thread owns these objects.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from typing import Any
+
+from loscar._attach.loop import Loop
+from loscar._torch.patches import Patches
+from loscar._torch.private_api import disable_dynamo
+
+GRADIENT_HOOKS = frozenset(
+    {"backward", "on_after_backward", "on_before_optimizer_step", "configure_gradient_clipping", "clip_gradients"}
+    | {"optimizer_step", "on_before_zero_grad", "optimizer_zero_grad"}
+)
+PASS_HOOKS = GRADIENT_HOOKS | {"training_step", "on_before_backward", "on_train_batch_end"}
+"""The hooks that see the results of a pass."""
+
+TOTAL_METRICS = frozenset({"SumMetric", "MinMetric", "MaxMetric"})
+"""The classes of TorchMetrics that correspond to Lightning's other reductions than the mean."""
+
+
+def _is_total(result: Any) -> bool:
+    """Return whether an entry of Lightning's results reduces an epoch in a way that needs all of its batches."""
+    if result.is_tensor:
+        return not result.meta.is_mean_reduction
+    return any(cls.__name__ in TOTAL_METRICS for cls in type(result.value).__mro__)
+
+
+class LightningLogs:
+    """Corrects the training logs of `trainer` until `patches` is closed.
+
+    Args:
+        get_loop: Returns the script's loop, or None while nothing can be skipped.
+    """
+
+    def __init__(self, trainer: Any, patches: Patches, get_loop: Callable[[], Loop | None]) -> None:
+        self._trainer = trainer
+        self._get_loop = get_loop
+        self._results = trainer.fit_loop.epoch_loop._results
+        self._measured: set[tuple[str, str]] = set()  # The hooks and names that the current step has logged.
+        self._num_skipped_before_step = 0
+        self._last_shared_epoch = -1
+        self._last_resumed_epoch = -1
+        self._is_entry_overdue = False
+        patches.replace(self._results, "log", self._log)
+        patches.replace(self._results, "metrics", self._collect)
+        patches.replace(trainer._logger_connector, "update_train_step_metrics", self._on_batch_end)
+
+    @property
+    def _is_step_shared(self) -> bool:
+        loop = self._get_loop()
+        return loop is not None and loop.num_skipped > self._num_skipped_before_step
+
+    @disable_dynamo
+    def _log(self, log: Callable[..., None], hook: str, name: str, *args: Any, **kwargs: Any) -> None:
+        """Ignore a value that may derive from a skipped pass or from an incomplete gradient."""
+        loop = self._get_loop()
+        if loop is not None and hook in PASS_HOOKS:
+            if self._is_step_shared and (loop.is_skipping or hook in GRADIENT_HOOKS):
+                return
+            self._measured.add((hook, name))
+        log(hook, name, *args, **kwargs)
+
+    def _collect(self, collect: Callable[[bool], Any], on_step: bool) -> Any:
+        """Return the values of the step or the epoch. Lightning would repeat an old value for each later step."""
+        metrics, epoch = collect(on_step), self._trainer.current_epoch
+        if not (self._is_step_shared if on_step else epoch == self._last_shared_epoch):
+            return metrics
+        for _, result in self._results.valid_items():
+            meta = result.meta
+            is_fed_by_passes = meta.fx in PASS_HOOKS or not result.is_tensor
+            if not is_fed_by_passes or not (meta.on_step if on_step else meta.on_epoch):
+                continue
+            name = meta.forked_name(on_step)
+            if on_step:
+                is_false = meta.fx in GRADIENT_HOOKS or (meta.fx, meta.name) not in self._measured
+            else:
+                is_false = _is_total(result) or epoch == self._last_resumed_epoch
+                if _is_total(result):
+                    self._hide_total(metrics, {name, meta.name})
+            if is_false:
+                metrics["log"].pop(name, None)
+        return metrics
+
+    def _hide_total(self, metrics: Any, names: set[str]) -> None:
+        """Replace an incomplete total by NaN, because the script's hooks would fail without its key."""
+        monitored = names & {str(getattr(callback, "monitor", "")) for callback in self._trainer.callbacks}
+        if monitored and (loop := self._get_loop()) is not None:
+            loop.refuse(f"a callback monitors `{min(monitored)}`, which needs all training batches", "monitor a mean")
+        for values in (metrics["callback"], metrics["pbar"]):
+            values.update({name: values[name] * math.nan for name in names & values.keys()})
+
+    def _on_batch_end(self, write_if_due: Callable[[], None]) -> None:
+        """Write a step's entry. If that step was skipped, write the next computed one, so that the curve continues."""
+        write_if_due()
+        trainer, loop = self._trainer, self._get_loop()
+        if loop is None:
+            return
+        if self._is_step_shared:
+            self._last_shared_epoch = trainer.current_epoch
+            if loop.skips_earlier_training:
+                self._last_resumed_epoch = trainer.current_epoch
+        if trainer.fit_loop._should_accumulate():
+            return
+        connector = trainer._logger_connector
+        if connector.should_update_logs:
+            self._is_entry_overdue = self._is_step_shared and not self._measured
+        elif self._is_entry_overdue and self._measured:
+            self._is_entry_overdue = False
+            connector.log_metrics(connector.metrics["log"])
+        self._measured.clear()
+        self._num_skipped_before_step = loop.num_skipped
