@@ -1,3 +1,3 @@
 """Generated from proto/loscar/v1/parameter_server.proto: `make proto`."""
 
-SHA256 = "ae9a625ab997f62075cc1f36dffa9b59c82f7bac96e1d1dd12f8088d8b79650a"
+SHA256 = "9fbf1a3ac482fafb2f7efda6fc55635a978c4e2be1c9d2638e3b181dd3b029b3"

@@ -434,20 +434,22 @@ class Validation(_message.Message):
     def __init__(self, loss: _Optional[float] = ..., step: _Optional[int] = ..., is_final: bool = ...) -> None: ...
 
 class MicroBatchLedger(_message.Message):
-    __slots__ = ("done", "position", "num_trained", "num_repeated", "lost_ticks", "num_dropped")
+    __slots__ = ("done", "position", "num_trained", "num_repeated", "lost_ticks", "num_dropped", "uncertainty")
     DONE_FIELD_NUMBER: _ClassVar[int]
     POSITION_FIELD_NUMBER: _ClassVar[int]
     NUM_TRAINED_FIELD_NUMBER: _ClassVar[int]
     NUM_REPEATED_FIELD_NUMBER: _ClassVar[int]
     LOST_TICKS_FIELD_NUMBER: _ClassVar[int]
     NUM_DROPPED_FIELD_NUMBER: _ClassVar[int]
+    UNCERTAINTY_FIELD_NUMBER: _ClassVar[int]
     done: _containers.RepeatedScalarFieldContainer[int]
     position: int
     num_trained: int
     num_repeated: int
     lost_ticks: int
     num_dropped: int
-    def __init__(self, done: _Optional[_Iterable[int]] = ..., position: _Optional[int] = ..., num_trained: _Optional[int] = ..., num_repeated: _Optional[int] = ..., lost_ticks: _Optional[int] = ..., num_dropped: _Optional[int] = ...) -> None: ...
+    uncertainty: int
+    def __init__(self, done: _Optional[_Iterable[int]] = ..., position: _Optional[int] = ..., num_trained: _Optional[int] = ..., num_repeated: _Optional[int] = ..., lost_ticks: _Optional[int] = ..., num_dropped: _Optional[int] = ..., uncertainty: _Optional[int] = ...) -> None: ...
 
 class StepFingerprint(_message.Message):
     __slots__ = ("step", "digest", "num_micro_batches", "num_samples", "order", "dataset_size", "learning_rate")
@@ -516,13 +518,12 @@ class MicroBatchReport(_message.Message):
     def __init__(self, per_step: _Optional[int] = ..., total_steps: _Optional[int] = ..., takes_whole_steps: bool = ..., generation: _Optional[int] = ..., position: _Optional[int] = ..., frontier: _Optional[int] = ..., held: _Optional[_Iterable[int]] = ..., trained: _Optional[_Iterable[int]] = ..., ledger: _Optional[_Union[MicroBatchLedger, _Mapping]] = ..., compute_s: _Optional[float] = ..., skip_s: _Optional[float] = ..., lookahead_s: _Optional[float] = ..., steps: _Optional[_Iterable[_Union[StepFingerprint, _Mapping]]] = ..., settings: _Optional[_Iterable[_Union[ScriptSetting, _Mapping]]] = ..., is_interrupted: bool = ..., next_pause: _Optional[int] = ...) -> None: ...
 
 class MicroBatchAssignment(_message.Message):
-    __slots__ = ("frontier", "held", "ledger", "cells_per_step", "largest_share", "loss", "run_position", "loop_end", "has_other_values", "checkpoint_step")
+    __slots__ = ("frontier", "held", "ledger", "cells_per_step", "largest_share", "run_position", "loop_end", "has_other_values", "checkpoint_step")
     FRONTIER_FIELD_NUMBER: _ClassVar[int]
     HELD_FIELD_NUMBER: _ClassVar[int]
     LEDGER_FIELD_NUMBER: _ClassVar[int]
     CELLS_PER_STEP_FIELD_NUMBER: _ClassVar[int]
     LARGEST_SHARE_FIELD_NUMBER: _ClassVar[int]
-    LOSS_FIELD_NUMBER: _ClassVar[int]
     RUN_POSITION_FIELD_NUMBER: _ClassVar[int]
     LOOP_END_FIELD_NUMBER: _ClassVar[int]
     HAS_OTHER_VALUES_FIELD_NUMBER: _ClassVar[int]
@@ -532,12 +533,11 @@ class MicroBatchAssignment(_message.Message):
     ledger: MicroBatchLedger
     cells_per_step: int
     largest_share: float
-    loss: float
     run_position: int
     loop_end: int
     has_other_values: bool
     checkpoint_step: int
-    def __init__(self, frontier: _Optional[int] = ..., held: _Optional[_Iterable[int]] = ..., ledger: _Optional[_Union[MicroBatchLedger, _Mapping]] = ..., cells_per_step: _Optional[int] = ..., largest_share: _Optional[float] = ..., loss: _Optional[float] = ..., run_position: _Optional[int] = ..., loop_end: _Optional[int] = ..., has_other_values: bool = ..., checkpoint_step: _Optional[int] = ...) -> None: ...
+    def __init__(self, frontier: _Optional[int] = ..., held: _Optional[_Iterable[int]] = ..., ledger: _Optional[_Union[MicroBatchLedger, _Mapping]] = ..., cells_per_step: _Optional[int] = ..., largest_share: _Optional[float] = ..., run_position: _Optional[int] = ..., loop_end: _Optional[int] = ..., has_other_values: bool = ..., checkpoint_step: _Optional[int] = ...) -> None: ...
 
 class Heartbeat(_message.Message):
     __slots__ = ("timestamp_ns", "round", "report", "micro_batches")
