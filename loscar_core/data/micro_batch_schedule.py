@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter, deque
+from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
 from itertools import pairwise
 from typing import NamedTuple
@@ -31,6 +32,7 @@ from loscar_core.data.micro_batches import (
     ScriptSetting,
     StepFingerprint,
     TickRange,
+    Uncertainty,
     first_tick,
 )
 from loscar_core.data.ranges import MAX_REPORTED_RANGES, merge_ranges, subtract_ranges, total_length
@@ -62,11 +64,42 @@ HUNG_LOOP_S = 3600.0
 MAX_COMPARED_STEPS = 1024
 FORGET_WORKER_AFTER_S = 600.0
 
+MAX_RECOUNTED_MICRO_BATCHES = 1 << 14
+"""Number of its first micro-batches for which a server checks whether the previous server has counted them too."""
+
+UNCERTAINTY_REASONS = {
+    Uncertainty.RESTART: "the run was restarted",
+    Uncertainty.LOST_WORKER: "a worker has not delivered its last work",
+    Uncertainty.NOT_COMPARED: "the workers' batches could not be compared",
+    Uncertainty.OTHER_BATCHES: "the workers have read different batches",
+}
+
 
 class MicroBatchCounts(NamedTuple):
+    """The account of a run. With any `uncertainty`, `repeated` is unknown, and the other numbers are estimates."""
+
     trained: int
-    repeated: int
-    never_trained: int
+    repeated: int = 0
+    never_trained: int = 0
+    uncertainty: Uncertainty = Uncertainty.NONE
+
+    @property
+    def known(self) -> dict[str, int]:
+        """The numbers that may be shown, by name. An uncertain 0 would read as a guarantee."""
+        numbers = {"trained": self.trained}
+        if not self.uncertainty:
+            numbers["repeated"] = self.repeated
+        if self.never_trained or self.uncertainty <= Uncertainty.RESTART:
+            numbers["never_trained"] = self.never_trained
+        return numbers
+
+    @property
+    def note(self) -> str:
+        """A sentence that says what is unknown and why, or an empty string if the counts are exact."""
+        if not self.uncertainty:
+            return ""
+        outcome = "trained twice" if self.uncertainty is Uncertainty.RESTART else "trained twice or missed"
+        return f"It is unknown how many samples were {outcome}, because {UNCERTAINTY_REASONS[self.uncertainty]}."
 
     @property
     def is_incomplete(self) -> bool:
@@ -94,6 +127,7 @@ class ScheduledWorker:
         steps: The loop's recent steps, by their number.
         settings: The script's settings, by name.
         are_settings_checked: Whether the settings have been compared with the run's.
+        comparison: The worst result of comparing its batches with the run's, or None without any result.
         num_trained: Number of micro-batches that the worker has reported as trained.
         num_unsent: Estimated number of those that no round had collected when it lost its connection.
         own_steps: Number of updates that its optimizer has applied, including those under a previous server.
@@ -112,6 +146,7 @@ class ScheduledWorker:
     steps: dict[int, StepFingerprint] = field(default_factory=dict)
     settings: dict[str, ScriptSetting] = field(default_factory=dict)
     are_settings_checked: bool = False
+    comparison: Uncertainty | None = None
     num_trained: int = 0
     num_unsent: int = 0
     own_steps: int = 0
@@ -142,6 +177,21 @@ class ScheduledWorker:
         self.steps |= {fingerprint.step: fingerprint for fingerprint in report.steps}
         for step in list(self.steps)[:-MAX_COMPARED_STEPS]:
             del self.steps[step]
+
+    def compare_batches(self, reference: ScheduledWorker, steps: Iterable[int]) -> None:
+        """Update `comparison` with the given steps, as far as both loops have reported them."""
+        for step in self.steps.keys() & steps & reference.steps.keys():
+            own, other = self.steps[step], reference.steps[step]
+            if own.dataset_size != other.dataset_size:
+                continue  # One of the fingerprints describes the last batch of an evaluation.
+            hashes = (own.order, other.order) if own.order and other.order else (own.digest, other.digest)
+            if own.num_micro_batches != other.num_micro_batches:
+                result = Uncertainty.NOT_COMPARED
+            elif all(hashes):
+                result = Uncertainty.NONE if hashes[0] == hashes[1] else Uncertainty.OTHER_BATCHES
+            else:
+                continue
+            self.comparison = max(result, self.comparison or Uncertainty.NONE)
 
     def describe_script(self) -> MicroBatchReport:
         settings = tuple(self.settings.values())[:MAX_REPORTED_SETTINGS]
@@ -232,6 +282,7 @@ class MicroBatchScheduler:
         self.workers: dict[bytes, ScheduledWorker] = {}
         self._heartbeat_s = heartbeat_s
         self._adopted = replace(ledger, done=())  # The counts of previous servers.
+        self._first_counted: list[TickRange] = []  # The first tick of each micro-batch that `_adopted` lacks.
         self._first_report_s = math.inf
         self._last_report = MicroBatchReport(per_step=1)
         self._frontier = 0  # This server has made or adopted no assignment from this tick on.
@@ -286,6 +337,20 @@ class MicroBatchScheduler:
     def _is_silent(self, worker: ScheduledWorker, now: float) -> bool:
         return now - worker.reported_s > 2 * self._heartbeat_s
 
+    def add_uncertainty(self, uncertainty: Uncertainty) -> None:
+        self.ledger = replace(self.ledger, uncertainty=max(self.ledger.uncertainty, uncertainty))
+
+    def close_account(self, worker: ScheduledWorker, *, is_complete: bool) -> None:
+        """Account for a worker that reports nothing more. `is_complete` says that the model has its last update."""
+        if worker.has_trained and worker.comparison is None:
+            self.add_uncertainty(Uncertainty.NOT_COMPARED)
+        if is_complete:
+            worker.num_unsent = 0
+        has_vanished = not is_complete and worker.disconnected_s is not None and worker.report.lookahead_s > 0
+        if has_vanished and (worker.has_trained or worker.report.held):
+            self.add_uncertainty(Uncertainty.LOST_WORKER)
+        self.drop_unsent(worker)
+
     def drop(self, num_micro_batches: float) -> None:
         """Record that the updates of trained micro-batches did not reach the model."""
         num_dropped = min(self.ledger.num_trained, self.ledger.num_dropped + round(num_micro_batches))
@@ -311,7 +376,10 @@ class MicroBatchScheduler:
         per_step = self._last_report.per_step
         never_trained = max(round(untrained_ticks * per_step / TICKS_PER_STEP), min(untrained_ticks, 1))
         return MicroBatchCounts(
-            max(0, ledger.num_trained - ledger.num_dropped), ledger.num_repeated, never_trained + ledger.num_dropped
+            max(0, ledger.num_trained - ledger.num_dropped),
+            ledger.num_repeated,
+            never_trained + ledger.num_dropped,
+            ledger.uncertainty,
         )
 
     @property
@@ -354,6 +422,8 @@ class MicroBatchScheduler:
         if worker is None:
             worker = self.workers[incarnation] = ScheduledWorker(name, replace(report, trained=()), now, now)
             self._adopt_counts(report.ledger, now)
+            if report.frontier:  # A previous server has assigned work to it.
+                self.add_uncertainty(Uncertainty.RESTART)
         already_counted = set(worker.report.trained)
         worker.num_trained += len(set(report.trained) - already_counted)
         self._count(report, already_counted)
@@ -390,9 +460,14 @@ class MicroBatchScheduler:
         if now - self._first_report_s >= FORGET_WORKER_AFTER_S:
             return  # The worker may have these counts from this server.
         known, self._adopted = self._adopted, self._adopted.union(replace(reported, done=()))
+        # A worker repeats the micro-batches whose confirmation was lost with that server.
+        num_counted = len(self._first_counted)
+        self._first_counted = subtract_ranges(self._first_counted, reported.done)
+        num_recounted = num_counted - len(self._first_counted)
+        num_adopted = max(0, self._adopted.num_trained - known.num_trained - num_recounted)
         self.ledger = replace(
             self.ledger,
-            num_trained=min(MAX_TICK, self.ledger.num_trained + self._adopted.num_trained - known.num_trained),
+            num_trained=min(MAX_TICK, self.ledger.num_trained + num_adopted),
             num_repeated=min(MAX_TICK, self.ledger.num_repeated + self._adopted.num_repeated - known.num_repeated),
         )
 
@@ -400,7 +475,9 @@ class MicroBatchScheduler:
         """Add the report's micro-batches to the ledger. A worker repeats them until a reply has reached it."""
         ledger = self.ledger.union(report.ledger)
         trained = [ticks for ticks in report.trained if ticks not in already_counted]
-        num_new = len(subtract_ranges([(start, start + 1) for start, _ in trained], ledger.done))
+        new = subtract_ranges([(start, start + 1) for start, _ in trained], ledger.done)
+        num_new = len(new)
+        self._first_counted += new[: MAX_RECOUNTED_MICRO_BATCHES - len(self._first_counted)]
         done = merge_ranges([*ledger.done, *trained])
         gaps = [(before[1], after[0]) for before, after in pairwise(done)]
         num_old = sum(stop <= ledger.position for _, stop in gaps)
@@ -521,7 +598,7 @@ class MicroBatchScheduler:
                 released.append((worker.name, math.ceil(worker.count_micro_batches(total_length(worker.held)) - 0.01)))
                 worker.held = []
             if now - worker.disconnected_s > FORGET_WORKER_AFTER_S:
-                self.drop_unsent(self.workers.pop(incarnation))
+                self.close_account(self.workers.pop(incarnation), is_complete=False)
         return released
 
     def has_work_left(self, worker: ScheduledWorker) -> bool:

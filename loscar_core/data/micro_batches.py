@@ -12,8 +12,8 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import dataclass
+from enum import IntEnum
 from itertools import islice, takewhile
-from math import isfinite
 
 from loscar_core.data.ranges import merge_ranges, subtract_ranges, total_length
 from loscar_core.errors import ConfigError, MalformedMessageError
@@ -53,6 +53,16 @@ def first_tick(step: int, index: int, per_step: int) -> int:
     return step * TICKS_PER_STEP + index * TICKS_PER_STEP // per_step
 
 
+class Uncertainty(IntEnum):
+    """Why a ledger's counts are not exact. A higher value leaves at least as much unknown, and replaces a lower one."""
+
+    NONE = 0
+    RESTART = 1
+    LOST_WORKER = 2
+    NOT_COMPARED = 3
+    OTHER_BATCHES = 4
+
+
 @dataclass(frozen=True, slots=True)
 class MicroBatchLedger:
     """The run's account of its micro-batches. Workers repeat it in their reports, so that it survives the server.
@@ -64,6 +74,7 @@ class MicroBatchLedger:
         num_repeated: Number of times that a micro-batch was trained once more.
         lost_ticks: Number of ticks that were never trained, and were added to `done` to keep it short.
         num_dropped: Number of trained micro-batches whose updates did not reach the model.
+        uncertainty: The gravest reason why these counts may be wrong.
     """
 
     done: tuple[TickRange, ...] = ()
@@ -72,6 +83,7 @@ class MicroBatchLedger:
     num_repeated: int = 0
     lost_ticks: int = 0
     num_dropped: int = 0
+    uncertainty: Uncertainty = Uncertainty.NONE
 
     def __post_init__(self) -> None:
         if max(self.position, self.num_trained, self.num_repeated, self.lost_ticks, self.num_dropped) > MAX_TICK:
@@ -91,6 +103,7 @@ class MicroBatchLedger:
             num_repeated=max(self.num_repeated, other.num_repeated),
             lost_ticks=max(self.lost_ticks, other.lost_ticks),
             num_dropped=max(self.num_dropped, other.num_dropped),
+            uncertainty=max(self.uncertainty, other.uncertainty),
         )
 
 
@@ -193,7 +206,6 @@ class MicroBatchAssignment:
         held: All ticks that the worker has to train, as ascending ranges.
         cells_per_step: Number of equal parts of a step that the server assigns separately.
         largest_share: The fraction of the recent assignments that went to the fastest worker.
-        loss: The recent training loss of the other workers, if they report one.
         run_position: The position of the main worker's loop, or in its absence that of the furthest loop.
         loop_end: The tick at which the run's training ends, or 0 while the script's loop goes on.
         has_other_values: Whether this loop reads the run's sample indices, but always gets other values for them.
@@ -205,14 +217,13 @@ class MicroBatchAssignment:
     ledger: MicroBatchLedger = MicroBatchLedger()
     cells_per_step: int = 1
     largest_share: float = 1.0
-    loss: float | None = None
     run_position: int = 0
     loop_end: int = 0
     has_other_values: bool = False
     checkpoint_step: int = 0
 
     def __post_init__(self) -> None:
-        if not 0 < self.largest_share <= 1 <= self.cells_per_step or not isfinite(self.loss or 0.0):
+        if not 0 < self.largest_share <= 1 <= self.cells_per_step:
             raise MalformedMessageError("a micro-batch assignment has values that are out of range")
 
     @property

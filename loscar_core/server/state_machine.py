@@ -13,6 +13,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 from loscar_core.data.micro_batch_schedule import MicroBatchScheduler
+from loscar_core.data.micro_batches import Uncertainty
 from loscar_core.errors import (
     LoscarError,
     MainWorkerPendingError,
@@ -97,6 +98,8 @@ class ServerStateMachine(ServerState):
         if saved.finish_reason:
             self.config = saved_config
             self.handler.finish(saved.finish_reason)
+        else:  # The checkpoint cannot tell what was trained after it.
+            self.micro_batches.add_uncertainty(Uncertainty.RESTART)
 
     @property
     def run_name(self) -> str:

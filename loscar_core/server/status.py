@@ -186,8 +186,9 @@ class RunStatus:
         {}, "Workers with progress that the global model lacks, as a map from name to reason."
     )
     micro_batches: dict[str, int] = status_field(
-        {}, "In a run that splits a script's work, the numbers `trained`, `repeated` and `never_trained` at its end."
+        {}, "The numbers `trained`, `repeated` and `never_trained` at the end of a split run, as far as they are known."
     )
+    micro_batches_note: str = status_field("", "What those numbers cannot tell, and why; empty if they are exact.")
     warnings: tuple[str, ...] = status_field((), "Up to 16 warnings about the result, then the current problems.")
     step: int = status_field(0, "The run's step count.", "step")
     total_steps: int | None = status_field(None, "Step at which the run is expected to end, or null.", "total steps")
@@ -323,7 +324,8 @@ def build_status(
         phase=phase,
         stop_reason=machine.ending.stop_reason or "",
         lost_progress=machine.ending.all_lost_progress,
-        micro_batches=machine.micro_batches.counts._asdict() if finished and machine.micro_batches.ledger.done else {},
+        micro_batches=machine.micro_batches.counts.known if finished and machine.micro_batches.ledger.done else {},
+        micro_batches_note=machine.micro_batches.counts.note if finished and machine.micro_batches.ledger.done else "",
         progress=progress,
         step=machine.run_steps,
         total_steps=machine.total_steps,

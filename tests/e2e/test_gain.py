@@ -51,6 +51,8 @@ def test_gain_matches_the_script_alone_and_survives_a_server_restart(processes: 
     server.signal(signal.SIGINT)
     assert server.wait() == 0
     final = read_statuses(output)[-1]
+    assert sum(final.micro_batches.values()) == 2 * STEPS
+    assert "the run was restarted" in (output / "report.html").read_text(encoding="utf-8")
     assert final.alone_s == pytest.approx(float(alone.out.split()[0]), rel=0.15)
     assert [share.name for share in final.shares] == ["fast", "slow"]
     num_fast, num_slow = (int(re.findall(r"computed (\d+) of the script's", worker.err)[0]) for worker in workers)

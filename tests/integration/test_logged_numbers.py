@@ -202,10 +202,9 @@ def train_lightning(run: Any, *, is_manual: bool = False, **options: Any) -> Cur
 def test_lightning_logs_only_what_it_has_measured(is_manual: bool, run: Any) -> None:
     curves, alone = (train_lightning(context, is_manual=is_manual) for context in (run, nullcontext()))
     whole_steps = range(0, 2 * STEPS, 3) if is_manual else WHOLE_STEPS
-    # A plain loop, as with manual optimization, computes its first passes until it can replay them.
-    measured_steps = [*whole_steps, *([1, 2] if is_manual else SHARED_STEPS)]
     for name in ("loss_step", "perplexity", "output"):
-        assert curves[name] == select(alone[name], measured_steps)
+        assert curves[name].keys() >= {*whole_steps, *(() if is_manual else SHARED_STEPS)}
+        assert curves[name] == select(alone[name], curves[name])
     assert curves["norm"] == select(alone["norm"], whole_steps)
     assert curves["loss_epoch"] == pytest.approx(alone["loss_epoch"], rel=0.03)
     assert alone.keys() - curves.keys() == {"tokens", "total"}

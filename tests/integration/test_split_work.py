@@ -331,6 +331,7 @@ def test_batches_that_drift_apart_and_other_settings_are_reported(processes: Pro
     ]
     assert [worker.wait(WORKER_DEADLINE_S) for worker in workers] == [0, 0]
     assert re.search(r"reads other batches than the run from step \d+ on.*25% of the samples", server.err)
+    assert "because the workers have read different batches" in server.err
     for process in (server, *workers):
         assert re.search(r"argument 1 is [ab] instead of [ab]", process.err)
 
@@ -353,8 +354,8 @@ def test_finished_run_is_extended_and_a_rollback_trains_the_undone_steps_again(
     flags = "--checkpoint-dir", str(tmp_path / "run"), "--recovery-timeout", "0s", "--linger", "0s"
     assert "10 trained, 0 repeated, 0 never trained" in train(10)
     first = shutil.copy(max((tmp_path / "run").glob("state-*")), tmp_path)
-    assert "30 trained, 0 repeated, 0 never trained" in train(30)
-    assert "20 trained, 0 repeated, 0 never trained" in train(20, str(first))
+    assert "30 trained, 0 never trained" in train(30)
+    assert "20 trained, 0 never trained. It is unknown how many samples were trained twice" in train(20, str(first))
 
 
 # --- Scripts that are refused -------------------------------------------------------------------------------

@@ -230,8 +230,9 @@ async def _launch(args: Namespace, selected: SelectedRun, settings: dict[str, An
                 "To train again, choose a new --run-name.",
             )
         counts = monitor.status.micro_batches
-        if not status and counts and MicroBatchCounts(**counts).is_incomplete:
-            raise IncompleteRunError(f"the final model lacks {counts['never_trained']:,} micro-batches")
+        num_missing = counts.get("never_trained", 0)
+        if not status and counts and MicroBatchCounts(counts["trained"], never_trained=num_missing).is_incomplete:
+            raise IncompleteRunError(f"the final model lacks {num_missing:,} micro-batches")
     elif _has_checkpoint(run_dir):
         announce(
             f"Saved {selected.name} in {run_dir}. {advise(status, 'To continue it')}",

@@ -110,7 +110,9 @@ def format_summary(status: RunStatus) -> str:
         model = "final model" if status.validation_step is None else f"one worker, step {status.validation_step:,}"
         losses.append(f"Validation loss: {format_field('loss', status.validation_loss)} ({model}).")
     algorithm = format_algorithm(status.method, status.selection, status.merge) if status.method else ""
-    return "\n".join(filter(None, [outcome, *format_gain(status), " ".join(losses), algorithm]))
+    return "\n".join(
+        filter(None, [outcome, status.micro_batches_note, *format_gain(status), " ".join(losses), algorithm])
+    )
 
 
 def format_gain(status: RunStatus) -> list[str]:

@@ -7,14 +7,14 @@ from __future__ import annotations
 
 from dataclasses import replace
 from itertools import chain, islice
-from math import isfinite
 
-from loscar_core.data.micro_batch_schedule import ScheduledWorker
+from loscar_core.data.micro_batch_schedule import MicroBatchScheduler, ScheduledWorker
 from loscar_core.data.micro_batches import (
     TICKS_PER_STEP,
     MicroBatchAssignment,
     MicroBatchReport,
     StepFingerprint,
+    Uncertainty,
     behind_run_error,
 )
 from loscar_core.errors import ConfigError
@@ -77,6 +77,7 @@ def on_micro_batch_report(server: ServerState, member: Member, report: MicroBatc
         _compare_settings(server, member, worker, reference)
         worker.are_settings_checked = True
         worker.is_excluded = False
+    _compare_batches(scheduler, worker, reference)
     has_other_values = reference is not worker and _compare_steps(server, member, worker, reference)
     if server.is_quarantined(member):
         scheduler.drop(worker.num_trained - num_trained)
@@ -88,18 +89,15 @@ def on_micro_batch_report(server: ServerState, member: Member, report: MicroBatc
         worker.settings = initial | worker.settings
         worker.is_excluded = False
         scheduler.reference = worker
+        for other in scheduler.workers.values():  # They may have trained on without the main worker.
+            other.compare_batches(worker, worker.steps)
 
     assignment = scheduler.assign(member.incarnation, server.now)
     shares = scheduler.shares()
     if server.handler.aggregator is not None:
         step = max(other.report.position for other in scheduler.workers.values()) / TICKS_PER_STEP
         server.handler.aggregator.on_work_assigned(member, assignment, shares.get(member.incarnation, 0.0), step)
-    return replace(
-        assignment,
-        loss=_loss_of_others(server, member, shares),
-        has_other_values=has_other_values,
-        checkpoint_step=server.checkpoint_step,
-    )
+    return replace(assignment, has_other_values=has_other_values, checkpoint_step=server.checkpoint_step)
 
 
 def _refusal(reference: ScheduledWorker, difference: str, remedy: str = "Use the same command") -> ConfigError:
@@ -143,17 +141,6 @@ def _exclude_if_link_is_too_slow(server: ServerState, member: Member, worker: Sc
         )
 
 
-def _loss_of_others(server: ServerState, member: Member, shares: dict[bytes, float]) -> float | None:
-    """Return the mean of the other workers' recent losses, weighted by their shares of the work."""
-    total = total_share = 0.0
-    for other in server.members.workers():
-        loss, share = other.stats.report.loss, shares.get(other.incarnation, 0.0)
-        if other is not member and loss is not None and isfinite(total + share * loss):
-            total += share * loss
-            total_share += share
-    return total / total_share if total_share and isfinite(total / total_share) else None
-
-
 def _compare_settings(server: ServerState, member: Member, worker: ScheduledWorker, reference: ScheduledWorker) -> None:
     """Raise ConfigError if a joining script trains in another way, and warn both workers of other differences."""
     ours, theirs = worker.settings, reference.settings
@@ -177,6 +164,17 @@ def _compare_settings(server: ServerState, member: Member, worker: ScheduledWork
         text = f"worker {worker.name} differs from {other}: {difference}"
         concerned = map(server.members.names.by_name.get, (worker.name, reference.name))
         server.warn_while(lambda: server.takes_part(member), text, *concerned)
+
+
+def _compare_batches(scheduler: MicroBatchScheduler, worker: ScheduledWorker, reference: ScheduledWorker) -> None:
+    """Record in the ledger if the steps that `worker` has just reported may hold other samples on another machine."""
+    reference.comparison = reference.comparison or Uncertainty.NONE
+    steps = [fingerprint.step for fingerprint in worker.report.steps]
+    compared = scheduler.workers.values() if worker is reference else [worker]
+    for other in compared:
+        other.compare_batches(reference, steps)
+        if other.has_trained and other.comparison:
+            scheduler.add_uncertainty(other.comparison)
 
 
 def _compare_steps(server: ServerState, member: Member, worker: ScheduledWorker, reference: ScheduledWorker) -> bool:
@@ -241,16 +239,20 @@ def report_counts(server: ServerState, complete_workers: set[bytes]) -> None:
         complete_workers: IDs of the workers whose last update is in the model, even if they have disconnected since.
     """
     for incarnation, worker in server.micro_batches.workers.items():
-        if incarnation in complete_workers:
-            worker.num_unsent = 0
-        server.micro_batches.drop_unsent(worker)
+        server.micro_batches.close_account(worker, is_complete=incarnation in complete_workers)
+    # This also covers a worker that only a previous server has seen.
+    idle = {worker.name for worker in server.micro_batches.workers.values() if not worker.has_trained}
+    if server.ending.lost_progress.keys() - idle:
+        server.micro_batches.add_uncertainty(Uncertainty.LOST_WORKER)
     for member in server.members.workers():
         if member.name in server.ending.lost_progress:
             server.micro_batches.drop(server.count_unsent_micro_batches(member))
     counts = server.micro_batches.counts
-    text = f"micro-batches: {counts.trained} trained, {counts.repeated} repeated, {counts.never_trained} never trained"
+    text = "micro-batches: " + ", ".join(f"{count} {name.replace('_', ' ')}" for name, count in counts.known.items())
     if not server.micro_batches.loop_end:
         text += " up to the run's early end; the rest of the script's loop is skipped"
+    if counts.note:
+        text += f". {counts.note}"
     (server.warn if counts.is_incomplete else server.log)(text)
     for member in server.members.workers():
         server.send(member, LogMessage(text, is_informational=not counts.is_incomplete))

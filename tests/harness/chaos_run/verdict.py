@@ -108,7 +108,7 @@ def _audit_micro_batches(run: ChaosRun) -> list[str]:
     # Workers compute a little beyond the end of the server's account, until they learn that the run is over.
     missing = set(range(counts["trained"])) - set(computed)
     failures = []
-    if len(missing) > counts["never_trained"]:
+    if len(missing) > counts.get("never_trained", 0):
         failures.append(f"no worker computed {len(missing)} micro-batches, but the server reports {counts}")
     if len(computed) > MAX_REPETITION_FACTOR * len(set(computed)):
         failures.append(f"the workers computed {len(set(computed))} micro-batches {len(computed)} times")

@@ -186,14 +186,14 @@ def test_work_of_a_failed_worker_is_reassigned_where_it_was_not_passed_and_the_r
     assert num_untrained < 40, "it held 40 to 60"
 
 
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", range(12))
 def test_account_survives_a_server_without_a_checkpoint(seed: int) -> None:
     workers = [SimulatedWorker() for _ in range(3)]
     counts = simulate(*workers, restart_s=20.0, seed=seed).counts
     trained = count_trained(*workers)
     assert counts.never_trained == 3 * STEPS - len(trained)
-    # A report whose reply was lost with the previous server may be counted again.
-    assert len(trained) <= counts.trained <= len(trained) + 2 * HEARTBEAT_S / 0.1
+    assert counts.trained == len(trained)
+    assert "repeated" not in counts.known
     assert counts.never_trained + trained.total() - len(trained) <= 2 * HEARTBEAT_S * 3 / 0.1
 
 

@@ -10,6 +10,7 @@ import pytest
 from recovery_scenarios import RecoveryScenario
 from scripted_server import RUN_ID, ScriptedServer
 
+from loscar_cli.monitor.status_text import format_summary
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.data.micro_batches import (
     TICKS_PER_STEP,
@@ -49,10 +50,10 @@ def start(*peers: int) -> ScriptedServer:
     return ScriptedServer(config={"steps": 100}).start(*peers)
 
 
-def report(server: ScriptedServer, peer: int, loss: float | None = None, **fields: Any) -> MicroBatchAssignment | None:
+def report(server: ScriptedServer, peer: int, **fields: Any) -> MicroBatchAssignment | None:
     """Send a heartbeat that asks for three micro-batches, and return the assignment, or None if there is no reply."""
     loop = replace(MicroBatchReport(per_step=4, compute_s=1.0, lookahead_s=2.0), **fields)
-    server.send(peer, Heartbeat(0, 0, WorkerReport(loss=loss, done=not loop.lookahead_s), micro_batches=loop))
+    server.send(peer, Heartbeat(0, 0, WorkerReport(done=not loop.lookahead_s), micro_batches=loop))
     reply = server.last(peer, HeartbeatReply)
     return None if reply is None else reply.micro_batches
 
@@ -151,12 +152,51 @@ def test_refused_worker_does_not_delay_the_end() -> None:
     assert server.machine.phase is ServerPhase.FINISHED
 
 
-def test_worker_is_sent_the_loss_of_the_others() -> None:
-    server = start(1, 2, 3)
-    for peer, loss in enumerate([1.0, float("nan"), 5.0], 1):
-        assignment = report(server, peer, loss)
-    assert assignment is not None
-    assert assignment.loss == 1.0
+def finish(server: ScriptedServer, *peers: int) -> str:
+    """Play the last rounds, and return the account that the server logs and sends to its workers."""
+    for _ in ("open round", "final round"):
+        for peer in peers:
+            server.contribute(peer)
+    [account] = [line for line in log(server).splitlines() if line.startswith("micro-batches: ")]
+    assert account in [message.text for message in server.received(peers[0], LogMessage)]
+    return account
+
+
+@pytest.mark.parametrize(
+    ("other_steps", "reason"),
+    [
+        (steps(1, 2), ""),
+        (steps(0, 2), ""),
+        (steps(1, 9), "have read different batches"),
+        (steps(0, 0), "could not be compared"),
+        (steps(8, 9, passes=8), "could not be compared"),
+        (steps(1) + steps(1, 2, passes=3)[1:], "could not be compared"),
+    ],
+)
+@pytest.mark.parametrize("is_ahead", [False, True])
+def test_account_claims_no_zeros_unless_the_batches_were_equal(other_steps: Any, reason: str, is_ahead: bool) -> None:
+    server = ScriptedServer(config={"steps": 2}).start(1, 2)
+    end: dict[str, Any] = {"position": 2 * TICKS_PER_STEP, "lookahead_s": 0.0}
+    report(server, 1, trained=micro_batches(0, 2, 4, 6), steps=() if is_ahead else steps(1, 2))
+    report(server, 2, trained=micro_batches(1, 3, 5, 7), steps=other_steps, **end)
+    report(server, 1, steps=steps(1, 2) if is_ahead else (), **end)
+    account, status = finish(server, 1, 2), build_status(server.machine, server.now)
+    assert ("0 repeated" in account) == ("0 never trained" in account) == (not reason)
+    assert list(status.micro_batches) == (["trained"] if reason else ["trained", "repeated", "never_trained"])
+    assert reason in account
+    assert reason in format_summary(status)
+
+
+def test_account_claims_no_zeros_after_a_worker_has_vanished_with_its_work() -> None:
+    server = ScriptedServer(config={"steps": 1}).start(1, 2)
+    report(server, 1)
+    report(server, 2, held=micro_batches(3))
+    server.send(2, Leave(LeaveReason.LEFT))
+    report(server, 1, position=TICKS_PER_STEP, trained=micro_batches(0, 1, 2, 3), lookahead_s=0.0)
+    assert finish(server, 1) == (
+        "micro-batches: 4 trained. It is unknown how many samples were trained twice or missed, because a worker has "
+        "not delivered its last work."
+    )
 
 
 # --- a lone worker ------------------------------------------------------------------------------------------
@@ -425,7 +465,7 @@ def test_interrupted_worker_is_credited_only_with_the_steps_that_it_has_sent(sen
         server.drop(2)
     else:
         server.send(2, Leave(LeaveReason.LEFT))
-    assert server.machine.micro_batches.counts == (sent_steps, 0, 4 - sent_steps)
+    assert server.machine.micro_batches.counts[:3] == (sent_steps, 0, 4 - sent_steps)
 
 
 def start_trial() -> ScriptedServer:
@@ -443,7 +483,7 @@ def test_steps_of_a_failed_trial_do_not_count_as_trained() -> None:
     server = start_trial()
     server.send(1, server.contribution(1.0, total_steps=40, update_steps=10, loss=1.0))
     server.send(2, server.contribution(100.0, total_steps=40, update_steps=20, loss=50.0))
-    assert server.machine.micro_batches.counts == (20, 0, 20)
+    assert server.machine.micro_batches.counts[:3] == (20, 0, 20)
 
 
 def test_final_round_collects_a_deferred_update_with_eight_bits() -> None:
