@@ -62,6 +62,7 @@ class TransformersLogs:
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = weakref.proxy(trainer)  # It keeps this object, and `del trainer` should free its memory.
+        self._is_installed = False
         self._training_loss = _MeanLoss()
         self._interval_loss = _MeanLoss()
         self._logged_step = trainer.state.global_step
@@ -70,8 +71,18 @@ class TransformersLogs:
         self._counters: set[str] = set()
         self._unknown: set[str] = set()  # Keys that describe the whole training.
 
-    def install(self, patches: Patches) -> None:
-        """Correct the logs. `patches` must stay open until the trainer has logged its summary."""
+    def install(self, patches: Patches, log_filter: object) -> None:
+        """Begin to correct the logs, unless an earlier call has done so.
+
+        Args:
+            patches: Patches that stay open until the trainer has logged its summary.
+            log_filter: A callback that removes the keys which `find_false_keys` returns.
+        """
+        if self._is_installed:
+            return
+        self._is_installed = True
+        handler = self._trainer.callback_handler
+        handler.callbacks = [log_filter, *handler.callbacks]  # The trainer is iterating over the old list.
         patches.replace(self._trainer, "log", self._log)
         if hasattr(self._trainer, "_finalize_training"):
             patches.replace(self._trainer, "_finalize_training", self._finalize)

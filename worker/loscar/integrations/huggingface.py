@@ -109,10 +109,6 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
         trainer = next(caller for caller in callers if isinstance(caller, Trainer))  # Callbacks do not receive it.
         make_loop = partial(TransformersLoop, trainer)
         self._join(kwargs["model"], kwargs["optimizer"], metadata, make_loop)
-        if isinstance(loop := self._run.loop, TransformersLoop):
-            loop.logs.install(self._patches)
-            # The trainer is iterating over the old list.
-            trainer.callback_handler.callbacks = [_LogFilter(loop.logs), *trainer.callback_handler.callbacks]
         self._stoppers = list(filter(is_early_stopping, trainer.callback_handler.callbacks))
         for stopper in self._stoppers:
             self._patches.replace(stopper, "on_evaluate", self._on_stopper_evaluate)
@@ -149,6 +145,12 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
             control.should_evaluate |= args.eval_strategy == "steps"
             control.should_save |= args.save_strategy == "steps"
         self._prepare_evaluation(state, control)
+
+    def on_epoch_begin(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
+    ) -> None:
+        if isinstance(loop := self._run.loop, TransformersLoop):
+            loop.logs.install(self._patches, _LogFilter(loop.logs))
 
     def on_epoch_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
