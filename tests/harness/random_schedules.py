@@ -212,8 +212,7 @@ class _Schedule:
         num_missing = total - len(set(trained))
         counts = self.cluster.machine.micro_batches.counts
         assert counts.never_trained >= num_missing, f"{counts} hides some of {num_missing} untrained micro-batches"
-        if not self.kills:  # A new server only estimates `trained`, from the counts that the workers last heard.
-            assert counts.trained + counts.never_trained == total, counts
+        assert counts.trained + counts.never_trained == total, counts
         if not self.crashes:  # A crashed worker may not have reported its last micro-batches.
             # The count includes the steps that the server has dropped from late updates.
             max_dropped = PER_STEP * sum(self.cluster.machine.ending.dropped_steps.values())

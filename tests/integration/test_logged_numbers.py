@@ -215,6 +215,19 @@ def test_lightning_logs_the_next_computed_step_in_place_of_a_skipped_one(run: An
     assert losses == select(train_lightning(nullcontext())["loss_step"], [6, 12, 18])
 
 
+def test_restarted_lightning_omits_the_mean_of_the_interrupted_epoch(address: str) -> None:
+    def fail(trainer: Any, *_: Any) -> None:
+        if trainer.global_step == STEPS // 2:
+            raise ValueError("the script has a bug")
+
+    fault = pytest.importorskip("lightning").pytorch.callbacks.LambdaCallback(on_train_batch_start=fail)
+    with pytest.raises(ValueError, match="has a bug"):
+        train_lightning(loscar.attach(address), callbacks=[fault], max_epochs=2)
+    curves, alone = (train_lightning(context, max_epochs=2) for context in (loscar.attach(address), nullcontext()))
+    for name in ("loss_epoch", "tokens", "total"):
+        assert curves[name] == select(alone[name], [2 * STEPS - 1])
+
+
 def test_early_stopping_on_an_incomplete_total_is_refused(run: Any) -> None:
     stopper = pytest.importorskip("lightning").pytorch.callbacks.EarlyStopping("tokens")
     with pytest.raises(ConfigError, match="monitors `tokens`"):

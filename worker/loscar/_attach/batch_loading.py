@@ -209,7 +209,7 @@ def _load_batch(iterator: Any, indices: Any, seed: int = 0) -> Any:
         iterator._tasks_outstanding -= 1
         task, batch = iterator._get_data()
     if isinstance(batch, ExceptionWrapper):
-        batch.reraise()
+        batch.reraise()  # type: ignore[no-untyped-call]
     return batch
 
 

@@ -289,9 +289,9 @@ def test_hung_worker_delays_the_end_only_briefly_and_its_micro_batches_are_count
     server.send(2, Leave(LeaveReason.LEFT))  # It has never sent its one update.
     for _ in ("open round", "final round"):
         server.contribute(1)
-    assert log(server).count("micro-batches: 4 trained, 1 repeated, 4 never trained") == 1
-    assert server.last(1, LogMessage) == LogMessage("micro-batches: 4 trained, 1 repeated, 4 never trained")
-    assert build_status(server.machine, server.now).micro_batches == {"trained": 4, "repeated": 1, "never_trained": 4}
+    assert log(server).count("micro-batches: 4 trained, 4 never trained. It is unknown") == 1
+    assert any("4 never trained" in line.text and not line.is_informational for line in server.received(1, LogMessage))
+    assert build_status(server.machine, server.now).micro_batches == {"trained": 4, "never_trained": 4}
 
 
 def test_worker_that_is_still_skipping_forward_does_not_delay_the_end() -> None:
