@@ -176,7 +176,9 @@ def test_late_load_uses_the_processes_of_the_loader(options: dict[str, Any], len
     ids=["single samples", "output", "sorted", "joined", "time first"],
 )
 def test_counter_sees_the_size_of_a_rare_short_batch(options: Any, count: Callable[..., int], run: Any) -> None:
-    lengths = [3 if number in (19, 20, 22) else 4 for number in range(NUM_BATCHES)]
+    numbers: Any = range(NUM_BATCHES)
+    order = list(DataLoader(numbers, None, options.get("shuffle"), generator=torch.Generator().manual_seed(1)))
+    lengths = [3 if number in order[19:21] else 4 for number in numbers]
     samples: Any = [torch.arange(length) for length in lengths for _ in range(options["batch_size"])]
     model = nn.Embedding(4, 2)
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
