@@ -174,7 +174,8 @@ class Loop:
     @property
     def may_fail_from_skipping(self) -> bool:
         """Whether the latest pass was skipped, and the script has not gone on to an evaluation."""
-        return self.is_skipping and not self.has_ended and self._session.internals.flat_model.module.training == self._is_training_mode
+        is_same_mode = self._session.internals.flat_model.module.training == self._is_training_mode
+        return self.is_skipping and is_same_mode and not self.has_ended
 
     @property
     def may_skip(self) -> bool:
