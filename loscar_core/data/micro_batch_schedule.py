@@ -284,7 +284,7 @@ class MicroBatchScheduler:
         self._adopted = replace(ledger, done=())  # The counts of previous servers.
         self._first_counted: list[TickRange] = []  # The first tick of each micro-batch that `_adopted` lacks.
         self._first_report_s = math.inf
-        self._last_report = MicroBatchReport(per_step=1)
+        self._last_report = MicroBatchReport(per_step=script.per_step if script else 1)
         self._frontier = 0  # This server has made or adopted no assignment from this tick on.
         self._reserved: list[TickRange] = []
         self._reserved_until_s = 0.0
@@ -386,6 +386,20 @@ class MicroBatchScheduler:
     def cells_per_step(self) -> int:
         """Number of equal parts of a step that begin and end at a micro-batch in every connected loop."""
         return math.gcd(*(w.cells_per_step for w in self.workers.values() if w.disconnected_s is None)) or 1
+
+    @property
+    def final_ledger(self) -> MicroBatchLedger:
+        """The ledger of a finished run, which ends with the loop even if its last micro-batches were never trained."""
+        if not self.loop_end:
+            return self.ledger
+        whole = ((0, self.loop_end),)
+        lost_ticks = self.ledger.lost_ticks + total_length(subtract_ranges(whole, self.ledger.done))
+        return replace(
+            self.ledger,
+            done=whole,
+            position=min(self.ledger.position, self.loop_end),
+            lost_ticks=min(MAX_TICK, lost_ticks),
+        )
 
     def ledger_at(self, steps: int) -> MicroBatchLedger:
         """Return the ledger of a model that contains `steps` of the script's steps, whatever was trained since."""

@@ -183,7 +183,9 @@ class ServerStateMachine(ServerState):
                 pending_stop_reason=pending_stop_reason,
                 lost_progress=dict(self.ending.lost_progress),
                 dropped_steps=dict(self.ending.dropped_steps),
-                micro_batches=self.micro_batches.ledger if is_finished else self.micro_batches.ledger_at(replica.steps),
+                micro_batches=self.micro_batches.final_ledger
+                if is_finished
+                else self.micro_batches.ledger_at(replica.steps),
                 account=replace(
                     self.accountant.export_state(), loop=reference.describe_script() if reference else None
                 ),

@@ -138,7 +138,7 @@ class ServerState:
     def run_steps(self) -> int:
         """The run's step count, including the steps that the members have not sent yet."""
         if self.config.split_work:
-            return self.micro_batches.ledger.end // TICKS_PER_STEP
+            return (self.micro_batches.loop_end or self.micro_batches.ledger.end) // TICKS_PER_STEP
         return max(self.reported_steps, 0 if self.replica is None else self.replica.steps)
 
     @property

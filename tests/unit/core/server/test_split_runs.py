@@ -508,3 +508,13 @@ def test_model_is_torn_from_a_download_until_frequent_rounds_have_covered_it() -
     server.drained(2)
     server.ready(2)
     assert [train_round() for _ in range(7)] == [True] * 4 + [False] * 3
+
+
+def test_finished_run_keeps_its_last_step_and_its_counts_for_a_returning_main_worker() -> None:
+    server = ScriptedServer(config={"split_work": True}).start(1)
+    report(server, 1, position=3 * TICKS_PER_STEP, trained=micro_batches(0, 3, 4), lookahead_s=0.0)
+    for _ in ("open round", "final round"):
+        server.contribute(1)
+    *_, saved = server.machine.iter_saved_state()
+    for machine in server.machine, ServerStateMachine(RunConfig(), ServerLimits(), RUN_ID, 0.0, saved):
+        assert (machine.run_steps, machine.micro_batches.counts.never_trained) == (3, 9)
