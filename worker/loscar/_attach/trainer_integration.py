@@ -121,9 +121,11 @@ class TrainerIntegration:
     def _load_global_model(self) -> bool:
         """Load the global model until its scope is closed, and return False if the local model stays instead."""
         session = self._training_session
-        # A lone worker's model is newer. Schedule-free optimizers derive the evaluated weights from their own copy.
-        if session is None or (self._splitter is not None and not self._splitter.has_peers):
+        # With split work, the local model is the global one plus this worker's latest steps on the same data. It is
+        # never older, whereas the global model stands still whenever a round waits for a slow or sleeping worker.
+        if session is None or self._splitter is not None:
             return False
+        # Schedule-free optimizers derive the evaluated weights from their own copy.
         if session.internals.ranks is None and session.internals.flat_model.shadow_weights.tensors:
             return False
         self._run.global_model_scope.enter_context(session.global_model())
