@@ -131,6 +131,7 @@ class Hello:
         config: The run's configuration as the worker knows it; None if it has no replica.
         is_bandwidth_limited: Whether the user has limited the worker's bandwidth.
         trains_all_batches: Whether the worker's loop cannot skip batches, so that a run that it begins splits no work.
+        measures_link: Whether the worker can measure its link and wait for a verdict before it joins.
     """
 
     protocol_version: int
@@ -152,6 +153,7 @@ class Hello:
     config: RunConfig | None = None
     is_bandwidth_limited: bool = False
     trains_all_batches: bool = False
+    measures_link: bool = False
 
     @property
     def has_model_state(self) -> bool:

@@ -1,3 +1,3 @@
 """Generated from proto/loscar/v1/parameter_server.proto: `make proto`."""
 
-SHA256 = "9fbf1a3ac482fafb2f7efda6fc55635a978c4e2be1c9d2638e3b181dd3b029b3"
+SHA256 = "b0f5182c647ee757b8b8dc1b214d70f5be4217541df36e8f74949d96c0ce7676"
