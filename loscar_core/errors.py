@@ -243,6 +243,10 @@ class MainWorkerPendingError(RejectedError):
     """The main worker has not joined a new run yet. The other workers keep trying."""
 
 
+class LinkPendingError(RejectedError):
+    """The server has not found the worker's link fast enough yet. The worker measures it and waits for the verdict."""
+
+
 class SupersededError(LoscarError):
     """A newer process with the same name has replaced a custom client that does not protect its name."""
 
@@ -319,6 +323,15 @@ class IncompleteRunError(LoscarError):
     summary = "the final model lacks a part of the script's training"
     exit_code = 23
     hint = "the model is saved, but may be worse than the script's alone; the run's warnings name the workers concerned"
+
+
+class SlowLinkError(LoscarError):
+    """A run that splits work has ended without this worker, because waiting for its link would have prolonged it."""
+
+    summary = "the connection was too slow for the run"
+    exit_code = 24
+    grpc_status = "FAILED_PRECONDITION"
+    hint = "the main worker has the final model; to take part, use a faster connection or train fewer parameters"
 
 
 class LimitMissedError(LoscarError):

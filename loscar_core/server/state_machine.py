@@ -49,8 +49,10 @@ from loscar_core.server import effects as fx
 from loscar_core.server.accounting import Accountant
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
 from loscar_core.server.config import ServerLimits
+from loscar_core.server.membership.link_record import LinkSpeed
 from loscar_core.server.membership.member import CallerIdentity, Member, OneTimeWarning
 from loscar_core.server.membership.terms import TermTracker
+from loscar_core.server.phases import link_verdict
 from loscar_core.server.phases.base import TURNED_AWAY, PhaseHandler, ServerPhase, ServerState
 from loscar_core.server.phases.recovery import Recovery
 from loscar_core.server.phases.split_run import on_micro_batch_report
@@ -239,6 +241,15 @@ class ServerStateMachine(ServerState):
             self.members.renew_lease(member, now)
             member.stats.last_transfer_s = now
 
+    def on_link_measured(
+        self, incarnation: bytes, speed: LinkSpeed, now: float
+    ) -> tuple[link_verdict.Verdict, list[fx.ServerEffect]]:
+        """Decide whether a worker may join. Raises SlowLinkError if the run has ended without it."""
+        self.now = now
+        verdict = link_verdict.judge(self, incarnation, speed)
+        self._advance()
+        return verdict, self._flush()
+
     def on_outbox_empty(self, peer: int, now: float) -> list[fx.ServerEffect]:
         """Queue more data for the stream `peer`, whose send queue has become empty."""
         self.now = now
@@ -391,6 +402,7 @@ class ServerStateMachine(ServerState):
             raise RoundMismatchError(self.ending.shutdown_reason)
         if (hello.run_id and hello.run_id != self.run_id) or self.must_discard(hello):
             hello = hello.as_new_worker()
+        link_verdict.check_hello(self, hello)
         full_hello = hello
         if self.handler.is_straggler_replica(hello):
             hello = hello.without_state()

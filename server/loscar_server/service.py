@@ -22,6 +22,7 @@ import grpc
 from loscar_core.compression.packed import PackedCodec, load_kernels
 from loscar_core.errors import (
     ConnectError,
+    LinkPendingError,
     LoscarError,
     MainWorkerPendingError,
     MalformedMessageError,
@@ -32,15 +33,18 @@ from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.messages import Hello, StopRun
 from loscar_core.protocol.model_size_policy import MemoryPolicy
 from loscar_core.server import effects as fx
+from loscar_core.server.membership.link_record import LinkSpeed
 from loscar_core.server.membership.member import CallerIdentity
 from loscar_core.server.phases.base import ServerPhase
+from loscar_core.server.phases.link_verdict import harmless_rate
 from loscar_core.server.state_machine import ServerStateMachine
 from loscar_core.server.status import RunStatus, build_status
 from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.convert.fields import sanitize_text
 from loscar_proto.convert.messages import batch_server_messages, decode_worker_message
+from loscar_proto.convert.reflection import check_at_most, check_duration
 from loscar_proto.convert.status_json import to_json
-from loscar_proto.rpc.channel import MAX_MESSAGE_BYTES, SERVICE_NAME
+from loscar_proto.rpc.channel import MAX_MESSAGE_BYTES, MAX_PROBE_BYTES, SERVICE_NAME
 from loscar_proto.rpc.errors import to_status
 from loscar_proto.rpc.join_url import JoinUrlIssuer, revoked_error
 from loscar_proto.rpc.outbox import Outbox, encode_frame
@@ -271,7 +275,8 @@ class ParameterService:
             case fx.StreamRejected(peer, error):
                 stream = self.streams.by_peer.get(peer)
                 # A task's worker learns the run's method from MissingStateError, and joins again at once.
-                if stream is not None and not isinstance(error, MissingStateError | MainWorkerPendingError):
+                is_routine = isinstance(error, MissingStateError | MainWorkerPendingError | LinkPendingError)
+                if stream is not None and not is_routine:
                     self.admission.record_rejection(stream.caller.address, stream.name, error)
             case fx.RunStarted() | fx.MemberJoined():
                 self._load_kernels_if_worthwhile()
@@ -395,6 +400,26 @@ class ParameterService:
                 await asyncio.wait_for(self._stop_replicated.wait(), STOP_ACK_TIMEOUT_S)
         return pb.StopReply()
 
+    async def probe_link(self, data: bytes, context: Context) -> pb.ProbeLinkReply:
+        """Return the padding with which a worker measures its link, or the verdict on its measurement."""
+        request = await self.admission.parse_request(pb.ProbeLinkRequest, data, context)
+        self._last_status_call_s = self.clock()  # A waiting worker, too, learns of the run's end by polling.
+        try:
+            if not request.incarnation:
+                padding = os.urandom(check_at_most(request.reply_bytes, "reply_bytes", MAX_PROBE_BYTES))
+                return pb.ProbeLinkReply(padding=padding, sufficient_rate=math.ceil(harmless_rate(self.machine)))
+            max_rate = self.admission.bandwidth.bytes_per_s or math.inf
+            speed = LinkSpeed(
+                upload_rate=min(max(1, request.upload_rate), max_rate),
+                download_rate=min(max(1, request.download_rate), max_rate),
+                rtt_s=check_duration(request.rtt_s, "rtt_s"),
+            )
+            verdict, effects = self.machine.on_link_measured(request.incarnation, speed, self.clock())
+        except LoscarError as error:
+            await self.admission.reject(context, error)
+        self._apply_effects(effects)
+        return pb.ProbeLinkReply(may_join=verdict.may_join, obstacle=verdict.obstacle)
+
     async def copy_state(self) -> SavedState | None:
         """Return a consistent copy of the run's state as of one commit, or None if the server has no state."""
         return await copy_state(self.machine, self._allocate_copy)
@@ -411,6 +436,9 @@ class ParameterService:
             ),
             "Stop": grpc.unary_unary_rpc_method_handler(
                 self.stop_run, response_serializer=pb.StopReply.SerializeToString
+            ),
+            "ProbeLink": grpc.unary_unary_rpc_method_handler(
+                self.probe_link, response_serializer=pb.ProbeLinkReply.SerializeToString
             ),
             "FetchModel": grpc.unary_stream_rpc_method_handler(self._downloads.fetch_model),
         }

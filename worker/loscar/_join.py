@@ -160,7 +160,13 @@ def _make_connection_options(
         check_client_security(address, security)
     return [
         ConnectionOptions(
-            address, security, network.connect_timeout_s, network.server_timeout_s, bandwidth, trains_all_batches
+            address,
+            security,
+            network.connect_timeout_s,
+            network.server_timeout_s,
+            bandwidth,
+            trains_all_batches,
+            measures_link=len(addresses) == 1,  # Shards could come to different verdicts.
         )
         for address in addresses
     ]

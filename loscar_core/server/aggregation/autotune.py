@@ -281,12 +281,6 @@ class AutoTuner:
                 # The links have become faster. Lengthen the pause now, because the next decision may be far away.
                 self.pause_s += MIN_ROUND_INTERVAL_S - duration_s
 
-    def shortest_sweep_s(self, plan: RoundPlan, latency_s: float, rtt_s: float) -> float:
-        """Return the seconds that a sweep would take after tuning, on a link that needed `latency_s` for `plan`."""
-        model_bytes = payload_size(WireDtype.INT2 if self._tunes_dtype else self.wire_dtype, self._num_parameters)
-        transfer_s = max(0.0, latency_s - rtt_s) * model_bytes / payload_size(plan.wire_dtype, plan.count)
-        return transfer_s + self._memory_policy.min_sweep_length * rtt_s
-
     def is_due(self, now: float) -> bool:
         """Return whether enough rounds were measured to call `autotune`. The server checks for stragglers as often."""
         return self._timer.is_due(now)

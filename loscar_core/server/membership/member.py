@@ -34,6 +34,9 @@ MIN_DEADLINE_S = 10.0
 MAX_LATENCY_SAMPLES = 16
 RECENT_LATENCY_SAMPLES = 3
 
+PROCESSING_S, PROCESSING_STEPS = 0.25, 2
+"""Seconds and steps for which a worker may prepare a transfer. They say nothing about its link."""
+
 
 class MemberState(StrEnum):
     """The way in which a member participates in rounds."""
@@ -85,7 +88,6 @@ class OneTimeWarning(Enum):
 
     DELAYS_ROUNDS = auto()
     BATCH_ORDER = auto()
-    RARE_AVERAGES = auto()
     STOP_DENIED = auto()
     BATCHES = auto()
 
@@ -174,7 +176,8 @@ class MemberStats:
         speed: Step time and round-trip time, estimated from all its heartbeats.
         local_steps: Local steps of its last contribution.
         overlap_steps: Overlap steps reported with its last contribution.
-        sweep_estimates_s: Seconds that its link would need for a sweep, judged by each of its last contributions.
+        round_rates: Bytes per second that its link had at most, judged by each of its last rounds.
+        initial_upload_rate: That rate while it sent the run's initial model; infinite if it has not.
     """
 
     joined_s: float = 0.0
@@ -191,12 +194,23 @@ class MemberStats:
     speed: WorkerSpeedEstimator = field(default_factory=WorkerSpeedEstimator)
     local_steps: int = 0
     overlap_steps: int = 0
-    sweep_estimates_s: deque[float] = field(default_factory=lambda: deque(maxlen=RECENT_LATENCY_SAMPLES))
+    initial_upload_rate: float = math.inf
+    round_rates: deque[float] = field(default_factory=lambda: deque(maxlen=RECENT_LATENCY_SAMPLES))
     _latencies_s: deque[float] = field(default_factory=lambda: deque(maxlen=MAX_LATENCY_SAMPLES))
 
     @property
     def num_latency_samples(self) -> int:
         return len(self._latencies_s)
+
+    @property
+    def link_rate(self) -> float:
+        """Bytes per second that the link has at most; infinite if unknown. A single slow round does not lower it."""
+        return max(self.round_rates) if len(self.round_rates) == RECENT_LATENCY_SAMPLES else self.initial_upload_rate
+
+    def estimate_rate(self, num_bytes: int, duration_s: float) -> float:
+        """Return the highest rate of the link at which requested bytes could have taken `duration_s` to arrive."""
+        transfer_s = duration_s - self.speed.rtt_s - PROCESSING_S - PROCESSING_STEPS * (self.speed.step_s or 0.0)
+        return num_bytes / transfer_s if transfer_s > 0 and num_bytes else math.inf
 
     def copy_from_previous_connection(self, previous: MemberStats) -> None:
         """Take over the history of the same worker's previous stream, since its link and speed are unchanged."""
@@ -204,7 +218,8 @@ class MemberStats:
         self.rounds_contributed = previous.rounds_contributed
         self.num_demotions = previous.num_demotions
         self._latencies_s = previous._latencies_s
-        self.sweep_estimates_s = previous.sweep_estimates_s
+        self.round_rates = previous.round_rates
+        self.initial_upload_rate = previous.initial_upload_rate
         self.latency_s = previous.latency_s
         self.recent_latency_s = previous.recent_latency_s
 

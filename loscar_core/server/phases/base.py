@@ -30,6 +30,7 @@ from loscar_core.protocol.round_plan import ends_with_async_round
 from loscar_core.server import effects as fx
 from loscar_core.server.accounting import Accountant
 from loscar_core.server.config import ServerLimits
+from loscar_core.server.membership.link_record import LinkRecord, LinkState
 from loscar_core.server.membership.member import Member
 from loscar_core.server.membership.member_table import MemberTable
 from loscar_core.server.membership.terms import TermTracker
@@ -91,6 +92,7 @@ class ServerState:
         layout: The names and shapes of the model's tensors; None until a worker joins.
         ending: The reasons for the end of the run and of this process.
         micro_batches: Assigns micro-batches to the workers if the run splits a script's work.
+        links: The verdicts on the workers' links in such a run, by incarnation, with the most recently used last.
         reported_steps: The run's largest step count in the members' local models, which are ahead of the global model.
         checkpoint_step: The run's step count in the newest checkpoint, or 0.
         accountant: Keeps the workers' shares, the losses and the warnings for the run's status.
@@ -114,6 +116,7 @@ class ServerState:
         self.members = MemberTable(limits, now)
         self.terms = TermTracker()
         self.micro_batches = MicroBatchScheduler(limits.heartbeat_s)
+        self.links: dict[bytes, LinkRecord] = {}
         self.now = now
         self.effects: list[fx.ServerEffect] = []
         self._final_incarnations: set[bytes] = set()
@@ -172,7 +175,19 @@ class ServerState:
         """Number of workers that still have to join or receive the model before the run starts."""
         if self.phase is ServerPhase.SYNCING:
             return sum(not member.is_ready for member in self.members.workers())
-        return max(0, (self.limits.min_workers or 0) - len(self.members)) if self.phase is ServerPhase.WAITING else 0
+        if self.phase is not ServerPhase.WAITING:
+            return 0
+        return max(0, (self.limits.min_workers or 0) - self.num_arrived_workers)
+
+    @property
+    def num_arrived_workers(self) -> int:
+        """Number of workers that count for `--min-workers`. A slow link can be judged only after the start."""
+        return len(self.members) + sum(map(self.is_waiting_to_join, self.links.values()))
+
+    def is_waiting_to_join(self, link: LinkRecord) -> bool:
+        """Return whether a worker has measured its link, and keeps asking whether it may join."""
+        has_asked = link.asked_s is not None and self.now < link.asked_s + self.limits.worker_timeout_s
+        return has_asked and link.state in (LinkState.WAITING, LinkState.DISMISSED)
 
     def emit(self, *effects: fx.ServerEffect) -> None:
         self.effects += effects
@@ -313,7 +328,7 @@ class ServerState:
     def has_enough_workers(self) -> bool:
         """Return whether `--min-workers` workers have joined, or the wait for more workers has ended."""
         min_workers = self.limits.min_workers
-        return (min_workers is not None and len(self.members) >= min_workers) or self.now >= self.join_deadline()
+        return (min_workers is not None and self.num_arrived_workers >= min_workers) or self.now >= self.join_deadline()
 
     def join_deadline(self) -> float:
         """Return the server time at which the start of the run stops waiting for more workers.

@@ -160,7 +160,7 @@ class Recovery(PhaseHandler):
         joins_ended = self.now >= self.members.join_wait_start_s + self.limits.start_delay_s
         self._is_confirmed = False
         if not holders:
-            all_joined = joins_ended if min_workers is None else len(self.members) >= min_workers
+            all_joined = joins_ended if min_workers is None else self.server.num_arrived_workers >= min_workers
             fallback = saved or self._abandoned
             if fallback is None and timed_out:
                 self._restart_as_new_run()
@@ -328,6 +328,7 @@ class Recovery(PhaseHandler):
         replica, header = self._transfer.to_replica(), self._transfer.header
         donor = self.members.by_peer[self._transfer.peer]
         if header is None:
+            donor.stats.initial_upload_rate = donor.stats.estimate_rate(*self._transfer.measure_request(self.now))
             return Training(self.server, self._initial_state(replica, donor))
         if self._has_better_donor(donor.hello):
             self._transfer = None

@@ -19,7 +19,8 @@ from loscar_core.data.micro_batches import (
 )
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.messages import LogMessage
-from loscar_core.server.membership.member import RECENT_LATENCY_SAMPLES, Member, OneTimeWarning
+from loscar_core.server.membership.member import Member, OneTimeWarning
+from loscar_core.server.phases import link_verdict
 from loscar_core.server.phases.base import ServerPhase, ServerState
 
 NUM_COMPARED_STEPS = 4
@@ -29,12 +30,6 @@ MAX_SCHEDULE_LAG_STEPS, RATE_TOLERANCE = 8, 0.05
 """Some loops omit their scheduler's step after an overflow, which only the machine that computes the step notices."""
 
 MAX_REPORTED_DIFFERENCES = 8
-
-MIN_AVERAGES_PER_RUN = 8
-"""With fewer averages of each weight, a second machine makes the model worse (docs/development/design.md)."""
-
-MIN_SLOW_SWEEP_S = 2.0
-"""A link that averages the model faster is never too slow. Only a trial run of seconds has too few averages with it."""
 
 
 def on_micro_batch_report(server: ServerState, member: Member, report: MicroBatchReport) -> MicroBatchAssignment:
@@ -82,7 +77,7 @@ def on_micro_batch_report(server: ServerState, member: Member, report: MicroBatc
     if server.is_quarantined(member):
         scheduler.drop(worker.num_trained - num_trained)
     if not is_main:
-        _exclude_if_link_is_too_slow(server, member, worker)
+        link_verdict.review(server, member, worker)
     elif worker.has_trained and reference is not worker:
         # A script that has resumed from its own checkpoint cannot tell its initial settings.
         initial = {name: setting for name, setting in reference.settings.items() if setting.must_match}
@@ -106,39 +101,6 @@ def _refusal(reference: ScheduledWorker, difference: str, remedy: str = "Use the
             f"cannot split the work with worker {reference.name}: {difference}. {remedy} on all machines"
         )
     return ConfigError(f"cannot continue this run: {difference}. {remedy} as before, or give a new --run-name")
-
-
-def _exclude_if_link_is_too_slow(server: ServerState, member: Member, worker: ScheduledWorker) -> None:
-    """Give a worker no work while its link allows too few averages in the run, and tell the user."""
-    sync, stats = server.handler.aggregator, member.stats
-    total_steps = worker.report.total_steps or (stats.report.work.total_steps if stats.report.work else 0)
-    if sync is None or sync.is_final_round or len(stats.sweep_estimates_s) < RECENT_LATENCY_SAMPLES:
-        return
-    sweep_s = min(stats.sweep_estimates_s)
-    if not total_steps:
-        needed_s = MIN_AVERAGES_PER_RUN * sweep_s
-        may_harm = sweep_s > MIN_SLOW_SWEEP_S and needed_s > server.handler.elapsed_s(server.now)
-        if may_harm and member.should_warn_once(OneTimeWarning.RARE_AVERAGES):
-            server.warn(
-                f"the connection of worker {member.name} needs {sweep_s:.0f} s to average the model. Stop that worker "
-                f"if the run will take less than {needed_s:.0f} s, because it would make the model worse",
-                *server.members.workers(),
-            )
-        return
-    reports = (other.report for other in server.micro_batches.workers.values() if other.disconnected_s is None)
-    run_s = total_steps / sum(1 / max(1e-6, report.compute_s * report.per_step) for report in reports)
-    max_sweep_s = max(MIN_SLOW_SWEEP_S, run_s / MIN_AVERAGES_PER_RUN)
-    if worker.is_excluded and 2 * sweep_s < max_sweep_s:
-        worker.is_excluded = False
-        server.log(f"the connection of worker {member.name} has become faster, so it gets work again")
-    elif not worker.is_excluded and sweep_s > max_sweep_s:
-        worker.is_excluded = True
-        server.warn(
-            f"worker {member.name} gets no more work, because it would make the model worse: its connection needs "
-            f"{sweep_s:.0f} s to average the model, and a run of about {run_s:.0f} s needs {MIN_AVERAGES_PER_RUN} "
-            "averages. Use a faster connection, a longer run, or fewer trainable parameters, as with LoRA",
-            *server.members.workers(),
-        )
 
 
 def _compare_settings(server: ServerState, member: Member, worker: ScheduledWorker, reference: ScheduledWorker) -> None:

@@ -29,7 +29,7 @@ from loscar_core.server import effects as fx
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
 from loscar_core.server.membership.member import Member, OneTimeWarning
 from loscar_core.server.missing_final_updates import MissingFinalUpdateTracker, describe_missing_final_update
-from loscar_core.server.phases import split_run, split_run_end
+from loscar_core.server.phases import link_verdict, split_run, split_run_end
 from loscar_core.server.phases.base import PhaseHandler, ServerPhase, ServerState
 from loscar_core.server.replication.catch_up import CatchUpSender
 from loscar_core.server.rounds.barrier import AggregateBuckets, NoWorkers, RestartRound, RoundBarrier, WaitForWorkers
@@ -640,6 +640,8 @@ class Training(PhaseHandler):
 
     def tick(self) -> None:
         self.stragglers.remove_expired(self.now)
+        if self.server.ending.stop_reason is None:
+            link_verdict.dismiss_drained(self.server)
 
     def deadlines(self) -> Iterator[float | None]:
         yield from self.stragglers.disconnected_deadlines().values()

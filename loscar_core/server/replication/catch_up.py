@@ -66,7 +66,6 @@ class CatchUpSender:
         self._sizes = aggregator.limits.sizes
         self._avoids_snapshots = aggregator.memory_policy.spills_to_disk
         self._num_values = aggregator.replica.vector.size + aggregator.replica.buffers.size
-        self._initial_checksum = aggregator.replica.digest if aggregator.replica.position.round == 0 else None
 
     # --- The beginning of a catch-up ------------------------------------------------------------------------
 
@@ -77,7 +76,8 @@ class CatchUpSender:
         if worker_round == 0:
             # A new worker with the initial model lacks only what the rounds have changed.
             has_rounds = state.position.round > 0
-            is_usable = hello.vector_checksum == self._initial_checksum and not (has_rounds and hello.has_model_state)
+            has_initial_model = hello.vector_checksum == self._aggregator.initial_checksum
+            is_usable = has_initial_model and not (has_rounds and hello.has_model_state)
             # A lone worker's open round holds many steps, without which the new worker should not begin.
             pending = self._aggregator.open_round if has_rounds and self._aggregator.pace is Pace.LONE_WORKER else None
             return self.catch_up(member, now, 0, [pending.plan] if pending else [], is_usable=is_usable)

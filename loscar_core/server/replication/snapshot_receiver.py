@@ -109,6 +109,10 @@ class IncomingWorkerSnapshot:
     def is_complete(self) -> bool:
         return self.filled == self._size
 
+    def measure_request(self, now: float) -> tuple[int, float]:
+        """Return the uncompressed bytes that have arrived since the latest request, and the seconds since then."""
+        return np.dtype(np.float32).itemsize * (self.filled - self._requested_offset), now - self._requested_s
+
     def deadline(self, timeout_s: float) -> float:
         """Return the server time at which the worker sending the model is too slow.
 

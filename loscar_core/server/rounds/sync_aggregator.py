@@ -88,6 +88,7 @@ class SyncAggregator(Aggregator):
         weighting: Chooses the weights of all contributions, including those of stragglers.
         straggler_buffers: The stragglers' latest buffers, which the final round averages with the others.
         pace: The pace for which the latest round was planned.
+        initial_checksum: Checksum of the run's initial model, or None if this server has begun with a later one.
     """
 
     def __init__(
@@ -107,6 +108,7 @@ class SyncAggregator(Aggregator):
         self.abandoned: set[bytes] = set()
         self.late_members: list[Member] = []
         self.pace = Pace.TUNED
+        self.initial_checksum = replica.digest if replica.position.round == 0 else None
         needs_residual = residual is not None or config.wire_dtype is not WireDtype.FLOAT32
         self.residual = self._allocate_vector() if needs_residual else None
         if self.residual is not None and residual is not None:
@@ -171,7 +173,10 @@ class SyncAggregator(Aggregator):
         if not self.config.has_automatic_pace or len(self.workers_counted_in_mean()) > 1:
             return Pace.TUNED
         if self.policy.spares_lone_worker and len(workers) == 1 and workers[0].is_first_and_local:
-            return Pace.LONE_WORKER
+            # The slow link of a tunnel looks local too, but a lossless final round would take long on it.
+            round_bytes = payload_size(WireDtype.FLOAT32, self.memory_policy.final_round_count)
+            if round_bytes < workers[0].stats.initial_upload_rate * LONE_WORKER_PAUSE_S:
+                return Pace.LONE_WORKER
         num_ready = sum(member.is_ready or member.straggler_aggregator is not None for member in workers)
         return Pace.DOWNLOAD if num_ready == 1 < len(workers) else Pace.TUNED
 
@@ -345,12 +350,16 @@ class SyncAggregator(Aggregator):
             if accumulator.has_sent_values(member.slot):  # An empty contribution says nothing about the link.
                 latency_s = max(0.0, now - aggregator.pause_end_s)
                 member.stats.record_latency(latency_s)
-                sweep_s = aggregator.tuner.shortest_sweep_s(accumulator.plan, latency_s, member.stats.speed.rtt_s)
-                member.stats.sweep_estimates_s.append(sweep_s)
+                self._record_rate(member, accumulator.plan, latency_s)
             member.stats.rounds_contributed += 1
         if self.barrier is not None:
             self.barrier.on_bucket_received(member, message.bucket, now)
         return True
+
+    def _record_rate(self, member: Member, plan: RoundPlan, latency_s: float) -> None:
+        # The first rounds of a lone worker are too small to show the rate that the model needs.
+        if self.pace is not Pace.LONE_WORKER or plan.count == self.memory_policy.final_round_count:
+            member.stats.round_rates.append(member.stats.estimate_rate(_round_bytes(plan), latency_s))
 
     def _is_participant(self, member: Member) -> bool:
         """Return whether the worker takes part in the open round, which for a straggler is its asynchronous round."""
@@ -450,6 +459,7 @@ class SyncAggregator(Aggregator):
         ]
         for member in self.late_members:
             member.on_round_missed(waited_s=max(0.0, now - self.pause_end_s))
+            self._record_rate(member, plan, now - self.pause_end_s)
         if not accumulator.reopened:
             self.tuner.on_commit(plan, now - self.opened_s, now)
         self._recent_round_bytes.append(_round_bytes(plan))

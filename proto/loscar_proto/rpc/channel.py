@@ -34,6 +34,7 @@ TRAIN_METHOD = f"/{SERVICE_NAME}/Train"
 STATUS_METHOD = f"/{SERVICE_NAME}/Status"
 FETCH_MODEL_METHOD = f"/{SERVICE_NAME}/FetchModel"
 STOP_METHOD = f"/{SERVICE_NAME}/Stop"
+PROBE_LINK_METHOD = f"/{SERVICE_NAME}/ProbeLink"
 
 HANDSHAKE_TIMEOUT_S = 10.0
 """Timeout of the TLS handshake that fetches the certificate of a join URL's server."""
@@ -49,6 +50,9 @@ TERMINATING_PROXY_HINT = (
 
 MAX_MESSAGE_BYTES = 4 << 20
 """Size limit of a gRPC message. A stream splits larger messages into fragments."""
+
+MAX_PROBE_BYTES = 1 << 20
+"""Size limit of the padding with which a worker measures its link."""
 
 GrpcOptions = list[tuple[str, int | str]]
 

@@ -16,7 +16,7 @@ import math
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, TypeVar
@@ -24,6 +24,7 @@ from typing import Any, TypeVar
 import grpc
 
 from loscar._sync.event_loop import get_shared_loop, register_server_address
+from loscar._sync.link_probe import LinkProbe
 from loscar._sync.retry_policy import RetryPolicy
 from loscar._sync.stream_monitor import DEFAULT_HEARTBEAT_S, StreamMonitor
 from loscar_core.data.micro_batches import MicroBatchAssignment, MicroBatchCursor, MicroBatchReport
@@ -32,6 +33,7 @@ from loscar_core.errors import (
     ConnectError,
     InterruptedRunError,
     JoinUrlRevokedError,
+    LinkPendingError,
     LoscarError,
     MalformedMessageError,
     ModelMismatchError,
@@ -70,7 +72,7 @@ from loscar_proto.convert.messages import decode_server_messages, encode_worker_
 from loscar_proto.rpc.address import parse_address
 from loscar_proto.rpc.auth import ClientSecurity
 from loscar_proto.rpc.call_status import CallStatus
-from loscar_proto.rpc.channel import STATUS_METHOD, TRAIN_METHOD, ChannelAndMetadata, connect
+from loscar_proto.rpc.channel import STATUS_METHOD, TRAIN_METHOD, connect
 from loscar_proto.rpc.errors import from_rpc_error, from_status, may_hide_status, release_calls
 from loscar_proto.rpc.flow_control import BandwidthLimit
 from loscar_proto.rpc.http_proxy import find_proxy
@@ -147,6 +149,7 @@ class ConnectionOptions:
         server_timeout_s: Seconds to keep trying after a connection was lost.
         bandwidth: The worker's bandwidth limit, which all of its connections share.
         trains_all_batches: Whether to tell the server that the worker's loop cannot skip batches.
+        measures_link: Whether the server may keep the worker waiting because of its link.
     """
 
     address: str
@@ -155,6 +158,7 @@ class ConnectionOptions:
     server_timeout_s: float = 600.0
     bandwidth: BandwidthLimit = field(default_factory=BandwidthLimit)
     trains_all_batches: bool = False
+    measures_link: bool = False
 
 
 class Connection:
@@ -165,6 +169,7 @@ class Connection:
     Attributes:
         address: The server's address. Any thread may replace it, which affects the next attempt.
         connected: Whether a server has accepted the worker on a call that is still open.
+        awaits_admission: Whether the server lets the worker join only after a verdict on its link.
         rtt_s: Round-trip time of the last acknowledged heartbeat, or None before the first.
         download_progress: Received fraction of the model or round result in transfer, as of the last heartbeat.
         micro_batches: The worker's assigned micro-batches, which the heartbeats report and refill.
@@ -179,12 +184,14 @@ class Connection:
         self.engine = engine
         self.address = options.address
         self.connected = False
+        self.awaits_admission = False
         self.rtt_s: float | None = None
         self.download_progress = 0.0
         self.micro_batches = MicroBatchMailbox()
         self._security = options.security
         self._bandwidth = options.bandwidth
         self._trains_all_batches = options.trains_all_batches
+        self._measures_link = options.measures_link
         self._retry = RetryPolicy(options.connect_timeout_s, options.server_timeout_s)
         self._deliver: Callable[[Sequence[WorkerEffect]], None] = lambda _: None
         self._make_report = make_report
@@ -350,7 +357,14 @@ class Connection:
             earlier_cause = cause
             cause = ConnectError("the server ended the stream")
             try:
+                if self.awaits_admission:
+                    await self._unless_leaving(self._wait_for_admission(target))
                 await self._run_call(target, max(MIN_WAIT_S, retry.remaining_s))
+            except LinkPendingError as error:
+                release_calls(error)
+                self._end_stream()
+                self.awaits_admission = True
+                continue
             except LoscarError as error:
                 release_calls(error)
                 if not may_retry(error, has_joined=earlier_connections > 0):
@@ -374,6 +388,20 @@ class Connection:
             with contextlib.suppress(asyncio.TimeoutError):
                 await asyncio.wait_for(self._leaving.wait(), delay_s)
 
+    async def _wait_for_admission(self, target: str) -> None:
+        channel, metadata = await connect(target, self._security, has_heartbeats=True)
+        try:
+            probe = LinkProbe(
+                (channel, metadata),
+                self.engine.membership.incarnation,
+                self._bandwidth.bytes_per_s,
+                self._retry.restart,
+            )
+            await probe.wait_for_admission()
+        finally:
+            self.awaits_admission = False  # After a failure, the next hello shows whether the server still objects.
+            await channel.close()
+
     async def _begin_stream(self) -> Stream:
         """Disconnect the engine from any earlier stream, and return a new stream with the hello in its outbox."""
         self._end_stream()
@@ -385,6 +413,7 @@ class Connection:
             self.engine.make_hello(),
             is_bandwidth_limited=self._bandwidth.bytes_per_s is not None,
             trains_all_batches=self._trains_all_batches,
+            measures_link=self._measures_link,
         )
         self._send(hello)
         return stream
@@ -405,7 +434,7 @@ class Connection:
             await register_server_address(*((proxy.host, proxy.port) if proxy else parse_address(address, "server")))
         is_resuming = self._stream is not None and bool(self._stream.id)
         stream = self._stream if self._stream is not None and is_resuming else await self._begin_stream()
-        channel, metadata = await self._connect(target)
+        channel, metadata = await self._unless_leaving(connect(target, self._security, has_heartbeats=True))
         stream.call_number += 1
         header = (RESUME_HEADER, stream.make_resume().SerializeToString())
         call = channel.stream_stream(TRAIN_METHOD)(metadata=[*metadata, header])
@@ -442,9 +471,9 @@ class Connection:
             call.cancel()
             await channel.close()
 
-    async def _connect(self, target: str) -> ChannelAndMetadata:
-        """Open a gRPC channel to `target`. Raises ConnectError if the worker leaves first."""
-        connecting = asyncio.create_task(connect(target, self._security, has_heartbeats=True), name="connect")
+    async def _unless_leaving(self, step: Coroutine[Any, Any, T]) -> T:
+        """Return the result of a step that precedes a call. Raises ConnectError if the worker leaves first."""
+        connecting = asyncio.create_task(step, name="connect")
         leaving = asyncio.create_task(self._leaving.wait(), name="leaving")
         try:
             await asyncio.wait({connecting, leaving}, return_when=asyncio.FIRST_COMPLETED)

@@ -40,6 +40,8 @@ class WaitLogger:
         in_final_round = self._servers.in_final_round
         status = self._communicator.status
         connection = self._servers.primary_connection
+        if connection.awaits_admission:
+            return "the server to find its connection fast enough"
         if not connection.connected:
             return "a server"
         pending_label = "workers missing"

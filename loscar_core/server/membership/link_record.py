@@ -1,0 +1,52 @@
+"""What the server knows about the link of a worker in a run that splits work. `link_verdict` makes the decisions."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import NamedTuple
+
+
+class LinkSpeed(NamedTuple):
+    """A link's rates to and from the server in bytes per second, and its round-trip time."""
+
+    upload_rate: float
+    download_rate: float
+    rtt_s: float
+
+    @property
+    def rate(self) -> float:
+        """The rate of the slower direction. A round's buckets travel in both directions at the same time."""
+        return min(self.upload_rate, self.download_rate)
+
+
+class LinkState(Enum):
+    """The verdict on a link."""
+
+    WAITING = auto()
+    """The worker may not join."""
+    ADMITTED = auto()
+    """The worker may join, and gets work."""
+    DRAINING = auto()
+    """The link has become too slow. The worker gets no work, and stays a member until its updates have arrived."""
+    DISMISSED = auto()
+    """The worker has drained, and may not join until its link has become faster."""
+
+
+@dataclass(slots=True)
+class LinkRecord:
+    """The link of one worker process, which outlives its streams.
+
+    Attributes:
+        vector_checksum: Checksum of the model with which the worker has first asked to join.
+        speed: The worker's measurement on which the verdict rests, or None if it has sent none.
+        asked_s: Server time at which the worker last asked for the verdict with a measurement, or None.
+        obstacle: The warning that says why the worker gets no work; empty if there is none.
+    """
+
+    name: str
+    vector_checksum: int
+    state: LinkState
+    speed: LinkSpeed | None = None
+    asked_s: float | None = None
+    obstacle: str = ""

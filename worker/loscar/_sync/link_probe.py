@@ -1,0 +1,130 @@
+"""Measures a worker's link, and waits until the server finds it fast enough for the run. It runs on the I/O thread."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import os
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+
+import grpc
+
+from loscar_core.errors import ConnectError
+from loscar_proto._generated import parameter_server_pb2 as pb
+from loscar_proto.rpc.channel import MAX_PROBE_BYTES, PROBE_LINK_METHOD, ChannelAndMetadata
+from loscar_proto.rpc.errors import from_rpc_error
+
+log = logging.getLogger("loscar.worker.server")
+
+MIN_PROBE_BYTES, PROBE_GROWTH_FACTOR = 16 << 10, 4
+MIN_TRANSFER_S = 0.3
+"""Probes grow until one takes this much longer than a round trip, so that jitter hardly affects the result."""
+
+MIN_TRANSFER_FRACTION = 0.1
+"""A smaller part of a call's duration cannot be told from the jitter of its round trip."""
+
+CALL_TIMEOUT_S = 30.0
+POLL_INTERVAL_S = 0.5
+MEASUREMENT_INTERVAL_S = 30.0
+
+
+class LinkProbe:
+    """Makes the `ProbeLink` calls of one worker on an open channel.
+
+    Args:
+        max_rate: The worker's own bandwidth limit in bytes per second, or None.
+        on_reply: Called whenever the server has answered.
+    """
+
+    def __init__(
+        self, connection: ChannelAndMetadata, incarnation: bytes, max_rate: float | None, on_reply: Callable[[], None]
+    ) -> None:
+        channel, self._metadata = connection
+        self._method = channel.unary_unary(
+            PROBE_LINK_METHOD, pb.ProbeLinkRequest.SerializeToString, pb.ProbeLinkReply.FromString
+        )
+        self._incarnation = incarnation
+        self._max_rate = max_rate or math.inf
+        self._on_reply = on_reply
+
+    async def wait_for_admission(self) -> None:
+        """Return when the worker may join.
+
+        Raises:
+            SlowLinkError: If the run ends first.
+            LoscarError: If a call fails.
+        """
+        request = await self._measure()
+        obstacle = ""
+        # The questions go on during later measurements, because the server exits soon after the end of the run.
+        next_request = asyncio.create_task(self._measure(MEASUREMENT_INTERVAL_S))
+        try:
+            while not (reply := await self._call(request)).may_join:
+                if reply.obstacle != obstacle:
+                    obstacle = reply.obstacle
+                    log.warning("%s", obstacle)
+                await asyncio.sleep(POLL_INTERVAL_S)
+                if next_request.done():
+                    request = next_request.result()
+                    next_request = asyncio.create_task(self._measure(MEASUREMENT_INTERVAL_S))
+        finally:
+            next_request.cancel()
+            await asyncio.gather(next_request, return_exceptions=True)
+
+    async def _measure(self, delay_s: float = 0.0) -> pb.ProbeLinkRequest:
+        """Measure both directions after a delay, and return the request that asks for a verdict on the result."""
+        await asyncio.sleep(delay_s)
+        sufficient_rate = (await self._call(pb.ProbeLinkRequest())).sufficient_rate  # This call also connects.
+        rtt_s = min(await self._time_call(), await self._time_call())
+        upload_rate = await measure_rate(lambda size: self._time_call(upload_bytes=size), rtt_s, sufficient_rate)
+        download_rate = await measure_rate(lambda size: self._time_call(download_bytes=size), rtt_s, sufficient_rate)
+        return pb.ProbeLinkRequest(
+            incarnation=self._incarnation,
+            upload_rate=math.ceil(min(upload_rate, self._max_rate)),
+            download_rate=math.ceil(min(download_rate, self._max_rate)),
+            rtt_s=rtt_s,
+        )
+
+    async def _time_call(self, upload_bytes: int = 0, download_bytes: int = 0) -> float:
+        # A tunnel could compress anything but random bytes.
+        request = pb.ProbeLinkRequest(padding=os.urandom(upload_bytes), reply_bytes=download_bytes)
+        started_s = time.perf_counter()
+        await self._call(request)
+        return time.perf_counter() - started_s
+
+    async def _call(self, request: pb.ProbeLinkRequest) -> pb.ProbeLinkReply:
+        try:
+            reply: pb.ProbeLinkReply = await self._method(request, metadata=self._metadata, timeout=CALL_TIMEOUT_S)
+        except grpc.RpcError as error:
+            raise from_rpc_error(error) from None
+        self._on_reply()
+        return reply
+
+
+async def measure_rate(time_call: Callable[[int], Awaitable[float]], rtt_s: float, sufficient_rate: float) -> float:
+    """Return the bytes per second of one direction of a link.
+
+    Args:
+        time_call: Transfers a number of bytes, and returns the seconds that this took, including a round trip.
+        sufficient_rate: The measurement ends as soon as the link has proved to be this fast.
+
+    Raises:
+        LoscarError: If even the smallest transfer fails.
+    """
+    size = MIN_PROBE_BYTES
+    duration_s = await time_call(size)
+    # A proxy may limit the size of a call. Streams get past that by resuming, so the result so far has to do.
+    with suppress(ConnectError):
+        while size / duration_s < sufficient_rate:
+            is_largest = size == MAX_PROBE_BYTES
+            if is_largest or duration_s > rtt_s + MIN_TRANSFER_S:
+                # A lost packet, TCP's slow start or a busy server may have delayed a single call.
+                duration_s = min(duration_s, await time_call(size))
+                if is_largest or duration_s > rtt_s + MIN_TRANSFER_S:
+                    break
+            duration_s = await time_call(size * PROBE_GROWTH_FACTOR)
+            size *= PROBE_GROWTH_FACTOR
+    return size / max(duration_s - rtt_s, MIN_TRANSFER_FRACTION * duration_s)
