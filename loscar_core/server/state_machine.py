@@ -23,6 +23,7 @@ from loscar_core.errors import (
     RejectedError,
     RoundMismatchError,
     RunMismatchError,
+    SlowLinkError,
     SupersededError,
     VersionMismatchError,
 )
@@ -52,7 +53,7 @@ from loscar_core.server.config import ServerLimits
 from loscar_core.server.membership.link_record import LinkSpeed
 from loscar_core.server.membership.member import CallerIdentity, Member, OneTimeWarning
 from loscar_core.server.membership.terms import TermTracker
-from loscar_core.server.phases import link_verdict
+from loscar_core.server.phases import link_verdict, split_run_end
 from loscar_core.server.phases.base import TURNED_AWAY, PhaseHandler, ServerPhase, ServerState
 from loscar_core.server.phases.recovery import Recovery
 from loscar_core.server.phases.split_run import on_micro_batch_report
@@ -111,13 +112,13 @@ class ServerStateMachine(ServerState):
     @property
     def all_workers_synced(self) -> bool:
         """Whether every worker has reported that it has merged the last committed round into its model."""
+        return all(map(self._is_synced, self.members.workers()))
+
+    def _is_synced(self, member: Member) -> bool:
         if (aggregator := self.handler.aggregator) is None:
             return True
-        return all(
-            member.replication.snapshot_acked
-            and member.stats.merged_round >= aggregator.aggregator_for(member).replica.position.round
-            for member in self.members.workers()
-        )
+        last_round = aggregator.aggregator_for(member).replica.position.round
+        return member.replication.snapshot_acked and member.stats.merged_round >= last_round
 
     @property
     def has_opened_round(self) -> bool:
@@ -281,6 +282,16 @@ class ServerStateMachine(ServerState):
         """End the run after the open round, with the final round that the configuration asks for."""
         self.now = now
         self._stop(reason)
+        return self._flush()
+
+    def end_late_deliveries(self, finished_s: float, now: float) -> list[fx.ServerEffect]:
+        """Disconnect the workers that take too long to receive the model of a run that has finished at `finished_s`."""
+        self.now = now
+        for member in list(self.members.workers()):
+            due_s = max(finished_s, member.stats.joined_s) + split_run_end.delivery_timeout_s(self, member)
+            if now >= due_s and not self._is_synced(member):
+                text = f"the run has ended, and its server does not wait until worker {member.name} has the final model"
+                self.reject_peer(member.peer, SlowLinkError(text))
         return self._flush()
 
     def shut_down(self, now: float) -> list[fx.ServerEffect]:

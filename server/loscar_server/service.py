@@ -62,7 +62,7 @@ log = logging.getLogger("loscar.server")
 GOODBYE_FLUSH_TIMEOUT_S = 5.0
 """Time that a closing stream gets to send its queued messages."""
 
-DELIVERY_POLL_INTERVAL_S = 0.5
+DELIVERY_POLL_INTERVAL_S = 0.1
 """Interval at which an exiting server checks whether workers and clients have received the final model."""
 
 MAX_FETCH_WAIT_S = 3600.0
@@ -344,9 +344,12 @@ class ParameterService:
     async def wait_for_clients(self, *, linger_skipped: bool) -> None:
         """Wait until workers and downloading clients have received the final model or have disconnected.
 
-        If the linger period was cut short, clients that poll the status get one polling interval to see the run's end.
+        If the linger period was cut short, clients that poll the status get one polling interval to see the run's end,
+        and a worker that has split a script's work may delay the exit only by the time that it has saved.
         """
         while not self.machine.all_workers_synced:
+            if linger_skipped:
+                self._apply_effects(self.machine.end_late_deliveries(self._finished_s, self.clock()))
             await self.streams.wait_until_empty(DELIVERY_POLL_INTERVAL_S)
         if linger_skipped and self.clock() < self._last_status_call_s + MAX_STATUS_POLL_INTERVAL_S:
             await asyncio.sleep(max(0.0, self._finished_s + MAX_STATUS_POLL_INTERVAL_S - self.clock()))

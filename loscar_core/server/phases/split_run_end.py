@@ -23,6 +23,9 @@ GRACE_HEARTBEATS, GRACE_RUN_FRACTION = 1.25, 0.025
 MAX_SPENT_SAVINGS = 0.5
 """Fraction of the time that a worker has saved for which the end of the run may wait beyond that."""
 
+MIN_DELIVERY_S = 1.5
+"""Seconds that every worker gets to receive the final model, even if it has saved no time."""
+
 
 def find_deadlines(server: ServerState, aggregator: SyncAggregator) -> dict[bytes, float]:
     """Return the server time until which the end waits for each worker, by incarnation; none before the loop's end."""
@@ -45,24 +48,59 @@ def find_deadlines(server: ServerState, aggregator: SyncAggregator) -> dict[byte
 def _find_deadline(
     server: ServerState, aggregator: SyncAggregator, worker: ScheduledWorker, member: Member | None
 ) -> float:
-    scheduler, limits = server.micro_batches, server.limits
+    scheduler = server.micro_batches
     is_done = member is not None and member.stats.report.done
     has_sent_all = not worker.has_trained or (
         member is not None and not is_done and aggregator.has_sent_all_steps(member)
     )
     if has_sent_all and not scheduler.has_work_left(worker):
         return -math.inf
-    run_s = server.handler.elapsed_s(server.now) - (server.now - scheduler.loop_ended_s)
-    grace_s = min(GRACE_HEARTBEATS * limits.heartbeat_s + GRACE_RUN_FRACTION * max(0.0, run_s), limits.round_timeout_s)
+    grace_s = _grace_s(server)
     budget_s = grace_s + MAX_SPENT_SAVINGS * scheduler.estimate_saved_s(worker)
     if member is None:
         return worker.reported_s + budget_s
     if is_done or member.is_sending_final_update:  # Only the network is in the way.
-        return member.last_seen_s + budget_s
+        # Its heartbeats also arrive on a link that has become too slow for its update.
+        left_s = budget_s - aggregator.end_delay_s
+        return (
+            min(member.last_seen_s + budget_s, _waiting_since(server, aggregator) + left_s) if left_s > 0 else -math.inf
+        )
     due_s = worker.advanced_s + SLOW_PASS_FACTOR * scheduler.estimate_pass_s(worker) + grace_s
     if member.last_seen_s < due_s - grace_s / 2:  # Its loop has not been seen to stand still, so this may be an outage.
         due_s = member.last_seen_s + budget_s
     return min(due_s, scheduler.loop_ended_s + budget_s)
+
+
+def _grace_s(server: ServerState) -> float:
+    limits = server.limits
+    run_s = server.handler.elapsed_s(server.now) - (server.now - server.micro_batches.loop_ended_s)
+    return min(GRACE_HEARTBEATS * limits.heartbeat_s + GRACE_RUN_FRACTION * max(0.0, run_s), limits.round_timeout_s)
+
+
+def _waiting_since(server: ServerState, aggregator: SyncAggregator) -> float:
+    """Return since when the open round has had all it needs from the worker that has ended the run, or infinity."""
+    scheduler, open_round = server.micro_batches, aggregator.open_round
+    member = server.members.names.by_name.get(scheduler.ended_worker.name) if scheduler.ended_worker else None
+    if member is None or open_round is None or member.slot not in open_round.fully_contributed_slots():
+        return math.inf
+    return max(member.stats.last_contribution_s, scheduler.loop_ended_s)
+
+
+def record_round_delay(server: ServerState, aggregator: SyncAggregator) -> None:
+    """Add the time for which the other workers have delayed the round that is about to be committed."""
+    aggregator.end_delay_s += max(0.0, server.now - _waiting_since(server, aggregator))
+
+
+def delivery_timeout_s(server: ServerState, member: Member) -> float:
+    """Return the seconds after the run's end for which a server that should exit still sends a worker the model."""
+    scheduler, aggregator = server.micro_batches, server.handler.aggregator
+    worker = scheduler.workers.get(member.incarnation)
+    is_main = member.name == server.config.main_worker or worker is scheduler.ended_worker
+    if aggregator is None or not scheduler.loop_end or is_main:
+        return math.inf
+    if worker is None or member.incarnation in aggregator.abandoned:
+        return MIN_DELIVERY_S
+    return MIN_DELIVERY_S + max(0.0, scheduler.estimate_saved_s(worker) - aggregator.end_delay_s)
 
 
 def are_last_batches_trained(server: ServerState, aggregator: SyncAggregator) -> bool:

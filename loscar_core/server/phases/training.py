@@ -540,6 +540,7 @@ class Training(PhaseHandler):
         plan = accumulator.plan
         previous_digest = replica.digest
         roster = self.members.slots.roster
+        split_run_end.record_round_delay(server, aggregator)
         aggregator.commit(server.terms.current, self.now)
         is_urgent = aggregator.late_members or any(map(is_slowed_by_its_limit, self.members.active()))
         slow = find_straggler(aggregator) if is_urgent or aggregator.tuner.is_due(self.now) else None

@@ -84,6 +84,7 @@ class SyncAggregator(Aggregator):
         barrier: The waiting conditions of the open round; None if no round is open.
         disconnected: Workers that have dropped out of the rounds and may return.
         abandoned: Incarnations of the workers for which the end of the run does not wait anymore.
+        end_delay_s: Seconds for which committed rounds have waited for other workers since the script's loop ended.
         late_members: Active members whose contribution to the last committed round was incomplete.
         weighting: Chooses the weights of all contributions, including those of stragglers.
         straggler_buffers: The stragglers' latest buffers, which the final round averages with the others.
@@ -106,6 +107,7 @@ class SyncAggregator(Aggregator):
         self.barrier: RoundBarrier | None = None
         self.disconnected = DisconnectedWorkers(limits.recovery_timeout_s)
         self.abandoned: set[bytes] = set()
+        self.end_delay_s = 0.0
         self.late_members: list[Member] = []
         self.pace = Pace.TUNED
         self.initial_checksum = replica.digest if replica.position.round == 0 else None

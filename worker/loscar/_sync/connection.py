@@ -40,6 +40,7 @@ from loscar_core.errors import (
     ReplicaDivergedError,
     RoundMismatchError,
     RunMismatchError,
+    SlowLinkError,
     VersionMismatchError,
 )
 from loscar_core.protocol.messages import (
@@ -367,7 +368,9 @@ class Connection:
                 continue
             except LoscarError as error:
                 release_calls(error)
-                if not may_retry(error, has_joined=earlier_connections > 0):
+                # The server cannot tell a slow link from a script that has yet to load the model that it has received.
+                has_final_model = self._run_ended and isinstance(error, SlowLinkError)
+                if not (has_final_model or may_retry(error, has_joined=earlier_connections > 0)):
                     raise
                 cause = error
                 is_cut_short = retry.remaining_s <= 0 and retry.num_connections == earlier_connections
