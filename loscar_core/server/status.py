@@ -95,6 +95,7 @@ class MemberStatus:
         0, "Payload bytes sent by the worker: encoded values and top-k indices, without headers and heartbeats.", "up"
     )
     bytes_down: int = status_field(0, "Payload bytes received by the worker.", "down")
+    bytes_transferred: int = status_field(0, "Message bytes in both directions on the worker's current stream.")
     latency_s: float = status_field(
         0.0,
         "Median seconds from the end of the sync interval to a complete contribution (last 16); 0 if unknown.",

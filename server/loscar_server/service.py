@@ -382,11 +382,14 @@ class ParameterService:
             phase=(ServerPhase.RUNNING if self._final_save.is_saving else self.machine.phase).value,
             rejections=self.admission.rejections.status(now),
         )
-        if (tunnels := self.admission.tunnels) is None:
-            return status
-        routes = tunnels.current_routes()
-        members = tuple(replace(member, route=routes.get(member.address, "")) for member in status.members)
-        return replace(status, members=members, warnings=status.warnings + tunnels.warnings)
+        tunnels = self.admission.tunnels
+        routes = tunnels.current_routes() if tunnels else {}
+        transferred = {member.name: self.streams.count_bytes(member.peer) for member in self.machine.members.workers()}
+        members = tuple(
+            replace(member, route=routes.get(member.address, ""), bytes_transferred=transferred[member.name])
+            for member in status.members
+        )
+        return replace(status, members=members, warnings=status.warnings + (tunnels.warnings if tunnels else ()))
 
     async def stop_run(self, data: bytes, context: Context) -> pb.StopReply:
         request = await self.admission.parse_request(pb.StopRequest, data, context)

@@ -102,6 +102,11 @@ class StreamTable:
     def count_sent(self, num_bytes: int) -> None:
         self.bytes_out += num_bytes
 
+    def count_bytes(self, peer: int) -> int:
+        """Return the bytes that a stream has sent and received, or 0 if it has ended."""
+        stream = self.by_peer.get(peer)
+        return 0 if stream is None else stream.outbox.window.sent_bytes + stream.outbox.receipts.received_bytes
+
     def send(self, effect: fx.SendToPeers) -> None:
         """Encode a message once and queue it for all recipients that are still connected."""
         streams = [self.by_peer[peer] for peer in effect.peers if peer in self.by_peer]

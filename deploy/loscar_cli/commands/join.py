@@ -73,6 +73,7 @@ def run(args: Namespace) -> int:
         silence_grpc_log()
         from loscar_cli.launch.run_monitor import monitor_run
         from loscar_cli.launch.script import ScriptOptions, ScriptWorkers
+        from loscar_cli.monitor.traffic_log import TrafficLog
         from loscar_core.protocol.config import run_id_from_name
         from loscar_proto.prometheus import open_metrics_endpoint
         from loscar_proto.rpc.address import LAUNCH_DIR, find_default_server, parse_address, parse_servers
@@ -109,11 +110,12 @@ def run(args: Namespace) -> int:
         exit_on_finish=args.exit_on_finish,
     )
     workers = ScriptWorkers(script)
-    first_shard = parse_servers(args.server)[0]
+    shards = parse_servers(args.server)
 
     async def train() -> int:
-        async with monitor_run(first_shard, security, worker.connect_timeout_s) as monitor:
+        async with monitor_run(shards[0], security, worker.connect_timeout_s) as monitor:
             log_format.set_context(run=monitor.status.run_name, run_id=monitor.status.run_id)
+            monitor.traffic_log = TrafficLog(len(shards))
             config = monitor.status.config
             with workers.started(int(config["seed"]) if config["split_work"] else None, monitor):
                 return await workers.train(monitor)

@@ -12,6 +12,7 @@ from loscar._sync.retry_policy import RetryPolicy
 from loscar_cli.log_format import WarningLine, announce
 from loscar_cli.monitor.progress_log import ProgressLog
 from loscar_cli.monitor.status_text import format_summary
+from loscar_cli.monitor.traffic_log import TrafficLog
 from loscar_core.errors import LoscarError
 from loscar_core.server.phases.base import ServerPhase
 from loscar_core.server.status import RunStatus
@@ -35,12 +36,14 @@ class RunMonitor:
     Attributes:
         status: The latest status of the run.
         own_names: The workers of this machine, which announce their own arrival and departure.
+        traffic_log: States this machine's traffic; None if the server is on this machine.
     """
 
     def __init__(self, client: AdminClient, server: str, status: RunStatus) -> None:
         self._key = (server.fingerprint if isinstance(server, JoinUrl) else server) + status.run_id
         self.status = status
         self.own_names: list[str] = []
+        self.traffic_log: TrafficLog | None = None
         self._client = client
         self._request_lock = asyncio.Lock()
         self._has_seen_other_run = False
@@ -74,6 +77,8 @@ class RunMonitor:
         else:
             self.status = status
             announce(*self._log.update(status, self.own_names))
+            if self.traffic_log is not None:
+                announce(*self.traffic_log.update(status, self.own_names, self._client.status_bytes))
 
     async def summarize(self) -> None:
         """Print the summary of the run if it has finished."""

@@ -101,9 +101,13 @@ class AdminClient(contextlib.AbstractAsyncContextManager["AdminClient"]):
 
     Every call raises `ConnectError` if the server is unreachable, and otherwise any error that the server reports.
     The target is HOST:PORT or a `JoinUrl`.
+
+    Attributes:
+        status_bytes: Total size of the statuses received.
     """
 
     def __init__(self, target: str, security: ClientSecurity) -> None:
+        self.status_bytes = 0
         self._target = target
         self._security = security
         self._channel: grpc.aio.Channel | None = None
@@ -123,6 +127,7 @@ class AdminClient(contextlib.AbstractAsyncContextManager["AdminClient"]):
 
     async def status(self) -> RunStatus:
         reply = await self._call_unary(STATUS_METHOD, pb.StatusRequest(), pb.StatusReply)
+        self.status_bytes += reply.ByteSize()
         return from_json(reply.json)
 
     async def stop(self, reason: str) -> None:
