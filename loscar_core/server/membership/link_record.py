@@ -20,7 +20,7 @@ class LinkSpeed(NamedTuple):
         return min(self.upload_rate, self.download_rate)
 
 
-class LinkState(Enum):
+class Admission(Enum):
     """The verdict on a link."""
 
     WAITING = auto()
@@ -46,7 +46,7 @@ class LinkRecord:
 
     name: str
     vector_checksum: int
-    state: LinkState
+    admission: Admission
     speed: LinkSpeed | None = None
     asked_s: float | None = None
     obstacle: str = ""

@@ -30,7 +30,7 @@ from loscar_core.protocol.round_plan import ends_with_async_round
 from loscar_core.server import effects as fx
 from loscar_core.server.accounting import Accountant
 from loscar_core.server.config import ServerLimits
-from loscar_core.server.membership.link_record import LinkRecord, LinkState
+from loscar_core.server.membership.link_record import Admission, LinkRecord
 from loscar_core.server.membership.member import Member
 from loscar_core.server.membership.member_table import MemberTable
 from loscar_core.server.membership.terms import TermTracker
@@ -187,7 +187,7 @@ class ServerState:
     def is_waiting_to_join(self, link: LinkRecord) -> bool:
         """Return whether a worker has measured its link, and keeps asking whether it may join."""
         has_asked = link.asked_s is not None and self.now < link.asked_s + self.limits.worker_timeout_s
-        return has_asked and link.state in (LinkState.WAITING, LinkState.DISMISSED)
+        return has_asked and link.admission in (Admission.WAITING, Admission.DISMISSED)
 
     def emit(self, *effects: fx.ServerEffect) -> None:
         self.effects += effects

@@ -18,7 +18,7 @@ from loscar_core.errors import LinkPendingError, SlowLinkError
 from loscar_core.protocol.messages import Hello, LeaveReason
 from loscar_core.protocol.model_size_policy import MemoryPolicy
 from loscar_core.server.effects import CloseStream
-from loscar_core.server.membership.link_record import LinkRecord, LinkSpeed, LinkState
+from loscar_core.server.membership.link_record import Admission, LinkRecord, LinkSpeed
 from loscar_core.server.membership.member import Member
 from loscar_core.server.phases.base import ServerPhase, ServerState
 from loscar_core.server.phases.split_run_end import MAX_SPENT_SAVINGS
@@ -77,8 +77,8 @@ def check_hello(server: ServerState, hello: Hello) -> None:
         return
     # A worker of a previous server may hold the model, and a finished run has no work to give.
     is_exempt = hello.position.term > 0 or server.phase is ServerPhase.FINISHED
-    record = _ensure_record(server, hello, LinkState.ADMITTED if is_exempt else LinkState.WAITING)
-    if record.state in (LinkState.WAITING, LinkState.DISMISSED):
+    record = _ensure_record(server, hello, Admission.ADMITTED if is_exempt else Admission.WAITING)
+    if record.admission in (Admission.WAITING, Admission.DISMISSED):
         raise LinkPendingError(f"worker {hello.name} has to measure its connection")
 
 
@@ -89,15 +89,17 @@ def judge(server: ServerState, incarnation: bytes, measured: LinkSpeed) -> Verdi
         SlowLinkError: If the run has ended without the worker.
     """
     record = server.links.get(incarnation)
-    if record is None or record.state in (LinkState.ADMITTED, LinkState.DRAINING):
+    if record is None or record.admission in (Admission.ADMITTED, Admission.DRAINING):
         return Verdict(may_join=True)  # A restarted server learns of the worker from its next hello.
     record.asked_s = server.now
     if record.speed is not None and measured.rate >= CHANGE_FACTOR * record.speed.rate:
         record.speed = measured
-        record.state = LinkState.WAITING
-    elif record.speed is None or CHANGE_FACTOR * measured.rate <= record.speed.rate:
+        record.admission = Admission.WAITING
+    elif record.speed is None:
         record.speed = measured
-    verdict = _predict(server, record, record.speed) if record.state is LinkState.WAITING else Verdict(False)
+    verdict = _predict(server, record, record.speed) if record.admission is Admission.WAITING else Verdict(False)
+    if verdict.may_join:  # The link may have become slower while the worker waited for the run to grow.
+        verdict = _predict(server, record, measured)
     if verdict.may_join:
         _admit(server, record)
     elif server.phase is ServerPhase.FINISHED:
@@ -111,7 +113,8 @@ def _predict(server: ServerState, record: LinkRecord, own: LinkSpeed) -> Verdict
     # An average has to cross the main worker's link too.
     speed = own._replace(upload_rate=min(own.upload_rate, _main_worker_rate(server)))
     sweep_s, final_s = _sweep_s(server, speed), HARMLESS_S * harmless_rate(server) / speed.rate
-    is_deserted = server.phase is ServerPhase.RUNNING and not server.members.by_peer
+    # A new worker cannot delay a run in which nobody trains. An outage of the others reverses no verdict, however.
+    is_deserted = server.phase is ServerPhase.RUNNING and not (server.members.by_peer or record.obstacle)
     if max(sweep_s, final_s) <= HARMLESS_S or is_deserted:
         return Verdict(may_join=True)
     if server.phase is not ServerPhase.RUNNING or (outlook := _find_outlook(server, record.name)) is None:
@@ -142,9 +145,9 @@ def _predict(server: ServerState, record: LinkRecord, own: LinkSpeed) -> Verdict
 
 def review(server: ServerState, member: Member, worker: ScheduledWorker) -> None:
     """Judge a member other than the main worker by its recent rounds, and set `worker.is_excluded`."""
-    record = _ensure_record(server, member.hello, LinkState.ADMITTED)
+    record = _ensure_record(server, member.hello, Admission.ADMITTED)
     stats = member.stats
-    if record.state is LinkState.DRAINING:
+    if record.admission is Admission.DRAINING:
         if _allows_averages(server, member, min(stats.round_rates, default=SLOWEST_RATE), MIN_AVERAGES_TO_JOIN):
             _admit(server, record)
     elif not server.micro_batches.loop_end:
@@ -152,7 +155,7 @@ def review(server: ServerState, member: Member, worker: ScheduledWorker) -> None
         expected_rate = min(record.speed.rate / 2 if record.speed else math.inf, _main_worker_rate(server))
         has_slowed = CHANGE_FACTOR * stats.link_rate < expected_rate
         if has_slowed and not _allows_averages(server, member, stats.link_rate, MIN_AVERAGES_TO_STAY):
-            record.state = LinkState.DRAINING
+            record.admission = Admission.DRAINING
             text = (
                 f"worker {member.name} gets no more work, because it could make the model worse: its updates arrive at "
                 f"{format_rate(stats.link_rate)}, which allows too few averages. It gets work again if that improves"
@@ -160,7 +163,7 @@ def review(server: ServerState, member: Member, worker: ScheduledWorker) -> None
             _warn(server, record, text)
     # A worker that has missed a round or is catching up would train an outdated model.
     is_in_rounds = member.is_ready or member.straggler_aggregator is not None
-    worker.is_excluded = record.state is LinkState.DRAINING or not is_in_rounds
+    worker.is_excluded = record.admission is Admission.DRAINING or not is_in_rounds
 
 
 def dismiss_drained(server: ServerState) -> None:
@@ -168,12 +171,12 @@ def dismiss_drained(server: ServerState) -> None:
     for member in list(server.members.workers()):
         record = server.links.get(member.incarnation)
         worker = server.micro_batches.workers.get(member.incarnation)
-        if record is None or worker is None or record.state is not LinkState.DRAINING:
+        if record is None or worker is None or record.admission is not Admission.DRAINING:
             continue
         has_drained = not worker.held and not server.count_unsent_micro_batches(member)
         is_still_slow = not _allows_averages(server, member, member.stats.link_rate, MIN_AVERAGES_TO_JOIN)
         if has_drained and is_still_slow and member.hello.measures_link:
-            record.state = LinkState.DISMISSED
+            record.admission = Admission.DISMISSED
             # Its next measurement shows what is too slow, even if that is unlike the rate of its rounds.
             record.speed = None
             record.asked_s = server.now
@@ -194,9 +197,9 @@ def _allows_averages(server: ServerState, member: Member, rate: float, num_avera
 # --- Records ------------------------------------------------------------------------------------------------
 
 
-def _ensure_record(server: ServerState, hello: Hello, state: LinkState) -> LinkRecord:
-    """Return the record of a worker process, after creating it with `state` if necessary."""
-    record = server.links.pop(hello.incarnation, None) or LinkRecord(hello.name, hello.vector_checksum, state)
+def _ensure_record(server: ServerState, hello: Hello, admission: Admission) -> LinkRecord:
+    """Return the record of a worker process, after creating it with `admission` if necessary."""
+    record = server.links.pop(hello.incarnation, None) or LinkRecord(hello.name, hello.vector_checksum, admission)
     server.links[hello.incarnation] = record
     if len(server.links) > 2 * server.limits.max_workers:  # Every restart of a worker adds a record.
         del server.links[next(iter(server.links))]
@@ -206,7 +209,7 @@ def _ensure_record(server: ServerState, hello: Hello, state: LinkState) -> LinkR
 def _admit(server: ServerState, record: LinkRecord) -> None:
     if record.obstacle:
         server.log(f"worker {record.name} gets work, because its connection now suits the run")
-    record.state = LinkState.ADMITTED
+    record.admission = Admission.ADMITTED
     record.obstacle = ""
 
 

@@ -409,7 +409,7 @@ class WorkSplitter:
             if self._is_run_ending or self._session.closed or self._stats.draining:
                 return False
             is_outage = not self._connection.connected and time.perf_counter() > started_s + OUTAGE_WARNING_S
-            if is_outage and not has_warned:
+            if is_outage and not (has_warned or self._connection.awaits_admission):
                 has_warned = True
                 log.warning("training pauses until the server is reachable and assigns further micro-batches")
             # The server assigns nothing while this loop is too far ahead of the main worker's.

@@ -201,6 +201,7 @@ class Connection:
         self._snapshot_chunks: deque[SnapshotChunk] = deque()  # The rest of a model upload.
         self._leaving = asyncio.Event()
         self._run_ended = False
+        self._has_warned_of_end = False
         self._task: concurrent.futures.Future[None] | None = None
 
     @property
@@ -383,6 +384,8 @@ class Connection:
             outcome = monitor.outcome(cause)
             if outcome.accepted:
                 resumable_until_s = -math.inf if outcome.cut is None else time.monotonic() + RESUME_TIMEOUT_S
+            else:
+                self._warn_if_end_was_missed()
             if time.monotonic() >= resumable_until_s:
                 self._end_stream()
             delay_s = retry.on_failure(cause, target, outcome, is_training=self.engine.run.initialized)
@@ -390,6 +393,20 @@ class Connection:
                 delay_s = min(delay_s, MAX_RESUME_DELAY_S)
             with contextlib.suppress(asyncio.TimeoutError):
                 await asyncio.wait_for(self._leaving.wait(), delay_s)
+
+    def _warn_if_end_was_missed(self) -> None:
+        """Explain why a server is gone whose last message may have been lost in the queue of a slow link."""
+        config = self.engine.run.config
+        if config is None or not config.split_work or config.main_worker == self.engine.membership.name:
+            return
+        was_ending = self._retry.expects_loss or self.micro_batches.cursor.assignment.loop_end > 0
+        if was_ending and not (self._run_ended or self._has_warned_of_end):
+            self._has_warned_of_end = True
+            log.warning(
+                "the run was ending, and its server has gone before the final model reached this machine. If the run "
+                "has finished on the main worker, %s, take the model from there, and stop this command",
+                config.main_worker,
+            )
 
     async def _wait_for_admission(self, target: str) -> None:
         channel, metadata = await connect(target, self._security, has_heartbeats=True)

@@ -34,7 +34,7 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
     If the trainer stops first, the worker stays in the run until it finishes, so `train()` returns with the final
     global model. The run finishes at the latest when the trainers of all its workers have stopped.
 
-    The trainer evaluates and saves the global model rather than this worker's local model. With
+    Unless the run splits work, the trainer evaluates and saves the global model instead of the local one. With
     `load_best_model_at_end`, `train()` therefore returns with the best global model that this worker saved.
     If another worker uses the same `output_dir`, the callback changes it to a subdirectory such as `_worker-2`.
 

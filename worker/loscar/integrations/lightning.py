@@ -17,7 +17,7 @@ class LoscarCallback(LightningHooks, Callback):
     model. The smallest module that has all parameters of the optimizers is averaged. A trainer with several processes
     is one worker. If the server was started with `--split-work`, each worker computes only some of the micro-batches.
 
-    The trainer validates and saves the global model rather than this worker's local model, except that
+    Unless the run splits work, the trainer validates and saves the global model instead of the local one, except that
     `save_weights_only=True` saves the local model. If another worker writes the same checkpoint files, this worker's
     go to a subdirectory such as `_worker-2`.
 

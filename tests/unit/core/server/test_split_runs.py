@@ -380,31 +380,6 @@ def test_a_few_untrained_micro_batches_are_reported_without_a_warning() -> None:
     assert server.last(1, LogMessage) == LogMessage(text, is_informational=True)
 
 
-def play_rounds(server: ScriptedServer, latency_s: float) -> None:
-    """Play three rounds, in which the contributions of worker 2 take `latency_s`."""
-    for _ in range(3):
-        server.contribute(1)
-        server.now += latency_s
-        server.contribute(2)
-        server.drained(1)
-        server.drained(2)
-
-
-@pytest.mark.parametrize(("total_steps", "gets_work"), [(10, False), (1000, True), (0, True)])
-def test_worker_gets_no_work_while_its_link_allows_too_few_averages(total_steps: int, gets_work: bool) -> None:
-    def has_work() -> bool:
-        replies = [report(server, peer, total_steps=total_steps) for peer in (1, 2)]
-        return all(reply is not None and reply.held for reply in replies)
-
-    server = start(1, 2)
-    play_rounds(server, latency_s=4.0)
-    assert has_work() == gets_work
-    assert any("w2 gets no more work" in message.text for message in server.received(1, LogMessage)) != gets_work
-    assert ("Stop that worker if the run will take less than" in log(server)) == (total_steps == 0)
-    play_rounds(server, latency_s=0.1)
-    assert has_work()
-
-
 @pytest.mark.parametrize("unsent_steps", [0, 5])
 def test_idle_worker_that_misses_the_final_round_is_named_only_if_it_has_unsent_steps(unsent_steps: int) -> None:
     server = start(1, 2)

@@ -1,0 +1,49 @@
+"""Runs fleets of `benchmarks/speedup/never_slower.py`, and checks everything but their times."""
+
+from __future__ import annotations
+
+import asyncio
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from benchmarks.speedup.never_slower import EVENTS, LINKS, SLEEPS, SLOWDOWNS, Fleet, Machine, draw_fleets, measure_all
+
+pytestmark = pytest.mark.timeout(400)
+
+
+def train(directory: Path, machine: Machine, *, uses_trainer: bool) -> tuple[dict[str, Any], str]:
+    """Return the results of a fleet of two, and the output of its `loscar join`."""
+    fleet = Fleet(1, uses_trainer, reads_stream=False, has_slow_evaluations=False, machines=(machine,))
+    [run] = asyncio.run(measure_all([fleet], directory, parallel=1))
+    return run, (directory / "1/joiner-1/output.txt").read_text()
+
+
+def test_every_seed_draws_all_links_speeds_and_events() -> None:
+    for seed in range(20):
+        machines = [machine for fleet in draw_fleets(seed, 12) for machine in fleet.machines]
+        assert {machine.link for machine in machines} == set(LINKS)
+        assert {machine.slowdown for machine in machines} == set(SLOWDOWNS)
+        assert {machine.event for machine in machines} == set(EVENTS)
+
+
+@pytest.mark.slow
+def test_machine_with_a_slow_uplink_leaves_the_training_as_it_is_alone(tmp_path: Path) -> None:
+    run, output = train(tmp_path, Machine(1, "up=100kbit,down=20mbit"), uses_trainer=False)
+    assert run["losses"] == pytest.approx(run["losses_alone"], rel=1e-3)
+    assert run["computed"][1] == 1  # A plain loop joins after its first batch.
+    assert (run["exit_codes"][0], run["never_trained"], run["verdict_changes"]) == (0, 0, 1)
+    assert "of upload" in output
+    assert "the run has ended without worker joiner-1" in output
+
+
+@pytest.mark.slow
+def test_trainer_evaluates_a_current_model_while_its_peer_sleeps(tmp_path: Path) -> None:
+    pytest.importorskip("transformers")
+    # The rounds stand still for at least 10 s, which covers the evaluations after 160 and 200 steps.
+    run, _ = train(tmp_path, Machine(1, "rate=100mbit", SLEEPS, event_step=150), uses_trainer=True)
+    assert run["computed"][1] > 0
+    assert len(run["losses"]) == len(run["losses_alone"])
+    assert all(later != earlier for earlier, later in pairwise(run["losses"]))

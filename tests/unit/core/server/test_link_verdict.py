@@ -1,0 +1,215 @@
+"""Tests of the verdict on a worker's link. Worker 1 is the main worker, and a step takes a second."""
+
+from __future__ import annotations
+
+import random
+from typing import Any
+
+import pytest
+from scripted_server import ScriptedServer, incarnation
+
+from loscar_core.data.micro_batches import TICKS_PER_STEP, MicroBatchReport
+from loscar_core.errors import LinkPendingError, SlowLinkError
+from loscar_core.protocol.messages import Heartbeat, WorkerReport
+from loscar_core.server.effects import LogLine
+from loscar_core.server.membership.link_record import LinkSpeed
+from loscar_core.server.phases.base import ServerPhase
+from loscar_core.server.phases.link_verdict import Verdict
+
+NUM_PARAMETERS = 40_000
+FAST, SLOW = 1e7, 1000.0
+"""Bytes per second. At the slow rate, an average takes 10 s, the final exchange 40 s and the download 160 s."""
+
+
+class Run(ScriptedServer):
+    def __init__(self, total_steps: int, **limits: Any) -> None:
+        super().__init__(num_parameters=NUM_PARAMETERS, config={"split_work": True, "wire_dtype": None}, limits=limits)
+        self.total_steps = total_steps
+
+    def report(self, peer: int, step: int, trained: range = range(0), *, has_ended: bool = False) -> None:
+        loop = MicroBatchReport(
+            per_step=1,
+            total_steps=self.total_steps,
+            position=step * TICKS_PER_STEP,
+            trained=tuple((number * TICKS_PER_STEP, (number + 1) * TICKS_PER_STEP) for number in trained),
+            compute_s=1.0,
+            lookahead_s=0.0 if has_ended else 2.0,
+        )
+        self.send(peer, Heartbeat(0, 0, WorkerReport(done=has_ended), micro_batches=loop))
+
+    def knock(self, peer: int = 100) -> None:
+        self.hello(peer, "w2", measures_link=True)
+        assert isinstance(self.error(peer), LinkPendingError)
+
+    def ask(self, up: float, down: float = FAST) -> Verdict:
+        verdict, effects = self.machine.on_link_measured(incarnation("w2"), LinkSpeed(up, down, 0.05), self.now)
+        self._apply_effects(effects)
+        return verdict
+
+    def play_rounds(self, latency_s: float, count: int = 3) -> None:
+        for _ in range(count):
+            self.contribute(1)
+            self.now += latency_s
+            self.contribute(2)
+            self.drained(1)
+            self.drained(2)
+            self.report(2, 10)
+
+    @property
+    def is_excluded(self) -> bool:
+        return self.machine.micro_batches.workers[incarnation("w2")].is_excluded
+
+    @property
+    def num_verdicts(self) -> int:
+        return sum("w2 gets" in line.text for line in self.logged(LogLine))
+
+
+def with_waiting_worker(total_steps: int, step: int = 10) -> Run:
+    run = Run(total_steps)
+    run.start(1, measures_link=True)
+    run.report(1, step, range(step))
+    run.knock()
+    return run
+
+
+def with_member(total_steps: int = 40) -> Run:
+    run = Run(total_steps)
+    run.hello(1)
+    run.knock()
+    assert run.ask(FAST).may_join
+    run.hello(2, measures_link=True)
+    run.tick(run.machine.limits.start_delay_s)
+    run.send_initial_model(1)
+    run.ready(1, 2)
+    run.tick(2 * run.machine.limits.start_delay_s)
+    run.report(1, 10, range(8))
+    run.report(2, 10, range(8, 10))
+    return run
+
+
+@pytest.mark.parametrize(
+    ("up", "down", "total_steps", "step", "obstacle"),
+    [
+        (FAST, FAST, 12, 10, ""),
+        (SLOW, FAST, 100, 10, "make the model worse: its connection, with 8 kbit/s of upload"),
+        (FAST, SLOW, 100, 10, "make the model worse: its connection, with 8 kbit/s of download"),
+        (SLOW, SLOW, 1000, 10, ""),
+        (SLOW, FAST, 1000, 750, ""),
+        (SLOW, SLOW, 1000, 750, "prolong the run"),  # Because of the download.
+        (SLOW, FAST, 1000, 900, "prolong the run"),  # Because of the final exchange.
+    ],
+)
+def test_worker_joins_only_if_its_link_suits_the_run(
+    up: float, down: float, total_steps: int, step: int, obstacle: str
+) -> None:
+    run = with_waiting_worker(total_steps, step)
+    assert obstacle in run.ask(up, down).obstacle
+    run.hello(2, measures_link=True)
+    assert len(run.machine.members) == (1 if obstacle else 2)
+
+
+def test_script_of_unknown_length_admits_a_slow_link_once_it_has_run_long_enough() -> None:
+    run = with_waiting_worker(total_steps=0)
+    assert "--steps" in run.ask(SLOW).obstacle
+    assert run.machine.accountant.warnings
+    run.report(1, 400, range(10, 400))
+    assert run.ask(SLOW).may_join
+    assert not run.machine.accountant.warnings
+
+
+def test_only_a_much_faster_measurement_reverses_a_narrow_verdict() -> None:
+    run = with_waiting_worker(total_steps=300)
+    assert with_waiting_worker(total_steps=300).ask(1.3 * SLOW).may_join
+    rng = random.Random(0)
+    # A measurement during a passing congestion must not make the usual rate look like an improvement.
+    for factor in (1.0, 0.1, *(rng.uniform(0.7, 1.5) for _ in range(50))):
+        assert not run.ask(factor * SLOW).may_join
+    assert run.num_verdicts == 1
+    assert run.ask(3 * SLOW).may_join
+
+
+def test_outage_of_the_main_worker_does_not_admit_a_slow_link() -> None:
+    run = with_waiting_worker(total_steps=100)
+    run.ask(SLOW)
+    run.drop(1)
+    assert not run.ask(SLOW).may_join
+
+
+def test_waiting_worker_delays_neither_the_start_nor_the_end() -> None:
+    run = Run(total_steps=10, min_workers=2)
+    run.hello(1)
+    run.knock()
+    assert run.ask(SLOW) == Verdict(may_join=False)
+    run.send_initial_model(1)
+    run.ready(1)
+    run.report(1, 10, range(10), has_ended=True)
+    for _ in ("open round", "final round"):
+        run.contribute(1)
+    with pytest.raises(SlowLinkError):
+        run.ask(SLOW)
+
+
+def test_slow_link_of_the_main_worker_keeps_a_fast_worker_out() -> None:
+    run = Run(total_steps=100, min_workers=1)
+    run.hello(1)
+    run.now += 4 * NUM_PARAMETERS / SLOW
+    run.send_initial_model(1)
+    run.ready(1)
+    run.report(1, 10, range(10))
+    run.knock()
+    assert "Run the server on the main worker's machine" in run.ask(FAST).obstacle
+
+
+def test_member_loses_its_work_only_while_its_rounds_stay_slow() -> None:
+    run = with_member()
+    for latency_s, count, is_excluded in [
+        (9, 2, False),
+        (0.1, 1, False),
+        (9, 3, True),
+        (0.1, 1, True),
+        (4, 3, True),
+        (0.1, 3, False),
+        (4, 3, False),
+    ]:
+        run.play_rounds(latency_s, count)
+        assert run.is_excluded == is_excluded
+    assert run.num_verdicts == 2
+
+
+def test_slowed_member_leaves_after_its_last_batch_and_returns_only_with_a_faster_link() -> None:
+    run = with_member()
+    run.play_rounds(9)
+    run.tick()
+    assert run.error(2) is None
+    run.report(1, 20)
+    run.report(2, 20, range(10, 20))
+    run.tick()
+    assert isinstance(run.error(2), LinkPendingError)
+    run.knock(101)
+    # A link that allows short bursts looks fast to the probe.
+    assert [run.ask(rate, rate).may_join for rate in (FAST, FAST, 3 * FAST)] == [False, False, True]
+
+
+def test_member_that_has_missed_a_round_gets_no_work_until_it_has_caught_up() -> None:
+    run = with_member()
+    run.contribute(1)
+    run.tick(run.now + run.machine.limits.round_timeout_s)
+    run.report(2, 10)
+    assert run.is_excluded
+    run.ready(2)
+    run.report(2, 10)
+    assert (run.is_excluded, run.num_verdicts) == (False, 0)
+
+
+def test_link_that_carries_only_heartbeats_delays_neither_the_end_nor_the_exit() -> None:
+    run = with_member(total_steps=10)
+    run.report(1, 10, has_ended=True)
+    run.contribute(1)
+    for _ in range(5):
+        run.report(2, 10, has_ended=True)
+        run.tick(run.now + 1)
+    assert run.round == 1
+    run.contribute(1)
+    assert run.machine.phase is ServerPhase.FINISHED
+    run.machine.end_late_deliveries(run.now, run.now + 2)
+    assert [member.name for member in run.machine.members.workers()] == ["w1"]
