@@ -345,7 +345,7 @@ class ParameterService:
         """Wait until workers and downloading clients have received the final model or have disconnected.
 
         If the linger period was cut short, clients that poll the status get one polling interval to see the run's end,
-        and a worker that has split a script's work may delay the exit only by the time that it has saved.
+        and a worker that has split a script's work may delay the exit only by a part of the time that it has saved.
         """
         while not self.machine.all_workers_synced:
             if linger_skipped:

@@ -98,9 +98,10 @@ def delivery_timeout_s(server: ServerState, member: Member) -> float:
     is_main = member.name == server.config.main_worker or worker is scheduler.ended_worker
     if aggregator is None or not scheduler.loop_end or is_main:
         return math.inf
-    if worker is None or member.incarnation in aggregator.abandoned:
+    is_silent = server.now > member.last_seen_s + GRACE_HEARTBEATS * server.limits.heartbeat_s
+    if worker is None or (is_silent and member.incarnation in aggregator.abandoned):
         return MIN_DELIVERY_S
-    return MIN_DELIVERY_S + max(0.0, scheduler.estimate_saved_s(worker) - aggregator.end_delay_s)
+    return MIN_DELIVERY_S + max(0.0, MAX_SPENT_SAVINGS * scheduler.estimate_saved_s(worker) - aggregator.end_delay_s)
 
 
 def are_last_batches_trained(server: ServerState, aggregator: SyncAggregator) -> bool:

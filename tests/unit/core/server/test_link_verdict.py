@@ -23,7 +23,7 @@ FAST, SLOW = 1e7, 1000.0
 
 class Run(ScriptedServer):
     def __init__(self, total_steps: int, **limits: Any) -> None:
-        super().__init__(num_parameters=NUM_PARAMETERS, config={"split_work": True, "wire_dtype": None}, limits=limits)
+        super().__init__(num_parameters=NUM_PARAMETERS, config={"split_work": True, "local_steps": None}, limits=limits)
         self.total_steps = total_steps
 
     def report(self, peer: int, step: int, trained: range = range(0), *, has_ended: bool = False) -> None:
@@ -49,7 +49,8 @@ class Run(ScriptedServer):
     def play_rounds(self, latency_s: float, count: int = 3) -> None:
         for _ in range(count):
             self.contribute(1)
-            self.now += latency_s
+            assert self.machine.handler.aggregator is not None
+            self.now = max(self.now, self.machine.handler.aggregator.pause_end_s) + latency_s
             self.contribute(2)
             self.drained(1)
             self.drained(2)
