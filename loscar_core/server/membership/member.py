@@ -34,6 +34,9 @@ MIN_DEADLINE_S = 10.0
 MAX_LATENCY_SAMPLES = 16
 RECENT_LATENCY_SAMPLES = 3
 
+MIN_LOOPBACK_RATE = 5e6
+"""Bytes per second that even a busy machine reaches with its own server. A slower local worker is behind a tunnel."""
+
 PROCESSING_S, PROCESSING_STEPS = 0.25, 2
 """Seconds and steps for which a worker may prepare a transfer. They say nothing about its link."""
 
@@ -343,6 +346,12 @@ class Member:
         """Record that a contribution message arrived, even if it is too late for its round."""
         self.is_contributing = True
         self.stats.last_contribution_s = now
+
+    def on_initial_upload(self, num_bytes: int, duration_s: float) -> None:
+        """Record what the upload of the run's initial model says about the worker's link."""
+        rate = self.stats.estimate_rate(num_bytes, duration_s)
+        if rate < MIN_LOOPBACK_RATE or not self.is_first_and_local:
+            self.stats.initial_upload_rate = rate
 
     def on_round_missed(self, waited_s: float) -> None:
         """Suspend the member after a round waited `waited_s` seconds and was committed without it."""

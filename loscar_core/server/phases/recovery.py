@@ -328,7 +328,7 @@ class Recovery(PhaseHandler):
         replica, header = self._transfer.to_replica(), self._transfer.header
         donor = self.members.by_peer[self._transfer.peer]
         if header is None:
-            donor.stats.initial_upload_rate = donor.stats.estimate_rate(*self._transfer.measure_request(self.now))
+            donor.on_initial_upload(*self._transfer.measure_request(self.now))
             return Training(self.server, self._initial_state(replica, donor))
         if self._has_better_donor(donor.hello):
             self._transfer = None

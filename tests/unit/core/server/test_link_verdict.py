@@ -194,7 +194,7 @@ def test_slowed_member_leaves_after_its_last_batch_and_returns_only_with_a_faste
 def test_member_that_has_missed_a_round_gets_no_work_until_it_has_caught_up() -> None:
     run = with_member()
     run.contribute(1)
-    run.tick(run.now + run.machine.limits.round_timeout_s)
+    run.tick(run.now + run.machine.limits.round_timeout_s + 1)
     run.report(2, 10)
     assert run.is_excluded
     run.ready(2)
@@ -204,8 +204,10 @@ def test_member_that_has_missed_a_round_gets_no_work_until_it_has_caught_up() ->
 
 def test_link_that_carries_only_heartbeats_delays_neither_the_end_nor_the_exit() -> None:
     run = with_member(total_steps=10)
+    run.report(2, 10, has_ended=True)
     run.report(1, 10, has_ended=True)
     run.contribute(1)
+    assert run.round == 0
     for _ in range(5):
         run.report(2, 10, has_ended=True)
         run.tick(run.now + 1)
