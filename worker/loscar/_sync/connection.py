@@ -73,7 +73,7 @@ from loscar_proto.convert.messages import decode_server_messages, encode_worker_
 from loscar_proto.rpc.address import parse_address
 from loscar_proto.rpc.auth import ClientSecurity
 from loscar_proto.rpc.call_status import CallStatus
-from loscar_proto.rpc.channel import STATUS_METHOD, TRAIN_METHOD, connect
+from loscar_proto.rpc.channel import STATUS_METHOD, TRAIN_METHOD, ChannelAndMetadata, connect
 from loscar_proto.rpc.errors import from_rpc_error, from_status, may_hide_status, release_calls
 from loscar_proto.rpc.flow_control import BandwidthLimit
 from loscar_proto.rpc.http_proxy import find_proxy
@@ -409,7 +409,7 @@ class Connection:
             )
 
     async def _wait_for_admission(self, target: str) -> None:
-        channel, metadata = await connect(target, self._security, has_heartbeats=True)
+        channel, metadata = await self._connect(target)
         try:
             probe = LinkProbe(
                 (channel, metadata),
@@ -454,7 +454,7 @@ class Connection:
             await register_server_address(*((proxy.host, proxy.port) if proxy else parse_address(address, "server")))
         is_resuming = self._stream is not None and bool(self._stream.id)
         stream = self._stream if self._stream is not None and is_resuming else await self._begin_stream()
-        channel, metadata = await self._unless_leaving(connect(target, self._security, has_heartbeats=True))
+        channel, metadata = await self._unless_leaving(self._connect(target))
         stream.call_number += 1
         header = (RESUME_HEADER, stream.make_resume().SerializeToString())
         call = channel.stream_stream(TRAIN_METHOD)(metadata=[*metadata, header])
@@ -490,6 +490,9 @@ class Connection:
             await asyncio.gather(*tasks, leaving, return_exceptions=True)
             call.cancel()
             await channel.close()
+
+    async def _connect(self, target: str) -> ChannelAndMetadata:
+        return await connect(target, self._security, has_heartbeats=True)
 
     async def _unless_leaving(self, step: Coroutine[Any, Any, T]) -> T:
         """Return the result of a step that precedes a call. Raises ConnectError if the worker leaves first."""
