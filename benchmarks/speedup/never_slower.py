@@ -6,7 +6,7 @@ their bandwidth. Twelve fleets contain every such value, and the seed decides ho
 
 The scripts sleep instead of computing, so several run at a time. Only their imports need a core, and these take turns.
 Times are those of the whole commands. It needs Transformers, and Linux or macOS. Use an idle machine.
-Targets: no fleet takes longer than its script alone plus 5 % and 5 s, and no verdict on a link is reversed twice.
+Targets: no fleet takes longer than its script alone plus 5 % and 5 s, and no link's verdict changes more than twice.
 
     python benchmarks/speedup/never_slower.py                                        7 minutes
     python benchmarks/speedup/never_slower.py --only 3 7 --keep DIR --output FILE    1 minute, and keeps the logs
