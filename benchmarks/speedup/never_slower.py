@@ -213,7 +213,7 @@ async def measure(fleet: Fleet, directory: Path, slots: asyncio.Semaphore, impor
         sys.exit(f"the script of fleet {fleet.number} has failed alone:\n{alone.read('output.txt')}")
     print(f"fleet {fleet.number}: {fleet_s:.1f} s, alone {alone_s:.1f} s", file=sys.stderr)
     server_log = launcher.read(".loscar/run-1/logs/server.log")
-    never_trained = re.search(r"(\d+) never trained", server_log)
+    trained = re.search(r"micro-batches: (\d+) trained", server_log)
     verdicts = re.findall(r"(joiner-\d) gets (?:no work|no more work|work)\b", server_log)
     return {
         **asdict(fleet),
@@ -223,7 +223,7 @@ async def measure(fleet: Fleet, directory: Path, slots: asyncio.Semaphore, impor
         "losses_alone": json.loads(alone.read("losses.json")),
         "losses": json.loads(launcher.read("losses.json") or "[]"),
         "computed": [command.count_computed() for command in (launcher, *joiners)],
-        "never_trained": int(never_trained[1]) if never_trained else None,
+        "never_trained": STEPS - int(trained[1]) if trained else None,
         "verdict_changes": max(map(verdicts.count, verdicts), default=0),
         "exit_codes": exit_codes,  # None for a command that was still running.
     }
