@@ -14,8 +14,9 @@ import continued_script
 import psutil
 import pytest
 import torch
-from continued_script import EPOCH_STEPS, PATIENCE, STEPS
+from continued_script import EPOCH_STEPS, EPOCHS, PATIENCE, STEPS
 from processes import Process, Processes, descendants, wait_until
+from safetensors.torch import load_file
 
 from loscar_core.errors import ConfigError, IncompleteRunError
 
@@ -102,17 +103,62 @@ def test_summary_is_true_after_a_random_schedule_of_stops_and_joins(
     assert (first.process.wait() == 0) == (num_reported <= 1)
 
 
-@pytest.mark.parametrize("own_best_epoch", [2, 9])
 @pytest.mark.parametrize("kind", ["trainer", "lightning"])
-def test_early_stopping_ends_all_trainers_at_the_step_of_the_launching_machine(
-    kind: str, own_best_epoch: int, processes: Processes, tmp_path: Path
+def test_early_stopping_ends_all_trainers_with_the_model_of_the_launching_machine(
+    kind: str, processes: Processes, tmp_path: Path
 ) -> None:
     first = Machine(processes, tmp_path / "a", kind, "4")
-    second = Machine(processes, tmp_path / "b", kind, str(own_best_epoch))
+    second = Machine(processes, tmp_path / "b", kind, "1")  # Its own evaluations would stop it sooner.
     second.start("join", first.launch("--min-workers", "2"))
     assert first.result()["steps"] == (4 + PATIENCE) * EPOCH_STEPS
-    torch.testing.assert_close(second.result(), first.result(), rtol=0, atol=0)
+    torch.testing.assert_close(second.result()["model"], first.result()["model"], rtol=0, atol=0)
     assert "Finished" in first.process.err
+
+
+@pytest.mark.parametrize(("has_run_finished", "best_epoch"), [(False, EPOCHS), (True, EPOCHS), (True, 2)])
+@pytest.mark.parametrize("kind", ["trainer", "lightning"])
+def test_crashed_main_trainer_returns_and_compares_the_final_model_with_its_earlier_best(
+    kind: str, has_run_finished: bool, best_epoch: int, processes: Processes, tmp_path: Path
+) -> None:
+    first, second = (Machine(processes, tmp_path / name, kind, str(best_epoch)) for name in "ab")
+    first.allow(12)
+    second.allow(STEPS if has_run_finished else STEPS - 4)
+    second.start("join", first.launch("--min-workers", "2"))
+    first.wait_at(12)
+    (first.directory / "limit").write_text("no number, so the script fails")
+    if has_run_finished:
+        assert first.process.wait(WAIT_S) != 0
+    else:
+        second.wait_at(STEPS - 4)
+    first.allow(STEPS - 4)
+    first.start("launch", "--listen", "127.0.0.1:0", "--dashboard", "127.0.0.1:0")
+    first.wait_at(STEPS - 4)
+    first.allow()
+    second.allow()
+
+    result, other = first.result(IncompleteRunError.exit_code), second.result()
+    assert (result["evaluated"], other["evaluated"]) == ([STEPS], [])
+    torch.testing.assert_close(result["model"], other["model"], rtol=0, atol=0)
+    best_file = first.directory / result["best_file"]
+    assert str(best_epoch * EPOCH_STEPS) in result["best_file"]
+    marks = (
+        load_file(best_file)["marks"]
+        if kind == "trainer"
+        else torch.load(best_file, weights_only=False)["state_dict"]["model.marks"]
+    )
+    assert torch.equal(marks, result["model"]["marks"]) == (best_epoch == EPOCHS)
+
+
+def test_joiner_validates_after_all_if_its_hook_fails_without_that(processes: Processes, tmp_path: Path) -> None:
+    first, second = (Machine(processes, tmp_path / name, "lightning") for name in "ab")
+    path = str(Path(continued_script.__file__).parent)
+    script = "import continued_script as s; s.Script(reads_own_history=True).lightning()"
+    second.command = sys.executable, "-c", f"import sys; sys.path.append({path!r}); {script}"
+    second.start("join", first.launch("--min-workers", "2"))
+    assert second.process.wait(WAIT_S) == 0, second.process.err
+    assert second.process.err.count("has failed without a validation") == 1
+    assert (second.directory / f"snapshot-{STEPS}.pt").exists()
+    assert not list(second.directory.rglob("*.ckpt"))
 
 
 def test_joiner_whose_loop_ends_first_saves_without_waiting_for_the_run(processes: Processes, tmp_path: Path) -> None:

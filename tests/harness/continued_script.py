@@ -43,17 +43,20 @@ class Script:
         best_epoch: The validation loss rises once the model contains more epochs than this.
         interrupt_at: The step at which the user presses Ctrl+C.
         asks: Whether the plain loop calls `is_catching_up`.
+        reads_own_history: Whether a hook of Lightning reads a list that the validation fills.
     """
 
     best_epoch: int = EPOCHS
     interrupt_at: int | None = None
     asks: bool = True
     has_epoch_hook: bool = False
+    reads_own_history: bool = False
     patience: int = PATIENCE
     plateau_factor: float = 1.0
     rate: float = 0.02
     pass_s: float = 0.0
     evaluated: list[int] = field(default_factory=list)
+    computed: list[int] = field(default_factory=list)
     steps: int = 0
     best_file: str = "best.pt"
 
@@ -146,6 +149,7 @@ class Script:
                 script.before_step(self.global_step)
 
             def training_step(self, batch: Any) -> Any:
+                script.computed.append(self.global_step)
                 return script.model(batch["inputs"], self.global_step)
 
             def validation_step(self, batch: Any) -> None:
@@ -156,6 +160,8 @@ class Script:
 
         if self.has_epoch_hook:
             Module.on_train_epoch_end = lambda module: script.save_snapshot(module.trainer.callback_metrics["val_loss"])
+        if self.reads_own_history:
+            Module.on_train_epoch_end = lambda _: script.save_snapshot(script.evaluated[-1])
         module = Module()
         module.model = self.model
         checkpoint = pl.callbacks.ModelCheckpoint(monitor="val_loss")
@@ -168,4 +174,5 @@ class Script:
 if __name__ == "__main__":
     main = Script(*map(int, sys.argv[2:]), pass_s=0.1)  # type: ignore[arg-type]
     getattr(main, sys.argv[1])()
-    torch.save({"steps": main.steps, "model": main.model.state_dict()}, "result.pt")
+    result = {"steps": main.steps, "model": main.model.state_dict()}
+    torch.save(result | {"evaluated": main.evaluated, "best_file": main.best_file}, "result.pt")

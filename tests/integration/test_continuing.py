@@ -80,6 +80,70 @@ def test_hooks_of_a_continued_trainer_find_their_metrics_and_destroy_no_file(kin
     assert Path("snapshot-10.pt").read_bytes() == snapshot
 
 
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize(
+    ("saving", "interval"),
+    [
+        ({}, 1.0),
+        ({"save_on_train_epoch_end": False}, 1.0),
+        ({"every_n_train_steps": 6}, 1.0),
+        ({"every_n_train_steps": 8}, 1.0),
+        ({}, 3),
+    ],
+    ids=str,
+)
+def test_lightning_that_resumes_a_checkpoint_shuffles_its_next_epochs_like_workers_without_one(
+    saving: Any, interval: float, address: str
+) -> None:
+    """Lightning 2.6 keeps no random state in a checkpoint, so a resumed script repeats the shuffles from its start."""
+    pl = pytest.importorskip("pytorch_lightning")
+    batches: dict[int, list[float]] = {}
+
+    class Module(pl.LightningModule):  # type: ignore[name-defined,misc]
+        def training_step(self, batch: Any) -> Any:
+            if self.current_epoch > 1:
+                batches[self.global_step] = batch.tolist()
+            if self.global_step == self.failing_step:
+                raise MemoryError
+            return self.linear(batch).sum()
+
+        def validation_step(self, batch: Any) -> None:
+            torch.rand(())
+
+        def configure_optimizers(self) -> Any:
+            return SGD(self.parameters())
+
+    def fit_module(failing_step: int | None = None, checkpoint: str | None = None) -> None:
+        torch.manual_seed(0)
+        module = Module()
+        module.linear = nn.Linear(4, 1)
+        module.failing_step = failing_step
+        samples: Any = torch.arange(16.0)
+        saver = pl.callbacks.ModelCheckpoint("out", save_last=True, **saving)
+        trainer = pl.Trainer(max_epochs=5, val_check_interval=interval, callbacks=[saver])
+        trainer.fit(module, DataLoader(samples, 4, shuffle=True), DataLoader(samples, 16), ckpt_path=checkpoint)
+
+    with pytest.raises(MemoryError), loscar.attach(address, name="w"):
+        fit_module(failing_step=9)
+    with loscar.attach(address, name="w"):
+        fit_module(checkpoint="out/last.ckpt")
+    resumed = dict(batches)
+    Module.validation_step = lambda *_: None  # type: ignore[method-assign,assignment]
+    fit_module()
+    assert resumed == batches
+
+
+@pytest.mark.slow
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize(("has_epoch_hook", "expected"), [(False, [0]), (True, [0, 5, 10])])
+def test_lightning_computes_a_batch_in_each_skipped_epoch_only_for_a_hook(
+    has_epoch_hook: bool, expected: list[int], address: str
+) -> None:
+    run(address, "lightning", interrupt_at=12)
+    assert run(address, "lightning", has_epoch_hook=has_epoch_hook).computed == [*expected, *range(12, STEPS)]
+
+
 def test_loop_that_stops_early_soon_after_skipping_is_warned(address: str, caplog: pytest.LogCaptureFixture) -> None:
     run(address, best_epoch=3, interrupt_at=17)
     run(address, best_epoch=3, asks=False)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import os
 import socket
@@ -22,6 +23,7 @@ from torch.optim import Optimizer
 
 from loscar._sync.connection import ConnectionOptions
 from loscar._sync.ddp_ranks import RankBroadcast, resolve_process_group
+from loscar._sync.event_loop import get_shared_loop
 from loscar._sync.log_handler import install_default_handler
 from loscar._sync.model_sync import SyncScheduleOverrides, make_sync_schedule
 from loscar._sync.server_group import ServerGroup, make_server_group
@@ -35,13 +37,15 @@ from loscar.network_options import NetworkOptions
 from loscar.round_record import RoundRecord
 from loscar.session import Session
 from loscar_core.compression.packed import load_kernels
-from loscar_core.errors import ConfigError
+from loscar_core.errors import ConfigError, LoscarError
 from loscar_core.protocol.config import run_id_from_name
 from loscar_core.protocol.inclusion_table import MAX_SLOTS
 from loscar_core.protocol.messages import make_incarnation_id
 from loscar_core.protocol.model_size_policy import MemoryPolicy
+from loscar_core.server.status import RunStatus
 from loscar_core.units import parse_bandwidth_limit
 from loscar_proto.rpc.address import parse_servers
+from loscar_proto.rpc.admin_client import AdminClient
 from loscar_proto.rpc.auth import ClientSecurity, check_client_security
 from loscar_proto.rpc.flow_control import BandwidthLimit
 from loscar_proto.system.memory import tune_malloc_for_training
@@ -62,6 +66,7 @@ JoinInterceptor = Callable[[Callable[..., Session], dict[str, Any]], Session]
 """Receives the function that joins and the caller's arguments by name, and returns the session."""
 
 _interceptor: JoinInterceptor | None = None
+_override_arguments: Callable[[dict[str, Any]], dict[str, Any]] = dict
 
 
 class _InternalOptions(NamedTuple):
@@ -89,10 +94,11 @@ def internal_join_options(**options: Any) -> Iterator[None]:
         _internal_options.reset(token)
 
 
-def intercept_joins(interceptor: JoinInterceptor) -> None:
-    """Pass all later calls of `join` in this process to `interceptor`."""
-    global _interceptor
+def intercept_joins(interceptor: JoinInterceptor, override: Callable[[dict[str, Any]], dict[str, Any]]) -> None:
+    """Pass all later calls of `join` in this process to `interceptor`, which applies `override` to their arguments."""
+    global _interceptor, _override_arguments
     _interceptor = interceptor
+    _override_arguments = override
 
 
 def _interceptable(function: Callable[P, Session]) -> Callable[P, Session]:
@@ -164,6 +170,27 @@ def _make_connection_options(
         )
         for address in addresses
     ]
+
+
+def preview_join(arguments: dict[str, Any]) -> tuple[str, RunStatus | None]:
+    """Return the worker's name and the run's status for a later call of `join` with these arguments.
+
+    The server is asked only once. The status is None after any error, which `join` will retry or report.
+    """
+    arguments = _override_arguments(arguments)
+    name = arguments["name"] or _default_name()
+
+    async def fetch_status() -> RunStatus:
+        addresses = parse_servers(arguments["servers"])
+        network = arguments["network"] or NetworkOptions()
+        options, *_ = _make_connection_options(addresses, network, trains_all_batches=False)
+        async with AdminClient(addresses[0], options.security) as client:
+            return await client.status()
+
+    try:
+        return name, asyncio.run_coroutine_threadsafe(fetch_status(), get_shared_loop()).result()
+    except LoscarError:
+        return name, None
 
 
 @_interceptable

@@ -1,7 +1,7 @@
 """Gives workers that are started with the same output path a path each, so that none overwrites another's files.
 
 The first worker keeps the path that it was given, and the others take variants of it. Workers that restart claim the
-same paths again, and so find their checkpoints.
+same paths again, and so find their checkpoints. This is for runs that do not split the work, in which all workers save.
 """
 
 from __future__ import annotations

@@ -19,8 +19,7 @@ _held_locks: dict[Path, int] = {}
 
 def try_claim(directory: Path, key: str) -> bool:
     """Claim the name `key` in `directory` until this process exits. Return False if another process has claimed it."""
-    digest = hashlib.sha256(os.fsencode(key)).hexdigest()[:8]
-    lock = directory.resolve() / f".loscar-{digest}.lock"
+    lock = _lock_path(directory, key)
     while not _is_held(lock):  # The previous owner may have removed the file just before it was locked.
         try:
             directory.mkdir(parents=True, exist_ok=True)
@@ -36,6 +35,19 @@ def try_claim(directory: Path, key: str) -> bool:
             os.close(_held_locks[lock])
         _held_locks[lock] = descriptor
     return True
+
+
+def find_claim_time(directory: Path, key: str) -> float | None:
+    """Return the `time.time()` at which a running or killed process has claimed `key` in `directory`, or None."""
+    try:
+        return _lock_path(directory, key).stat().st_mtime
+    except OSError:
+        return None
+
+
+def _lock_path(directory: Path, key: str) -> Path:
+    digest = hashlib.sha256(os.fsencode(key)).hexdigest()[:8]
+    return directory.resolve() / f".loscar-{digest}.lock"
 
 
 def _is_held(lock: Path) -> bool:

@@ -98,7 +98,7 @@ class AttachContext:
         self.session: Session | None = None
         self.options = dict(options)
         self.global_model_scope = ExitStack()  # Open while a trainer's module holds the global model.
-        self._servers = servers
+        self.servers = servers
         self._gate: LoopGate | None = None
         self._has_ended = False
         self.exit_on_finish = exit_on_finish
@@ -138,7 +138,7 @@ class AttachContext:
 
     def __reduce__(self) -> tuple[Callable[[], AttachContext], tuple[()]]:
         """Pickle only the arguments. Lightning's `ddp_spawn` sends the callbacks to its processes in this way."""
-        return partial(AttachContext, self._servers, exit_on_finish=self.exit_on_finish, options=self.options), ()
+        return partial(AttachContext, self.servers, exit_on_finish=self.exit_on_finish, options=self.options), ()
 
     def __enter__(self) -> Self:
         check_private_api()
@@ -400,7 +400,7 @@ class AttachContext:
         options = {**self.options, "metadata": {**metadata, **(self.options.get("metadata") or {})}}
         self.is_joining = True
         try:
-            self.session = join(self._servers, model, optimizer=optimizer, **options)
+            self.session = join(self.servers, model, optimizer=optimizer, **options)
         finally:
             self.is_joining = False
         record_role(is_main=self.session.status.is_main_worker)
@@ -448,7 +448,9 @@ def _patch_trainer(patches: Patches, module: ModuleType) -> None:
     method, integration = TRAINERS[module.__name__]
 
     def train(original: Callable[..., Any], trainer: Any, *args: Any, **kwargs: Any) -> Any:
-        import_module(integration).install(trainer, module)
+        callback = import_module(integration).install(trainer, module)
+        if callback.is_automatic:  # Otherwise `watch_trainings` makes this call.
+            return callback.run_training(original, trainer, *args, **kwargs)
         return original(trainer, *args, **kwargs)
 
     if not patches.is_closed:

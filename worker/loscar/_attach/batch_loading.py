@@ -268,7 +268,7 @@ class BatchLoading:
             return indices
         batch_key = torch.initial_seed(), loop.steps_taken if loop else 0, number, digest_indices(indices)
         seed = 1 + hash(batch_key) % (2**32 - 1)  # NumPy takes 32 bits, and 0 stands for no seed.
-        # The first batch shows whether the epoch has other shapes, and Lightning's loop always computes it.
+        # The first batch shows whether the epoch has other shapes, and Lightning's loop may have to compute it.
         can_defer = number > 0 and source.is_checked and not source.loads_all and len(indices) == source.size
         is_deferred = can_defer and loop is not None and loop.will_skip(epoch.first_pass + number - loop.total_passes)
         epoch.requests.append(_Request(indices, seed, is_deferred))

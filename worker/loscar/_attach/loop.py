@@ -27,7 +27,7 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from loscar._attach.batch_fingerprint import SampleSelection, has_tensors
 from loscar._attach.file_guard import MODEL_WRITERS, FileGuard
-from loscar._attach.local_state import state_root
+from loscar._attach.local_state import LocalState, state_root
 from loscar._attach.loop_end import Line, TrainingLoops
 from loscar._attach.model_discovery import has_stepped, live_instances
 from loscar._attach.output_replay import CallSite
@@ -151,6 +151,11 @@ class Loop:
     def splitter(self) -> WorkSplitter | None:
         """The object that assigns passes, or None if there is nothing left to train."""
         return None if self._session.finished or self.has_ended else self._splitter
+
+    @property
+    def local_state(self) -> LocalState | None:
+        """The files with which a restarted script continues, even after the run's end. None unless work is split."""
+        return None if self._splitter is None else self._splitter.local_state
 
     @property
     def is_behind(self) -> bool:

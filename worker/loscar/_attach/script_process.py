@@ -30,7 +30,7 @@ import torch
 
 from loscar._attach.attach import AttachContext, RunFinishedExit, attached_blocks
 from loscar._attach.final_model import FinalModelWriter
-from loscar._attach.main_worker import record_role
+from loscar._attach.main_worker import is_main_worker, record_role
 from loscar._attach.script_report import (
     ATTACH_ENV_VAR,
     FIRST_EXITED_FILE,
@@ -41,9 +41,11 @@ from loscar._attach.script_report import (
     SERVER_READY_FILE,
     FailureRecord,
 )
+from loscar._attach.trackers import mute_future_trackers
 from loscar._join import intercept_joins, internal_join_options
 from loscar._sync.critical_section import is_in_critical_section
 from loscar._sync.log_handler import JsonFormatter, TqdmLogHandler
+from loscar._torch.patches import Patches
 from loscar.network_options import NetworkOptions
 from loscar.round_record import RoundRecord
 from loscar.session import Session
@@ -84,10 +86,12 @@ class ScriptProcess:
         self._json_formatter = self._configure_log()
         self._wait_for_server()
         record_role(is_main=not (self._report_dir / NOT_MAIN_FILE).exists())
+        if not is_main_worker():
+            mute_future_trackers(Patches())
 
         self._outer_block = AttachContext(None, exit_on_finish=False, options={"name": self._name}, spans_process=True)
         self._block = self._outer_block.__enter__()  # The block that has the session.
-        intercept_joins(self._join)
+        intercept_joins(self._join, self._override)
         self._exit_watcher = ExitWatcher()
         self._previous_excepthook = sys.excepthook
         sys.excepthook = self._on_uncaught
@@ -134,6 +138,10 @@ class ScriptProcess:
         self._block.exit_on_finish |= self._settings["exit_on_finish"]
         if self._script_owns_session:
             self._outer_block.close()  # It must not join again at the first optimizer step.
+        if arguments.get("name") not in (None, self._name):
+            log.warning("this worker is named %s, not %s; use --name to change that", self._name, arguments["name"])
+        if arguments["servers"] not in (None, os.environ.get("LOSCAR_JOIN")):
+            log.warning("the script's address is ignored, because the `loscar` command that started it selects the run")
         with internal_join_options(trains_all_batches=self._script_owns_session):
             session = join(**self._override(arguments))
         if self._script_owns_session:
@@ -150,10 +158,6 @@ class ScriptProcess:
         given["metadata"] = {**(arguments.get("metadata") or {}), **given.get("metadata", {})}
         given["extra_buffers"] = sorted({*arguments.get("extra_buffers", ()), *given.get("extra_buffers", ())})
         given["network"] = replace(arguments.get("network") or NetworkOptions(), **self._settings["network"])
-        if arguments.get("name") not in (None, self._name):
-            log.warning("this worker is named %s, not %s; use --name to change that", self._name, arguments["name"])
-        if arguments["servers"] not in (None, os.environ.get("LOSCAR_JOIN")):
-            log.warning("the script's address is ignored, because the `loscar` command that started it selects the run")
         if self._settings["metrics"]:
             given["on_round"] = partial(self._on_round, arguments.get("on_round"))
         return {**arguments, **given, "servers": None}

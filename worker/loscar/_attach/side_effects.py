@@ -10,11 +10,12 @@ import functools
 import inspect
 import math
 import operator
+import random
 import textwrap
 import weakref
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from itertools import islice
 from types import FunctionType, ModuleType
 from typing import Any, NamedTuple
@@ -71,6 +72,17 @@ class OwnRandomNumbers:
     def __exit__(self, *_: object) -> None:
         self._depth -= 1
         self._swap_if_outermost()
+
+
+@contextmanager
+def preserve_python_generators() -> Iterator[None]:
+    """Restore the global generators of Python and NumPy after the block."""
+    python_state, numpy_state = random.getstate(), np.random.get_state()
+    try:
+        yield
+    finally:
+        random.setstate(python_state)
+        np.random.set_state(numpy_state)
 
 
 class _Attribute(NamedTuple):

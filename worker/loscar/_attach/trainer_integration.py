@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
+import logging
+import os
 import re
 import threading
-from collections.abc import Mapping
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager, nullcontext, suppress
+from enum import Enum, auto
+from functools import cache
+from operator import attrgetter
+from pathlib import Path
 from typing import Any
 
 from torch import nn
@@ -13,19 +19,39 @@ from torch.optim import Optimizer
 
 from loscar._attach.attach import AttachContext, attached_blocks
 from loscar._attach.loop_gate import LoopFactory
-from loscar._attach.script_report import no_optimizer_step_error
+from loscar._attach.main_files import MainWorkerFiles
+from loscar._attach.main_worker import is_main_worker
+from loscar._attach.script_report import ATTACH_ENV_VAR, no_optimizer_step_error
+from loscar._attach.side_effects import preserve_python_generators
+from loscar._attach.trackers import scratch_directory
 from loscar._attach.work_splitting import WorkSplitter
+from loscar._join import preview_join
 from loscar._torch.patches import Patches
 from loscar._torch.shadow_weights import unwrap_optimizer
 from loscar._torch.validation import log_validation_loss
 from loscar.session import Session
 from loscar_core.errors import ConfigError
+from loscar_proto.system.claims import try_claim
+
+log = logging.getLogger("loscar.worker")
 
 LOSS_NAME = re.compile(r"(e?val|valid|validation|dev)[\W_](.*[\W_])?loss|loss[\W_](e?val|valid)", re.IGNORECASE)
 """Matches the beginning of names such as eval_loss, val/loss, val_loss_epoch and loss/validation."""
 
 _block_owners: dict[TrainerIntegration, threading.Thread] = {}
 """The callback that has opened an `attach` block itself and not closed it yet, if any, with its training thread."""
+
+_lasting_patches = Patches()
+"""The patches for the code that follows a training on a worker that only trains. They end when another one joins."""
+
+
+class Role(Enum):
+    """The part that a trainer plays in its run."""
+
+    EQUAL = auto()  # The run does not split the work, or has not answered yet. Each worker evaluates and saves.
+    UNDECIDED = auto()  # The first worker to join will be the main worker.
+    MAIN = auto()
+    TRAINS_ONLY = auto()
 
 
 class TrainerIntegration:
@@ -42,6 +68,9 @@ class TrainerIntegration:
         self._options = options
         self._run = self._make_block()  # Without a session, it makes the hooks do nothing until a training joins.
         self._patches = Patches()
+        self._role = Role.EQUAL
+        self._awaits_role = False  # Whether `_role` is only a prediction, although the training has begun.
+        self._main_files: MainWorkerFiles | None = None
         self._has_new_results = False  # Whether the trainer has evaluated or saved since `_save_results`.
         self._evaluated_until = 0  # The step up to which an earlier process has evaluated and saved.
 
@@ -64,6 +93,68 @@ class TrainerIntegration:
 
     def _make_block(self) -> AttachContext:
         return AttachContext(self._servers, exit_on_finish=False, options=self._options)
+
+    def run_training(self, train: Callable[..., Any], trainer: Any, *args: Any, **kwargs: Any) -> Any:
+        """Call the trainer's `train` or `fit`, after preparing a worker that only trains."""
+        raise NotImplementedError
+
+    def _predict_role(self, world_size: int) -> None:
+        """Ask the server for this worker's role, because a trainer opens its trackers and files before it can join."""
+        self._role = Role.EQUAL
+        block = attached_blocks[-1] if attached_blocks else self._make_block()
+        if world_size > 1 or (block.session is not None and not _block_owners):  # Neither training can be split.
+            return
+        if ATTACH_ENV_VAR in os.environ and not is_main_worker():  # The supervisor has asked already.
+            self._role = Role.TRAINS_ONLY
+            return
+        options = {key: block.options.get(key) or self._options.get(key) for key in ("name", "network")}
+        name, status = preview_join({"servers": block.servers, **options})
+        if status is None or not status.config["split_work"]:
+            return
+        if not status.main_worker:
+            self._role = Role.UNDECIDED
+        else:
+            self._role = Role.MAIN if status.main_worker == name else Role.TRAINS_ONLY
+
+    def _take_role(self, output_dirs: Iterable[str | None]) -> Patches:
+        """Adopt the role that the join has settled, and return the patches that last until another training joins."""
+        assert self.session is not None
+        status = self.session.status
+        _lasting_patches.close()
+        patches = _lasting_patches.enter_context(Patches())
+        directories = [Path.cwd(), *(Path(name) for name in output_dirs if name and "://" not in str(name))]
+        claim = f"main worker of {status.run_id}"
+        self._main_files = None
+        self._awaits_role = False
+        if not status.splits_work:
+            self._role = Role.EQUAL
+        elif status.is_main_worker:
+            self._role = Role.MAIN
+            for directory in directories:
+                try_claim(directory, claim)
+        else:
+            self._role = Role.TRAINS_ONLY
+            self._main_files = MainWorkerFiles(patches, directories, claim)
+            self._main_files.find_claims()
+            log.info(
+                "this worker only trains, and the main worker evaluates, saves checkpoints and reports to trackers. "
+                "Code that needs these results belongs under `if loscar.is_main_worker():`"
+            )
+        return patches
+
+    @contextmanager
+    def _own_random_numbers(self) -> Iterator[None]:
+        """Enclose code that only the main worker runs, so that all workers still shuffle their data in the same way."""
+        if self._role is Role.EQUAL:
+            yield
+            return
+        with preserve_python_generators(), self._run.loop.random_numbers if self._run.loop else nullcontext():
+            yield
+
+    def _pause(self) -> None:
+        """Let the other workers take this worker's micro-batches, because it is about to evaluate."""
+        if self._splitter is not None:
+            self._splitter.pause()
 
     def _select_run(self) -> bool:
         """Choose the block for a training that begins, and return False if that training does not join."""
@@ -93,17 +184,18 @@ class TrainerIntegration:
             raise
         self._patches.close()
         self._patches = Patches()
+        self._awaits_role = True
 
-    def _load_results(self, step: int) -> Any:
-        """Return what an earlier process has saved if the trainer has to skip forward from `step`, or else None."""
-        splitter = self._splitter
-        saved = splitter.local_state.load("trainer") if splitter is not None and splitter.is_behind(step) else None
+    def _load_results(self) -> Any:
+        """Return what an earlier process has saved if the trainer has to skip forward, or else None."""
+        loop = self._run.loop
+        saved = loop.local_state.load("trainer") if loop and loop.local_state and loop.is_behind else None
         self._evaluated_until, results = saved or (0, None)
         return results
 
     def _save_results(self, step: int, results: object) -> None:
         """Keep the trainer's record of its evaluations, which a restarted trainer does not repeat."""
-        if self._splitter is not None and not self._is_quiet(step):
+        if self._role is Role.MAIN and self._splitter is not None and not self._is_quiet(step):
             self._splitter.local_state.save("trainer", (step, results))
 
     def _is_quiet(self, step: int) -> bool:
@@ -115,8 +207,9 @@ class TrainerIntegration:
         """Return whether the run has finished before the trainer."""
         return self._training_session is not None and self._training_session.finished and not self._is_quiet(step)
 
-    def _agree_on_stop(self, *, wants_to_stop: bool) -> bool:
-        return wants_to_stop and (self._splitter is None or self._splitter.is_main)
+    def _look_for_main_files(self) -> None:
+        if self._main_files is not None:
+            self._main_files.find_claims()
 
     def _load_global_model(self) -> bool:
         """Load the global model until its scope is closed, and return False if the local model stays instead."""
@@ -174,6 +267,38 @@ def _close_abandoned_block() -> None:
                 "start each worker in a process of its own"
             )
         owner._close()
+
+
+@cache
+def watch_trainings(trainer_class: type, method: str, callbacks_attribute: str) -> None:
+    """Pass each training to the `run_training` of a callback that the script has added, because no hook is as early."""
+
+    def train(original: Callable[..., Any], trainer: Any, *args: Any, **kwargs: Any) -> Any:
+        for callback in attrgetter(callbacks_attribute)(trainer):
+            if isinstance(callback, TrainerIntegration) and not callback.is_automatic:
+                return callback.run_training(original, trainer, *args, **kwargs)
+        return original(trainer, *args, **kwargs)
+
+    Patches().replace(trainer_class, method, train)
+
+
+def save_temporarily(save: Callable[[str], object], name: str) -> str | None:
+    """Save the final model for a script that loads its best checkpoint. Return the path, or None after a failure."""
+    try:
+        path = str(Path(scratch_directory().name) / name)
+        save(path)
+    except Exception as error:  # Each writer has its own error for a full disk, and most scripts never read the file.
+        log.warning("this worker has no best checkpoint, because it cannot write a temporary file: %s", error)
+        return None
+    log.info("only the main worker has the best checkpoint, so the final model takes its place in this script")
+    return path
+
+
+def warn_about_open_trackers() -> None:
+    log.warning(
+        "this worker learned only when it joined that it is not the main worker, so its trackers may have an empty "
+        "run. To avoid that, start the server first, and give it --main-worker"
+    )
 
 
 def is_early_stopping(callback: object) -> bool:

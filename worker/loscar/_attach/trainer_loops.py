@@ -41,6 +41,13 @@ def is_tuning() -> bool:
     return any(name.partition(".")[0] in LIGHTNING_PACKAGES and ".tuner." in name for name in names)
 
 
+def find_script_classes(trainer: Any, hook: str) -> set[type]:
+    """Return the classes of Lightning's module and callbacks in which the script has defined `hook`."""
+    classes = set(map(type, (trainer.lightning_module, *trainer.callbacks)))
+    packages = LIGHTNING_PACKAGES | {"loscar"}
+    return {cls for cls in classes if getattr(cls, hook).__module__.partition(".")[0] not in packages}
+
+
 class _TrainerLoop(Loop):
     """The part that both trainers share. A subclass calls `_start`, and `_begin_pass` and `_compute` in each pass."""
 
@@ -135,6 +142,8 @@ class TransformersLoop(_TrainerLoop):
             )
         self.logs = TransformersLogs(trainer)
         self._count_step_labels: Callable[[], Any] | None = None  # If counting has been postponed.
+        if type(trainer.lr_scheduler).__name__ == "GreedyLR":
+            self.refuse("GreedyLR follows the evaluations, which only the main worker runs", "use a fixed schedule")
         patches.replace(trainer, "training_step", self._training_step)
         if hasattr(trainer, "_get_num_items_in_batch"):
             patches.replace(trainer, "_get_num_items_in_batch", self._count_labels)
@@ -213,11 +222,21 @@ class LightningLoop(_TrainerLoop):
     def _per_step(self) -> int:
         return int(self._trainer.accumulate_grad_batches)
 
+    def _needs_results(self) -> bool:
+        """Return whether a hook or a monitor may expect results of `training_step` that this epoch still lacks."""
+        trainer = self._trainer
+        if self._computed_epoch == trainer.current_epoch:
+            return False
+        if self._computed_epoch < 0 or find_script_classes(trainer, "on_train_epoch_end"):
+            return True
+        results = trainer.fit_loop.epoch_loop._results.values()
+        names = tuple(result.meta.name for result in results)  # Lightning may append `_step` or `_epoch`.
+        return any(str(getattr(callback, "monitor", "")).startswith(names) for callback in trainer.callbacks)
+
     def _training_step(self, training_step: Callable[..., Any], batch: Any, *args: Any, **kwargs: Any) -> Any:
         module = self._trainer.lightning_module
         self._begin_pass(batch, count_samples(batch))
-        # Hooks at the end of an epoch expect that `training_step` has collected or logged something.
-        if not self._weight and self._computed_epoch == self._trainer.current_epoch:
+        if not self._weight and not self._needs_results():
             self.is_skipping = True
             previous = self._own_loss.clone().requires_grad_()  # Callbacks expect the usual outputs.
             return previous if self._other_outputs is None else {**self._other_outputs, "loss": previous}

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import logging
+import math
 import sys
 import traceback
 from collections.abc import Callable
@@ -11,16 +13,36 @@ from pathlib import Path
 from types import ModuleType, TracebackType
 from typing import Any
 
-from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
+from transformers import (
+    DefaultFlowCallback,
+    PreTrainedModel,
+    Trainer,
+    TrainerCallback,
+    TrainerControl,
+    TrainerState,
+    TrainingArguments,
+)
+from transformers.trainer import TRAINER_STATE_NAME
 from transformers.trainer_utils import get_last_checkpoint
 from typing_extensions import Self
 
-from loscar._attach.trainer_integration import TrainerIntegration, is_early_stopping
+from loscar._attach.trackers import do_nothing, mute_transformers_trainer
+from loscar._attach.trainer_integration import (
+    Role,
+    TrainerIntegration,
+    is_early_stopping,
+    save_temporarily,
+    warn_about_open_trackers,
+    watch_trainings,
+)
 from loscar._attach.trainer_loops import TransformersLoop
 from loscar._attach.transformers_logs import TransformersLogs
 from loscar._shared_paths import WORKER_DIR_PREFIX, claim_output_dir
 from loscar._torch.model_metadata import dataset_metadata, tokenizer_metadata
+from loscar._torch.patches import Patches
 from loscar_core.errors import ConfigError
+
+log = logging.getLogger("loscar.worker")
 
 RESULT_FIELDS = "best_metric", "best_global_step", "best_model_checkpoint", "log_history"
 
@@ -36,12 +58,15 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
 
     The trainer evaluates and saves the global model rather than this worker's local model. With
     `load_best_model_at_end`, `train()` therefore returns with the best global model that this worker saved.
-    If another worker uses the same `output_dir`, the callback changes it to a subdirectory such as `_worker-2`.
 
     If the server was started with `--split-work`, the workers share the trainer's own steps, data order and schedule,
-    and each computes only some of the micro-batches. Otherwise give each worker its own data or `data_seed`, and use
-    `loscar.lr_scheduler` for a schedule that spans the run; equal batches and a schedule that is cut off cause
-    warnings. A trainer with several processes is one worker.
+    and each computes only some of the micro-batches. Only the main worker evaluates, saves checkpoints, stops early and
+    reports to trackers and the Hub. On the others, `is_world_process_zero` is False, and the final model takes the
+    place of the best one.
+
+    Otherwise give each worker its own data or `data_seed`, and use `loscar.lr_scheduler` for a schedule that spans the
+    run; equal batches and a schedule that is cut off cause warnings. If another worker uses the same `output_dir`, the
+    callback then changes it to a subdirectory such as `_worker-2`. A trainer with several processes is one worker.
 
     Use the callback as a context manager around `train()`, because the trainer does not report exceptions to callbacks.
     An exception that leaves the block closes the session and is reported to the server. Without the block, the session
@@ -77,6 +102,9 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
         super().__init__(servers, **options)
         self._stoppers: list[Any] = []
         self._own_dirs: dict[str | None, str] = {}  # This worker's directory for each one that it may resume from.
+        self._given_dirs: dict[str | None, str | None] = {}  # The script's own choice for each of those.
+        if not self.is_automatic:
+            watch_trainings(Trainer, "train", "callback_handler.callbacks")
 
     def __enter__(self) -> Self:
         return self
@@ -87,6 +115,11 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
         self._exit(error)
 
     def on_init_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
+        self._predict_role(args.world_size)
+        if self._role is Role.TRAINS_ONLY:
+            mute_transformers_trainer(_find_trainer())
+        if self._role is not Role.EQUAL:
+            return
         # `train` looks for a checkpoint before the next callback. A worker that has none starts from another worker's.
         own = claim_output_dir(args, self._run.options.get("name"))
         shared = Path(args.output_dir or ".")
@@ -94,6 +127,33 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
         source = next(filter(get_last_checkpoint, directories), Path(own))
         args.output_dir = own if source == Path(own) else str(source)
         self._own_dirs[args.output_dir] = own
+        self._given_dirs[args.output_dir] = str(shared)
+
+    def run_training(
+        self, train: Callable[..., Any], trainer: Any, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any
+    ) -> Any:
+        self._predict_role(trainer.args.world_size)
+        if self._role is Role.TRAINS_ONLY:
+            mute_transformers_trainer(trainer)
+            resume_from_checkpoint = _find_complete_checkpoint(resume_from_checkpoint, trainer.args.output_dir)
+        with Patches() as patches:
+            callbacks = [callback for callback in trainer.callback_handler.callbacks if callback is not self]
+            for tracker in filter(_is_tracker, callbacks):  # MLflow draws the name of its run from Python's generator.
+                patches.replace(tracker, "on_train_begin", self._call_with_own_random_numbers)
+            # The join must follow the script's own hooks, because they may change the model.
+            packages = {callback.on_train_begin.__module__.partition(".")[0] for callback in callbacks}
+            if self._role is Role.UNDECIDED and packages <= {"transformers"}:
+                patches.replace(trainer.callback_handler, "on_train_begin", self._join_before_trackers)
+            return train(trainer, resume_from_checkpoint, *args, **kwargs)
+
+    def _join_before_trackers(self, begin_training: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        handler = _find_trainer().callback_handler
+        callbacks = handler.callbacks
+        handler.callbacks = sorted(callbacks, key=lambda callback: callback is not self)
+        try:
+            return begin_training(*args, **kwargs)
+        finally:
+            handler.callbacks = callbacks
 
     def on_train_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
@@ -102,19 +162,72 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
             return
         if args.deepspeed:
             raise ConfigError("a trainer with DeepSpeed cannot join: it trains copies of the parameters")
-        args.output_dir = self._own_dirs.get(args.output_dir) or claim_output_dir(args, self._run.options.get("name"))
         loader = kwargs["train_dataloader"]
         metadata = dataset_metadata(loader) | tokenizer_metadata([kwargs.get("processing_class")])
-        callers = (frame.f_locals.get("self") for frame, _ in traceback.walk_stack(sys._getframe()))
-        trainer = next(caller for caller in callers if isinstance(caller, Trainer))  # Callbacks do not receive it.
+        trainer = _find_trainer()
         make_loop = partial(TransformersLoop, trainer)
         self._join(kwargs["model"], kwargs["optimizer"], metadata, make_loop)
+        self._take_role_if_joined(args, state)
+        if args.eval_on_start and self._skips_evaluation(state.global_step):  # No flag controls this evaluation.
+            first_evaluation = self._patches.enter_context(Patches())
+            first_evaluation.replace(trainer, "_evaluate", lambda *_, **__: first_evaluation.close())
+
+    def _take_role_if_joined(self, args: TrainingArguments, state: TrainerState) -> None:
+        """Prepare the trainer for its part in the run. With lazy parameters, it joins only in its first step."""
+        if not self._awaits_role or self.session is None:
+            return
+        trainer = _find_trainer()
+        given_dir = self._given_dirs.get(args.output_dir, args.output_dir)
+        lasting_patches = self._take_role([given_dir])
+        if self._role is Role.EQUAL:
+            name = self._run.options.get("name")
+            args.output_dir = self._own_dirs.get(args.output_dir) or claim_output_dir(args, name)
+            return
+        args.output_dir = given_dir
+        self._patches.replace(trainer, "evaluate", self._evaluate)
+        for event in ("on_log", "on_save"):
+            self._patches.replace(trainer.callback_handler, event, self._call_with_own_random_numbers)
         self._stoppers = list(filter(is_early_stopping, trainer.callback_handler.callbacks))
-        for stopper in self._stoppers:
-            self._patches.replace(stopper, "on_evaluate", self._on_stopper_evaluate)
-        if (results := self._load_results(state.global_step)) is not None:
+        for stopper in self._stoppers:  # The script's own callbacks may evaluate at any step.
+            self._patches.replace(stopper, "on_evaluate", partial(self._unless_skipped, state))
+        if self._role is Role.TRAINS_ONLY:
+            self._leave_results_to_main_worker(trainer, lasting_patches)
+        elif (results := self._load_results()) is not None:
             for owner, values in zip([state, *self._stoppers], json.loads(results), strict=False):
                 vars(owner).update(values)
+
+    def _leave_results_to_main_worker(self, trainer: Any, lasting_patches: Patches) -> None:
+        """Turn off the trainer's evaluations, checkpoints, trackers and uploads."""
+        handler = trainer.callback_handler
+        earlier_callbacks = handler.callbacks[: handler.callbacks.index(self)]
+        if trainer.state.is_world_process_zero and any(map(_is_tracker, earlier_callbacks)):
+            warn_about_open_trackers()
+        mute_transformers_trainer(trainer)
+        # A resumed trainer would load this checkpoint at its end, and delete the others.
+        trainer.state.best_model_checkpoint = None
+        # The script's callbacks read the flags that the default flow sets, and may set them again.
+        flows = (callback for callback in handler.callbacks if isinstance(callback, DefaultFlowCallback))
+        for owner in (*flows, handler):
+            self._patches.replace(owner, "on_step_end", _cancel_evaluation_and_save)
+            self._patches.replace(owner, "on_epoch_end", _cancel_evaluation_and_save)
+        self._patches.replace(trainer, "_save_checkpoint", do_nothing)  # `enable_jit_checkpoint` calls it directly.
+        for cls in (PreTrainedModel, type(trainer.model), type(trainer.processing_class)):
+            if hasattr(cls, "push_to_hub"):
+                lasting_patches.replace(cls, "push_to_hub", _skip_upload)
+
+    def _skips_evaluation(self, step: int) -> bool:
+        return self._role is Role.TRAINS_ONLY or self._is_quiet(step)
+
+    def _unless_skipped(self, state: TrainerState, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        return None if self._skips_evaluation(state.global_step) else function(*args, **kwargs)
+
+    def _evaluate(self, evaluate: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        self._pause()
+        return self._call_with_own_random_numbers(evaluate, *args, **kwargs)
+
+    def _call_with_own_random_numbers(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        with self._own_random_numbers():
+            return function(*args, **kwargs)
 
     def on_step_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
@@ -126,20 +239,13 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
             counters = (s.state()["attributes"] if hasattr(s, "state") else {} for s in self._stoppers)
             self._save_results(state.global_step, json.dumps([results, *counters], default=str))
 
-    def _on_stopper_evaluate(
-        self, on_evaluate: Callable[..., Any], args: Any, state: Any, control: TrainerControl, **kwargs: Any
-    ) -> None:
-        if self._is_quiet(state.global_step):  # With `eval_on_start`.
-            return
-        was_stopping = control.should_training_stop
-        on_evaluate(args, state, control, **kwargs)
-        control.should_training_stop = was_stopping or self._agree_on_stop(wants_to_stop=control.should_training_stop)
-
     def on_evaluate(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
         self._has_new_results = True
         self._report_validation(kwargs["metrics"])
 
     def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
+        self._take_role_if_joined(args, state)
+        self._look_for_main_files()
         if self._must_stop(state.global_step):  # Evaluate and save as the trainer does after its last step.
             control.should_training_stop = True
             control.should_evaluate |= args.eval_strategy == "steps"
@@ -164,7 +270,7 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
             self._run.finish_training()
         if self._is_quiet(state.global_step):
             control.should_evaluate = control.should_save = control.should_log = False
-        elif control.should_evaluate or control.should_save:
+        elif self._role is not Role.TRAINS_ONLY and (control.should_evaluate or control.should_save):
             self._load_global_model()
 
     def on_log(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
@@ -179,6 +285,11 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
         self._finish()
+        if self._role is Role.TRAINS_ONLY and args.metric_for_best_model is not None:
+            state.best_metric = math.nan
+            if args.save_strategy != "no":
+                save = partial(_find_trainer().save_model, _internal_call=True)
+                state.best_model_checkpoint = save_temporarily(save, f"checkpoint-{state.global_step}")
 
 
 class _LogFilter(TrainerCallback):
@@ -193,12 +304,45 @@ class _LogFilter(TrainerCallback):
                 entry.pop(key, None)
 
 
-def install(trainer: Trainer, _: ModuleType) -> None:
-    """Add the callback for `loscar.attach`, unless the trainer has one."""
-    if not any(isinstance(other, LoscarCallback) for other in trainer.callback_handler.callbacks):
-        callback = LoscarCallback(None)
-        callback.is_automatic = True
+class _AutomaticCallback(LoscarCallback):
+    is_automatic = True
+
+
+def _find_trainer() -> Trainer:
+    """Return the trainer that is calling its callbacks, which do not receive it."""
+    callers = (frame.f_locals.get("self") for frame, _ in traceback.walk_stack(sys._getframe().f_back))
+    return next(caller for caller in callers if isinstance(caller, Trainer))
+
+
+def _is_tracker(callback: object) -> bool:
+    return any(cls.__module__.startswith("transformers.integrations.") for cls in type(callback).__mro__)
+
+
+def _find_complete_checkpoint(requested: str | bool | None, output_dir: str) -> str | None:
+    """Resolve `resume_from_checkpoint` on a worker that saves none. Without a checkpoint, it skips forward instead."""
+    if requested is True:
+        requested = get_last_checkpoint(output_dir) if Path(output_dir).is_dir() else None
+    # The main worker writes the trainer's state last.
+    return str(requested) if requested and Path(str(requested), TRAINER_STATE_NAME).exists() else None
+
+
+def _cancel_evaluation_and_save(hook: Callable[..., Any], args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
+    control = hook(args, state, control, **kwargs) or control
+    control.should_evaluate = control.should_save = False
+    return control
+
+
+def _skip_upload(*_: Any, **__: Any) -> None:
+    log.warning("skipping push_to_hub, because only the main worker uploads the run's model")
+
+
+def install(trainer: Trainer, _: ModuleType) -> LoscarCallback:
+    """Return the trainer's callback, and add one for `loscar.attach` if it has none."""
+    callback = next((other for other in trainer.callback_handler.callbacks if isinstance(other, LoscarCallback)), None)
+    if callback is None:
+        callback = _AutomaticCallback(None)
         trainer.add_callback(callback)
+    return callback
 
 
 __all__ = ["LoscarCallback"]

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
-from lightning.pytorch import Callback
+from typing import Any
+
+from lightning.pytorch import Callback, Trainer
 
 from loscar._attach.lightning_hooks import LightningHooks
+from loscar._attach.trainer_integration import watch_trainings
 
 
 class LoscarCallback(LightningHooks, Callback):
@@ -15,11 +18,15 @@ class LoscarCallback(LightningHooks, Callback):
 
     If the trainer stops first, the worker stays in the run until it finishes, so `fit` returns with the final global
     model. The smallest module that has all parameters of the optimizers is averaged. A trainer with several processes
-    is one worker. If the server was started with `--split-work`, each worker computes only some of the micro-batches.
+    is one worker.
 
     The trainer validates and saves the global model rather than this worker's local model, except that
-    `save_weights_only=True` saves the local model. If another worker writes the same checkpoint files, this worker's
-    go to a subdirectory such as `_worker-2`.
+    `save_weights_only=True` saves the local model.
+
+    If the server was started with `--split-work`, each worker computes only some of the micro-batches, and only the
+    main worker validates, saves checkpoints, stops early and writes to its loggers. On the others, a missing metric is
+    NaN, and the final model takes the place of the best checkpoint. In other runs, a worker's checkpoints go to a
+    subdirectory such as `_worker-2` if another worker writes the same files.
 
     Args:
         servers: The server address, in any form that `loscar.join` accepts. None uses the environment variable
@@ -52,6 +59,10 @@ class LoscarCallback(LightningHooks, Callback):
         >>> callback.session.finished
         True
     """
+
+    def __init__(self, servers: str | None, **options: Any) -> None:
+        super().__init__(servers, **options)
+        watch_trainings(Trainer, "fit", "callbacks")
 
 
 __all__ = ["LoscarCallback"]

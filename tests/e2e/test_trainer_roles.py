@@ -1,0 +1,123 @@
+"""Tests that only the main worker's trainer evaluates, saves and reports, and that the other scripts still work."""
+
+from __future__ import annotations
+
+import json
+import re
+import sys
+from importlib.util import find_spec
+from pathlib import Path
+from typing import Any
+
+import pytest
+from paths import HARNESS
+from processes import Process, Processes
+from safetensors.torch import load_file
+from trainer_script import Net, Samples
+
+import loscar
+from loscar_core.errors import ConfigError
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.timeout(400),
+    pytest.mark.skipif(
+        not all(map(find_spec, ("transformers", "lightning", "wandb", "tensorboard"))),
+        reason="the trainers or the trackers are not installed",
+    ),
+]
+
+SCRIPT = str(HARNESS / "ordinary_trainers.py")
+WAIT_S = 120
+EVALUATIONS = {"trainer": 6, "lightning": 5}
+"""The number of evaluations of each script alone, including the one before its first step."""
+
+
+@pytest.fixture(autouse=True)
+def offline(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("WANDB_MODE", "offline")
+    monkeypatch.setenv("HF_HUB_OFFLINE", "1")
+
+
+def read_record(process: Process, path: Path) -> Any:
+    assert process.wait(WAIT_S) == 0, process.err
+    return json.loads(path.read_text())
+
+
+def check_roles(kind: str, main: Any, other: Any) -> None:
+    assert (main["evaluations_in_training"], other["evaluations_in_training"]) == (EVALUATIONS[kind], 0)
+    assert main["orders"] == other["orders"]
+    assert other["score"] == "nan" != main["score"]
+    assert main["saved"] == main["best"] != other["best"]
+
+
+@pytest.mark.ci
+@pytest.mark.parametrize("kind", EVALUATIONS)
+def test_joined_machine_only_trains_and_its_script_ends_with_the_final_model(
+    kind: str, processes: Processes, tmp_path: Path
+) -> None:
+    first, second = tmp_path / "first", tmp_path / "second"
+    first.mkdir()
+    second.mkdir()
+    command = "--", sys.executable, SCRIPT, kind
+    options = "--listen", "127.0.0.1:0", "--dashboard", "127.0.0.1:0", "--min-workers", "2"
+    launch = processes.loscar("launch", *options, *command, "main", cwd=first)
+    launch.wait_for_output("Dashboard:", WAIT_S)
+    join = processes.loscar("join", re.findall(r"loscar://[^\s']+", launch.err)[0], *command, "other", cwd=second)
+    other, main = read_record(join, second / "other.json"), read_record(launch, first / "main.json")
+
+    check_roles(kind, main, other)
+    final_model = load_file(first / ".loscar/run-1/model.safetensors")
+    assert [other["best"]] == [other["saved"]] == [v.item() for name, v in final_model.items() if "bias" in name]
+    assert list(first.rglob("*tfevents*"))
+    assert len(list(first.glob("wandb/offline-run-*"))) == 1
+    names = {path.name for path in second.glob("[!.]*")}
+    assert names <= {"other.json", "loscar-model.safetensors", "final", "out"}
+    # `Trainer.push_to_hub` begins with `save_model`.
+    assert {path.name for path in second.glob("out/*")} <= {"model.safetensors", "training_args.bin"}
+
+
+@pytest.mark.parametrize("kind", EVALUATIONS)
+def test_main_worker_keeps_its_paths_although_another_callback_starts_first_and_saves_last(
+    kind: str, processes: Processes, tmp_path: Path
+) -> None:
+    server = processes.server("--split-work", "--main-worker", "main", "--min-workers", "2")
+    (tmp_path / "shared").touch()
+    second = processes.python(SCRIPT, kind, "other", server.address, cwd=tmp_path)
+    second.wait_for_output("waiting until the main worker", WAIT_S)
+    first = processes.python(SCRIPT, kind, "main", server.address, cwd=tmp_path)
+    main, other = read_record(first, tmp_path / "main.json"), read_record(second, tmp_path / "other.json")
+
+    check_roles(kind, main, other)
+    assert other["saved"] == main["best"]
+    assert not [*tmp_path.rglob("_worker-*"), *tmp_path.rglob("version_1"), *tmp_path.rglob(".loscar-*")]
+    assert len(list(tmp_path.glob("wandb/offline-run-*"))) == 1
+    assert {int(path.name.split(".")[-2]) for path in tmp_path.rglob("*tfevents*")} == {first.pid}
+
+
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.usefixtures("no_earlier_optimizers")
+def test_trainer_opens_its_trackers_after_joining_if_the_server_has_no_main_worker_yet(
+    processes: Processes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    from transformers import Trainer, TrainingArguments
+    from transformers.integrations import TensorBoardCallback
+
+    monkeypatch.chdir(tmp_path)
+    sessions = []
+    with loscar.attach(processes.server("--split-work", "--min-workers", "1").address) as run:
+        monkeypatch.setattr(TensorBoardCallback, "_init_summary_writer", lambda *_: sessions.append(run.session))
+        arguments = TrainingArguments("out", max_steps=2, report_to="tensorboard", use_cpu=True)
+        Trainer(Net(), arguments, train_dataset=Samples()).train()
+    assert sessions[0] is not None
+
+
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.usefixtures("no_earlier_optimizers")
+def test_schedule_that_follows_the_evaluations_is_refused(processes: Processes, tmp_path: Path) -> None:
+    from transformers import Trainer, TrainingArguments
+
+    arguments = TrainingArguments(str(tmp_path), lr_scheduler_type="greedy", eval_strategy="epoch", use_cpu=True)
+    address = processes.server("--split-work", "--min-workers", "1").address
+    with pytest.raises(ConfigError, match="GreedyLR follows the evaluations"), loscar.attach(address):
+        Trainer(Net(), arguments, train_dataset=Samples(), eval_dataset=Samples()).train()
