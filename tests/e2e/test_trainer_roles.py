@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 from paths import HARNESS
-from processes import Process, Processes
+from processes import Process, Processes, status_of
 from safetensors.torch import load_file
 from trainer_script import Net, Samples
 
@@ -121,3 +121,17 @@ def test_schedule_that_follows_the_evaluations_is_refused(processes: Processes, 
     address = processes.server("--split-work", "--min-workers", "1").address
     with pytest.raises(ConfigError, match="GreedyLR follows the evaluations"), loscar.attach(address):
         Trainer(Net(), arguments, train_dataset=Samples(), eval_dataset=Samples()).train()
+
+
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.usefixtures("no_earlier_optimizers")
+def test_steps_of_a_checkpoint_that_begins_a_run_count_as_done(processes: Processes, tmp_path: Path) -> None:
+    """Otherwise the workers without that checkpoint would train these steps again."""
+    from transformers import Trainer, TrainingArguments
+
+    arguments = TrainingArguments(str(tmp_path), max_steps=6, save_steps=4, use_cpu=True)
+    Trainer(Net(), arguments, train_dataset=Samples()).train()
+    address = processes.server("--split-work", "--min-workers", "1").address
+    with loscar.attach(address):
+        Trainer(Net(), arguments, train_dataset=Samples()).train(str(tmp_path / "checkpoint-4"))
+    assert status_of(address).micro_batches == {"trained": 2, "repeated": 0, "never_trained": 0}

@@ -243,14 +243,17 @@ class WorkSplitter:
     # --- Passes ---------------------------------------------------------------------------------------------
 
     def try_advance_run(self) -> bool:
-        """Move a restarted run forward to this script, if that has resumed from a later checkpoint than the server."""
+        """Move a new or restarted run forward to this script, if that has a later checkpoint than the server."""
         run = self._sync.communicator.status
         is_restart = run.welcome is not None and (run.welcome.recovering or run.welcome.pending_workers > 0)
         run_position = max(run.global_steps, run.step_offset or 0) * TICKS_PER_STEP
         # In a later term, even the model of round 0 is from the server's checkpoint and not from this script.
         has_old_start = run.position.round == 0 and run.welcome is not None and run.welcome.term > 1
         has_own_model = self._applies_first_step and not has_old_start
-        if not is_restart or has_own_model or self._cursor.position < run_position:
+        continues_run = is_restart and not has_own_model and self._cursor.position >= run_position
+        # The other workers may lack the checkpoint, and must not train its steps again.
+        begins_run = self.is_main and self._session.status.joined_at_start and run_position == 0 < self._first_step
+        if not (continues_run or begins_run):
             return False
         self._cursor.position = run_position  # The first step marks the steps in between as done.
         self._applies_first_step = self._has_trained = True
