@@ -225,7 +225,9 @@ def trainer(model: Network, output: Path) -> None:
     )
     fit = Trainer(model, arguments, train_dataset=RecordedSamples(samples), callbacks=callbacks)
     fit.train()
-    assert (output.with_suffix("") / f"checkpoint-{STEPS}").exists()
+    import loscar  # Only now, so that the training above is that of an unchanged script.
+
+    assert (output.with_suffix("") / f"checkpoint-{STEPS}").exists() == loscar.is_main_worker()
     record["logged"] = [entry["loss"] for entry in fit.state.log_history if "loss" in entry]
     if "TRAIN_TWICE" in os.environ:
         fit.train()
