@@ -5,6 +5,7 @@ The script was written for one machine, so it may use its trackers anywhere. The
 
 from __future__ import annotations
 
+import logging
 import sys
 import tempfile
 from collections.abc import Callable, Iterator
@@ -17,6 +18,8 @@ import wrapt
 
 from loscar._attach.local_state import state_root
 from loscar._torch.patches import Patches
+
+log = logging.getLogger("loscar.worker")
 
 LOGGER_METHODS = "save", "finalize", "after_save_checkpoint", "watch", "_create_experiment"
 """The methods of Lightning's loggers that write or open something, beside those whose names begin with `log_`."""
@@ -43,8 +46,12 @@ def mute_future_trackers(patches: Patches) -> None:
         patches.replace(module.Trainer, "is_world_process_zero", _return_false)
 
     def on_lightning(module: ModuleType) -> None:
+        def initialize(_: object, logger: Any, /, *args: Any, **kwargs: Any) -> None:
+            super(module.Logger, logger).__init__(*args, **kwargs)  # The base class has no constructor of its own.
+            mute_logger(logger)
+
         disable_wandb(patches)
-        patches.replace(module.Logger, "__init__", lambda _, logger: mute_logger(logger))
+        patches.replace(module.Logger, "__init__", initialize)
 
     wrapt.register_post_import_hook(on_transformers, "transformers.trainer")
     for package in ("lightning.fabric", "lightning_fabric"):
@@ -56,9 +63,15 @@ def disable_wandb(patches: Patches) -> None:
 
     def on_import(wandb: ModuleType) -> None:
         if not patches.is_closed and hasattr(wandb, "init"):  # A directory of logs can be imported under this name.
-            patches.replace(wandb, "init", lambda init, *args, **kwargs: init(*args, **kwargs | {"mode": "disabled"}))
+            patches.replace(wandb, "init", _open_disabled_run)
 
     wrapt.register_post_import_hook(on_import, "wandb")
+
+
+def _open_disabled_run(init: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    if kwargs.get("mode") != "disabled":
+        log.info("W&B is disabled in this process, because only the main worker reports to trackers")
+    return init(*args, **kwargs | {"mode": "disabled"})
 
 
 def mute_transformers_trainer(trainer: Any) -> None:
@@ -95,6 +108,7 @@ class _NullExperiment:
 def mute_logger(logger: Any) -> None:
     """Make a logger of Lightning write nothing, and keep its type for the script's `isinstance` checks."""
     if logger.log_metrics is not do_nothing:
+        log.info("%s writes nothing here, because only the main worker reports to trackers", type(logger).__name__)
         logger.__class__ = _make_muted_class(logger.__class__)
 
 
