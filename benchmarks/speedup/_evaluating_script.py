@@ -95,6 +95,7 @@ def main(kind: str, seed: int, epochs: int) -> None:
     train = train_with_trainer if kind == "trainer" else train_with_lightning
     train(Classifier(), make_dataset(EPOCH_STEPS * BATCH_SIZE), make_dataset(VALIDATION_SAMPLES), epochs)
     record = {
+        "first_pass_s": pass_starts_s[0],
         "training_s": round(time.monotonic() - pass_starts_s[0], 2),
         "micro_batches": len(pass_starts_s),
         "losses": validation_losses,

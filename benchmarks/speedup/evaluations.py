@@ -65,6 +65,7 @@ class Machine:
         if status := self._process.wait(TIMEOUT_S):
             sys.exit(f"a command has ended with status {status}:\n{self.read_log()}")
         record: Record = json.loads((self.directory / "record.json").read_text(encoding="utf-8"))
+        record["startup_s"] = round(record.pop("first_pass_s") - self._started_s, 2)
         return record | {"seconds": round(time.monotonic() - self._started_s, 2)}
 
 
@@ -110,6 +111,7 @@ def main() -> int:
                 "Alone (s)": f"{alone['seconds']:.1f}",
                 "Two machines (s)": f"{first['seconds']:.1f}",
                 "Speedup": f"{speedups[-1]:.2f}×",
+                "Start-up (s)": f"{alone['startup_s']:.1f} and {first['startup_s']:.1f}",
                 "Without start-up and exit": f"{alone['training_s'] / first['training_s']:.2f}×",
                 "Micro-batches": f"{first['micro_batches']} + {other['micro_batches']}",
                 "Evaluations": f"{len(first['losses'])} + {len(other['losses'])}",
