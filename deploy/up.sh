@@ -107,6 +107,10 @@ poll() {
         echo "The containers have stopped before the end of the run. To continue it, repeat the command." >&2
         exit 143
     fi
+    if [ -n "$LOSCAR_COMMAND" ] && is_finished; then
+        echo "loscar: the run has finished, but another worker has failed. 'docker logs' shows why." >&2
+        return 0
+    fi
     local container= survivor= other
     for other in $(containers 'server|shard|worker.*'); do
         if docker exec "$other" test -e /tmp/failed 2>/dev/null; then
@@ -117,7 +121,7 @@ poll() {
     done
     container=${container:-$other}
     # Before the training has begun, the others would wait for the failed worker forever.
-    if [[ -n $LOSCAR_COMMAND && -n $survivor ]] && ! is_finished && has_training_begun &&
+    if [[ -n $LOSCAR_COMMAND && -n $survivor ]] && has_training_begun &&
         containers 'worker.*' | grep -x "$container" >/dev/null; then
         [ -n "$has_reported_failure" ] || echo "loscar: $container has failed, and the other workers train on." >&2
         has_reported_failure=1

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from itertools import pairwise
 
 from loscar_core.data.ranges import merge_ranges
 
@@ -17,12 +16,12 @@ MIN_SEARCHED_LENGTH = 6
 """A shorter secret is not searched for in messages, because it would also match ordinary words."""
 
 _SECRET_NAME = re.compile(
-    r"(token|secret|password|passwd|passphrase|credentials?|(api|access|secret|private|wandb)key)\d*\b"
-    r"|\b(key|api keys|pw|pwd|pass|pat|auth|authorization|bearer|cookie|sig|signature|webhook)\d*\b"
+    r"(token|(secret|password|passwd|passphrase|credential|key)s?|pwd|auth|authentication|authorization)\d*\b"
+    r"|\b((api|access|hf|hub) tokens|pw|pass|pat|bearer|cookie|sig|signature|webhook)\d*\b"
 )
 _HARMLESS_NAME = re.compile(
     r"\b(pad|bos|eos|unk|sep|cls|mask|start|end|stop|special|placeholder|image|per|max|min|num) token\b"
-    r"|\b(text|label|input|output|target|image|prompt|metric|sort|data) key\b"
+    r"|\b(text|label|input|output|target|image|prompt|metric|sort|data|ignore) keys?\b|monkey"
     r"|\b(file|path|dir|dim|size|len|length|limit|budget|count|dropout|heads|type|mode|column|token id)$"
 )
 _HARMLESS_VALUE = re.compile(r"true|false|none|(?-i:\$\{?[A-Z_]+\}?)|", re.IGNORECASE)
@@ -59,13 +58,23 @@ def _find_in_text(text: str) -> Iterator[tuple[int, int]]:
 
 def _find_in_argument(previous: str, word: str) -> list[tuple[int, int]]:
     """Return the disjoint, ascending spans of the secrets in the argument `word`, which follows `previous`."""
-    if re.fullmatch(r"-[\w.-]+", previous) and not word.startswith("--") and _is_secret(previous, word):
+    is_name = re.fullmatch(r"-[\w.-]+|[A-Z_.]+", previous)  # Lists of overrides alternate names and values.
+    if is_name and not word.startswith("--") and _is_secret(previous, word):
         return [(0, len(word))]
     name, _, value = word.partition("=")
     is_shell_command = re.fullmatch(r"-[a-z]*c", previous)
     if not is_shell_command and re.fullmatch(r"[\w.+~-]+", name) and _is_secret(name, value):
         return [(len(name) + 1, len(word))]
     return merge_ranges(_find_in_text(word))
+
+
+def _with_names(command: Sequence[str]) -> Iterator[tuple[str, str]]:
+    """Yield each word after the one that precedes it, or after an option such as `--keys` that takes several values."""
+    name = ""
+    for word in command:
+        yield name, word
+        continues_list = re.fullmatch(r"--[\w.-]+[^s]s", name) and _is_secret(name, word) and not word.startswith("-")
+        name = name if continues_list else word
 
 
 def redact_command(command: Sequence[str]) -> list[str]:
@@ -76,7 +85,7 @@ def redact_command(command: Sequence[str]) -> list[str]:
         ['train.py', '--hf_token', 'HIDDEN', '--max-tokens', '5']
     """
     words = list(command)
-    for index, (previous, word) in enumerate(pairwise(["", *command])):
+    for index, (previous, word) in enumerate(_with_names(command)):
         for start, stop in reversed(_find_in_argument(previous, word)):
             words[index] = words[index][:start] + PLACEHOLDER + words[index][stop:]
     return words
@@ -85,7 +94,7 @@ def redact_command(command: Sequence[str]) -> list[str]:
 def redact_message(text: str, command: Sequence[str], environment: Mapping[str, str]) -> str:
     """Return a script's error message without the secrets that its arguments or its environment contain."""
     variables = (f"{name}={value}" for name, value in environment.items() if name != "PWD")
-    pairs = [*pairwise(["", *command]), *(("", variable) for variable in variables)]
+    pairs = [*_with_names(command), *(("", variable) for variable in variables)]
     secrets = {word[start:stop] for previous, word in pairs for start, stop in _find_in_argument(previous, word)}
     secrets |= {secret.partition(":")[2] for secret in secrets}  # The password of a URL's user.
     for secret in sorted(secrets, key=len, reverse=True):

@@ -76,8 +76,6 @@ configure_splitting() {
     if [[ $main == *[*?[]* ]]; then # Only that worker knows which name its engine has given it.
         wait_for_file "$run_dir/main-worker"
         main=$(<"$run_dir/main-worker")
-        # Until that worker removes this file, `make up` continues the run even if its training has finished.
-        [ -e "$run_dir/done" ] || touch "$run_dir/script-pending"
     fi
     options+=(--split-work)
     option --main-worker "$main"
@@ -151,7 +149,7 @@ configure_command() {
     *) fail "with LOSCAR_COMMAND, LOSCAR_DEVICE must be auto, cpu or cuda, got '$LOSCAR_DEVICE'" ;;
     esac
     option --save-model "$run_dir/model.safetensors"
-    ! is_main_worker || export LOSCAR_STATE_DIR=$run_dir # As with `loscar launch`, so that it sees script-pending.
+    ! is_main_worker || export LOSCAR_STATE_DIR=$run_dir # There, `make up` sees whether the script has ended.
 }
 
 # shellcheck disable=SC2053  # The variable holds a pattern.
@@ -287,11 +285,10 @@ fi
 # shellcheck disable=SC2086  # Word splitting is intended.
 run "${loscar[@]}" "$role" "${options[@]}" $extra "$@" "${command[@]}" || {
     status=$?
-    # A worker that was added too late to take part has not failed.
-    [ "$status$role" = 7join ] && [ -e "$run_dir/summary.json" ] && ! is_main_worker || exit "$status"
+    # A worker that was added too late to take part, or whose link was too slow, has not failed.
+    [[ $status$role == 24join || ($status$role == 7join && -e $run_dir/summary.json) ]] && ! is_main_worker || exit "$status"
 }
 [ "${#command[@]}" = 0 ] || rm -rf "$run_dir/copies/$name"
 if [[ $role == join && -n $project && -z $is_stopping ]] && is_main_worker; then
-    rm -f "$run_dir/script-pending"
     touch "$run_dir/done"
 fi

@@ -19,7 +19,7 @@ invocation = Invocation.describe(command, settings)
 try:
     history = RunHistory(LAUNCH_DIR)
     selected = history.select(invocation, sys.argv[1] or None)
-    history.claim(selected.name)
+    history.claim(selected)
 except ConfigError as error:
     sys.exit(f"loscar: {error}\n  {error.hint}".replace("--run-name", "LOSCAR_RUN_NAME"))
 history.record(selected.name, invocation)

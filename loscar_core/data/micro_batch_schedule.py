@@ -58,6 +58,9 @@ SLOW_PASS_FACTOR = 2.0
 MAX_LAG_S = 1.0
 """A loop that follows the main worker's by more than this and a slow micro-batch gets no work until it catches up."""
 
+MIN_COMPLETED_FRACTION = 0.95
+"""Only the main worker can end a run before this fraction of its expected steps, which may be an estimate."""
+
 HUNG_LOOP_S = 3600.0
 """A loop that stands still for this long is not evaluating anymore, so the run goes on as if it had left."""
 
@@ -301,15 +304,19 @@ class MicroBatchScheduler:
             return self.main.report.position
         return max((w.report.position for w in self.workers.values() if w.disconnected_s is None), default=0)
 
+    def has_given_up(self, worker: ScheduledWorker) -> bool:
+        """Return whether a loop has ended early for a reason of its own machine, such as a time limit."""
+        is_early = worker.report.position < MIN_COMPLETED_FRACTION * self.expected_steps * TICKS_PER_STEP
+        return worker.report.has_ended and is_early and worker is not self.main and not self.loop_end
+
     def _find_ended_worker(self, now: float) -> ScheduledWorker | None:
         """Return the main worker if its loop has ended, or in its absence a worker that has taken the last step."""
         if self.main is not None and self.main.report.has_ended:
             return self.main
         ended = (worker for worker in self.workers.values() if worker.report.has_ended)
         furthest = max(ended, key=lambda worker: worker.report.position, default=None)
-        if furthest is None:
+        if furthest is None or self.has_given_up(furthest):
             return None
-        # A script may also end for a reason of its own machine, such as a time limit.
         is_complete = 0 < self.expected_steps * TICKS_PER_STEP <= furthest.report.position
 
         def may_go_further(worker: ScheduledWorker) -> bool:
@@ -525,7 +532,10 @@ class MicroBatchScheduler:
         largest_share = max(self.shares().values(), default=1.0)
         held = tuple(worker.held[:MAX_REPORTED_RANGES])
         assignment = MicroBatchAssignment(frontier, held, self.ledger, self.cells_per_step, largest_share)
-        return replace(assignment, run_position=self._run_position(now), loop_end=self.loop_end)
+        run_position = self._run_position(now)
+        if self.has_given_up(worker) and not (self.main is not None and self.main.is_running(now)):
+            run_position = worker.report.position + TICKS_PER_STEP  # The worker leaves, and the run waits for others.
+        return replace(assignment, run_position=run_position, loop_end=self.loop_end)
 
     def _release_delayed_ticks(self, position: int, now: float) -> None:
         """Free the ticks from `position` on that lagging or silent workers hold, before another loop skips them."""

@@ -246,11 +246,18 @@ class PauseForecast:
 
     def __init__(self) -> None:
         self._last = 0
+        self._are_announced = False
         self._intervals: deque[int] = deque(maxlen=NUM_COMPARED_PAUSES)
 
-    def record(self, position: int) -> None:
-        """Record that the loop has paused at the tick `position`."""
-        if position > self._last:
+    def start_at(self, position: int) -> None:
+        """Record that the loop begins to train at the tick `position`. A trainer does not pause while it catches up."""
+        if not self._intervals:
+            self._last = position
+
+    def record(self, position: int, *, is_announced: bool = False) -> None:
+        """Record a pause at the tick `position`. Once a trainer announces its pauses, measured ones are ignored."""
+        self._are_announced |= is_announced
+        if position > self._last and is_announced == self._are_announced:
             self._intervals.append(position - self._last)
             self._last = position
 

@@ -195,7 +195,7 @@ def test_server_outlives_a_short_absence_of_its_last_worker(processes: Processes
     second.start("join", first.launch("--worker-timeout", "4s"))
     second.wait_at(12)
     (first.directory / "limit").write_text("no number, so the script fails")
-    first.process.wait_for_output("the other machines continue", WAIT_S)
+    first.process.wait_for_output("the other workers continue", WAIT_S)
     os.killpg(second.process.pid, signal.SIGSTOP)
     try:
         first.process.wait_for_output("b left", WAIT_S)

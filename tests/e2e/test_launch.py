@@ -215,7 +215,7 @@ def test_other_machine_continues_when_a_paused_run_is_resumed(desktop: Machine, 
 def test_other_machine_finishes_the_run_after_the_first_script_has_failed(desktop: Machine, old_pc: Machine) -> None:
     launch, join = start_pair(desktop, old_pc)
     (desktop.directory / "fail").touch()
-    launch.wait_for_output("the other machines continue", WAIT_S)
+    launch.wait_for_output("the other workers continue", WAIT_S)
     old_pc.slow.unlink()
     expect_success(join)
     assert launch.wait(WAIT_S) == 1
@@ -235,11 +235,13 @@ def test_other_machine_finishes_the_run_after_the_first_script_has_failed(deskto
 def test_same_command_takes_over_the_run_while_the_other_machine_trains(desktop: Machine, old_pc: Machine) -> None:
     launch, join = start_pair(desktop, old_pc)
     (desktop.directory / "fail").touch()
-    launch.wait_for_output("the other machines continue", WAIT_S)
+    launch.wait_for_output("the other workers continue", WAIT_S)
     (desktop.directory / "fail").unlink()
     assert desktop.launch(command=(*COMMAND, "other")).wait(WAIT_S) == ConfigError.exit_code
-    again = desktop.launch("--recovery-timeout", "1h")
-    assert launch.wait(WAIT_S) == 1
+    broken = desktop.launch("--run-name", "run-1", command=("false",))
+    broken.wait_for_output("the other workers continue", WAIT_S)
+    again = desktop.launch("--run-name", "run-1", "--recovery-timeout", "1h")
+    assert launch.wait(WAIT_S) == broken.wait(WAIT_S) == 1
     desktop.wait_for_passes(again, 10)
     desktop.slow.unlink()
     old_pc.slow.unlink()
@@ -261,6 +263,19 @@ def test_launch_ends_while_the_loop_of_another_machine_stands_still(desktop: Mac
     (old_pc.directory / "evaluating").unlink()
     expect_success(join)
     assert_same_model(desktop.result(), old_pc.result())
+
+
+@pytest.mark.slow
+def test_same_command_takes_over_the_run_from_the_copies_on_its_own_machine(desktop: Machine) -> None:
+    launch = start_slowly(desktop, "--workers", "2", "--min-workers", "2")
+    (desktop.directory / "fail").touch()
+    launch.wait_for_output("the other workers continue", WAIT_S)
+    (desktop.directory / "fail").unlink()
+    again = desktop.launch("--workers", "2", "--min-workers", "2")
+    assert launch.wait(WAIT_S) == 1
+    desktop.slow.unlink()
+    expect_success(again)
+    assert desktop.runs == ["run-1"]
 
 
 @pytest.mark.slow

@@ -37,7 +37,7 @@ model[0].weight.register_hook(record_backward)
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
 inputs = torch.randn(int(sys.argv[1]), ACCUMULATION, 16, 8)
 for step, micro_batches in enumerate(inputs):  # noqa: B007
-    if Path("fail").exists():
+    if Path("fail").exists() and is_main:
         raise RuntimeError("the script has a bug")
     while Path("evaluating").exists():
         time.sleep(0.05)

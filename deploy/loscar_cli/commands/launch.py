@@ -54,6 +54,9 @@ OUTAGE_REASONS = LeaveReason.STREAM_CLOSED, LeaveReason.LEASE_EXPIRED
 MAX_ABSENCE_S = 120.0
 """The server waits this long for the return of its last worker."""
 
+RECONNECT_WAIT_S = 20.0
+"""After `launch` has taken a run over, the other machines need up to this long to find its new server."""
+
 QUIET_STOP_S = 3.0
 POLL_INTERVAL_S = 0.1
 
@@ -104,8 +107,7 @@ def run(args: Namespace) -> int:
     history = RunHistory(args.output)
     run_options = {**options.explicit_options(RunConfig, args), "no_split_work": args.no_split_work}
     invocation = Invocation.describe(args.command, run_options)
-    selected = history.select(invocation, args.run_name)
-    history.claim(selected.name)
+    selected = history.claim(history.select(invocation, args.run_name))
     settings = _make_server_settings(args, selected.name, history)
     history.record(selected.name, invocation)
     run_dir = args.output / selected.name
@@ -208,16 +210,17 @@ async def _launch(args: Namespace, selected: SelectedRun, settings: dict[str, An
                 if (run_seed := int(monitor.status.config["seed"])) != seed and seed is not None:
                     raise ConfigError(f"--seed must be {run_seed} to continue {selected.name}, got {seed}")
                 _announce_start(args, selected, addresses)
-                if monitor.status.config["split_work"]:
-                    pending.touch()
-                status = await workers.train(monitor)
-                if workers.has_first_succeeded or not monitor.status.config["split_work"]:
-                    pending.unlink(missing_ok=True)
-                if not (monitor.is_finished or workers.stop_signal):
-                    advice = advise(status, "To train here again from another terminal")
-                    if await _serve_other_workers(monitor, workers, supervision, run_dir / VACANCY_FILE, advice):
-                        announce(f"Another `loscar launch` continues {selected.name}.")
-                        return status
+                reconnected_s = time.monotonic() + (RECONNECT_WAIT_S if selected.is_taken_over else 0.0)
+                training = asyncio.create_task(workers.train(monitor))
+                while not (training.done() or workers.status_before_others):
+                    await asyncio.wait([training], timeout=POLL_INTERVAL_S)
+                status = workers.status_before_others or await training
+                advice = advise(status, "To train here again from another terminal")
+                if await _serve_other_workers(monitor, workers, run_dir / VACANCY_FILE, advice, reconnected_s):
+                    announce(f"Another `loscar launch` continues {selected.name}.")
+                    workers.stop(signal.SIGTERM)
+                    return await training
+                status = await training
         finally:
             await _stop_server(server, supervision)
             (run_dir / VACANCY_FILE).unlink(missing_ok=True)
@@ -264,30 +267,40 @@ def _announce_start(args: Namespace, selected: SelectedRun, addresses: dict[str,
 
 
 async def _serve_other_workers(
-    monitor: RunMonitor, workers: ScriptWorkers, supervision: asyncio.Task[None], vacancy: Path, advice: str
+    monitor: RunMonitor, workers: ScriptWorkers, vacancy: Path, advice: str, reconnected_s: float
 ) -> bool:
     """After this machine's command has failed, wait until the others have finished or left, or a signal arrives.
+
+    Args:
+        reconnected_s: The `time.monotonic()` until which workers of an earlier server may still appear.
 
     Returns:
         Whether another `launch` has asked for the run meanwhile, by deleting the file `vacancy`.
     """
 
     def has_other_workers() -> bool:
+        if workers.status_before_others:
+            return True
         last_departures = {left.name: left for left in monitor.status.departures}.values()
         absent = [left.name for left in last_departures if left.reason in OUTAGE_REASONS and left.ago_s < MAX_ABSENCE_S]
         return not {*absent, *(member.name for member in monitor.status.members)} <= set(monitor.own_names)
 
-    if not has_other_workers():
+    def is_over() -> bool:
+        return monitor.is_finished or workers.stop_signal is not None  # The server's exit stops the workers too.
+
+    while not (is_over() or has_other_workers()) and time.monotonic() < reconnected_s:  # noqa: ASYNC110
+        await asyncio.sleep(POLL_INTERVAL_S)
+    if is_over() or not has_other_workers():
         return False
     vacancy.touch()
     announce(
-        "The script has ended on this machine, and the other machines continue. Ctrl+C saves the run and pauses it.",
+        "The script has ended here, and the other workers continue. Ctrl+C saves the run and pauses it.",
         advice,
     )
-    while has_other_workers() and not (monitor.is_finished or workers.stop_signal or supervision.done()):
+    while has_other_workers() and not is_over():
         if not vacancy.exists():
             return True
-        await asyncio.wait([supervision], timeout=POLL_INTERVAL_S)
+        await asyncio.sleep(POLL_INTERVAL_S)
     await monitor.summarize()
     return False
 

@@ -109,6 +109,7 @@ class SelectedRun(NamedTuple):
     name: str
     is_new: bool
     note: str | None = None
+    is_taken_over: bool = False
 
 
 class RunHistory:
@@ -170,15 +171,16 @@ class RunHistory:
         run_dir = self._directory / name
         return (run_dir / SCRIPT_PENDING_FILE).exists() or (run_dir.is_dir() and not RunDirectory.is_complete(run_dir))
 
-    def claim(self, name: str) -> None:
-        """Reserve the directory for the run `name`. Take that run over from a `launch` whose script has failed.
+    def claim(self, selected: SelectedRun) -> SelectedRun:
+        """Reserve the directory for a run and return that run. Take it over from a `launch` whose script has failed.
 
         Raises:
             ConfigError: If another process keeps using the directory.
         """
         deadline_s = time.monotonic()
         with suppress(FileNotFoundError):
-            (self._directory / name / VACANCY_FILE).unlink()
+            (self._directory / selected.name / VACANCY_FILE).unlink()
+            selected = selected._replace(is_taken_over=not self._is_claimed)
             deadline_s += TAKEOVER_TIMEOUT_S  # The other process saves the run first.
         while not self._is_claimed:
             if time.monotonic() >= deadline_s:
@@ -187,6 +189,7 @@ class RunHistory:
                 )
             time.sleep(TAKEOVER_POLL_INTERVAL_S)
             self._is_claimed = try_claim(self._directory, "launch")
+        return selected
 
     def record(self, name: str, invocation: Invocation) -> None:
         """Make `name` the latest run."""

@@ -47,15 +47,23 @@ class RunMonitor:
         self._client = client
         self._request_lock = asyncio.Lock()
         self._has_seen_other_run = False
+        self._has_summarized = False
         self._log = ProgressLog()
 
     @property
     def is_finished(self) -> bool:
         return self.status.phase == ServerPhase.FINISHED.value
 
-    def try_claim_name(self, name: str) -> bool:
-        """Reserve a worker's name if it is free. The status lacks workers that another command is still starting."""
-        taken = {self.status.reserved_name, *(member.name for member in self.status.members)}
+    def try_claim_name(self, name: str, *, was_main: bool = False) -> bool:
+        """Reserve a worker's name if it is free. The status lacks workers that another command is still starting.
+
+        Args:
+            was_main: Whether a main worker has failed in this directory. The server may not have noticed that yet.
+        """
+        taken = {member.name for member in self.status.members}
+        if was_main:
+            taken.discard(self.status.main_worker)
+        taken.add(self.status.reserved_name)
         return name not in taken and try_claim(Path(tempfile.gettempdir()), self._key + name)
 
     async def refresh(self) -> None:
@@ -84,7 +92,8 @@ class RunMonitor:
         """Print the summary of the run if it has finished."""
         with suppress(asyncio.TimeoutError):
             await asyncio.wait_for(self.refresh(), FINAL_REFRESH_TIMEOUT_S if self.is_finished else None)
-        if self.is_finished:
+        if self.is_finished and not self._has_summarized:
+            self._has_summarized = True
             announce(*format_summary(self.status).splitlines())
 
     async def poll(self) -> None:

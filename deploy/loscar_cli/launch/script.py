@@ -10,6 +10,7 @@ import asyncio
 import json
 import logging
 import os
+import shutil
 import signal
 import socket
 import subprocess
@@ -30,7 +31,7 @@ from loscar_cli.launch.script_environment import MISSING_HOOK_HINT, startup_sett
 from loscar_cli.log_format import announce, json_context
 from loscar_cli.options import to_arguments, to_settings
 from loscar_cli.worker_options import TASK_SCRIPT, TaskOptions
-from loscar_core.errors import ConfigError, ResourceError
+from loscar_core.errors import ConfigError, ResourceError, RunFinishedError, SlowLinkError
 from loscar_proto.rpc.address import LAUNCH_DIR
 from loscar_proto.system.atomic_files import check_writable, explain_write_error
 from loscar_proto.system.claims import try_claim
@@ -126,11 +127,17 @@ class ScriptWorkers:
         if options.starts_only_first:
             self._environments = self._environments[:1]
         self._workers: list[_Worker] = []
+        state_root = {**os.environ, **options.environment}.get(script_report.STATE_DIR_ENV_VAR)
+        self._state_root = Path(state_root or LAUNCH_DIR).absolute()
+        self._pending_file = self._state_root / script_report.SCRIPT_PENDING_FILE
 
     @property
-    def has_first_succeeded(self) -> bool:
-        """Whether the first worker has exited with the status 0. Read this after `wait`."""
-        return self._workers[0].read_exit_status() == 0
+    def status_before_others(self) -> int | None:
+        """The exit status of the first worker if it has failed while others still train, and otherwise None."""
+        first, *others = self._workers
+        if first.process.returncode is None or self.stop_signal or all(w.process.poll() is not None for w in others):
+            return None
+        return first.read_exit_status() or None
 
     @contextmanager
     def started(self, seed: int | None, monitor: RunMonitor | None = None) -> Iterator[None]:
@@ -143,19 +150,20 @@ class ScriptWorkers:
         is_first_command = self._options.is_background or try_claim(Path.cwd(), repr(self._options.command))
         if not is_first_command or len(self._environments) > 1:
             log.info(
-                "several workers run this command in the same directory. The checkpoints of Transformers and "
-                "Lightning are kept apart; if the script saves other files, give each worker its own path for them"
+                "several workers run this command in the same directory. Transformers and Lightning keep their files "
+                "apart; write other files only `if loscar.is_main_worker()`, or give each worker its own path"
             )
         base = self._options.name or socket.gethostname().partition(".")[0]
-        names: Iterator[str] = chain([base], (f"{base}-{number}" for number in count(2)))
+        names_in_order = chain([base], (f"{base}-{number}" for number in count(2)))
+        names: Iterator[str] = names_in_order
         if monitor is not None and not self._options.name:
-            names = filter(monitor.try_claim_name, names)
+            was_main = is_first_command and self._pending_file.exists()
+            names = (name for name in names_in_order if monitor.try_claim_name(name, was_main=was_main))
         with ExitStack() as stack:
             if not self._options.is_background:
                 stack.enter_context(ShutdownSignalHandler(lambda number, _: self.stop(number)))
             if is_first_command and not self._options.is_background:
-                state_root = {**os.environ, **self._options.environment}.get(script_report.STATE_DIR_ENV_VAR)
-                stack.enter_context(keep_earlier_files(Path.cwd(), Path(state_root or LAUNCH_DIR).absolute()))
+                stack.enter_context(keep_earlier_files(Path.cwd(), self._state_root))
             for environment, name in zip(self._environments, names, strict=False):
                 self._workers.append(self._start(name, environment, seed and seed % 2**32, stack))
             yield
@@ -173,8 +181,15 @@ class ScriptWorkers:
             if monitor.status.config["split_work"] and monitor.status.main_worker not in ("", worker.name):
                 (worker.report_dir / script_report.NOT_MAIN_FILE).touch()
         first = self._workers[0]
+        may_be_main = monitor.status.config["split_work"] and monitor.status.main_worker in ("", first.name)
+        if may_be_main:
+            with suppress(OSError):
+                self._state_root.mkdir(parents=True, exist_ok=True)
+                self._pending_file.touch()
         with warn_about_missing_hook(first.process.pid, first.joined_marker.exists) as lacks_hook:
             status = await self.wait()
+        if may_be_main and not (first.read_exit_status() and monitor.status.config["split_work"]):
+            self._remove_finished_state()
         if status == 0 and not first.joined_marker.exists():
             if lacks_hook.is_set():
                 raise ConfigError("the command ran without LOSCAR and did not join").with_hint(MISSING_HOOK_HINT)
@@ -186,6 +201,14 @@ class ScriptWorkers:
         record = script_report.FinalModelRecord.read(first.report_dir)
         _log_final_model(record, succeeded=status == 0 and self.stop_signal is None)
         return status
+
+    def _remove_finished_state(self) -> None:
+        """Delete what a restart of the main worker's script would have needed."""
+        for marker in self._state_root.glob(f"state-*/{script_report.OBSOLETE_STATE_FILE}"):
+            shutil.rmtree(marker.parent, ignore_errors=True)
+        with suppress(OSError):
+            self._pending_file.unlink()
+            self._state_root.rmdir()
 
     def _start(self, name: str, variables: Mapping[str, str], seed: int | None, stack: ExitStack) -> _Worker:
         options = self._options
@@ -262,6 +285,8 @@ class ScriptWorkers:
             for worker in [worker for worker in running if worker.process.poll() is not None]:
                 running.remove(worker)
                 status = worker.read_exit_status()
+                if worker is not self._workers[0] and status in (RunFinishedError.exit_code, SlowLinkError.exit_code):
+                    continue  # The run has not needed this copy.
                 first_failure = first_failure or status
                 if running and worker is self._workers[0] and not worker.joined_marker.exists():
                     self.stop(signal.SIGTERM)  # The others would wait for the main worker forever.

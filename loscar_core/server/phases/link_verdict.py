@@ -114,7 +114,10 @@ def _predict(server: ServerState, record: LinkRecord, own: LinkSpeed) -> Verdict
     speed = own._replace(upload_rate=min(own.upload_rate, _main_worker_rate(server)))
     sweep_s, final_s = _sweep_s(server, speed), HARMLESS_S * harmless_rate(server) / speed.rate
     # A new worker cannot delay a run in which nobody trains. An outage of the others reverses no verdict, however.
-    is_deserted = server.phase is ServerPhase.RUNNING and not (server.members.by_peer or record.obstacle)
+    may_return = server.now < server.members.departures.last_s + server.limits.recovery_timeout_s
+    is_first_verdict = server.phase is ServerPhase.RUNNING and not record.obstacle
+    is_empty = not server.members.by_peer and server.phase is not ServerPhase.FINISHED
+    is_deserted = is_empty and (is_first_verdict or not may_return)
     if max(sweep_s, final_s) <= HARMLESS_S or is_deserted:
         return Verdict(may_join=True)
     if server.phase is not ServerPhase.RUNNING or (outlook := _find_outlook(server, record.name)) is None:
@@ -158,7 +161,7 @@ def review(server: ServerState, member: Member, worker: ScheduledWorker) -> None
             record.admission = Admission.DRAINING
             text = (
                 f"worker {member.name} gets no more work, because it could make the model worse: its updates arrive at "
-                f"{format_rate(stats.link_rate)}, which allows too few averages. It gets work again if that improves"
+                f"{format_rate(stats.link_rate)}, which allows too few averages. To measure it again, restart that worker"
             )
             _warn(server, record, text)
     # A worker that has missed a round or is catching up would train an outdated model.

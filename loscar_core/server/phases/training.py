@@ -615,7 +615,9 @@ class Training(PhaseHandler):
         may_return = self.aggregator.disconnected.reconnect_deadlines(self.now).keys() - self.aggregator.abandoned
         if self.server.phase is not ServerPhase.RUNNING or may_return or not self.members.by_peer:
             return None
-        if all(member.stats.report.done for member in self.members.workers()):
+        scheduler = self.server.micro_batches
+        is_cut_short = any(map(scheduler.has_given_up, scheduler.workers.values()))
+        if all(member.stats.report.done for member in self.members.workers()) and not is_cut_short:
             return split_run_end.ALL_WORKERS_DONE
         is_trained = split_run_end.are_last_batches_trained(self.server, self.aggregator)
         return split_run_end.LOOP_HAS_ENDED if is_trained else None

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from loscar_core.compression.dtypes import WireDtype
 from loscar_core.data.micro_batches import MAX_TICK, TICKS_PER_STEP
 from loscar_core.data.ranges import merge_ranges, total_length
 from loscar_core.protocol.messages import Contribution
@@ -100,7 +101,8 @@ class StepConsistency:
             self._in_frequent_rounds.add(committed.indexer)
         if self.is_consistent:
             self._num_sent_while_torn = 0
-        self._num_sent_while_torn += indexer_size(committed.indexer)
+        if is_frequent or committed.plan.wire_dtype is WireDtype.FLOAT32:  # Not while a second worker downloads.
+            self._num_sent_while_torn += indexer_size(committed.indexer)
 
         size = self._num_parameters
         if self._at_latest_steps.size >= size:

@@ -286,3 +286,11 @@ def test_silent_worker_loses_the_micro_batches_that_another_loop_has_not_passed(
     scheduler = MicroBatchScheduler(HEARTBEAT_S)
     assert request(scheduler, b"asleep", 0.0) == [0, 3]
     assert request(scheduler, b"awake", 5.0, position=TICKS_PER_STEP // 4) == [1, 4]
+
+
+def test_forecast_of_a_resumed_trainer_follows_its_evaluations_and_not_a_busy_machine() -> None:
+    forecast = PauseForecast()
+    forecast.start_at(1000)
+    forecast.record(1050, is_announced=True)
+    forecast.record(1070)
+    assert forecast.next_after(1080) == 1100

@@ -22,6 +22,8 @@ SECRET = "s3cr3t-Value"
         "bash -lc 'HF_TOKEN=% python train.py --token % --lr 1; echo done'",
         """bash -c 'python train.py --password "%" --lr 1'""",
         """train.py --config '{"api_key": "%", "lr": 1}' --set=hub.token=%""",
+        "train.py --openaikey % --secrets % --oauth % --authentication % --dbpwd % --api_keys % % --lr 1",
+        "train.py --opts HF.TOKEN % SOLVER.LR 1",
         "train.py --header 'Bearer %'",
     ],
 )

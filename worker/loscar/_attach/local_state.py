@@ -24,7 +24,7 @@ from torch.optim import Optimizer
 
 from loscar._attach.batch_fingerprint import digest_weights
 from loscar._attach.model_discovery import has_stepped
-from loscar._attach.script_report import PLAIN_LOOP_FILE, SCRIPT_PENDING_FILE, STATE_DIR_ENV_VAR
+from loscar._attach.script_report import OBSOLETE_STATE_FILE, PLAIN_LOOP_FILE, SCRIPT_PENDING_FILE, STATE_DIR_ENV_VAR
 from loscar._torch.private_api import pytree
 from loscar.session import Session
 from loscar_proto.rpc.address import LAUNCH_DIR
@@ -218,9 +218,10 @@ class LocalState:
     def remove(self) -> None:
         """Delete the files of a finished run, or only the large ones if the script may still fail and start again."""
         if (self._directory.parent / SCRIPT_PENDING_FILE).exists():
-            for path in self._directory.glob("optimizer-*"):
-                with suppress(OSError):
-                    path.unlink()
+            with suppress(OSError):
+                for path in self._directory.glob("optimizer-*"):
+                    path.unlink(missing_ok=True)
+                (self._directory / OBSOLETE_STATE_FILE).touch()
             return
         shutil.rmtree(self._directory, ignore_errors=True)
         with suppress(OSError):

@@ -19,7 +19,10 @@ STATE_DIR_ENV_VAR = "LOSCAR_STATE_DIR"
 """Names the directory in which workers keep their optimizers' states. The default is `.loscar`."""
 
 SCRIPT_PENDING_FILE = "script-pending"
-"""A run's directory has this file until the main worker's script has evaluated and saved the final model."""
+"""The state's directory has this file until the main worker's script has evaluated and saved the final model."""
+
+OBSOLETE_STATE_FILE = "obsolete"
+"""Marks the state of a finished run, which only a script that fails afterward needs."""
 
 PLAIN_LOOP_FILE = "plain-loop"
 """A file beside the optimizers' states, as old as the first start of a script that has its own training loop."""

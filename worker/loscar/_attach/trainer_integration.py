@@ -152,7 +152,7 @@ class TrainerIntegration:
             yield
 
     def _pause(self) -> None:
-        """Let the other workers take this worker's micro-batches, because it is about to evaluate."""
+        """Let the other workers train on up to the next evaluation, because this worker is about to evaluate."""
         if self._splitter is not None:
             self._splitter.pause()
 

@@ -177,6 +177,7 @@ class WorkSplitter:
         self._running_timer: _PassTimer | None = None
         self._pass_started_s = 0.0
         self._pauses = PauseForecast()
+        self._pauses.start_at(self._cursor.position)
         self._next_pause = 0  # As last reported.
         self._is_synchronous = all(storage.is_cpu for storage in session.internals.flat_model.storages)
         self._min_lookahead_s = MIN_LOOKAHEAD_S
@@ -228,7 +229,7 @@ class WorkSplitter:
     def pause(self) -> None:
         """Announce an evaluation or a checkpoint, during which the other workers train on up to the next one."""
         with self._mailbox.condition:
-            self._pauses.record(self._cursor.position)
+            self._pauses.record(self._cursor.position, is_announced=True)
         self._connection.request_heartbeat()
 
     def _poll_until(self, is_done: Callable[[], bool]) -> None:
@@ -301,6 +302,7 @@ class WorkSplitter:
             is_first_own = not self._has_trained and self._wait_for_assignment(batch)
         if is_first_own:  # The server checks the skipped steps before this loop may change the model.
             self._poll_until(lambda: not self._ended_steps and not self._mailbox.awaits_micro_batches)
+            self._pauses.start_at(self._cursor.position)
             self._has_trained = True
         with self._mailbox.condition:
             is_own = self._wait_for_assignment(batch)

@@ -129,11 +129,13 @@ def test_only_a_much_faster_measurement_reverses_a_narrow_verdict() -> None:
     assert run.ask(3 * SLOW).may_join
 
 
-def test_outage_of_the_main_worker_does_not_admit_a_slow_link() -> None:
+def test_slow_link_is_admitted_only_after_a_long_absence_of_all_others() -> None:
     run = with_waiting_worker(total_steps=100)
     run.ask(SLOW)
     run.drop(1)
     assert not run.ask(SLOW).may_join
+    run.tick(run.now + run.machine.limits.recovery_timeout_s)
+    assert run.ask(SLOW).may_join
 
 
 def test_waiting_worker_delays_neither_the_start_nor_the_end() -> None:

@@ -493,3 +493,13 @@ def test_finished_run_keeps_its_last_step_and_its_counts_for_a_returning_main_wo
     *_, saved = server.machine.iter_saved_state()
     for machine in server.machine, ServerStateMachine(RunConfig(), ServerLimits(), RUN_ID, 0.0, saved):
         assert (machine.run_steps, machine.micro_batches.counts.never_trained) == (3, 9)
+
+
+def test_time_limit_of_another_worker_does_not_finish_the_run_of_a_crashed_main_worker() -> None:
+    server = start(1, 2)
+    report(server, 1)
+    server.send(1, Leave(LeaveReason.FAILED))
+    assignment = report(server, 2, position=TICKS_PER_STEP, trained=micro_batches(0, 1, 2, 3), lookahead_s=0.0)
+    assert assignment is not None
+    assert assignment.run_position > TICKS_PER_STEP, "the worker must leave instead of waiting"
+    assert server.machine.ending.stop_reason is None
