@@ -161,7 +161,7 @@ def review(server: ServerState, member: Member, worker: ScheduledWorker) -> None
             record.admission = Admission.DRAINING
             text = (
                 f"worker {member.name} gets no more work, because it could make the model worse: its updates arrive at "
-                f"{format_rate(stats.link_rate)}, which allows too few averages. To measure it again, restart that worker"
+                f"{format_rate(stats.link_rate)}, which allows too few averages. Restart that worker to try again"
             )
             _warn(server, record, text)
     # A worker that has missed a round or is catching up would train an outdated model.

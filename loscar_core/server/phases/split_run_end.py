@@ -20,6 +20,9 @@ ALL_WORKERS_DONE, LOOP_HAS_ENDED = "all workers have finished training", "the sc
 GRACE_HEARTBEATS, GRACE_RUN_FRACTION = 1.25, 0.025
 """Every worker may show no progress for this many heartbeat intervals plus this fraction of the run's time."""
 
+MINOR_SHARE, MINOR_GRACE_FRACTION = 0.1, 0.25
+"""A worker with less than this share of the work delays the end by only this fraction of that time."""
+
 MAX_SPENT_SAVINGS = 0.5
 """Fraction of the time that a worker has saved for which the end of the run may wait beyond that."""
 
@@ -56,18 +59,22 @@ def _find_deadline(
     if has_sent_all and not scheduler.has_work_left(worker):
         return -math.inf
     grace_s = _grace_s(server)
-    budget_s = grace_s + MAX_SPENT_SAVINGS * scheduler.estimate_saved_s(worker)
+    saved_s = scheduler.estimate_saved_s(worker)
+    assert scheduler.ended_worker is not None
+    is_minor = saved_s < MINOR_SHARE * scheduler.ended_worker.compute_s_for(scheduler.loop_end)
+    budget_s = (MINOR_GRACE_FRACTION if is_minor else 1.0) * grace_s + MAX_SPENT_SAVINGS * saved_s
+    silent_s = max(grace_s, budget_s)  # A heartbeat interval may be longer than the budget.
     if member is None:
         return worker.reported_s + budget_s
     if is_done or member.is_sending_final_update:  # Only the network is in the way.
         # Its heartbeats also arrive on a link that has become too slow for its update.
         left_s = budget_s - aggregator.end_delay_s
         return (
-            min(member.last_seen_s + budget_s, _waiting_since(server, aggregator) + left_s) if left_s > 0 else -math.inf
+            min(member.last_seen_s + silent_s, _waiting_since(server, aggregator) + left_s) if left_s > 0 else -math.inf
         )
     due_s = worker.advanced_s + SLOW_PASS_FACTOR * scheduler.estimate_pass_s(worker) + grace_s
     if member.last_seen_s < due_s - grace_s / 2:  # Its loop has not been seen to stand still, so this may be an outage.
-        due_s = member.last_seen_s + budget_s
+        due_s = member.last_seen_s + silent_s
     return min(due_s, scheduler.loop_ended_s + budget_s)
 
 
