@@ -44,6 +44,7 @@ from loscar_core.protocol.messages import (
     SnapshotHeader,
     StopRun,
     WorkerMessage,
+    WorkerReport,
 )
 from loscar_core.protocol.model_layout import differing_buffers, require_same_layout, require_same_metadata
 from loscar_core.server import effects as fx
@@ -363,7 +364,7 @@ class ServerStateMachine(ServerState):
             assignment = on_micro_batch_report(self, member, heartbeat.micro_batches)
         if self.has_opened_round:
             elapsed_s = max(0.0, self.handler.elapsed_s(self.now))
-            self.accountant.record(member.name, member.incarnation, report, elapsed_s)
+            self.accountant.record(member.name, member.incarnation, self._for_account(member, report), elapsed_s)
             self.accountant.progress_rate.add(elapsed_s, self.progress(self.now) or 0.0)
         steps = self.run_steps
         reply = HeartbeatReply(heartbeat.timestamp_ns, num_pending, steps, run_round, assignment, is_discarded)
@@ -372,6 +373,17 @@ class ServerStateMachine(ServerState):
             self._advance()  # The report may have changed whom the end of the run waits for.
         if report.done or self.micro_batches.loop_end:
             self._stop_if_trained()
+
+    def _for_account(self, member: Member, report: WorkerReport) -> WorkerReport:
+        """Return a report without the time and the evaluations that belong only to the worker's own script."""
+        if not self.config.split_work:
+            return report
+        if self.phase is ServerPhase.FINISHED:  # A loop that finishes in its own time does not prolong the run.
+            report = replace(report, elapsed_s=0.0)
+        work = report.work
+        if work and work.validation and not work.validation.is_final and member.name != self.config.main_worker:
+            report = replace(report, work=replace(work, validation=None))
+        return report
 
     def _stop_if_trained(self) -> None:
         if (reason := self.handler.find_reason_to_end()) is not None:

@@ -14,7 +14,7 @@ import pytest
 from processes import wait_until
 
 from loscar_cli.launch.gpus import VISIBLE_DEVICES, plan_worker_environments
-from loscar_cli.launch.run_history import Invocation, RunHistory, advise_restart
+from loscar_cli.launch.run_history import Invocation, RunHistory, SelectedRun, advise_restart
 from loscar_cli.launch.script import ScriptOptions, ScriptWorkers
 from loscar_cli.tls import join_urls
 from loscar_core.errors import ConfigError, ModelChangedError
@@ -36,7 +36,7 @@ def history(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> RunHistory:
 
 def test_file_that_the_script_has_written_does_not_prevent_resuming(history: RunHistory) -> None:
     Path("result.json").write_text("{}")
-    assert history.select(Invocation.describe(COMMAND, {}), None) == ("run-1", False, None)
+    assert history.select(Invocation.describe(COMMAND, {}), None) == SelectedRun("run-1", is_new=False)
 
 
 @pytest.mark.parametrize(
@@ -53,7 +53,7 @@ def test_changed_training_starts_a_new_run_unless_the_old_one_is_named(
 ) -> None:
     Path(edited).write_text("second")
     invocation = Invocation.describe(COMMAND + arguments, options)
-    name, is_new, note = history.select(invocation, None)
+    name, is_new, note, _ = history.select(invocation, None)
     assert (name, is_new) == ("run-2", True)
     assert reason in str(note)
     assert history.select(invocation, "run-1")[:2] == ("run-1", False)
@@ -83,7 +83,7 @@ def test_changed_secret_is_noticed_but_not_named() -> None:
 
 def test_name_of_a_deleted_run_is_not_used_again(history: RunHistory) -> None:
     shutil.rmtree(".loscar/run-1")
-    assert history.select(Invocation.describe(COMMAND, {}), None) == ("run-2", True, None)
+    assert history.select(Invocation.describe(COMMAND, {}), None) == SelectedRun("run-2", is_new=True)
 
 
 @pytest.mark.parametrize("content", ["", "[]", '{"port": 1, "runs": {"a": {}}}'])

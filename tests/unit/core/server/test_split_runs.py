@@ -32,7 +32,9 @@ from loscar_core.protocol.messages import (
     LeaveReason,
     LogMessage,
     OpenRound,
+    Validation,
     WorkerReport,
+    WorkReport,
 )
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.effects import LogLine
@@ -503,3 +505,15 @@ def test_time_limit_of_another_worker_does_not_finish_the_run_of_a_crashed_main_
     assert assignment is not None
     assert assignment.run_position > TICKS_PER_STEP, "the worker must leave instead of waiting"
     assert server.machine.ending.stop_reason is None
+
+
+def test_another_script_changes_neither_the_validation_loss_nor_the_duration_of_the_run() -> None:
+    server = start(1, 2)
+    for peer in (1, 2):
+        server.send(peer, Heartbeat(0, 0, WorkerReport(work=WorkReport(validation=Validation(peer, peer, False)))))
+    report(server, 1, position=TICKS_PER_STEP, trained=micro_batches(0, 1, 2, 3), lookahead_s=0.0)
+    for _ in ("open round", "final round"):
+        server.contribute(1)
+    server.send(2, Heartbeat(0, 0, WorkerReport(elapsed_s=100.0)))
+    assert build_status(server.machine, server.now).validation_loss == 1
+    assert server.machine.accountant.account.outage_s == 0
