@@ -44,7 +44,7 @@ ERRORS = """AuthenticationError ConfigError ConnectError InterruptedRunError Los
 NonFiniteError DivergedError ProtocolError RejectedError ReplicaDivergedError RunFinishedError ServerLostError
 SessionFailedError SupersededError VersionMismatchError ModelMismatchError RunMismatchError ProxyError"""
 API = "NetworkOptions RoundRecord Session SessionStatus attach join log_validation_loss lr_scheduler"
-API += " is_catching_up should_compute"
+API += " is_catching_up is_main_worker should_compute"
 EXPORTED = {
     "loscar": {*API.split(), *ERRORS.split()},
     "loscar_core": {"PROTOCOL_VERSION"},
