@@ -67,9 +67,6 @@ HUNG_LOOP_S = 3600.0
 MAX_COMPARED_STEPS = 1024
 FORGET_WORKER_AFTER_S = 600.0
 
-MAX_RECOUNTED_MICRO_BATCHES = 1 << 14
-"""Number of its first micro-batches for which a server checks whether the previous server has counted them too."""
-
 UNCERTAINTY_REASONS = {
     Uncertainty.RESTART: "the run was restarted",
     Uncertainty.LOST_WORKER: "a worker has not delivered its last work",
@@ -284,9 +281,6 @@ class MicroBatchScheduler:
         self.ledger = ledger
         self.workers: dict[bytes, ScheduledWorker] = {}
         self._heartbeat_s = heartbeat_s
-        self._adopted = replace(ledger, done=())  # The counts of previous servers.
-        self._first_counted: list[TickRange] = []  # The first tick of each micro-batch that `_adopted` lacks.
-        self._first_report_s = math.inf
         self._last_report = MicroBatchReport(per_step=script.per_step if script else 1)
         self._frontier = 0  # This server has made or adopted no assignment from this tick on.
         self._reserved: list[TickRange] = []
@@ -442,7 +436,7 @@ class MicroBatchScheduler:
         is_returning = worker is None or worker.disconnected_s is not None
         if worker is None:
             worker = self.workers[incarnation] = ScheduledWorker(name, replace(report, trained=()), now, now)
-            self._adopt_counts(report.ledger, now)
+            self._adopt_counts(report.ledger)
             if report.frontier:  # A previous server has assigned work to it.
                 self.add_uncertainty(Uncertainty.RESTART)
         already_counted = set(worker.report.trained)
@@ -475,30 +469,19 @@ class MicroBatchScheduler:
         positions = (w.report.position for w in self.workers.values() if w.has_trained and w.disconnected_s is None)
         self.ledger = replace(self.ledger, position=max(self.ledger.position, min(positions, default=0)))
 
-    def _adopt_counts(self, reported: MicroBatchLedger, now: float) -> None:
-        """Add what a previous server had counted, as far as no checkpoint or other worker has told this one."""
-        self._first_report_s = min(self._first_report_s, now)
-        if now - self._first_report_s >= FORGET_WORKER_AFTER_S:
-            return  # The worker may have these counts from this server.
-        known, self._adopted = self._adopted, self._adopted.union(replace(reported, done=()))
-        # A worker repeats the micro-batches whose confirmation was lost with that server.
-        num_counted = len(self._first_counted)
-        self._first_counted = subtract_ranges(self._first_counted, reported.done)
-        num_recounted = num_counted - len(self._first_counted)
-        num_adopted = max(0, self._adopted.num_trained - known.num_trained - num_recounted)
-        self.ledger = replace(
-            self.ledger,
-            num_trained=min(MAX_TICK, self.ledger.num_trained + num_adopted),
-            num_repeated=min(MAX_TICK, self.ledger.num_repeated + self._adopted.num_repeated - known.num_repeated),
-        )
+    def _adopt_counts(self, reported: MicroBatchLedger) -> None:
+        """Add the trained micro-batches that only a previous server has counted."""
+        if not subtract_ranges(self.ledger.done, reported.done):
+            return  # The reported ledger contains this one, so its own count is exact.
+        new_ticks = total_length(subtract_ranges(reported.done, self.ledger.done))
+        num_new = round(reported.num_trained * new_ticks / max(1, total_length(reported.done)))
+        self.ledger = replace(self.ledger, num_trained=min(MAX_TICK, self.ledger.num_trained + num_new))
 
     def _count(self, report: MicroBatchReport, already_counted: set[TickRange]) -> None:
         """Add the report's micro-batches to the ledger. A worker repeats them until a reply has reached it."""
         ledger = self.ledger.union(report.ledger)
         trained = [ticks for ticks in report.trained if ticks not in already_counted]
-        new = subtract_ranges([(start, start + 1) for start, _ in trained], ledger.done)
-        num_new = len(new)
-        self._first_counted += new[: MAX_RECOUNTED_MICRO_BATCHES - len(self._first_counted)]
+        num_new = len(subtract_ranges([(start, start + 1) for start, _ in trained], ledger.done))
         done = merge_ranges([*ledger.done, *trained])
         gaps = [(before[1], after[0]) for before, after in pairwise(done)]
         num_old = sum(stop <= ledger.position for _, stop in gaps)

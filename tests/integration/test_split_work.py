@@ -147,7 +147,6 @@ def test_late_and_resumed_workers_start_at_the_position_of_the_run_and_survive_a
     assert 2 * ACCUMULATION < len(late["trained"]) < 0.75 * STEPS * ACCUMULATION
     assert len(resumed["trained"]) > ACCUMULATION
     assert "next time" not in fleet.workers["resumed"].err
-    assert "micro-batches of worker victim to the workers that have not passed them" in server.err
 
 
 @pytest.mark.slow

@@ -171,6 +171,7 @@ class Connection:
         address: The server's address. Any thread may replace it, which affects the next attempt.
         connected: Whether a server has accepted the worker on a call that is still open.
         awaits_admission: Whether the server lets the worker join only after a verdict on its link.
+        retry: Decides when to connect again, and knows why the last attempt has failed.
         rtt_s: Round-trip time of the last acknowledged heartbeat, or None before the first.
         download_progress: Received fraction of the model or round result in transfer, as of the last heartbeat.
         micro_batches: The worker's assigned micro-batches, which the heartbeats report and refill.
@@ -193,7 +194,7 @@ class Connection:
         self._bandwidth = options.bandwidth
         self._trains_all_batches = options.trains_all_batches
         self._measures_link = options.measures_link
-        self._retry = RetryPolicy(options.connect_timeout_s, options.server_timeout_s)
+        self.retry = RetryPolicy(options.connect_timeout_s, options.server_timeout_s)
         self._deliver: Callable[[Sequence[WorkerEffect]], None] = lambda _: None
         self._make_report = make_report
         self._stream: Stream | None = None
@@ -207,7 +208,7 @@ class Connection:
     @property
     def reconnects(self) -> int:
         """Number of successful connections after the first."""
-        return max(0, self._retry.num_connections - 1)
+        return max(0, self.retry.num_connections - 1)
 
     @property
     def _outbox(self) -> Outbox | None:
@@ -348,7 +349,7 @@ class Connection:
             grpc.aio.shutdown_grpc_aio()
 
     async def _run_calls(self) -> None:
-        retry = self._retry
+        retry = self.retry
         retry.restart()
         cause: LoscarError | None = None
         resumable_until_s = -math.inf
@@ -399,7 +400,7 @@ class Connection:
         config = self.engine.run.config
         if config is None or not config.split_work or config.main_worker == self.engine.membership.name:
             return
-        was_ending = self._retry.expects_loss or self.micro_batches.cursor.assignment.loop_end > 0
+        was_ending = self.retry.expects_loss or self.micro_batches.cursor.assignment.loop_end > 0
         if was_ending and not (self._run_ended or self._has_warned_of_end):
             self._has_warned_of_end = True
             log.warning(
@@ -415,7 +416,7 @@ class Connection:
                 (channel, metadata),
                 self.engine.membership.incarnation,
                 self._bandwidth.bytes_per_s,
-                self._retry.restart,
+                self.retry.restart,
             )
             await probe.wait_for_admission()
         finally:
@@ -573,7 +574,7 @@ class Connection:
 
     def _on_accepted(self) -> None:
         self.connected = True
-        self._retry.on_connected()
+        self.retry.on_connected()
         self._monitor.accepted = True
 
     async def _on_data(self, call: Any, data: bytes) -> bool:

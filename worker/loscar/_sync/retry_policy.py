@@ -105,6 +105,11 @@ class RetryPolicy:
         timeout_s = self._server_timeout_s if self.num_connections else self._connect_timeout_s
         return self._started_s + timeout_s - self._clock()
 
+    @property
+    def awaits_main_worker(self) -> bool:
+        """Whether the server has refused the last attempt because the main worker has not joined yet."""
+        return self._logged_error is MainWorkerPendingError
+
     def on_failure(
         self,
         cause: LoscarError,

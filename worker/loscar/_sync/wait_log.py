@@ -43,7 +43,7 @@ class WaitLogger:
         if connection.awaits_admission:
             return "the server to find its connection fast enough"
         if not connection.connected:
-            return "a server"
+            return "the main worker" if connection.retry.awaits_main_worker and not stats.started else "a server"
         pending_label = "workers missing"
         if not stats.started:
             event = "the run's start"
