@@ -129,6 +129,7 @@ def test_crashed_main_trainer_returns_and_compares_the_final_model_with_its_earl
     if has_run_finished:
         assert first.process.wait(WAIT_S) != 0
     else:
+        first.process.wait_for_output("the other workers continue", WAIT_S)
         second.wait_at(STEPS - 4)
     first.allow(STEPS - 4)
     first.start("launch", "--listen", "127.0.0.1:0", "--dashboard", "127.0.0.1:0")

@@ -318,6 +318,8 @@ class Loop:
         """Wait for the run's final model, because the script's loop has ended, and leave the script alone."""
         if self.has_ended:
             return
+        if self._splitter is not None and (self._session.steps or not self._session.finished):
+            self._splitter.log_share()
         if self.splitter is not None:
             self.splitter.finish()
         if self._num_steps_after_end and self._session.status.is_main_worker:

@@ -502,13 +502,8 @@ class WorkSplitter:
         if self._stats.script_steps:
             self.local_state.save_optimizers(self._stats.script_steps[-1], self._cursor.assignment.checkpoint_step)
 
-    def finish(self) -> None:
-        """Report that the script's loop has ended. Wait for the final model, or leave if the run goes on."""
-        self._scaled_statistics.close()
-        if self._session.finished or self._session.closed or self._stats.draining:
-            return
-        with self._mailbox.condition:
-            self._cursor.pass_empty_ticks(self._step * TICKS_PER_STEP)
+    def log_share(self) -> None:
+        """Say how much of the script this worker has computed, once its loop has ended."""
         log.info(
             "%s computed %d of the script's %d micro-batches after joining; computing one took %.3g s and skipping one "
             "%.3g s",
@@ -518,6 +513,14 @@ class WorkSplitter:
             self._compute_timer.mean_s,
             self._skip_timer.mean_s,
         )
+
+    def finish(self) -> None:
+        """Report that the script's loop has ended. Wait for the final model, or leave if the run goes on."""
+        self._scaled_statistics.close()
+        if self._session.finished or self._session.closed or self._stats.draining:
+            return
+        with self._mailbox.condition:
+            self._cursor.pass_empty_ticks(self._step * TICKS_PER_STEP)
         self._session.internals.should_stop_waiting = lambda: not self._is_interrupted and self._has_run_passed()
         if not self._session.finish() and self._has_run_passed():
             log.warning("this script has ended at step %d, and the run continues on the other machines", self._step)
