@@ -67,7 +67,7 @@ def keep_earlier_files(project: Path, state_root: Path) -> Iterator[None]:
 
 
 def _find_files(project: Path, state_root: Path, since: float) -> dict[Path, os.stat_result]:
-    """Return the files that were modified after the `time.time()` `since`, except hidden ones and Python's own."""
+    """Return the files that were modified after the `time.time()` `since`, apart from internal ones."""
     files = {}
     directories = deque([project])
     deadline_s = time.monotonic() + MAX_SEARCH_S
@@ -80,7 +80,9 @@ def _find_files(project: Path, state_root: Path, since: float) -> dict[Path, os.
                 if is_internal or path == state_root or path.is_symlink():
                     continue
                 if path.is_dir():
-                    directories.append(path)
+                    has_server_checkpoints = (path / "latest.json").exists() and any(path.glob("state-*"))
+                    if not has_server_checkpoints:
+                        directories.append(path)
                 elif path.is_file() and (stat := path.stat()).st_mtime >= since:
                     files[path] = stat
     return files
