@@ -500,7 +500,7 @@ class ScriptLoop(Loop):
                 self._step,
                 splitter.expected_steps,
             )
-        elif splitter is not None and splitter.has_peers and not self.is_behind:
+        elif splitter is not None and splitter.is_main and splitter.has_peers and not self.is_behind:
             is_recent = self._saved_at_step is not None and self._step - self._saved_at_step <= 1
             log.warning(
                 "the end of the script's training was not visible before its exit, so its own results lack the other "
