@@ -50,6 +50,7 @@ def address(processes: Processes, tmp_path: Path, monkeypatch: pytest.MonkeyPatc
 def run(address: str, monkeypatch: pytest.MonkeyPatch) -> Any:
     """The context of a run in which this worker computes both, the second, and none of a step's two passes in turn."""
     monkeypatch.setattr(MicroBatchCursor, "is_own", lambda _, step, index, __: index >= step % 3)
+    monkeypatch.setattr(MicroBatchCursor, "share_of_step", lambda _, step: 1 - step % 3 / 2)
     monkeypatch.setattr(WorkSplitter, "owns_next_step", property(lambda _: False, lambda *_: None), raising=False)
     return loscar.attach(address)
 
@@ -208,6 +209,15 @@ def test_lightning_logs_only_what_it_has_measured(is_manual: bool, run: Any) -> 
     assert curves["norm"] == select(alone["norm"], whole_steps)
     assert curves["loss_epoch"] == pytest.approx(alone["loss_epoch"], rel=0.03)
     assert alone.keys() - curves.keys() == {"tokens", "total"}
+
+
+@pytest.mark.parametrize("uses_lightning", [False, True])
+def test_norm_is_absent_if_a_gradient_was_scaled_for_skips_that_did_not_happen(
+    uses_lightning: bool, run: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(MicroBatchCursor, "share_of_step", lambda _, step: 0.5 if step else 1.0)
+    norms = train_lightning(run)["norm"] if uses_lightning else train_transformers(run)[0]["grad_norm"]
+    assert list(norms) == [0]
 
 
 def test_lightning_logs_the_next_computed_step_in_place_of_a_skipped_one(run: Any) -> None:

@@ -45,6 +45,7 @@ class LightningLogs:
         self._results = trainer.fit_loop.epoch_loop._results
         self._measured: set[tuple[str, str]] = set()  # The hooks and names that the current step has logged.
         self._num_skipped_before_step = 0
+        self._num_reweighted_before_step = 0
         self._last_shared_epoch = -1
         self._last_resumed_epoch = -1
         self._is_entry_overdue = False
@@ -57,12 +58,17 @@ class LightningLogs:
         loop = self._get_loop()
         return loop is not None and loop.num_skipped > self._num_skipped_before_step
 
+    @property
+    def _is_gradient_inexact(self) -> bool:
+        loop = self._get_loop()
+        return loop is not None and loop.num_reweighted > self._num_reweighted_before_step
+
     @disable_dynamo
     def _log(self, log: Callable[..., None], hook: str, name: str, *args: Any, **kwargs: Any) -> None:
         """Ignore a value that may derive from a skipped pass or from an incomplete gradient."""
         loop = self._get_loop()
         if loop is not None and hook in PASS_HOOKS:
-            if self._is_step_shared and (loop.is_skipping or hook in GRADIENT_HOOKS):
+            if self._is_gradient_inexact and (loop.is_skipping or hook in GRADIENT_HOOKS):
                 return
             self._measured.add((hook, name))
         log(hook, name, *args, **kwargs)
@@ -70,7 +76,7 @@ class LightningLogs:
     def _collect(self, collect: Callable[[bool], Any], on_step: bool) -> Any:
         """Return the values of the step or the epoch. Lightning would repeat an old value for each later step."""
         metrics, epoch = collect(on_step), self._trainer.current_epoch
-        if not (self._is_step_shared if on_step else epoch == self._last_shared_epoch):
+        if not (self._is_gradient_inexact if on_step else epoch == self._last_shared_epoch):
             return metrics
         for _, result in self._results.valid_items():
             meta = result.meta
@@ -116,3 +122,4 @@ class LightningLogs:
             connector.log_metrics(connector.metrics["log"])
         self._measured.clear()
         self._num_skipped_before_step = loop.num_skipped
+        self._num_reweighted_before_step = loop.num_reweighted

@@ -108,6 +108,7 @@ class Loop:
     Attributes:
         num_passes: Number of training passes so far, computed or skipped.
         num_skipped: Number of those passes that were not this worker's.
+        num_reweighted: Number of passes that were skipped, or whose gradient was scaled for expected skips.
         is_skipping: Whether the latest pass was skipped, so that its outputs are missing or belong to another batch.
         is_first_step: Whether the current step began before joining, so that all of its passes are computed.
         has_run_model: Whether the model may have changed its buffers since the gate last reset this attribute.
@@ -124,6 +125,7 @@ class Loop:
     def __init__(self, session: Session, optimizer: Optimizer, patches: Patches, history: ScriptHistory) -> None:
         self.num_passes = 0
         self.num_skipped = 0
+        self.num_reweighted = 0
         self.is_skipping = False
         self.is_first_step = True
         self.has_run_model = True
@@ -253,6 +255,7 @@ class Loop:
         self._history.loaded_batch = self._history.loaded_samples = None
         splitter = self.splitter
         self._weight = 0.0 if splitter is None else splitter.begin_pass(batch)
+        self.num_reweighted += self._weight != 1
         if self._weight:
             self._num_computed += 1
             load_stand_ins(inputs)

@@ -178,7 +178,7 @@ class TransformersLoop(_TrainerLoop):
         fraction = self._fraction_of_step(inputs, num_items_in_batch)
         with self.logs.find_counters():
             loss: Tensor = self._compute(self._trainer.model, lambda: training_step(model, inputs, num_items_in_batch))
-        self.logs.on_computed_pass(loss, fraction)
+        self.logs.on_computed_pass(loss, fraction, is_scaled=self._weight != 1)
         self._session.report_loss(loss.detach().float() / fraction)
         return loss
 

@@ -68,6 +68,7 @@ class TransformersLogs:
         self._logged_step = trainer.state.global_step
         self._last_skipped_step = 0  # Steps count from 1, as in the logs.
         self._last_computed_step = 0
+        self._last_scaled_step = 0
         self._counters: set[str] = set()
         self._unknown: set[str] = set()  # Keys that describe the whole training.
 
@@ -97,9 +98,15 @@ class TransformersLogs:
         else:
             self._interval_loss.add(None)
 
-    def on_computed_pass(self, loss: Tensor, fraction: Tensor | float) -> None:
-        """Record the scalar result of `training_step`, and the micro-batch's weight in the loss of its step."""
+    def on_computed_pass(self, loss: Tensor, fraction: Tensor | float, *, is_scaled: bool) -> None:
+        """Record the scalar result of `training_step`, and the micro-batch's weight in the loss of its step.
+
+        Args:
+            is_scaled: Whether its gradient makes up for other micro-batches, which may yet be computed here too.
+        """
         self._last_computed_step = self._trainer.state.global_step + 1
+        if is_scaled:
+            self._last_scaled_step = self._last_computed_step
         loss = loss.detach().float().mean()
         is_filtered = self._trainer.args.logging_nan_inf_filter and not loss.isfinite()
         measured = None if is_filtered else torch.stack([loss, torch.ones_like(loss) * fraction])
@@ -127,7 +134,7 @@ class TransformersLogs:
                 return  # Scripts expect a loss in each of these entries.
             if self._last_skipped_step > previous_step:
                 logs["loss"] = interval_loss.compute()
-            if self._last_skipped_step == step and "grad_norm" in logs:
+            if step in (self._last_skipped_step, self._last_scaled_step) and "grad_norm" in logs:
                 norm = logs.pop("grad_norm")
                 if self._last_computed_step == step:  # The gradient of fewer samples is longer.
                     logs["local_grad_norm"] = norm
