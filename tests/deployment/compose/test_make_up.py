@@ -124,7 +124,7 @@ def test_same_command_resumes_a_paused_run_and_then_starts_the_next(host: Host) 
         shutil.rmtree(host.project / "out")
         output = output_of(host.make_up(ONE_WORKER))
         assert announcement in output
-        assert " 0 never trained\n" in output
+        assert " 0 never trained" in output
 
 
 def test_first_worker_is_the_main_worker_and_gets_the_model_after_its_crash(host: Host) -> None:
