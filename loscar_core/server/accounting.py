@@ -44,7 +44,7 @@ class Share(NamedTuple):
 
 
 class _Condition(NamedTuple):
-    """The text of a warning, and the function that tells whether it applies at present."""
+    """The text of a warning, and the function that returns whether it applies at present."""
 
     text: str
     applies: Callable[[], bool]

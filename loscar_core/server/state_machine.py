@@ -102,7 +102,7 @@ class ServerStateMachine(ServerState):
         if saved.finish_reason:
             self.config = saved_config
             self.handler.finish(saved.finish_reason)
-        else:  # The checkpoint cannot tell what was trained after it.
+        else:  # The checkpoint does not record what was trained after it.
             self.micro_batches.add_uncertainty(Uncertainty.RESTART)
 
     @property

@@ -1,4 +1,4 @@
-"""Tells when the global model of a run that splits a script's work may be saved.
+"""Decides when the global model of a run that splits a script's work may be saved.
 
 A resumed run trains from the checkpoint's step on, so all parts of the saved model should be from that step. But a
 round updates only one part. The model is *consistent* in two cases:

@@ -24,7 +24,7 @@ MIN_TRANSFER_S = 0.3
 """Probes grow until one takes this much longer than a round trip, so that jitter hardly affects the result."""
 
 MIN_TRANSFER_FRACTION = 0.1
-"""A smaller part of a call's duration cannot be told from the jitter of its round trip."""
+"""A smaller part of a call's duration is indistinguishable from the jitter of its round trip."""
 
 CALL_TIMEOUT_S = 30.0
 POLL_INTERVAL_S = 0.5
