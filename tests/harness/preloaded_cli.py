@@ -31,7 +31,12 @@ MODULES = (
     *("loscar_server.process", "loscar_server.metrics", "loscar_lab.demo.local", "loscar_cli.monitor.display"),
     *("loscar_cli.monitor.dashboard.app", "loscar_proto.prometheus", "torch.optim", "uvloop"),
     *("loscar_cli.main", "loscar_cli.commands.server", "loscar_cli.commands.join", "numpy.random", "threadpoolctl"),
-    *("preloaded_script", "loscar._attach.script_process", "loscar_cli.run_dir.server_writer", "encodings.idna"),
+    *(
+        "preloaded_script",
+        "loscar._attach.process.script_process",
+        "loscar_cli.run_dir.server_writer",
+        "encodings.idna",
+    ),
     *("multiprocessing.synchronize", "cryptography.x509"),
 )
 

@@ -23,7 +23,7 @@ from torch.utils.data import DataLoader, TensorDataset
 import loscar
 from loscar._attach import startup
 from loscar._attach.model_discovery import live_instances
-from loscar._attach.script_process import ExitWatcher
+from loscar._attach.process.script_process import ExitWatcher
 from loscar_core.errors import ConfigError, ModelMismatchError
 
 pytestmark = [pytest.mark.timeout(150), pytest.mark.usefixtures("no_earlier_optimizers")]

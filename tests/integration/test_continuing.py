@@ -24,7 +24,7 @@ from torch.optim import SGD, Adam
 from torch.utils.data import DataLoader, default_collate
 
 import loscar
-from loscar._attach.file_guard import FileGuard
+from loscar._attach.loops.file_guard import FileGuard
 from loscar_core.errors import ConfigError
 
 pytestmark = [pytest.mark.timeout(150), pytest.mark.usefixtures("no_earlier_optimizers")]

@@ -20,7 +20,7 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
 import loscar
-from loscar._attach.work_splitting import WorkSplitter
+from loscar._attach.splitting.work_splitting import WorkSplitter
 from loscar_core.data.micro_batches import MicroBatchCursor
 from loscar_core.errors import ConfigError
 

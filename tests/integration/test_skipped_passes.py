@@ -21,7 +21,7 @@ from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader
 
 import loscar
-from loscar._attach.work_splitting import WorkSplitter
+from loscar._attach.splitting.work_splitting import WorkSplitter
 from loscar_core.errors import ConfigError
 
 pytestmark = [

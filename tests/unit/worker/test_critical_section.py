@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from loscar._attach.work_splitting import WorkSplitter
+from loscar._attach.splitting.work_splitting import WorkSplitter
 from loscar._sync.critical_section import critical_section, is_in_critical_section
 from loscar._sync.model_sync import ModelSync
 from loscar._sync.server_group import ServerGroup

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from loscar._attach.loop_end import TrainingLoops, current_stack
+from loscar._attach.loops.loop_end import TrainingLoops, current_stack
 
 
 def run(source: str, directory: Path, started_at: float = math.inf) -> str:

@@ -12,7 +12,7 @@ import pytest
 import torch
 from safetensors.torch import save_file
 
-from loscar._attach.main_files import MainWorkerFiles
+from loscar._attach.trainers.main_files import MainWorkerFiles
 from loscar._torch.patches import Patches
 from loscar_proto.system.atomic_files import open_atomic
 from loscar_proto.system.claims import try_claim

@@ -7,7 +7,7 @@ import sys
 import pytest
 import torch
 
-from loscar._attach.script_settings import describe_script
+from loscar._attach.splitting.script_settings import describe_script
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ import pytest
 import torch
 from torch import nn, optim
 
-from loscar._attach.step_scaling import WARMUP_UPDATES, OptimizerScaler, scale_running_statistics
+from loscar._attach.splitting.step_scaling import WARMUP_UPDATES, OptimizerScaler, scale_running_statistics
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.loop_observer import BackwardLossObserver
 from loscar_core.data.micro_batches import TICKS_PER_STEP, MicroBatchAssignment, MicroBatchCursor

@@ -26,8 +26,8 @@ from transformers.trainer import TRAINER_STATE_NAME
 from transformers.trainer_utils import get_last_checkpoint
 from typing_extensions import Self
 
-from loscar._attach.trackers import do_nothing, mute_transformers_trainer
-from loscar._attach.trainer_integration import (
+from loscar._attach.trainers.trackers import do_nothing, mute_transformers_trainer
+from loscar._attach.trainers.trainer_integration import (
     Role,
     TrainerIntegration,
     is_early_stopping,
@@ -35,8 +35,8 @@ from loscar._attach.trainer_integration import (
     warn_about_open_trackers,
     watch_trainings,
 )
-from loscar._attach.trainer_loops import TransformersLoop
-from loscar._attach.transformers_logs import TransformersLogs
+from loscar._attach.trainers.trainer_loops import TransformersLoop
+from loscar._attach.trainers.transformers_logs import TransformersLogs
 from loscar._shared_paths import WORKER_DIR_PREFIX, claim_output_dir
 from loscar._torch.model_metadata import dataset_metadata, tokenizer_metadata
 from loscar._torch.patches import Patches

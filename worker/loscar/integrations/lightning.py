@@ -6,8 +6,8 @@ from typing import Any
 
 from lightning.pytorch import Callback, Trainer
 
-from loscar._attach.lightning_hooks import LightningHooks
-from loscar._attach.trainer_integration import watch_trainings
+from loscar._attach.trainers.lightning_hooks import LightningHooks
+from loscar._attach.trainers.trainer_integration import watch_trainings
 
 
 class LoscarCallback(LightningHooks, Callback):

@@ -66,7 +66,7 @@ class TorchImportHook:
                 if name != "torch":
                     return
                 try:
-                    from loscar._attach.script_process import ScriptProcess
+                    from loscar._attach.process.script_process import ScriptProcess
                 except ModuleNotFoundError as error:
                     settings = json.loads(os.environ["LOSCAR_ATTACH"])["startup"]
                     print(f"loscar: LOSCAR is not installed for {sys.executable} ({error})", file=sys.stderr)

@@ -29,8 +29,8 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from loscar._attach.attach import AttachContext, RunFinishedExit, attached_blocks
-from loscar._attach.final_model import FinalModelWriter
 from loscar._attach.main_worker import is_main_worker, record_role
+from loscar._attach.process.final_model import FinalModelWriter
 from loscar._attach.script_report import (
     ATTACH_ENV_VAR,
     FIRST_EXITED_FILE,
@@ -41,7 +41,7 @@ from loscar._attach.script_report import (
     SERVER_READY_FILE,
     FailureRecord,
 )
-from loscar._attach.trackers import mute_future_trackers
+from loscar._attach.trainers.trackers import mute_future_trackers
 from loscar._join import intercept_joins, internal_join_options
 from loscar._sync.critical_section import is_in_critical_section
 from loscar._sync.log_handler import JsonFormatter, TqdmLogHandler

@@ -22,9 +22,9 @@ import numpy as np
 import torch
 from torch.optim import Optimizer
 
-from loscar._attach.batch_fingerprint import digest_weights
 from loscar._attach.model_discovery import has_stepped
 from loscar._attach.script_report import OBSOLETE_STATE_FILE, PLAIN_LOOP_FILE, SCRIPT_PENDING_FILE, STATE_DIR_ENV_VAR
+from loscar._attach.splitting.batch_fingerprint import digest_weights
 from loscar._torch.private_api import pytree
 from loscar.session import Session
 from loscar_proto.rpc.address import LAUNCH_DIR

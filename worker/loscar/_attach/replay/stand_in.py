@@ -17,7 +17,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from loscar._attach.work_splitting import cannot_split_error
+from loscar._attach.splitting.work_splitting import cannot_split_error
 from loscar._torch.module_calls import MAX_INPUT_DEPTH, iter_tensors
 from loscar._torch.private_api import DisableTorchFunctionSubclass, disable_dynamo, pytree
 

@@ -19,12 +19,12 @@ from torch.optim import Optimizer
 
 from loscar._attach.attach import AttachContext, attached_blocks
 from loscar._attach.loop_gate import LoopFactory
-from loscar._attach.main_files import MainWorkerFiles
 from loscar._attach.main_worker import is_main_worker
+from loscar._attach.replay.side_effects import preserve_python_generators
 from loscar._attach.script_report import ATTACH_ENV_VAR, no_optimizer_step_error
-from loscar._attach.side_effects import preserve_python_generators
-from loscar._attach.trackers import scratch_directory
-from loscar._attach.work_splitting import WorkSplitter
+from loscar._attach.splitting.work_splitting import WorkSplitter
+from loscar._attach.trainers.main_files import MainWorkerFiles
+from loscar._attach.trainers.trackers import scratch_directory
 from loscar._join import preview_join
 from loscar._torch.patches import Patches
 from loscar._torch.shadow_weights import unwrap_optimizer

@@ -15,16 +15,16 @@ import torch
 from torch import Tensor
 from torch.nn.parameter import is_lazy
 
-from loscar._attach.lightning_logs import LightningLogs
-from loscar._attach.trackers import disable_wandb, do_nothing, mute_logger
-from loscar._attach.trainer_integration import (
+from loscar._attach.trainers.lightning_logs import LightningLogs
+from loscar._attach.trainers.trackers import disable_wandb, do_nothing, mute_logger
+from loscar._attach.trainers.trainer_integration import (
     Role,
     TrainerIntegration,
     is_early_stopping,
     save_temporarily,
     warn_about_open_trackers,
 )
-from loscar._attach.trainer_loops import LightningLoop, find_script_classes, is_tuning
+from loscar._attach.trainers.trainer_loops import LightningLoop, find_script_classes, is_tuning
 from loscar._shared_paths import separate_lightning_checkpoints
 from loscar._torch.model_metadata import dataset_metadata, tokenizer_metadata
 from loscar._torch.patches import Patches

@@ -19,9 +19,9 @@ from weakref import WeakKeyDictionary, WeakSet
 
 from torch.optim import Optimizer
 
-from loscar._attach.batch_fingerprint import BatchHasher, SampleSelection, digest_indices
-from loscar._attach.local_state import LocalState
-from loscar._attach.step_scaling import MAX_STEPS_PER_UPDATE, OptimizerScaler, scale_running_statistics
+from loscar._attach.splitting.batch_fingerprint import BatchHasher, SampleSelection, digest_indices
+from loscar._attach.splitting.local_state import LocalState
+from loscar._attach.splitting.step_scaling import MAX_STEPS_PER_UPDATE, OptimizerScaler, scale_running_statistics
 from loscar._sync.critical_section import critical_section
 from loscar._torch.private_api import NormBase
 from loscar.session import Session

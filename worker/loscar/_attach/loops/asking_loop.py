@@ -13,9 +13,9 @@ from contextlib import ExitStack
 
 from torch.optim import Optimizer
 
-from loscar._attach.batch_fingerprint import count_samples, has_tensors
-from loscar._attach.loop import RunBackward, ScriptHistory, ScriptLoop
-from loscar._attach.output_replay import CallSite, OutputReplay
+from loscar._attach.loops.loop import RunBackward, ScriptHistory, ScriptLoop
+from loscar._attach.replay.output_replay import CallSite, OutputReplay
+from loscar._attach.splitting.batch_fingerprint import count_samples, has_tensors
 from loscar._torch.patches import Patches
 from loscar.session import Session
 

@@ -10,7 +10,7 @@ import math
 from collections.abc import Callable
 from typing import Any
 
-from loscar._attach.loop import Loop
+from loscar._attach.loops.loop import Loop
 from loscar._torch.patches import Patches
 from loscar._torch.private_api import disable_dynamo
 

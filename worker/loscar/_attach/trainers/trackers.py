@@ -16,7 +16,7 @@ from typing import Any
 
 import wrapt
 
-from loscar._attach.local_state import state_root
+from loscar._attach.splitting.local_state import state_root
 from loscar._torch.patches import Patches
 
 log = logging.getLogger("loscar.worker")

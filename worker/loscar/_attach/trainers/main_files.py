@@ -19,8 +19,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from loscar._attach.file_guard import MODEL_WRITERS
-from loscar._attach.local_state import state_root
+from loscar._attach.loops.file_guard import MODEL_WRITERS
+from loscar._attach.splitting.local_state import state_root
 from loscar._torch.patches import Patches
 from loscar_proto.system.claims import find_claim_time
 

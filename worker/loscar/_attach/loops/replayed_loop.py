@@ -15,10 +15,10 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
-from loscar._attach.batch_fingerprint import count_samples
-from loscar._attach.loop import RunBackward, ScriptHistory, ScriptLoop
-from loscar._attach.output_replay import CallSite, OutputReplay
-from loscar._attach.work_splitting import ASK_REMEDY
+from loscar._attach.loops.loop import RunBackward, ScriptHistory, ScriptLoop
+from loscar._attach.replay.output_replay import CallSite, OutputReplay
+from loscar._attach.splitting.batch_fingerprint import count_samples
+from loscar._attach.splitting.work_splitting import ASK_REMEDY
 from loscar._torch.patches import Patches
 from loscar._torch.private_api import disable_dynamo
 from loscar.session import Session

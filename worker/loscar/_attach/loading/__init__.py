@@ -1,0 +1,1 @@
+"""Lets a `DataLoader` load only the batches that this worker computes."""

@@ -1,0 +1,1 @@
+"""Stands in for the batches and outputs of skipped passes, and computes them once their values matter."""

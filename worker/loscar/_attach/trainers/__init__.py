@@ -1,0 +1,1 @@
+"""Integrates the trainers of Transformers and Lightning."""
