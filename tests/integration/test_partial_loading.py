@@ -24,8 +24,8 @@ from torch.nn import functional
 from torch.utils.data import DataLoader, Dataset
 
 import loscar
+from loscar._attach.deferred.stand_in import DeferredBatch
 from loscar._attach.loading.batch_loading import _load_batch
-from loscar._attach.replay.stand_in import DeferredBatch
 from loscar._attach.splitting.work_splitting import WorkSplitter
 from loscar_core.data.micro_batches import MicroBatchCursor
 

@@ -23,9 +23,9 @@ from loscar._attach.loading.batch_loading import BatchLoading
 from loscar._attach.loops.asking_loop import AskingLoop
 from loscar._attach.loops.loop import Loop, ScriptHistory, scale_losses
 from loscar._attach.loops.loop_end import current_stack
-from loscar._attach.loops.replayed_loop import ReplayedLoop
 from loscar._attach.model_discovery import live_instances, trainable_parameters
 from loscar._attach.replay.output_replay import CallSite, call_site
+from loscar._attach.replay.replayed_loop import ReplayedLoop
 from loscar._attach.script_report import no_optimizer_step_error
 from loscar._attach.splitting.work_splitting import cannot_split_error
 from loscar._torch.module_calls import iter_tensors

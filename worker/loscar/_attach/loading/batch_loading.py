@@ -36,9 +36,9 @@ from torch.utils.data import (
     default_collate,
 )
 
+from loscar._attach.deferred.stand_in import DeferredBatch, alias_batch, has_only_tensors
 from loscar._attach.loops.loop import Loop, ScriptHistory
 from loscar._attach.replay.output_replay import CallSite, call_site
-from loscar._attach.replay.stand_in import DeferredBatch, alias_batch, has_only_tensors
 from loscar._attach.splitting.batch_fingerprint import BatchHasher, SampleSelection, digest_indices
 from loscar._torch.module_calls import iter_tensors
 from loscar._torch.patches import Patches

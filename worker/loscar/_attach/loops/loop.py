@@ -25,12 +25,12 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
+from loscar._attach.deferred.stand_in import has_stand_ins, load_stand_ins
 from loscar._attach.loops.file_guard import MODEL_WRITERS, FileGuard
 from loscar._attach.loops.loop_end import Line, TrainingLoops
+from loscar._attach.loops.side_effects import OwnRandomNumbers
 from loscar._attach.model_discovery import has_stepped, live_instances
 from loscar._attach.replay.output_replay import CallSite
-from loscar._attach.replay.side_effects import OwnRandomNumbers
-from loscar._attach.replay.stand_in import has_stand_ins, load_stand_ins
 from loscar._attach.splitting.batch_fingerprint import SampleSelection, has_tensors
 from loscar._attach.splitting.local_state import LocalState, state_root
 from loscar._attach.splitting.script_settings import describe_script, scheduled_steps

@@ -1,1 +1,1 @@
-"""Stands in for the batches and outputs of skipped passes, and computes them once their values matter."""
+"""Skips the passes of a loop that knows nothing of the run. Trainers and `should_compute` need none of this."""

@@ -31,9 +31,9 @@ import torch
 from torch import Tensor, nn
 from torch.utils import checkpoint
 
+from loscar._attach.deferred.stand_in import has_unknown_shapes, load_stand_ins
+from loscar._attach.loops.side_effects import ModuleState, OwnRandomNumbers
 from loscar._attach.model_discovery import live_instances
-from loscar._attach.replay.side_effects import ModuleState, OwnRandomNumbers
-from loscar._attach.replay.stand_in import has_unknown_shapes, load_stand_ins
 from loscar._attach.splitting.work_splitting import cannot_split_error
 from loscar._torch.private_api import DisableTorchFunctionSubclass, disable_dynamo, pytree
 

@@ -19,8 +19,8 @@ from torch.optim import Optimizer
 
 from loscar._attach.attach import AttachContext, attached_blocks
 from loscar._attach.loop_gate import LoopFactory
+from loscar._attach.loops.side_effects import preserve_python_generators
 from loscar._attach.main_worker import is_main_worker
-from loscar._attach.replay.side_effects import preserve_python_generators
 from loscar._attach.script_report import ATTACH_ENV_VAR, no_optimizer_step_error
 from loscar._attach.splitting.work_splitting import WorkSplitter
 from loscar._attach.trainers.main_files import MainWorkerFiles

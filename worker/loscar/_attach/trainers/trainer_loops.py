@@ -19,9 +19,9 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from loscar._attach.deferred.stand_in import has_stand_ins
 from loscar._attach.loops.loop import Loop, ScriptHistory
-from loscar._attach.replay.side_effects import DataFlowTracker, ModuleState
-from loscar._attach.replay.stand_in import has_stand_ins
+from loscar._attach.loops.side_effects import DataFlowTracker, ModuleState
 from loscar._attach.splitting.batch_fingerprint import count_samples
 from loscar._attach.trainers.transformers_logs import TransformersLogs
 from loscar._torch.patches import Patches

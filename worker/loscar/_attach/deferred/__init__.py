@@ -1,0 +1,1 @@
+"""Tensors that are computed only once their values matter. Both `loading` and `replay` build on them."""
