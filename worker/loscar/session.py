@@ -75,7 +75,7 @@ class SessionInternals:
         ranks: The ranks that form the worker, or None if this process is a worker by itself.
         servers: The worker's side of the run. None on all ranks but the first.
         on_final_model: Called when the model has received its final values, and again before `close` frees their copy.
-        should_stop_waiting: Ends the wait in `finish` if it returns True.
+        finish_loop: Calls `finish` within a loop's last step. The wait ends early if the given function returns True.
         is_in_block: Whether a `with` block will close the session.
         step_listeners: Called after each computed step with its seconds, excluding synchronization and waits.
     """
@@ -84,9 +84,9 @@ class SessionInternals:
     step_counter: StepCounter
     ranks: RankBroadcast | None
     release_model: Callable[[], None]
+    finish_loop: Callable[[Callable[[], bool]], bool]
     servers: ServerGroup | None = None
     on_final_model: Callable[[], None] = lambda: None
-    should_stop_waiting: Callable[[], bool] = lambda: False
     is_in_block: bool = False
     step_listeners: list[Callable[[float], None]] = field(default_factory=list)
 
@@ -139,11 +139,12 @@ class Session:
         self._ranks = ranks
         self._step_counter = StepCounter(flat_model, self._count_step, lambda: self.finished)
         self._samples = SampleCounter(flat_model.parameters)
-        self.internals = SessionInternals(flat_model, self._step_counter, ranks, self._release_model)
+        self.internals = SessionInternals(flat_model, self._step_counter, ranks, self._release_model, self._finish_loop)
         self._merge_check = MergeCheck(flat_model)
         self._pid = os.getpid()
         self._interrupted = False
         self._deadline_s = math.inf  # At which `finish` or `drain` stops waiting.
+        self._should_leave: Callable[[], bool] = lambda: False
         self._wait_log: WaitLogger | None = None  # Created when the worker starts to wait for the end of the run.
         self._holds_global_model = False
         self._warned_about_late_steps = False
@@ -515,7 +516,7 @@ class Session:
 
     @property
     def _should_stop_waiting(self) -> bool:
-        return self._interrupted or time.perf_counter() >= self._deadline_s or self.internals.should_stop_waiting()
+        return self._interrupted or time.perf_counter() >= self._deadline_s or self._should_leave()
 
     def _require_local_model(self) -> None:
         """Raise an error if a merge would be lost, or the module no longer has the parameters that the run averages."""
@@ -774,6 +775,14 @@ class Session:
             self.internals.on_final_model()
             servers.free_final_model()  # First, because unflattening temporarily needs more memory.
         self._flat_model.unflatten()
+
+    def _finish_loop(self, should_leave: Callable[[], bool]) -> bool:
+        self._should_leave = should_leave
+        try:
+            return self.finish()
+        finally:
+            self._should_leave = lambda: False
+            self._step_counter.keeps_edits = self.finished  # The rest of the last step may apply a constraint.
 
     def _release_model(self) -> None:
         """Let go of the model of a finished run. The session still reports validation losses and writes its file."""

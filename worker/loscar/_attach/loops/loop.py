@@ -31,10 +31,10 @@ from loscar._attach.loops.loop_end import Line, TrainingLoops
 from loscar._attach.loops.side_effects import OwnRandomNumbers
 from loscar._attach.model_discovery import has_stepped, live_instances
 from loscar._attach.replay.output_replay import CallSite
-from loscar._attach.splitting.batch_fingerprint import SampleSelection, has_tensors
+from loscar._attach.splitting.batch_fingerprint import MicroBatch, SampleSelection, has_tensors
 from loscar._attach.splitting.local_state import LocalState, state_root
 from loscar._attach.splitting.script_settings import describe_script, scheduled_steps
-from loscar._attach.splitting.work_splitting import ASK_REMEDY, MicroBatch, WorkSplitter, cannot_split_error
+from loscar._attach.splitting.work_splitting import ASK_REMEDY, WorkSplitter, cannot_split_error
 from loscar._torch.patches import Patches
 from loscar._torch.private_api import pytree
 from loscar._torch.shadow_weights import unwrap_optimizer
@@ -220,7 +220,11 @@ class Loop:
             )
         has_begun = first_step + self._history.num_omitted_steps > 0  # Only some machines may have had overflows.
         description = describe_script(self._optimizer, self._schedulers, settings, has_begun=has_begun)
-        self._splitter = WorkSplitter(self._session, first_step, description)
+        internals = self._session.internals
+        assert internals.servers is not None
+        self._splitter = WorkSplitter(
+            self._session, internals.servers, internals.flat_model, internals.finish_loop, first_step, description
+        )
         if (created_at := self._splitter.local_state.created_at) is not None:
             self._files = FileGuard((created_at, self._history.started_at), state_root(), lambda: self.is_behind)
         modules = self._session.internals.flat_model.module.modules()

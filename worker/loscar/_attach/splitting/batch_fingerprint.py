@@ -10,8 +10,11 @@ In a run that splits the script's work, the batches must be equal instead. `Batc
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from copy import copy
+from dataclasses import replace
 from hashlib import blake2b
 from itertools import islice
 from typing import NamedTuple
@@ -26,6 +29,13 @@ from loscar._sync.server_group import ServerGroup
 from loscar._torch.module_calls import iter_tensors, set_observing
 from loscar._torch.optimizer_hooks import parameters_of
 from loscar._torch.private_api import disable_dynamo
+from loscar_core.data.micro_batches import MAX_REPORTED_STEPS, StepFingerprint
+
+NUM_RELOADS = 16
+"""A batch has no random augmentation if it has the same values this many times."""
+
+NUM_FIRST_COMPARED_STEPS, COMPARISON_INTERVAL_STEPS = 6, 48
+"""All machines load a batch in their first steps and at this interval, so that the server can compare their data."""
 
 MAX_SAMPLED_VALUES = 1024
 """Number of evenly spaced values by which a tensor is represented."""
@@ -121,6 +131,75 @@ class SampleSelection(NamedTuple):
     indices: object
     dataset_size: int
     load: Callable[[object], object]
+
+
+class MicroBatch(NamedTuple):
+    """A micro-batch that a loop is about to compute or skip.
+
+    Attributes:
+        step: Number of optimizer steps of the script before the one that this micro-batch belongs to.
+        index: Number of earlier micro-batches in its step.
+        per_step: Number of micro-batches that the step is expected to have.
+        data: Its tensors in any container, or None if they are unknown.
+        num_samples: Its size, or 0 if that is unknown.
+        samples: Where a `DataLoader` has taken it from, or None.
+        learning_rate: The script's learning rate, or 0 if it is not compared.
+    """
+
+    step: int
+    index: int  # type: ignore[assignment]
+    per_step: int
+    data: object = None
+    num_samples: int = 0
+    samples: SampleSelection | None = None
+    learning_rate: float = 0.0
+
+
+class DataComparison:
+    """Summarizes the data of each step of a loop that has started at `first_step`, for the server to compare.
+
+    Attributes:
+        ended_steps: The unreported steps. The training thread only appends to it, and the I/O thread only pops.
+    """
+
+    def __init__(self, first_step: int) -> None:
+        self.ended_steps: deque[StepFingerprint] = deque(maxlen=MAX_REPORTED_STEPS)
+        self._first_step = first_step
+        self._hasher = BatchHasher()
+        self._current: StepFingerprint | None = None
+        self._may_be_augmented = False
+
+    def needs_values(self, step: int, run_step: int) -> bool:
+        """Return whether every machine loads the first batch of `step`, while the run is at `run_step`."""
+        is_due = step % COMPARISON_INTERVAL_STEPS == 0 and step > run_step - MAX_REPORTED_STEPS
+        return is_due or step <= self._first_step + NUM_FIRST_COMPARED_STEPS
+
+    def record(self, batch: MicroBatch) -> None:
+        step = self._current
+        if step is None or step.step != batch.step:
+            if step is not None:
+                self.ended_steps.append(step)
+            digest = 0 if batch.data is None else self._hasher.digest(batch.data)
+            step = StepFingerprint(batch.step, digest, 0, 0, learning_rate=batch.learning_rate)
+            if (samples := batch.samples) is not None:
+                step = replace(step, order=digest_indices(samples.indices), dataset_size=samples.dataset_size)
+        self._current = replace(
+            step, num_micro_batches=step.num_micro_batches + 1, num_samples=step.num_samples + batch.num_samples
+        )
+
+    def pop_ended_steps(self) -> tuple[StepFingerprint, ...]:
+        return tuple(self.ended_steps.popleft() for _ in range(len(self.ended_steps)))
+
+    def rules_out_augmentation(self, batch: MicroBatch) -> bool:
+        """Load a batch several times, and return whether its values stay equal. After a difference, load no more."""
+        if self._may_be_augmented or batch.data is None or (samples := batch.samples) is None:
+            return False
+        self._may_be_augmented = True
+        expected = copy(self._hasher).digest(batch.data)
+        with suppress(Exception):  # A dataset may fail to return a sample a second time.
+            reloaded = (copy(self._hasher).digest(samples.load(samples.indices)) for _ in range(NUM_RELOADS))
+            self._may_be_augmented = any(digest != expected for digest in reloaded)
+        return not self._may_be_augmented
 
 
 def digest_indices(indices: object) -> int:

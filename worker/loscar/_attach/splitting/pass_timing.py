@@ -1,0 +1,80 @@
+"""Measures a loop's computed and skipped passes in the training thread. The server divides the work by these times."""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+
+from loscar._sync.training_stats import TrainingStats
+from loscar._torch.flat_model import FlatModel
+from loscar_core.data.micro_batches import MAX_LOOKAHEAD_S
+
+TIMED_PASSES, TIMING_PERIOD_PASSES = 8, 61
+"""A host runs ahead of its GPU. To measure it, the worker waits for it during this share of its computed passes."""
+
+MIN_PAUSE_S, MIN_PAUSE_PASSES = 0.25, 3
+"""A loop that needs this time plus that of so many micro-batches between two steps has evaluated or saved."""
+
+
+class _Durations:
+    """The number of passes, and the mean time of recent ones. The longest may include an evaluation and is left out."""
+
+    def __init__(self, default_s: float = 0.0) -> None:
+        self.count = 0
+        self.mean_s = default_s
+        self._recent: deque[float] = deque(maxlen=32)
+
+    def add(self, duration_s: float) -> None:
+        recent = self._recent
+        recent.append(duration_s)
+        if len(recent) > 1:
+            self.mean_s = min((sum(recent) - max(recent)) / (len(recent) - 1), MAX_LOOKAHEAD_S / 2)
+
+
+class PassTimer:
+    """Times each pass up to the beginning of the next one, without the waits for the server."""
+
+    def __init__(self, model: FlatModel, stats: TrainingStats) -> None:
+        self.computed = _Durations(default_s=0.1)
+        self.skipped = _Durations()
+        self.running: _Durations | None = None  # Receives the time of the current pass.
+        self._model = model
+        self._stats = stats
+        self._is_synchronous = all(storage.is_cpu for storage in model.storages)
+        self._started_s = 0.0
+
+    @property
+    def has_paused(self) -> bool:
+        """Whether the latest pass has lasted so long that the script must have evaluated or saved."""
+        usual_s = MIN_PAUSE_S + MIN_PAUSE_PASSES * self.computed.mean_s
+        return 0 < self._started_s < self._busy_s() - usual_s
+
+    @property
+    def _times_next_pass(self) -> bool:
+        return self._is_synchronous or self.computed.count % TIMING_PERIOD_PASSES < TIMED_PASSES
+
+    def start(self, step: int, per_step: int, *, is_own: bool) -> None:
+        self._stats.work.on_pass(step, per_step, is_own=is_own)
+        self._stats.work.is_interval_exact = self._times_next_pass
+        self.running = self.computed if is_own else self.skipped
+        self.running.count += 1
+        self._started_s = self._busy_s()
+
+    def stop(self) -> None:
+        self._wait_for_device(is_needed=self._times_next_pass)
+        if self.running is not None and self._stats.work.is_interval_exact:
+            self.running.add(self._busy_s() - self._started_s)
+        self.running = None
+
+    def on_update(self, *, applies: bool) -> None:
+        self._wait_for_device()
+        self._stats.work.on_update(applies=applies)
+        if applies and self.running is self.skipped:
+            self.stop()  # The update is no cost of skipping.
+
+    def _wait_for_device(self, *, is_needed: bool = False) -> None:
+        if not self._is_synchronous and (is_needed or self._stats.work.is_interval_exact):
+            self._model.synchronize_devices()
+
+    def _busy_s(self) -> float:
+        return time.perf_counter() - self._stats.idle_s
