@@ -24,7 +24,8 @@ from torch.nn import functional
 from torch.utils.data import DataLoader, Dataset
 
 import loscar
-from loscar._attach.deferred.stand_in import DeferredBatch
+from loscar._attach.deferred.deferred_batch import DeferredBatch, KnownSizes
+from loscar._attach.deferred.stand_in import Call
 from loscar._attach.loading.batch_loading import _load_batch
 from loscar._attach.splitting.work_splitting import WorkSplitter
 from loscar_core.data.micro_batches import MicroBatchCursor
@@ -115,7 +116,7 @@ def test_evaluation_of_a_skipped_batch_gets_its_values(
     loader = DataLoader(Numbers(), BATCH_SIZE, num_workers=num_workers)
     assert_own_batches(train(run, epochs(loader), lambda _, inputs, __: seen.extend(inputs[:, 0].tolist())))
     assert seen == 3 * list(range(NUM_BATCHES * BATCH_SIZE))
-    assert "loads all batches, because the script uses their values" in caplog.text
+    assert "loads all batches, because their values or sizes are read" in caplog.text
 
 
 class OpenedInProcess(Numbers):
@@ -272,6 +273,10 @@ USES: dict[str, Callable[[Tensor], Any]] = {
     "write through a view": write_through_view,
     "overwritten operand": overwrite_operand,
     "list of elements": lambda x: torch.tensor([x[0, 0], x[1, 1]]),
+    "list of integers": lambda x: torch.tensor([x.long()[0, 0], x.long()[1, 1]]),
+    "list of booleans": lambda x: torch.tensor([x[0, 0] == 0, x[1, 1] == 9]),
+    "transposed length": lambda x: len(x.t()[::2][:, 0].repeat(1)) + len(x.t()),
+    "reshape that fits only the true batch": lambda x: x.view(6),
     "mask": lambda x: len(x[x != 2]),
     "shape": lambda x: x.shape[1],
     "accumulator": lambda x: torch.zeros(()).add_(x[1, 1]),
@@ -291,6 +296,6 @@ USES: dict[str, Callable[[Tensor], Any]] = {
 @pytest.mark.parametrize("use", USES.values(), ids=USES)
 def test_any_use_of_a_stand_in_gives_the_result_of_the_true_batch(use: Callable[[Tensor], Any]) -> None:
     true, template = torch.arange(6.0).view(2, 3), torch.full((2, 4), 9.0)
-    stand_in = DeferredBatch(2, has_known_length=True, has_known_shapes=False).record(true.clone, (), {}, template)
+    stand_in = DeferredBatch(has_usual_length=True).record(Call(true.clone), template, KnownSizes.LENGTH)
     assert torch.as_tensor(use(stand_in)).tolist() == torch.as_tensor(use(true.clone())).tolist()
     assert (template == 9).all()

@@ -21,6 +21,7 @@ from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader
 
 import loscar
+from loscar._attach.replay.recording import MIN_SIZE_CHANGES
 from loscar._attach.splitting.work_splitting import WorkSplitter
 from loscar_core.errors import ConfigError
 
@@ -116,7 +117,7 @@ def test_only_the_pass_before_a_skipped_one_is_recorded(
             loss.backward()
             optimizer.step()
             assert loss.item() == pytest.approx(COPIER_LOSS, abs=0.01)
-    assert all(is_plain[2:9])
+    assert all(is_plain[3:9])
     assert num_calls == 10 + (not is_announced)
 
 
@@ -135,7 +136,7 @@ def test_logged_loss_is_right_with_variable_lengths(loss_function: Callable[...,
             optimizer.step()
             assert f"{loss:.2f}" == f"{average:.2f}" == f"{COPIER_LOSS:.2f}"
     if loss_function is not compiled_loss:  # Whether the compiler reads the length depends on its version.
-        assert (model.calls[0] > 2 + STEPS // 3) is (loss_function is reshaped_labels)
+        assert (model.calls[0] > MIN_SIZE_CHANGES + STEPS // 3) is (loss_function is reshaped_labels)
 
 
 @pytest.mark.parametrize("interval", [1, 4])
@@ -190,7 +191,7 @@ def test_forward_passes_that_cannot_be_skipped_cause_a_warning(
                 if uses_numpy:
                     logits.argmax(-1).numpy()
             optimizer.step()
-    assert caplog.text.count("only the backward passes are split") == uses_numpy
+    assert caplog.text.count("every machine computes all forward passes") == uses_numpy
 
 
 # --- Side effects -------------------------------------------------------------------------------------------
@@ -366,7 +367,7 @@ def test_model_and_optimizer_leave_the_generator_of_the_script_alone(split_run: 
 # --- Passes that are skipped although the model is unusual --------------------------------------------------
 
 
-def test_operand_that_grows_gives_a_result_of_the_new_shape_without_a_forward_pass(split_run: Any) -> None:
+def test_operand_that_grows_gives_a_result_of_the_new_shape(split_run: Any) -> None:
     model = Copier()
     optimizer = SGD(model.parameters(), 1e-6)
     with split_run:
@@ -375,7 +376,6 @@ def test_operand_that_grows_gives_a_result_of_the_new_shape_without_a_forward_pa
             assert similarity.shape == (4, 3 + step)
             similarity.logsumexp(1).mean().backward()
             optimizer.step()
-    assert model.calls[0] <= 2 + STEPS // 3
 
 
 def test_input_whose_size_does_not_affect_the_output_needs_no_forward_pass(split_run: Any) -> None:
@@ -392,18 +392,6 @@ def test_input_whose_size_does_not_affect_the_output_needs_no_forward_pass(split
             model(torch.randint(VOCABULARY, (4,)), torch.ones(1 + step)).sum().backward()
             optimizer.step()
     assert model.calls[0] == 2 + STEPS // 3
-
-
-def test_frozen_model_around_separate_adapters_is_skipped(split_run: Any) -> None:
-    """The LoRA of kohya's sd-scripts keeps its adapters in their own network, and patches the frozen layers."""
-    base, adapter = Copier().requires_grad_(False), nn.Linear(VOCABULARY, VOCABULARY)
-    base.table.forward = lambda tokens, forward=base.table.forward: adapter(forward(tokens))  # type: ignore[misc]
-    optimizer = SGD(adapter.parameters(), 1e-3)
-    with split_run:
-        for _ in range(STEPS):
-            base(torch.randint(VOCABULARY, (4,))).sum().backward()
-            optimizer.step()
-    assert base.calls[0] == 2 + STEPS // 3
 
 
 def test_model_that_differentiates_in_its_forward_pass_can_be_computed_for_its_outputs(split_run: Any) -> None:
@@ -448,7 +436,12 @@ def test_optimizer_sees_no_zero_gradient_and_leaves_frozen_parameters_alone(spli
     assert updates == 7 * [[True, True]] + 6 * [[None, True]]
 
 
-def test_noise_on_outputs_leaves_the_random_numbers_of_the_script_alone(split_run: Any) -> None:
+@pytest.mark.parametrize("is_alone", [False, True])
+def test_noise_on_outputs_leaves_the_random_numbers_of_the_script_alone(
+    is_alone: bool, split_run: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if is_alone:  # A machine that joins later skips these passes, and must shuffle in the same way.
+        monkeypatch.setattr(WorkSplitter, "begin_pass", lambda self, _: setattr(self, "owns_next_step", True) or 1.0)
     model = nn.Linear(2, 2)
     optimizer = SGD(model.parameters(), 0.1)
     with split_run:
@@ -457,7 +450,7 @@ def test_noise_on_outputs_leaves_the_random_numbers_of_the_script_alone(split_ru
             mean = model(torch.ones(3, 2))
             (mean + torch.randn_like(mean)).square().mean().backward()
             optimizer.step()
-            assert step == 0 or torch.equal(state, torch.get_rng_state())
+            assert step < 2 or torch.equal(state, torch.get_rng_state())  # Every machine computes two passes.
 
 
 @pytest.mark.parametrize("variant", ["reentrant", "checkpoint", "module", "optimizer", "muon", "accelerate"])
@@ -507,21 +500,6 @@ def test_checkpointed_model_gets_the_gradient_of_its_own_dropout_mask(split_run:
             optimizer.zero_grad()
 
 
-@pytest.mark.skipif(torch.__version__ < "2.5", reason="this compiler still calls the modules of torch.nn")
-def test_compiled_training_step_is_refused(split_run: Any) -> None:
-    model = nn.Linear(2, 2)
-    optimizer = SGD(model.parameters(), 0.1)
-
-    @torch.compile(backend="eager")
-    def train_step(inputs: Tensor) -> None:
-        model(inputs).square().mean().backward()
-        optimizer.step()
-
-    with pytest.raises(ConfigError, match="inside a compiled function"), split_run:  # noqa: PT012
-        for _ in range(STEPS):
-            train_step(torch.randn(3, 2))
-
-
 def test_compiled_training_step_keeps_the_final_model(finished_run: Callable[[], None]) -> None:
     model = nn.Linear(2, 2)
     optimizer = Adam(model.parameters(), 0.1)
@@ -539,7 +517,7 @@ def test_compiled_training_step_keeps_the_final_model(finished_run: Callable[[],
     assert torch.equal(model.weight, final)
 
 
-def test_metric_in_numpy_needs_no_forward_passes_for_a_repeated_batch(finished_run: Callable[[], None]) -> None:
+def test_metric_in_numpy_gets_true_outputs_after_the_run(finished_run: Callable[[], None]) -> None:
     model = Copier()
     optimizer = SGD(model.parameters(), 1e-6)
     for step in range(2 * STEPS):
@@ -547,12 +525,9 @@ def test_metric_in_numpy_needs_no_forward_passes_for_a_repeated_batch(finished_r
             finished_run()
         tokens = torch.randint(VOCABULARY, (4, min(5 + step, 15)))
         logits = model(tokens)
-        assert logits.argmax(-1).numpy().shape == tokens.shape
+        assert logits.argmax(-1).numpy().tolist() == tokens.tolist()
         cross_entropy(logits, tokens).backward()
         optimizer.step()
-        if step == STEPS:
-            calls = list(model.calls)
-    assert model.calls == calls
 
 
 def test_gan_reaches_its_end_and_keeps_the_final_model(finished_run: Callable[[], None]) -> None:

@@ -291,7 +291,7 @@ model = torch.nn.Linear(8, 1, bias=False)
 model.register_forward_hook(lambda *_: time.sleep(0.03))
 optimizer, start = torch.optim.SGD(model.parameters(), rate), model.weight.detach().clone()
 for index, inputs in enumerate(torch.rand(150, 16, 8)):
-    loss = model(inputs).mean() * (float("inf") if index == corrupt else 1)
+    loss = model(inputs * (float("inf") if index == corrupt else 1)).mean()
     if not loss.isfinite():
         continue
     optimizer.zero_grad()
@@ -393,18 +393,6 @@ def with_steps(compute_gradients: Callable[[nn.Sequential, dict[str, Any]], None
 
 
 @with_steps
-def gradient_penalty(model: nn.Sequential, _: Any) -> None:
-    torch.autograd.grad(loss_of(model), model[0].weight, create_graph=True)[0].norm().backward()
-
-
-@with_steps
-def two_backward_calls(model: nn.Sequential, _: Any) -> None:
-    loss = loss_of(model)
-    loss.backward(retain_graph=True)
-    loss.backward()
-
-
-@with_steps
 def sharpness_aware(model: nn.Sequential, _: Any) -> None:
     for sign in (1, -1):
         loss_of(model).backward()
@@ -438,11 +426,6 @@ def short_first_step(model: nn.Sequential) -> None:
 
 
 @with_steps
-def without_calls(model: nn.Sequential, _: Any) -> None:
-    sum(parameter.square().sum() for parameter in model.parameters()).backward()
-
-
-@with_steps
 def without_backward(model: nn.Sequential, _: Any) -> None:
     model[0].weight.grad = torch.ones(2, 2)
 
@@ -473,13 +456,10 @@ def step_in_backward(model: nn.Sequential) -> None:
 REFUSALS = {
     alternating: "take turns",
     line_search: "LBFGS evaluates its closure more than once",
-    gradient_penalty: "torch.autograd.grad",
-    two_backward_calls: "backward more than once",
     sharpness_aware: "changes the weights between two backward passes",
     adversarial: "changes the weights between two backward passes of one step",
     loading_after_asking: "loads a batch only if",
     short_first_step: "later steps have more micro-batches",
-    without_calls: "forward pass cannot be skipped",
     without_backward: "without a call of backward",
     plateau: "ReduceLROnPlateau",
     resumed_from_elsewhere: "checkpoint that this run did not write",

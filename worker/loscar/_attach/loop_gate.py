@@ -21,14 +21,14 @@ from torch.optim import Optimizer
 
 from loscar._attach.loading.batch_loading import BatchLoading
 from loscar._attach.loops.asking_loop import AskingLoop
-from loscar._attach.loops.loop import Loop, ScriptHistory, scale_losses
+from loscar._attach.loops.interception import call_site, module_depth
+from loscar._attach.loops.loop import BackwardCall, Loop, ScriptHistory, scale_losses
 from loscar._attach.loops.loop_end import current_stack
 from loscar._attach.model_discovery import live_instances, trainable_parameters
-from loscar._attach.replay.output_replay import CallSite, call_site
 from loscar._attach.replay.replayed_loop import ReplayedLoop
 from loscar._attach.script_report import no_optimizer_step_error
 from loscar._attach.splitting.work_splitting import cannot_split_error
-from loscar._torch.module_calls import iter_tensors
+from loscar._torch.backward_pass import iter_graph
 from loscar._torch.patches import Patches
 from loscar._torch.private_api import disable_dynamo, find_update_rule
 from loscar._torch.shadow_weights import unwrap_optimizer
@@ -56,11 +56,6 @@ class _SkippedStepError(Exception):
     """Leaves an optimizer's `step` after its closure, before the parameters change."""
 
 
-def _module_depth(site: CallSite) -> int:
-    """Return a number that grows with each call of a module that encloses `site`."""
-    return sum(filename == torch.nn.modules.module.__file__ for filename, _ in site)
-
-
 def _has_own_cause(error: Exception) -> bool:
     """Return whether an error is about the machine, or the script has raised it on purpose."""
     if isinstance(error, MACHINE_ERRORS) or MACHINE_ERROR_TEXT.search(str(error)):
@@ -77,14 +72,8 @@ def _has_own_cause(error: Exception) -> bool:
 
 def _iter_parameters(losses: object) -> Iterator[torch.Tensor]:
     """Yield the parameters that a backward pass from `losses` would reach."""
-    nodes = [loss.grad_fn for loss in iter_tensors(losses) if loss.grad_fn is not None]
-    seen = set(nodes)
-    for node in nodes:
-        if isinstance(leaf := getattr(node, "variable", None), torch.nn.Parameter):
-            yield leaf
-        successors = [other for other, _ in node.next_functions if other is not None and other not in seen]
-        seen.update(successors)
-        nodes += successors
+    leaves = (getattr(node, "variable", None) for node in iter_graph(losses))
+    return (leaf for leaf in leaves if isinstance(leaf, torch.nn.Parameter))
 
 
 class LoopGate:
@@ -103,7 +92,7 @@ class LoopGate:
         self.history = ScriptHistory([current_stack()])
         self._patches = Patches()
         self._patched_rules: list[object] = []
-        self._step_depth = sys.maxsize  # The `_module_depth` of the optimizer's steps.
+        self._step_depth = sys.maxsize  # The `module_depth` of the optimizer's steps.
         self._is_in_backward = False
         self._is_in_step = False
         self._num_step_calls = 0
@@ -151,8 +140,8 @@ class LoopGate:
             for ddp in live_instances(DistributedDataParallel):
                 ddp.broadcast_buffers = False  # Ranks whose batches differ in shape do not replay the same calls.
         history = self.history
-        self._step_depth = _module_depth(call_site())
-        history.backward_sites[:] = [site for site in history.backward_sites if _module_depth(site) <= self._step_depth]
+        self._step_depth = module_depth(call_site())
+        history.backward_sites[:] = [site for site in history.backward_sites if module_depth(site) <= self._step_depth]
         make_loop = make_loop or (AskingLoop if history.num_questions and splits_work else ReplayedLoop)
         self.loop = make_loop(session, optimizer, self._patches, history)
         self._patch_step(optimizer)
@@ -195,7 +184,7 @@ class LoopGate:
     def _on_backward(self, backward: Callable[..., None], tensors: Any, *args: Any, **kwargs: Any) -> None:
         site = call_site()
         # Reentrant checkpointing calls backward inside the backward pass, and gradient caching inside the forward pass.
-        if self._is_in_backward or _module_depth(site) > self._step_depth or self._trains_other_model(tensors):
+        if self._is_in_backward or module_depth(site) > self._step_depth or self._trains_other_model(tensors):
             backward(tensors, *args, **kwargs)
             return
 
@@ -212,7 +201,8 @@ class LoopGate:
             self._refuse_updates_by_hand(tensors)
             run(1.0)
         else:
-            self.loop.on_backward(run, site)
+            retains_graph = any([*args[1:3], kwargs.get("retain_graph"), kwargs.get("create_graph")])
+            self.loop.on_backward(BackwardCall(run, site, tensors, retains_graph))
 
     def _trains_other_model(self, losses: object) -> bool:
         """Return whether a backward pass reaches only a model that the script has created after joining."""
@@ -356,7 +346,11 @@ def should_compute(batch: object = None) -> bool:
     assigns each micro-batch to one of them. Call this once for each micro-batch, after loading it and before computing
     anything from it. In any other run, and without a run, the result is always True.
 
-    Put the computation under `if loscar.should_compute():`, and keep counters and schedulers outside. If the
+    Without this call, LOSCAR skips only the trained model and the loss. Use it if the loop does real work outside of
+    them, such as running a frozen encoder or a teacher, or if LOSCAR reports that every machine computes all forward
+    passes. The loop then skips its own code, and nothing is replayed.
+
+    Everything under the `if` runs on only one machine, so keep loading, counters and schedulers outside. If the
     optimizer's step is inside too, as it is for a GAN, all micro-batches of a step go to one machine.
 
     Args:
@@ -368,12 +362,32 @@ def should_compute(batch: object = None) -> bool:
         LoscarError: For the same reasons as in `Session.step`.
 
     Example:
+        >>> encoder = torch.nn.Identity()  # Or a frozen autoencoder, as in latent diffusion.
+        >>> scheduler = torch.optim.lr_scheduler.LinearLR(optimizer)
         >>> with loscar.attach(address):
         ...     for inputs, targets in loader:
         ...         if loscar.should_compute():
-        ...             loss_fn(model(inputs), targets).backward()
+        ...             with torch.no_grad():
+        ...                 latents = encoder(inputs)
+        ...             loss_fn(model(latents), targets).backward()
         ...         optimizer.step()
+        ...         scheduler.step()
         ...         optimizer.zero_grad()
+
+        Each commented line of this loop is wrong:
+
+        ```python
+        while step < num_steps:
+            if loscar.should_compute():
+                inputs, targets = next(batches)  # Wrong: all machines would train the same batches.
+                loss = loss_fn(model(inputs), targets)
+                loss.backward()
+                scheduler.step()  # Wrong: each machine would follow a schedule of its own.
+                step += 1  # Wrong: each machine would end at another step.
+            losses.append(loss.item())  # Wrong: after a skipped batch, this is an earlier batch's loss.
+            optimizer.step()
+            optimizer.zero_grad()
+        ```
     """
     return _open_gates[-1].should_compute(batch) if _open_gates else True
 

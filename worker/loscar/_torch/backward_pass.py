@@ -1,4 +1,4 @@
-"""Postpones work until the backward pass has ended, for optimizers that step from gradient hooks.
+"""Walks autograd graphs, and postpones work until a backward pass has ended, for optimizers that step inside of it.
 
 During a backward pass, autograd still needs the weights and buffers of the forward pass, and only some parameters have
 been updated. Joining, contributions and merges must therefore wait. The postponed work runs before `backward()`
@@ -7,11 +7,16 @@ returns, in the thread that completes the pass, and `backward()` raises its erro
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from functools import cache
+from typing import Any
 from weakref import WeakValueDictionary
 
 import torch
 from torch.autograd import Variable
+
+from loscar._torch.module_calls import iter_tensors
 
 
 class _PostponedActions:
@@ -62,3 +67,34 @@ def after_backward(action: Callable[[], None]) -> None:
         _actions_by_pass.setdefault(torch._C._current_graph_task_id(), _PostponedActions()).add(action)
     else:
         action()
+
+
+def iter_graph(tensors: object) -> Iterator[Any]:
+    """Yield each autograd node that a backward pass from `tensors` would reach."""
+    nodes = list({tensor.grad_fn for tensor in iter_tensors(tensors) if tensor.grad_fn is not None})
+    seen = set(nodes)
+    for node in nodes:
+        yield node
+        successors = {other for other, _ in node.next_functions if other is not None} - seen
+        seen |= successors
+        nodes += successors
+
+
+@cache
+def _list_saved_attributes(node_class: type) -> list[str]:
+    return [name for name in dir(node_class) if name.startswith("_raw_saved_")]
+
+
+def release_saved_tensors(tensors: object) -> None:
+    """Free the activations behind `tensors`, as a backward pass would. Otherwise two passes' activations coexist."""
+    for node in iter_graph(tensors):
+        for name in _list_saved_attributes(node.__class__):
+            with suppress(RuntimeError):  # The tensor is missing, or checkpointing has not kept it.
+                saved = getattr(node, name)
+                for tensor in saved if isinstance(saved, tuple) else [saved]:
+                    with suppress(RuntimeError):
+                        tensor.register_hooks(lambda _: None, _raise_released)
+
+
+def _raise_released(_: None) -> torch.Tensor:
+    raise RuntimeError("the backward pass needs a graph that LOSCAR has freed with a skipped micro-batch")

@@ -62,7 +62,7 @@ def iter_tensors(value: Any, depth: int = 0) -> Iterator[Tensor]:
     if is_dataclass(value):
         value = getattr(value, "__dict__", {})
     if isinstance(value, Mapping):
-        value = [value[key] for key in sorted(value, key=str)]
+        value = [value[key] for key in sorted(value.keys(), key=str)]  # A TensorDict iterates over its rows.
     if isinstance(value, list | tuple) and depth <= MAX_INPUT_DEPTH:
         for item in value:
             yield from iter_tensors(item, depth + 1)

@@ -1,182 +1,260 @@
-"""Stand-ins for the batches that a worker expects to skip. A stand-in loads its true batch as soon as values matter.
+"""Stand-ins for tensors that have not been computed, and the recorder that computes them once their values matter.
 
-A stand-in begins with the values of an earlier batch. The operations with which scripts prepare a batch, such as moving
-and normalizing it, are only recorded. Any other operation first loads the batch, repeats the recorded operations, and
-turns its arguments into ordinary tensors in place. A wrong expectation therefore only costs time.
+A stand-in passes each operation to its recorder. The recorder defers the operation if it knows that to be safe, and
+returns further stand-ins. Otherwise it runs all deferred calls, and the operation receives true values. A wrong
+expectation therefore only costs time. `DeferredBatch` records a batch, and `ModelPass` a model's outputs.
 
 The training thread owns these objects.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
-from copy import deepcopy
-from typing import Any
+from collections import deque
+from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager, nullcontext, suppress
+from functools import cached_property, partial
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
+from loscar._attach.deferred.safe_types import (
+    CONSTANTS,
+    Structure,
+    describe_layout,
+    flatten,
+    is_dense_tensor,
+    unflatten,
+)
 from loscar._attach.splitting.work_splitting import cannot_split_error
-from loscar._torch.module_calls import MAX_INPUT_DEPTH, iter_tensors
-from loscar._torch.private_api import DisableTorchFunctionSubclass, disable_dynamo, pytree
+from loscar._torch.module_calls import iter_tensors
+from loscar._torch.private_api import DisableTorchFunctionSubclass, disable_dynamo
 
-# The names of operations, without their underscores.
 TYPE_READERS = {"device", "dim", "dtype", "hash", "is_cuda", "is_floating_point", "is_nested", "layout", "ndim"}
-TYPE_READERS |= {"grad_fn", "is_inference", "is_sparse", "ndimension", "requires_grad"}
-SHAPE_READERS = {"len", "numel", "record_stream", "shape", "size", "ones_like", "rand_like", "randn_like", "zeros_like"}
-WRITERS = {"setitem", "add", "sub", "mul", "div", "iadd", "isub", "imul", "idiv", "itruediv"}
-RECORDED = WRITERS | {"to", "cuda", "cpu", "type", "float", "half", "bfloat16", "long", "contiguous", "clone", "detach"}
-RECORDED |= {"data", "getitem", "view", "reshape", "flatten", "squeeze", "unsqueeze", "permute", "transpose", "t"}
-RECORDED |= {"cat", "eq", "ne", "flip", "roll", "rsub", "truediv", "interpolate", "repeat", "expand", "stack"}
+TYPE_READERS |= {"grad_fn", "is_complex", "is_inference", "is_sparse", "ndimension", "requires_grad", "record_stream"}
+SHAPE_READERS = {"len", "numel", "nelement", "shape", "size"}
+IN_PLACE_OPERATORS = {"setitem", "set", "iadd", "isub", "imul", "idiv", "itruediv", "ipow", "iand", "ior", "ixor"}
 
 
-class _Slot:
-    """Stands for a stand-in in the recorded operations, without keeping its memory alive."""
+class Call:
+    """A call of a PyTorch function or a module.
 
-    true_value: Tensor
+    Attributes:
+        name: The name of the function or property, without surrounding underscores.
+        leaves: The flattened arguments.
+        target: The argument that the call changes in place, or None.
+    """
+
+    def __init__(self, function: Any, args: Any = (), kwargs: Any = None) -> None:
+        self.function, self.args, self.kwargs = function, args, kwargs or {}
+        self.leaves, self.structure = flatten((args, self.kwargs))
+        name = getattr(function, "__name__", "")
+        self.name = (getattr(function.__self__, "__name__", "") if name == "__get__" else name).strip("_")
+        is_in_place = self.name in IN_PLACE_OPERATORS or (name.endswith("_") and not name.endswith("__"))
+        self.target = args[0] if is_in_place and args else self.kwargs.get("out")
+
+    @cached_property
+    def layout(self) -> object:
+        return describe_layout(self.leaves, self.structure)
+
+    @cached_property
+    def unsafe_leaves(self) -> list[Any]:
+        """The arguments with which the call cannot be deferred."""
+        safe_classes = TrackedTensor, torch.nn.Parameter, *CONSTANTS
+        return [leaf for leaf in self.leaves if not (is_dense_tensor(leaf) or isinstance(leaf, safe_classes))]
+
+    def run(self, convert: Callable[[StandIn], Any]) -> Any:
+        """Call the function, with the results of `convert` in place of the stand-ins."""
+        leaves = [convert(leaf) if isinstance(leaf, StandIn) else leaf for leaf in self.leaves]
+        if needs_dispatch := any(hasattr(leaf, "__torch_function__") for leaf in self.unsafe_leaves):
+            leaves = list(map(as_plain, leaves))
+        args, kwargs = unflatten(iter(leaves), self.structure)
+        with nullcontext() if needs_dispatch else DisableTorchFunctionSubclass():
+            return self.function(*args, **kwargs)
 
 
-class StandIn(Tensor):
-    """A tensor that derives from a batch which has not been loaded. `template` derives from an earlier batch."""
+class Slot:
+    """Holds a result of a deferred call, without keeping the memory of its stand-in alive.
 
-    batch: DeferredBatch
-    slot: _Slot
-    template: Tensor
+    Args:
+        knows_size: Returns whether the stand-in has the true size in the dimension with the given index.
+    """
+
+    def __init__(self, knows_size: Callable[[int], bool]) -> None:
+        self.knows_size = knows_size
+        self.value: Any = None
+
+
+class TrackedTensor(Tensor):
+    """A tensor whose operations pass through a recorder."""
+
+    recorder: Recorder
 
     @classmethod
     @disable_dynamo
-    def __torch_function__(cls, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
-        if any(getattr(other, "handles_stand_ins", False) for other in types):
-            return NotImplemented
-        kwargs = kwargs or {}
-        name = getattr(function, "__name__", "")
-        is_in_place = name.startswith(("__i", "__set")) or (name.endswith("_") and not name.endswith("__"))
-        name = (getattr(function.__self__, "__name__", "") if name == "__get__" else name).strip("_")
-        if name in TYPE_READERS:
-            with DisableTorchFunctionSubclass():
-                return function(*args, **kwargs)
-        tensors = [leaf for leaf in pytree.tree_leaves((args, kwargs)) if isinstance(leaf, Tensor)]
-        batch, *other_batches = {tensor.batch for tensor in tensors if isinstance(tensor, cls)}
-        if not (batch.is_loaded or other_batches or "out" in kwargs):
-            old_args, old_kwargs = _use_templates((args, kwargs))
-            if name in SHAPE_READERS:
-                is_batch_size = (name == "len" or args[1:] == (0,)) and len(old_args[0]) == batch.size
-                if batch.has_known_shapes or (batch.has_known_length and is_batch_size):
-                    return function(*old_args, **old_kwargs)
-            elif name in RECORDED and _can_record(name, tensors, batch):
-                if not is_in_place:
-                    return batch.record(function, args, kwargs, function(*old_args, **old_kwargs))
-                if name in WRITERS and isinstance(args[0], cls):  # The memory belongs to an earlier batch.
-                    batch.record(function, args, kwargs, None)
-                    return args[0]
-        load_stand_ins(tensors)
-        return cls.__torch_dispatch__(function, types, args, kwargs)
+    def __torch_function__(cls, function: Any, _: Any, args: Any = (), kwargs: Any = None) -> Any:
+        call = Call(function, args, kwargs)
+        if call.target is None and _is_known_without_values(call):
+            return call.run(StandIn.peek)
+        # Other code can create instances too, for example with `type(tensor)(values)`. Those have no recorder.
+        recorders = [x.recorder for x in call.leaves if isinstance(x, TrackedTensor) and hasattr(x, "recorder")]
+        if not recorders or function in torch.overrides.get_default_nowrap_functions():  # Such as `grad`.
+            return call.run(StandIn.load)
+        return max(recorders, key=lambda recorder: recorder.priority).apply(call)
+
+    def backward(self, *args: Any, **kwargs: Any) -> None:
+        """Call `backward` from the same frames as an ordinary tensor does, because they identify a training pass."""
+        (self.peek() if isinstance(self, StandIn) else as_plain(self)).backward(*args, **kwargs)
+
+    def __repr__(self) -> str:  # type: ignore[override]
+        return repr(as_plain(self))
+
+    def __format__(self, format_spec: str) -> str:
+        return format(as_plain(self), format_spec)
+
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        return as_plain(self).__reduce_ex__(protocol)
+
+    def __deepcopy__(self, memo: Any) -> Any:
+        return as_plain(self).detach().clone()
+
+
+class StandIn(TrackedTensor):
+    """A result of a deferred call. Its `template` has the dtype and device of the true tensor, and an earlier shape."""
+
+    slot: Slot
+    template: Tensor
 
     @classmethod
     @disable_dynamo
     def __torch_dispatch__(cls, function: Any, _: Any, args: Any = (), kwargs: Any = None) -> Any:  # type: ignore[override]
         """Use the true values. `torch.as_tensor`, `Variable` and TorchScript bypass `__torch_function__`."""
-        args, kwargs = pytree.tree_map_only(StandIn, StandIn.load, (args, kwargs or {}))
-        return function(*args, **kwargs)
+        return Call(function, args, kwargs).run(StandIn.load)
 
     def __float__(self) -> float:  # `torch.tensor` bypasses both handlers for the elements of a list.
-        return float(self.load())
+        return float(self.load().detach())
+
+    def __index__(self) -> int:
+        return int(self.load().__index__())
 
     def as_subclass(self, cls: Any) -> Any:
         return self.load().as_subclass(cls)
 
-    @property
-    def num_samples(self) -> int:
-        """Number of the batch's indices if the first dimension seems to count them, or else 0. It loads nothing."""
-        return self.batch.size if len(self.template) == self.batch.size else 0
+    def peek(self) -> Any:
+        """Return the true tensor if it has been computed, and otherwise the template."""
+        return self.template if self.slot.value is None else self.slot.value
 
-    def load(self) -> Tensor:
-        self.batch.load()
-        return self.slot.true_value
-
-
-def _use_templates(value: Any) -> Any:
-    """Return `value` with the values of an earlier batch in place of its stand-ins."""
-    return pytree.tree_map_only(StandIn, lambda tensor: tensor.template, value)
+    def load(self) -> Any:
+        """Return the true tensor."""
+        if self.slot.value is None:
+            self.recorder.compute()
+        return self.slot.value
 
 
-def _can_record(name: str, tensors: list[Tensor], batch: DeferredBatch) -> bool:
-    """Return whether an operation needs no graph, and works without the true values and shapes."""
-    if name == "getitem" and has_stand_ins(tensors[1:]):
-        return False
-    others = [tensor for tensor in tensors if not isinstance(tensor, StandIn)]
-    return all(type(t) is Tensor and not t.requires_grad and (batch.has_known_shapes or not t.dim()) for t in others)
+def _is_known_without_values(call: Call) -> bool:
+    """Return whether a call reads only a tensor's type, or sizes that are certain."""
+    if call.name not in SHAPE_READERS:
+        return call.name in TYPE_READERS
+    tensor, *dimensions = [*call.leaves, 0] if call.name == "len" else call.leaves
+    if not is_pending(tensor):
+        return True
+    indices = range(tensor.dim())
+    return all(tensor.slot.knows_size(indices[dimension]) for dimension in dimensions or indices)
 
 
-class DeferredBatch:
-    """A batch that is loaded when it is needed. Its first recorded call loads it, and has a template as its result.
+class _DeferredCall(NamedTuple):
+    """A call whose `leaves` have slots in place of their stand-ins, with a slot for each leaf of its result."""
+
+    function: Callable[..., Any]
+    leaves: list[Any]
+    structure: Structure | None
+    slots: list[Slot]
+    is_grad_enabled: bool
+    autocast: Callable[[], AbstractContextManager[Any]]
+
+
+class Recorder:
+    """Defers calls, and runs them in their order when the value of one of their results is needed.
 
     Attributes:
-        size: Number of its indices.
-        has_known_length: Whether its tensors have one row for each index. A `collate_fn` may drop or join samples.
-        has_known_shapes: Whether its tensors have the template's shapes.
+        priority: Of the recorders of an operation's arguments, the one with the highest priority applies it.
     """
 
-    def __init__(self, size: int, *, has_known_length: bool, has_known_shapes: bool) -> None:
-        self.size = size
-        self.has_known_length = has_known_length
-        self.has_known_shapes = has_known_shapes
-        self.is_loaded = False
-        self._operations: list[tuple[Callable[..., Any], Any, list[_Slot]]] = []
+    priority = 0
 
-    def record(self, function: Callable[..., Any], args: Any, kwargs: Any, result: Any) -> Any:
-        """Remember a call, and return a copy of its `result` with stand-ins in place of the tensors."""
-        stand_ins = {id(tensor): self._wrap(tensor) for tensor in iter_tensors(result)}
-        # The script may overwrite the other operands before the batch is loaded.
-        arguments = pytree.tree_map_only(Tensor, lambda t: t.slot if type(t) is StandIn else t.clone(), (args, kwargs))
-        self._operations.append((function, arguments, [stand_ins[id(tensor)].slot for tensor in iter_tensors(result)]))
-        return deepcopy(result, stand_ins)
+    def __init__(self) -> None:
+        self._calls: deque[_DeferredCall] = deque()
 
-    def _wrap(self, template: Tensor) -> StandIn:
-        stand_in = Tensor._make_subclass(StandIn, template)
-        vars(stand_in).update(batch=self, slot=_Slot(), template=template)
+    def apply(self, call: Call) -> Any:
+        """Defer or run an operation on this recorder's tensors, and return its result."""
+        raise NotImplementedError
+
+    def owns(self, value: object) -> bool:
+        return isinstance(value, StandIn) and value.recorder is self and value.slot.value is None
+
+    def make_stand_in(self, template: Tensor, slot: Slot, cls: type[StandIn] = StandIn) -> StandIn:
+        stand_in = Tensor._make_subclass(cls, template, template.requires_grad)
+        vars(stand_in).update(recorder=self, slot=slot, template=template)
         return stand_in
 
-    def load(self) -> None:
-        """Compute the true values of all stand-ins of this batch, unless that has been done."""
-        for function, arguments, slots in self._operations:
-            args, kwargs = pytree.tree_map_only(_Slot, lambda slot: slot.true_value, arguments)
-            with torch.inference_mode(mode=False):
-                values = list(iter_tensors(function(*args, **kwargs)))
-            if slots and len(values) != len(slots):
-                raise cannot_split_error("its batches differ in their number of tensors", "pad them to one structure")
-            for slot, value in zip(slots, values, strict=False):
-                slot.true_value = value
-        self._operations.clear()
-        self.is_loaded = True
+    def defer(self, call: Call, slots: Iterable[Slot]) -> None:
+        """Remember a call, whose flattened result will fill `slots`."""
+
+        def keep(leaf: Any) -> Any:
+            if self.owns(leaf):
+                return leaf.slot
+            leaf = leaf if is_pending(leaf) else as_plain(leaf)
+            # The script may overwrite an operand before the call runs. A copy would be useless to `autograd.grad`.
+            is_data = isinstance(leaf, Tensor) and not (leaf.requires_grad or isinstance(leaf, torch.nn.Parameter))
+            return leaf.clone() if is_data else leaf
+
+        device = next((leaf.device.type for leaf in call.leaves if isinstance(leaf, Tensor)), "cpu")
+        autocast: Callable[[], AbstractContextManager[Any]] = nullcontext
+        if torch.amp.is_autocast_available(device):
+            settings = torch.get_autocast_dtype(device), torch.is_autocast_enabled(device)
+            autocast = partial(torch.autocast, device, *settings, cache_enabled=False)
+        leaves, has_grad = list(map(keep, call.leaves)), torch.is_grad_enabled()
+        self._calls.append(_DeferredCall(call.function, leaves, call.structure, list(slots), has_grad, autocast))
+
+    def compute(self) -> None:
+        """Run the deferred calls. Raises ConfigError if a result has another structure than its stand-in."""
+        while self._calls:
+            call = self._calls[0]
+            leaves = (leaf.value if isinstance(leaf, Slot) else as_plain(leaf) for leaf in call.leaves)
+            args, kwargs = unflatten(leaves, call.structure)
+            with torch.inference_mode(mode=False), torch.set_grad_enabled(call.is_grad_enabled), call.autocast():
+                values, _ = flatten(call.function(*args, **kwargs))
+            if call.slots and len(values) != len(call.slots):
+                raise cannot_split_error(
+                    "a skipped batch or output has another number of tensors than all earlier ones",
+                    "give all of them the same keys",
+                )
+            for slot, value in zip(call.slots, values, strict=False):
+                slot.value = value
+            self._calls.popleft()
+
+
+def is_pending(value: object) -> bool:
+    return isinstance(value, StandIn) and value.slot.value is None
+
+
+def as_plain(value: Any) -> Any:
+    """Return an ordinary tensor for a tracked one, and any other value as it is."""
+    if not isinstance(value, TrackedTensor):
+        return value
+    if isinstance(value, StandIn):
+        return value.load()
+    with DisableTorchFunctionSubclass():
+        return value.as_subclass(Tensor)
 
 
 def has_stand_ins(value: object) -> bool:
-    return any(isinstance(tensor, StandIn) for tensor in iter_tensors(value))
-
-
-def has_unknown_shapes(value: object) -> bool:
-    return any(isinstance(tensor, StandIn) and not tensor.batch.has_known_shapes for tensor in iter_tensors(value))
+    return any(map(is_pending, iter_tensors(value)))
 
 
 def load_stand_ins(value: object) -> None:
-    """Turn the stand-ins in `value` into ordinary tensors with their true values, in place."""
+    """Compute the stand-ins in `value`, and turn those without an autograd graph into ordinary tensors in place."""
     for tensor in iter_tensors(value):
-        if isinstance(tensor, StandIn):
-            true_value = tensor.load()
+        if isinstance(tensor, StandIn) and not (true_tensor := tensor.load()).requires_grad:
             with suppress(RuntimeError), DisableTorchFunctionSubclass():  # Others may refer to its implementation.
-                torch.utils.swap_tensors(tensor, true_value.detach())  # type: ignore[no-untyped-call]
-
-
-def has_only_tensors(batch: object, depth: int = 0) -> bool:
-    """Return whether a batch can have a stand-in. A string or a number could not receive its true value later."""
-    if isinstance(batch, Mapping | list | tuple) and depth < MAX_INPUT_DEPTH:
-        items: Iterable[object] = batch.values() if isinstance(batch, Mapping) else batch
-        return all(has_only_tensors(item, depth + 1) for item in items)
-    return type(batch) is Tensor and batch.layout is torch.strided and not (batch.is_nested or batch.requires_grad)
-
-
-def alias_batch(batch: object) -> Any:
-    """Return a copy of a batch whose new tensors share their memory with the old ones."""
-    return deepcopy(batch, {id(tensor): tensor.detach() for tensor in iter_tensors(batch)})
+                torch.utils.swap_tensors(tensor, true_tensor.detach())  # type: ignore[no-untyped-call]

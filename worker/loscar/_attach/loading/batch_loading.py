@@ -9,7 +9,6 @@ The training thread owns these objects.
 
 from __future__ import annotations
 
-import logging
 import random
 import secrets
 import threading
@@ -26,31 +25,26 @@ from weakref import WeakKeyDictionary, WeakValueDictionary
 import numpy as np
 import torch
 from torch.utils.data import (
-    BatchSampler,
     DataLoader,
     IterableDataset,
-    RandomSampler,
-    SubsetRandomSampler,
-    TensorDataset,
-    WeightedRandomSampler,
-    default_collate,
 )
 
-from loscar._attach.deferred.stand_in import DeferredBatch, alias_batch, has_only_tensors
+from loscar._attach.deferred.deferred_batch import DeferredBatch, KnownSizes, count_samples
+from loscar._attach.deferred.safe_types import describe_layout, describe_type, flatten, is_dense_tensor, unflatten
+from loscar._attach.deferred.stand_in import Call
+from loscar._attach.loading.known_sizes import find_known_sizes
+from loscar._attach.loops.interception import CallSite, call_site
 from loscar._attach.loops.loop import Loop, ScriptHistory
-from loscar._attach.replay.output_replay import CallSite, call_site
+from loscar._attach.loops.skipping_cost import Obstacle
 from loscar._attach.splitting.batch_fingerprint import BatchHasher, SampleSelection, digest_indices
-from loscar._torch.module_calls import iter_tensors
 from loscar._torch.patches import Patches
 from loscar._torch.private_api import ExceptionWrapper, LoaderIterator, MapDatasetFetcher
-
-log = logging.getLogger("loscar.worker")
 
 MAX_LATE_LOADS = 8.0
 LATE_LOADS_PER_STAND_IN = 0.1
 """A loader loads everything once its stand-ins have needed their values too often: in a burst, or at this rate."""
 
-RANDOM_SAMPLERS = RandomSampler, SubsetRandomSampler, WeightedRandomSampler
+TENSORS_REMEDY = "yield only tensors, in tuples, lists or dictionaries"
 
 
 def _seed_generators(seed: int, result: object = None) -> object:
@@ -90,75 +84,65 @@ class _Source:
         is_training: Whether a training pass has followed one of the batches.
         template: The latest batch of the usual `size`, or None.
         is_checked: Whether a batch was loaded twice, to see that its indices and its seed determine it.
+        obstacle: Why all batches are loaded, or None.
         unloaded: The deferred batches whose stand-ins the script still holds.
     """
 
     is_training: bool = False
     template: object = None
     size: int = 0
-    has_fixed_shapes: bool = True
+    known_sizes: KnownSizes = KnownSizes.ALL
+    has_usual_length: bool = True
     is_checked: bool = False
-    loads_all: bool = False
+    obstacle: Obstacle | None = None
     late_loads: float = 0.0
     unloaded: WeakValueDictionary[object, DeferredBatch] = field(default_factory=WeakValueDictionary)
 
-    def load_all(self, reason: str) -> None:
-        if not self.loads_all:
-            log.info("every machine loads all batches, because %s", reason)
-        self.loads_all = True
-
-    def learn_from(self, batch: object, size: int, reload: Callable[[], object]) -> None:
-        """Make a loaded batch of `size` samples the template, if such batches can have stand-ins."""
-        if not has_only_tensors(batch):
-            self.load_all("they contain other values than tensors")
-        if self.loads_all or (self.is_checked and size != self.size):
+    def learn_from(self, iterator: Any, batch: object, size: int, reload: Callable[[], object]) -> None:
+        """Make a loaded batch of `size` samples the template, or find the obstacle to stand-ins."""
+        if self.obstacle or (self.is_checked and size != self.size):
+            return
+        tensors, structure = flatten(batch)
+        if unsafe := [leaf for leaf in tensors if not is_dense_tensor(leaf) or leaf.requires_grad]:
+            self.obstacle = Obstacle(f"the loader yields {describe_type(unsafe[0])}", TENSORS_REMEDY)
             return
         if size == self.size:
-            old, new = ([tensor.shape for tensor in iter_tensors(value)] for value in (self.template, batch))
-            self.has_fixed_shapes &= old == new
-            if len(old) != len(new):
-                self.load_all("they differ in their number of tensors")
-            # Two machines that skip different batches would draw the same samples from a dataset's own generator.
+            pairs = list(zip(flatten(self.template)[0], tensors, strict=False))
+            self.has_usual_length &= count_samples(self.template) == count_samples(batch)
+            if any(old.shape != new.shape for old, new in pairs):
+                self.known_sizes = min(self.known_sizes, KnownSizes.LENGTH)
+            if describe_layout(*flatten(self.template)) != describe_layout(tensors, structure):
+                self.obstacle = Obstacle("the batches differ in their structure", "give all batches the same tensors")
             elif not self.is_checked:
-                hasher = BatchHasher()
-                hasher.digest(self.template)  # It compares only the labels, unless they are constant.
-                if copy(hasher).digest(reload()) != hasher.digest(batch):
-                    self.load_all("the dataset has a state or a generator of its own, like a stream")
-            self.is_checked = True
-        self.template, self.size = alias_batch(batch), size
+                self._check_loader(iterator, batch, reload)
+        self.template, self.size = unflatten(map(torch.detach, tensors), structure), size
 
-    def make_stand_in(self, iterator: Any, load: Callable[[], object]) -> Any:
+    def _check_loader(self, iterator: Any, batch: object, reload: Callable[[], object]) -> None:
+        self.is_checked = True
+        known_sizes = find_known_sizes(iterator, flatten(batch)[1], self.size)
+        self.known_sizes = min(self.known_sizes, known_sizes or KnownSizes.NONE)
+        hasher = BatchHasher()
+        hasher.digest(self.template)  # It compares only the labels, unless they are constant.
+        if known_sizes is None:
+            self.obstacle = Obstacle(
+                "its `collate_fn` may drop samples from a list", "let that function only `zip` them"
+            )
+        # Two machines that skip different batches would draw the same samples from a dataset's own generator.
+        elif copy(hasher).digest(reload()) != hasher.digest(batch):
+            self.obstacle = Obstacle("the dataset has a state or a generator of its own", "use the global generators")
+
+    def make_stand_in(self, load: Callable[[], object]) -> Any:
         key = object()
 
         def load_late() -> object:
             self.late_loads += self.unloaded.pop(key, None) is not None
             if self.late_loads > MAX_LATE_LOADS:
-                self.load_all("the script uses their values or sizes outside of the trained model and its loss")
+                self.obstacle = Obstacle("their values or sizes are read outside of the skipped code")
             return load()
 
         self.late_loads = max(0.0, self.late_loads - LATE_LOADS_PER_STAND_IN)
-        batch = self.unloaded[key] = DeferredBatch(
-            self.size,
-            has_known_length=self.size > 1 and iterator._collate_fn is default_collate,
-            has_known_shapes=self.has_fixed_shapes and self._has_uniform_samples(iterator),
-        )
-        return batch.record(load_late, (), {}, self.template)
-
-    def _has_uniform_samples(self, iterator: Any) -> bool:
-        """Return whether the loader is of a kind whose full batches all have the template's shapes.
-
-        Equal shapes so far do not show that, because most sequences of a dataset may reach its length limit.
-        """
-        stacks, batch_sampler = iterator._collate_fn is default_collate, iterator._index_sampler
-        if stacks and type(iterator._dataset) is TensorDataset:
-            return True
-        if self.size == 1 or type(batch_sampler) is not BatchSampler:
-            return False
-        if stacks and isinstance(batch_sampler.sampler, RANDOM_SAMPLERS):
-            return True  # Samples of unequal shapes would meet in a batch, and could not be stacked.
-        # Square images have been resized or cropped.
-        shapes = [tensor.shape for tensor in iter_tensors(self.template) if tensor.shape != (self.size,)]
-        return bool(shapes) and all(len(shape) == 4 and shape[2] == shape[3] for shape in shapes)
+        batch = self.unloaded[key] = DeferredBatch(has_usual_length=self.has_usual_length)
+        return batch.record(Call(load_late), self.template, self.known_sizes)
 
     def release_processes(self, iterator: Any) -> None:
         """Load the stand-ins that outlive their epoch, if the loader's processes do not."""
@@ -166,7 +150,7 @@ class _Source:
             batches = list(self.unloaded.values())
             self.unloaded.clear()  # The script has not asked for them, so they do not count as late loads.
             for batch in batches:
-                batch.load()
+                batch.compute()
 
 
 @dataclass
@@ -269,7 +253,7 @@ class BatchLoading:
         batch_key = torch.initial_seed(), loop.steps_taken if loop else 0, number, digest_indices(indices)
         seed = 1 + hash(batch_key) % (2**32 - 1)  # NumPy takes 32 bits, and 0 stands for no seed.
         # The first batch shows whether the epoch has other shapes, and Lightning's loop may have to compute it.
-        can_defer = number > 0 and source.is_checked and not source.loads_all and len(indices) == source.size
+        can_defer = number > 0 and source.is_checked and not source.obstacle and len(indices) == source.size
         is_deferred = can_defer and loop is not None and loop.will_skip(epoch.first_pass + number - loop.total_passes)
         epoch.requests.append(_Request(indices, seed, is_deferred))
         if is_deferred:
@@ -306,9 +290,10 @@ class BatchLoading:
         request, batch = self._load_unless_deferred(load, iterator, epoch)
         reload = partial(_load_batch, iterator, request.indices, request.seed)
         if request.is_deferred:
-            return request, epoch.source.make_stand_in(iterator, reload)
+            return request, epoch.source.make_stand_in(reload)
         if request.seed and loop is not None and loop.may_skip:
-            epoch.source.learn_from(batch, len(request.indices), reload)
+            epoch.source.learn_from(iterator, batch, len(request.indices), reload)
+            loop.skipping_cost.loading = epoch.source.obstacle or loop.skipping_cost.loading
         return request, batch
 
     def _load_unless_deferred(self, load: Callable[[Any], Any], iterator: Any, epoch: _Epoch) -> tuple[_Request, Any]:

@@ -13,9 +13,9 @@ from contextlib import ExitStack
 
 from torch.optim import Optimizer
 
-from loscar._attach.loops.loop import RunBackward, ScriptHistory, ScriptLoop
-from loscar._attach.replay.output_replay import CallSite, OutputReplay
-from loscar._attach.splitting.batch_fingerprint import count_samples, has_tensors
+from loscar._attach.deferred.deferred_batch import count_samples
+from loscar._attach.loops.loop import BackwardCall, LoopPhase, ScriptHistory, ScriptLoop
+from loscar._attach.splitting.batch_fingerprint import has_tensors
 from loscar._torch.patches import Patches
 from loscar.session import Session
 
@@ -50,17 +50,7 @@ class AskingLoop(ScriptLoop):
         self._counts = {s: s.last_epoch for s in self._schedulers if hasattr(s, "last_epoch")}
         self._advances: Counter[tuple[object, bool]] = Counter()  # By scheduler, and whether the step was computed.
         self._num_steps: Counter[bool] = Counter()
-        parameters = session.internals.flat_model.parameters
-        calls = OutputReplay(
-            parameters,
-            should_skip=lambda _: False,
-            needs_recording=lambda: False,
-            is_training=lambda: False,
-            random_numbers=self.random_numbers,
-            on_call=self._on_read,
-        )
-        calls.is_suspended = True  # It replays nothing, and only shows when the script evaluates its model.
-        patches.callback(calls.close)
+        self.skipping_cost.remedy = "move all use of a batch under `if loscar.should_compute():`"
         patches.callback(self.use_script_random_numbers)
 
     @property
@@ -70,7 +60,7 @@ class AskingLoop(ScriptLoop):
     def should_compute(self, batch: object) -> bool:
         """Begin the next micro-batch, and return whether it is this worker's."""
         self.use_script_random_numbers()
-        self._may_have_ended = False
+        self._advance(LoopPhase.BETWEEN_PASSES, LoopPhase.TRAINING)
         if self._num_backward_calls:
             self._backward_calls_per_pass = min(self._backward_calls_per_pass, self._num_backward_calls)
         self._num_backward_calls = 0
@@ -123,17 +113,17 @@ class AskingLoop(ScriptLoop):
                 "take the first optimizer step after as many micro-batches as the others",
             )
 
-    def on_backward(self, run: RunBackward, site: CallSite) -> None:
+    def on_backward(self, call: BackwardCall) -> None:
         if self._history.loaded_batch is not None and self._weight and self.num_passes and not self._num_backward_calls:
             self.refuse(
                 "it loads a batch only if should_compute() is true, so all machines would train the same batches",
                 "load each batch before that call",
             )
-        super().on_backward(run, site)
+        super().on_backward(call)
         self._num_backward_calls += 1
         if self._num_backward_calls >= self._backward_calls_per_pass:
             self.use_script_random_numbers()
-        self._may_have_ended = True  # The last micro-batches may not make up a step.
+        self._advance(LoopPhase.TRAINING, LoopPhase.BETWEEN_PASSES)  # The last passes may not make up a step.
 
     def on_closure_repeated(self, optimizer: Optimizer) -> None:
         """Allow it, because the whole step belongs to one worker."""

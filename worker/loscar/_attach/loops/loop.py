@@ -18,7 +18,10 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any
+from enum import Enum, auto
+from itertools import islice
+from traceback import walk_stack
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -27,10 +30,11 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from loscar._attach.deferred.stand_in import has_stand_ins, load_stand_ins
 from loscar._attach.loops.file_guard import MODEL_WRITERS, FileGuard
+from loscar._attach.loops.interception import CallSite, ModuleInterceptor
 from loscar._attach.loops.loop_end import Line, TrainingLoops
 from loscar._attach.loops.side_effects import OwnRandomNumbers
+from loscar._attach.loops.skipping_cost import SkippingCost
 from loscar._attach.model_discovery import has_stepped, live_instances
-from loscar._attach.replay.output_replay import CallSite
 from loscar._attach.splitting.batch_fingerprint import MicroBatch, SampleSelection, has_tensors
 from loscar._attach.splitting.local_state import LocalState, state_root
 from loscar._attach.splitting.script_settings import describe_script, scheduled_steps
@@ -57,11 +61,27 @@ CATCHING_UP_WARNING = (
 ESTIMATE_INTERVAL_STEPS = 16
 """Steps between two estimates of the script's length, after the first ones."""
 
-MODEL_READERS = "state_dict", "__getstate__", "load_state_dict", "named_modules", "train", "_apply"
-"""The methods of `nn.Module` with which scripts save, replace, search, evaluate, cast or move their trained model."""
+MODEL_READERS = "state_dict", "__getstate__", "load_state_dict", "named_modules", "named_children"
+"""The methods of `nn.Module` through which scripts save, replace, search, evaluate, cast or move their model."""
 
-RunBackward = Callable[[float], None]
-"""Runs the script's backward call, with the loss multiplied by the given factor."""
+MIN_SKIPPED_PASSES, MIN_COMPUTED_PASSES = 16, 4
+"""The cost of skipping is known after so many passes."""
+
+
+class BackwardCall(NamedTuple):
+    """A script's call of `backward`. `run` performs it, with the losses multiplied by the given factor."""
+
+    run: Callable[[float], None]
+    site: CallSite
+    losses: object
+    retains_graph: bool
+
+
+class LoopPhase(Enum):
+    FIRST_STEP = auto()  # It began before joining, so all of its passes are computed.
+    TRAINING = auto()
+    BETWEEN_PASSES = auto()  # The loop may have ended.
+    ENDED = auto()  # Nothing is skipped or patched anymore.
 
 
 @dataclass(slots=True)
@@ -110,9 +130,7 @@ class Loop:
         num_skipped: Number of those passes that were not this worker's.
         num_reweighted: Number of passes that were skipped, or whose gradient was scaled for expected skips.
         is_skipping: Whether the latest pass was skipped, so that its outputs are missing or belong to another batch.
-        is_first_step: Whether the current step began before joining, so that all of its passes are computed.
         has_run_model: Whether the model may have changed its buffers since the gate last reset this attribute.
-        has_ended: Whether the script's training has ended. Nothing is skipped or patched afterward.
         random_numbers: The generators for code that only some machines run.
         skip_note: What to tell the user about an exception while `may_fail_from_skipping` is true.
         log_note: What to tell the user once about the numbers that the script logs while it shares its passes.
@@ -127,9 +145,9 @@ class Loop:
         self.num_skipped = 0
         self.num_reweighted = 0
         self.is_skipping = False
-        self.is_first_step = True
+        self.phase = LoopPhase.FIRST_STEP
         self.has_run_model = True
-        self.has_ended = False
+        self.skipping_cost = SkippingCost()
         self._session = session
         self._optimizer = optimizer
         self._patches = patches
@@ -148,6 +166,14 @@ class Loop:
         self._is_training_mode = True  # Of the model in the latest pass.
         device = session.internals.flat_model.parameters[0].device
         self.random_numbers = OwnRandomNumbers((torch.initial_seed() + 1 + session.slot) % (1 << 32), device)
+
+    @property
+    def is_first_step(self) -> bool:
+        return self.phase is LoopPhase.FIRST_STEP
+
+    @property
+    def has_ended(self) -> bool:
+        return self.phase is LoopPhase.ENDED
 
     @property
     def splitter(self) -> WorkSplitter | None:
@@ -204,6 +230,10 @@ class Loop:
     def _has_new_passes(self) -> bool:
         """Whether a pass has begun since the last optimizer step."""
         return self.num_passes != self._passes_at_update
+
+    def _advance(self, old: LoopPhase, new: LoopPhase) -> None:
+        if self.phase is old:
+            self.phase = new
 
     def _start_splitting(self, first_step: int, settings: dict[str, object]) -> WorkSplitter:
         """Create the splitter for a script that has started at `first_step`, with a trainer's further `settings`."""
@@ -263,16 +293,19 @@ class Loop:
         if self._weight:
             self._num_computed += 1
             load_stand_ins(inputs)
+            num_computed = self.num_passes - self.num_skipped
+            if splitter is not None and self.num_skipped >= MIN_SKIPPED_PASSES and num_computed >= MIN_COMPUTED_PASSES:
+                self.skipping_cost.report_once(splitter.timer)
         else:
             self.num_skipped += 1
             if self.num_skipped == 1 and self._splitter is not None:
                 log.info("%s (docs/guides/split-work.md#logged-numbers)", self.log_note)
         self._restore_files()
 
-    def on_backward(self, run: RunBackward, site: CallSite) -> None:
+    def on_backward(self, call: BackwardCall) -> None:
         """Run or skip a backward call that is part of no other one, and of no forward pass."""
-        self._history.backward_sites.append(site)
-        run(self._weight if self._has_new_passes else 1.0)  # Otherwise it may belong to an evaluation.
+        self._history.backward_sites.append(call.site)
+        call.run(self._weight if self._has_new_passes else 1.0)  # Otherwise it may belong to an evaluation.
 
     def on_closure_repeated(self, optimizer: Optimizer) -> None:
         self.refuse(f"{type(optimizer).__name__} evaluates its closure more than once per step", self.closure_remedy)
@@ -297,7 +330,7 @@ class Loop:
                 self._num_steps_after_end += 1
         elif self._history.backward_sites and self.num_passes and not self._applies_update:
             self.refuse("it trains on a batch that the run has not assigned", "train all batches in the same way")
-        self.is_first_step = False
+        self._advance(LoopPhase.FIRST_STEP, LoopPhase.TRAINING)
         self._passes_at_update = self.num_passes
         self._num_computed = 0
         self._history.backward_sites.clear()
@@ -331,7 +364,7 @@ class Loop:
             self.splitter.finish()
         if self._num_steps_after_end and self._session.status.is_main_worker:
             log.warning("the run ended before this script, which skipped its last %d steps", self._num_steps_after_end)
-        self.has_ended = True
+        self.phase = LoopPhase.ENDED
         self._session.internals.step_counter.is_step_skipped = False
         self._patches.close()
         self._restore_files()
@@ -364,12 +397,18 @@ class ScriptLoop(Loop):
         super().__init__(session, optimizer, patches, history)
         self._first_step = 0
         self._saved_at_step: int | None = None  # When the script has last saved its unfinished model.
-        self._may_have_ended = False  # Whether the script is between two passes.
         self._skipped_until = 0
         self._may_stop_by_mistake = False  # Because it has evaluated one model in all the steps that it has skipped.
         self._owner = os.getpid(), threading.get_ident()
         self._start_id = session.status.start_id
         self._loops = TrainingLoops(history.setup_stacks, history.started_at)
+        self._interceptor = ModuleInterceptor(session.internals.flat_model.parameters, self._call_module)
+        patches.callback(self._interceptor.close)
+
+    def _call_module(self, module: nn.Module, call: Callable[..., Any], args: Any, kwargs: Any) -> Any:
+        """Call a trained module, which may be the script's first use of its final model."""
+        self._on_read()
+        return call(*args, **kwargs)
 
     def _start_at_saved_position(self) -> WorkSplitter:
         """Start splitting at the step that the optimizer's loaded state shows, or else at the script's first step."""
@@ -408,7 +447,7 @@ class ScriptLoop(Loop):
         return max((rate for rate in rates if isinstance(rate, float)), default=0.0)
 
     def _decide(self, data: object, num_samples: int) -> None:
-        self._may_have_ended = False
+        self._advance(LoopPhase.BETWEEN_PASSES, LoopPhase.TRAINING)
         splitter = self.splitter
         if splitter is not None and 0 < splitter.total_steps <= self._step:
             log.info("the script takes more than %d steps, so the run continues until it ends", splitter.total_steps)
@@ -416,7 +455,7 @@ class ScriptLoop(Loop):
         super()._decide(data, num_samples)
 
     def on_step(self, optimizer: Optimizer) -> bool:
-        self._may_have_ended = False
+        self._advance(LoopPhase.BETWEEN_PASSES, LoopPhase.TRAINING)
         if self._splitter is not None:
             self._loops.record_step()
             if self.is_behind:
@@ -439,7 +478,7 @@ class ScriptLoop(Loop):
             work.total_steps = self._first_step + round(steps / fraction) if fraction else max(lengths, default=0)
 
     def after_step(self) -> None:
-        self._may_have_ended = True
+        self._advance(LoopPhase.TRAINING, LoopPhase.BETWEEN_PASSES)
         if self.splitter is not None and self._step == self.splitter.expected_steps and not self._loops.has_source:
             self.finish()
 
@@ -449,9 +488,11 @@ class ScriptLoop(Loop):
 
         @functools.wraps(method)
         def read(*args: Any, **kwargs: Any) -> Any:
-            # Most of these methods call themselves for each submodule.
-            if not torch.compiler.is_compiling() and self._may_have_ended and sys._getframe(1).f_code.co_name != name:
-                self._on_read(is_save=name in ("state_dict", "__getstate__"))
+            if not torch.compiler.is_compiling() and self.phase is LoopPhase.BETWEEN_PASSES:
+                callers = [frame.f_code.co_name for frame, _ in islice(walk_stack(sys._getframe(1)), 3)]
+                is_recursive = callers[0] == name or callers[1:] in (["train"] * 2, ["_apply"] * 2)
+                if not is_recursive:
+                    self._on_read(is_save=name in ("state_dict", "__getstate__"))
             return method(*args, **kwargs)
 
         setattr(nn.Module, name, read)
@@ -460,7 +501,7 @@ class ScriptLoop(Loop):
     def _on_read(self, *, is_save: bool = False) -> None:
         """End the run before the script uses its model, if no optimizer step can follow."""
         splitter = self._splitter
-        if splitter is None or not self._may_have_ended or self._history.is_interrupted:
+        if splitter is None or self.phase is not LoopPhase.BETWEEN_PASSES or self._history.is_interrupted:
             return
         if (os.getpid(), threading.get_ident()) != self._owner:  # A loader's forked process has the same call stack.
             return
@@ -485,7 +526,7 @@ class ScriptLoop(Loop):
         return write(*args, **kwargs)
 
     def finish(self) -> None:
-        self._may_have_ended = False
+        self._advance(LoopPhase.BETWEEN_PASSES, LoopPhase.TRAINING)
         splitter = self.splitter
         is_suspect = self._may_stop_by_mistake and not self._history.asks_if_catching_up
         if is_suspect and splitter is not None and splitter.is_main and self._step != splitter.expected_steps:

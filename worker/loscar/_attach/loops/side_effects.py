@@ -56,12 +56,12 @@ class OwnRandomNumbers:
         ]
         if device.type == "mps":
             self.generators.append(torch.mps._get_default_mps_generator())
-        self._states = [torch.Generator(shared.device).manual_seed(seed).get_state() for shared in self.generators]
+        self.states = [torch.Generator(shared.device).manual_seed(seed).get_state() for shared in self.generators]
         self._depth = 0
 
     def _swap_if_outermost(self) -> None:
         if not self._depth:
-            states, self._states = self._states, [generator.get_state() for generator in self.generators]
+            states, self.states = self.states, [generator.get_state() for generator in self.generators]
             for generator, state in zip(self.generators, states, strict=True):
                 generator.set_state(state)
 

@@ -6,27 +6,27 @@ those of an adversarial evaluation, always run.
 
 from __future__ import annotations
 
-import logging
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Callable
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from loscar._attach.loops.loop import RunBackward, ScriptHistory, ScriptLoop
-from loscar._attach.replay.output_replay import CallSite, OutputReplay
-from loscar._attach.splitting.batch_fingerprint import count_samples
+from loscar._attach.deferred.deferred_batch import count_samples
+from loscar._attach.loops.interception import CallSite
+from loscar._attach.loops.loop import MIN_SKIPPED_PASSES, BackwardCall, LoopPhase, ScriptHistory, ScriptLoop
+from loscar._attach.loops.skipping_cost import Obstacle
+from loscar._attach.replay.model_pass import ModelPass, ReplayContext
+from loscar._attach.replay.output_replay import OutputReplay
 from loscar._attach.splitting.work_splitting import ASK_REMEDY
+from loscar._torch.backward_pass import release_saved_tensors
 from loscar._torch.patches import Patches
-from loscar._torch.private_api import disable_dynamo
 from loscar.session import Session
 
-log = logging.getLogger("loscar.worker")
-
-FORWARD_CHECK_PASSES = 20
-"""Number of skipped passes after which the worker checks whether they avoid the forward computation."""
+NUM_DISCOVERY_PASSES = 3
+"""Number of first passes in which the calls that are part of training are usually found."""
 
 WEIGHT_CHECK_INTERVAL = 32
 """The weights' values are compared after each of this many first computed passes, and then after one in this many."""
@@ -37,7 +37,7 @@ class ReplayedLoop(ScriptLoop):
 
     skip_note = (
         "This error occurred in a skipped micro-batch, which LOSCAR leaves to another machine. The model then returns "
-        "its previous output, and neither its hooks nor the backward pass run. If the script needs them, "
+        "stand-ins, and neither its hooks nor the backward pass run. If the script needs them, "
         f"{ASK_REMEDY} (docs/guides/split-work.md)."
     )
     log_note = (
@@ -48,13 +48,12 @@ class ReplayedLoop(ScriptLoop):
     def __init__(self, session: Session, optimizer: Optimizer, patches: Patches, history: ScriptHistory) -> None:
         super().__init__(session, optimizer, patches, history)
         if session.status.splits_work:
-            self._start_at_saved_position().slow_skip_remedy = ASK_REMEDY
+            self._start_at_saved_position()
+        self.skipping_cost.remedy = ASK_REMEDY
         self._parameters = list(session.internals.flat_model.parameters)
         self._training_sites: set[CallSite] = set()
         self._is_decided = False  # Whether `_weight` belongs to the current pass.
         self._recent_lengths: deque[int] = deque(maxlen=2)  # The last step of an epoch may be short.
-        self._total_computed = 0
-        self._total_skipped = 0
         self._version: int | None = None  # Of a parameter, at the end of the last pass of the current step.
         self._weight_sums: list[float] | None = None  # At the same moment, if a check is due.
         self._zero_gradients: dict[Tensor, Tensor | None] = {}  # A template if the gradient is sparse.
@@ -62,24 +61,22 @@ class ReplayedLoop(ScriptLoop):
         self._stepped: list[Optimizer] = []  # The optimizers that have used the latest gradients.
         self._leaders: list[Optimizer] = []  # Each optimizer that has been the first to use a step's gradients.
         self._computed_calls_at_step = 0
+        self._is_graph_retained = False  # By the latest backward call of the current step.
+        self._calls_modules = False  # Whether training passes reach the weights through intercepted calls.
+        self._skipped: deque[ModelPass | None] = deque(maxlen=MIN_SKIPPED_PASSES)  # None without a replayable call.
+        model = session.internals.flat_model.module
+        self._context = ReplayContext(self.random_numbers, {len(p) for p in model.parameters() if p.dim()})
         self._replay = OutputReplay(
-            self._parameters,
+            model,
+            self._context,
             should_skip=lambda inputs: not self._pass_weight(inputs),
             needs_recording=lambda: self.splitter is None or not self.splitter.owns_next_step,
-            is_training=lambda: not session.finished,
-            random_numbers=self.random_numbers,
-            on_call=self._on_read,
         )
         patches.callback(self._replay.close)
-        patches.replace(torch.autograd, "grad", self._on_grad)
 
-    @disable_dynamo
-    def _on_grad(self, grad: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        if self._replay.has_outputs and not self._replay.is_suspended:
-            self.refuse("it calls torch.autograd.grad, which needs the graph of a skipped forward pass")
-            self._patches.close()  # The run has finished, and the session undoes the remaining steps instead.
-            self._session.internals.step_counter.is_step_skipped = False
-        return grad(*args, **kwargs)
+    def _call_module(self, module: nn.Module, call: Callable[..., Any], args: Any, kwargs: Any) -> Any:
+        self._on_read()
+        return self._replay.call_module(module, call, args, kwargs)
 
     # --- Passes ---------------------------------------------------------------------------------------------
 
@@ -95,7 +92,7 @@ class ReplayedLoop(ScriptLoop):
 
     @property
     def has_called_model(self) -> bool:
-        return self._replay.has_outputs
+        return self._replay.has_called_model
 
     def _pass_weight(self, inputs: object = None) -> float:
         """Return the factor for the gradient of the current pass, which is 0 if the pass is skipped."""
@@ -115,53 +112,49 @@ class ReplayedLoop(ScriptLoop):
         sums = [storage.sum(dtype=torch.float32) for storage in self._session.internals.flat_model.storages]
         return torch.stack([value.to(sums[0].device) for value in sums]).nan_to_num().tolist()
 
-    def on_backward(self, run: RunBackward, site: CallSite) -> None:
+    def on_backward(self, call: BackwardCall) -> None:
         replay = self._replay
-        if not (replay.was_called or site in self._training_sites):
-            self._history.backward_sites.append(site)
-            with replay.suspend():
-                run(1.0)
-            replay.end_pass(was_training=False)
+        if replay.open_pass is None and call.site not in self._training_sites:
+            self._history.backward_sites.append(call.site)
+            replay.end_pass(None)
+            with self._context.suspend():
+                call.run(1.0)
             return
-
-        if replay.has_training_calls and not replay.has_outputs:
-            self.refuse("it calls backward more than once for one forward pass")
-        weight = self._pass_weight()
-        if self.splitter is not None and not replay.was_called:
-            self.splitter.ignore_pass_duration()  # The server would take this worker for an extremely fast one.
-        if replay.was_skipped:
-            self._fill_missing_gradients()
-            self._count_skipped_pass()
+        # Several losses of one forward pass make up one micro-batch.
+        is_further_loss = not replay.has_called_model and (self._calls_modules or self._is_graph_retained)
+        is_replayable = replay.open_pass is not None or (is_further_loss and bool(replay.passes))
+        if not (is_further_loss and self._index):
+            self._end_forward_pass(call.losses)
+        self._is_graph_retained = call.retains_graph
+        # After the end of a run without split work, the script may still use its gradients for anything.
+        if self._weight or (self._splitter is None and not is_replayable):
+            with self._context.suspend():
+                call.run(self._weight or 1.0)
         else:
-            # A skipped pass gets here until its calls are known. The backward pass finds them and frees their graph.
-            with replay.suspend():
-                run(1.0 if self.splitter is None else weight)
-        self._total_computed += weight > 0
-        is_due = self._total_computed < WEIGHT_CHECK_INTERVAL or self._total_computed % WEIGHT_CHECK_INTERVAL == 0
+            self._fill_missing_gradients()
+            if not call.retains_graph:
+                release_saved_tensors(call.losses)
+        self._advance(LoopPhase.TRAINING, LoopPhase.BETWEEN_PASSES)  # The last passes may not make up a step.
+
+    def _end_forward_pass(self, losses: object) -> None:
+        replay, weight = self._replay, self._pass_weight()
+        if not weight:
+            self._skipped.append(replay.open_pass)
+        elif self._skipped:
+            reasons = Counter(replay.obstacle if done is None else done.reason_to_compute for done in self._skipped)
+            is_usual = 2 * reasons.pop("", 0) < len(self._skipped)
+            self.skipping_cost.forward = Obstacle(reasons.most_common(1)[0][0]) if is_usual else None
+        if self.splitter is not None and replay.open_pass is None and self.num_passes <= NUM_DISCOVERY_PASSES:
+            self.splitter.ignore_pass_duration()  # The time would lack the forward pass, if the next one is replayed.
+        num_computed = self.num_passes - self.num_skipped
+        is_due = num_computed < WEIGHT_CHECK_INTERVAL or num_computed % WEIGHT_CHECK_INTERVAL == 0
         has_next_pass = self._index < self._per_step
         self._weight_sums = self._sum_weights() if weight and is_due and has_next_pass else None
         self._version = self._parameters[0]._version
         self._is_decided = False
-        replay.end_pass(was_training=True)
-        self._may_have_ended = True  # The last micro-batches may not make up a step.
-        if not replay.can_replay:
-            self.refuse(
-                "the model's forward pass cannot be skipped, because the script does not call a module that returns "
-                "tensors, or calls it inside a compiled function"
-            )
-
-    def _count_skipped_pass(self) -> None:
-        """Count a skipped pass, and warn once if most of them have needed the model's true outputs."""
-        self._total_skipped += 1
-        is_due = self._total_skipped == FORWARD_CHECK_PASSES and self.splitter is not None
-        if is_due and 2 * self._replay.reasons_to_compute.total() > FORWARD_CHECK_PASSES:
-            [(reason, _)] = self._replay.reasons_to_compute.most_common(1)
-            log.warning(
-                "every machine computes all forward passes, and only the backward passes are split, because %s. If a "
-                "batch does not depend on the passes of the others, %s",
-                reason,
-                ASK_REMEDY,
-            )
+        self._calls_modules = replay.has_called_model
+        replay.end_pass(losses)
+        self._interceptor.descend()
 
     def _fill_missing_gradients(self) -> None:
         """Give the parameters zero gradients, which logging code expects, unless the step has real ones already."""
@@ -199,7 +192,7 @@ class ReplayedLoop(ScriptLoop):
         self._recent_lengths.append(max(1, self._index or len(unknown_sites)))
         applies = super().on_step(optimizer)
         has_run_model = self._replay.num_computed_calls != self._computed_calls_at_step
-        self.has_run_model = has_run_model or not self._replay.has_training_calls
+        self.has_run_model = has_run_model or not self._replay.passes
         self._computed_calls_at_step = self._replay.num_computed_calls
         self._step += 1
         self._stepped = [optimizer]
@@ -209,7 +202,7 @@ class ReplayedLoop(ScriptLoop):
         return applies
 
     def finish(self) -> None:
-        self._may_have_ended = False
+        self._advance(LoopPhase.BETWEEN_PASSES, LoopPhase.TRAINING)
         if self.splitter is not None:
-            self._replay.compute_kept()  # No further pass would do so.
+            self._replay.close_passes()  # No further pass would do so.
         super().finish()

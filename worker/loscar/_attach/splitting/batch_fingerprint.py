@@ -218,12 +218,6 @@ def has_tensors(data: object) -> bool:
     return next(iter_tensors(data), None) is not None
 
 
-def count_samples(data: object) -> int:
-    """Return the first dimension of the first tensor in a batch, or 0 if there is none."""
-    first = next((tensor for tensor in iter_tensors(data) if tensor.dim()), ())
-    return getattr(first, "num_samples", 0) or len(first)  # `len` may load a stand-in.
-
-
 def _sample(tensor: Tensor, count: int = MAX_SAMPLED_VALUES) -> Tensor:
     """Return at most `count` values of a tensor as a flat tensor on the CPU."""
     stride = (1 + tensor.numel() // count) | 1  # An odd stride does not stay in one column.

@@ -77,7 +77,6 @@ class WorkSplitter:
         expected_steps: The server's `--steps`, or None.
         total_steps: Number of steps that the script is expected to take, or 0 if it is unknown.
         takes_whole_steps: Whether the loop can only compute or skip all micro-batches of a step together.
-        slow_skip_remedy: What the user can do if skipping is slow; empty if nothing helps.
         owns_next_step: Whether this worker computes at least a whole step after the current pass.
         local_state: The files with which this machine continues after a restart.
     """
@@ -96,7 +95,6 @@ class WorkSplitter:
         self.expected_steps = config.steps
         self.total_steps = config.steps or 0
         self.takes_whole_steps = False
-        self.slow_skip_remedy = ""
         self.owns_next_step = False
         self.local_state = LocalState(session, config.generation)
         self._model = model
@@ -118,9 +116,9 @@ class WorkSplitter:
         self._phase = _Phase.AT_RUN if applies_first_step else _Phase.CATCHING_UP
         self._per_step = 1
         self._first_step = first_step
-        self._timer = PassTimer(model, self._stats)
+        self.timer = PassTimer(model, self._stats)
         self._comparison = DataComparison(first_step)
-        self._requester = WorkRequester(session, servers, self._timer)
+        self._requester = WorkRequester(session, servers, self.timer)
         self._pauses = PauseForecast()
         self._pauses.start_at(self._cursor.position)
         self._next_pause = 0  # As last reported.
@@ -187,7 +185,7 @@ class WorkSplitter:
         """Account for the step that the script has computed before joining, and return whether it should be applied."""
         applies = self._phase is not _Phase.CATCHING_UP
         self._per_step = min(per_step, MAX_MICRO_BATCHES_PER_STEP)
-        self._timer.skipped.count += per_step  # Only passes after joining count as computed.
+        self.timer.skipped.count += per_step  # Only passes after joining count as computed.
         with self._mailbox.condition:
             if applies:
                 self._cursor.pass_empty_ticks(step * TICKS_PER_STEP)  # A gradient scaler has omitted these steps.
@@ -204,7 +202,7 @@ class WorkSplitter:
         Raises:
             LoscarError: If the session fails while it waits for the server.
         """
-        self._timer.stop()
+        self.timer.stop()
         if not batch.index:
             if 0 < self._cursor.assignment.loop_end <= self._step * TICKS_PER_STEP:
                 self.finish()
@@ -224,14 +222,14 @@ class WorkSplitter:
             stride = self._cursor.stride if is_own else 0.0
             start, stop = next(iter(self._cursor.upcoming), (0, 0))
             self.owns_next_step = start == self._cursor.position and stop >= start + 2 * TICKS_PER_STEP
-            self._model.buffers.keeps_moving_averages = is_own or (stop > 0 and self._timer.computed.count > 0)
+            self._model.buffers.keeps_moving_averages = is_own or (stop > 0 and self.timer.computed.count > 0)
         if self.is_main and 0 < self._next_pause <= self._cursor.position:
             self._next_pause = 0
             self._connection.request_heartbeat()  # The other workers may be waiting here.
         self._scaled_statistics.close()
         scale_running_statistics(self._norm_layers, round(stride), self._scaled_statistics)
-        self._timer.start(batch.step, self._per_step, is_own=is_own)
-        if is_own and self._timer.computed.count == EFFICIENCY_CHECK_PASSES:
+        self.timer.start(batch.step, self._per_step, is_own=is_own)
+        if is_own and self.timer.computed.count == EFFICIENCY_CHECK_PASSES:
             self._warn_if_inefficient()
         weight = is_own / self._step_share if self._step_share else stride
         weight = min(weight, 1.0 if self.takes_whole_steps else float(self._cursor.assignment.cells_per_step))
@@ -255,7 +253,7 @@ class WorkSplitter:
         return self._requester.ask(batch.step, index, self._per_step)
 
     def _begin_step(self, step: int) -> None:
-        if self._timer.has_paused:
+        if self.timer.has_paused:
             with self._mailbox.condition:
                 self._pauses.record(self._cursor.position)
         with self._stats.count_overhead():
@@ -284,7 +282,7 @@ class WorkSplitter:
 
     def ignore_pass_duration(self) -> None:
         """Leave the current pass out of the speed estimates, because it does not do what its kind usually does."""
-        self._timer.running = None
+        self.timer.running = None
 
     def _make_report(self) -> MicroBatchReport:
         self._next_pause = self._pauses.next_after(self._cursor.position) if self._phase is _Phase.TRAINING else 0
@@ -293,8 +291,8 @@ class WorkSplitter:
             total_steps=self.total_steps,
             takes_whole_steps=self.takes_whole_steps,
             generation=self._generation,
-            compute_s=self._timer.computed.mean_s,
-            skip_s=self._timer.skipped.mean_s,
+            compute_s=self.timer.computed.mean_s,
+            skip_s=self.timer.skipped.mean_s,
             lookahead_s=self._requester.lookahead_s,
             is_interrupted=self._requester.is_interrupted,
             next_pause=self._next_pause,
@@ -306,7 +304,7 @@ class WorkSplitter:
 
     def on_update(self, *, applies: bool) -> None:
         """Record that an optimizer is about to use the gradients of the passes so far, or to discard them."""
-        self._timer.on_update(applies=applies)
+        self.timer.on_update(applies=applies)
         self._scaled_statistics.close()
         self._stats.pass_weights = tuple(self._step_weights)
         with self._mailbox.condition:
@@ -342,10 +340,10 @@ class WorkSplitter:
             "%s computed %d of the script's %d micro-batches after joining; computing one took %.3g s and skipping one "
             "%.3g s",
             self._session.name,
-            self._timer.computed.count,
-            self._timer.computed.count + self._timer.skipped.count,
-            self._timer.computed.mean_s,
-            self._timer.skipped.mean_s,
+            self.timer.computed.count,
+            self.timer.computed.count + self.timer.skipped.count,
+            self.timer.computed.mean_s,
+            self.timer.skipped.mean_s,
         )
 
     def finish(self) -> None:
@@ -362,15 +360,6 @@ class WorkSplitter:
             self._session.close()
 
     def _warn_if_inefficient(self) -> None:
-        compute_s, skip_s = self._timer.computed.mean_s, self._timer.skipped.mean_s
-        if 2 * skip_s > compute_s:
-            log.warning(
-                "skipping a micro-batch takes %.3g s and computing one %.3g s, so more machines will gain little. "
-                "Every machine loads all batches of a stream, and of any source but a map-style DataLoader%s",
-                skip_s,
-                compute_s,
-                self.slow_skip_remedy and f". It also runs all code outside the trained model; {self.slow_skip_remedy}",
-            )
         if self._cursor.assignment.fastest_stride > MAX_STEPS_PER_UPDATE + 1:
             log.warning(
                 "even the fastest worker takes only one in %.1f steps, so the model learns less than on one machine. "

@@ -19,10 +19,10 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from loscar._attach.deferred.deferred_batch import count_samples
 from loscar._attach.deferred.stand_in import has_stand_ins
-from loscar._attach.loops.loop import Loop, ScriptHistory
+from loscar._attach.loops.loop import Loop, LoopPhase, ScriptHistory
 from loscar._attach.loops.side_effects import DataFlowTracker, ModuleState
-from loscar._attach.splitting.batch_fingerprint import count_samples
 from loscar._attach.trainers.transformers_logs import TransformersLogs
 from loscar._torch.patches import Patches
 from loscar.session import Session
@@ -69,7 +69,7 @@ class _TrainerLoop(Loop):
         self._step = self.steps_taken
         self._num_checked_passes = 0
         self._changed_attributes: list[str] = []  # By the last computed pass.
-        self.is_first_step = False  # The callback joins before the first pass.
+        self.phase = LoopPhase.TRAINING  # The callback joins before the first pass.
 
     def _start(self, total_steps: int, settings: dict[str, object]) -> None:
         """Start splitting the trainer's `total_steps` (0 if unknown). `settings` should be equal on all machines."""

@@ -1,0 +1,101 @@
+"""A batch that is loaded only if the script needs its values, or a size that is not certain.
+
+The operations with which scripts prepare a batch, such as moving and normalizing it, are deferred too. They run on an
+earlier batch instead, which shows the type of their result. The training thread owns these objects.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from enum import IntEnum
+from typing import Any
+
+from torch import Tensor
+
+from loscar._attach.deferred.safe_types import flatten, unflatten
+from loscar._attach.deferred.stand_in import Call, Recorder, Slot, StandIn, load_stand_ins
+from loscar._torch.module_calls import iter_tensors
+
+WRITERS = {"setitem", "add", "sub", "mul", "div", "iadd", "isub", "imul", "idiv", "itruediv"}
+CONVERSIONS = {
+    "to",
+    "cuda",
+    "cpu",
+    "type",
+    "float",
+    "half",
+    "bfloat16",
+    "long",
+    "contiguous",
+    "clone",
+    "detach",
+    "data",
+}
+SAME_SIZE = WRITERS | CONVERSIONS | {"eq", "ne", "flip", "roll", "rsub", "truediv"}
+DEFERRED = SAME_SIZE | {"getitem", "view", "reshape", "flatten", "squeeze", "unsqueeze", "permute", "transpose", "t"}
+DEFERRED |= {"cat", "interpolate", "repeat", "expand", "stack"}
+FACTORIES = {"ones_like", "rand_like", "randn_like", "zeros_like"}
+
+
+class KnownSizes(IntEnum):
+    """The sizes that a tensor certainly shares with its template."""
+
+    NONE = 0
+    LENGTH = 1
+    ALL = 2
+
+    def __call__(self, dimension: int) -> bool:
+        """Return whether they include the size of a dimension."""
+        return self is KnownSizes.ALL or (self is KnownSizes.LENGTH and dimension == 0)
+
+
+class DeferredBatch(Recorder):
+    """Records the loading of one batch, and the operations on its tensors.
+
+    Attributes:
+        has_usual_length: Whether the first tensor of the loader's full batches has had only one length so far.
+    """
+
+    def __init__(self, *, has_usual_length: bool) -> None:
+        super().__init__()
+        self.has_usual_length = has_usual_length
+
+    def record(self, call: Call, template: object, known: KnownSizes) -> Any:
+        """Defer a call, and return a copy of `template` with stand-ins for the tensors of its result."""
+        leaves, structure = flatten(template)
+        stand_ins = [self.make_stand_in(leaf, Slot(known)) for leaf in leaves]
+        self.defer(call, (stand_in.slot for stand_in in stand_ins))
+        return unflatten(iter(stand_ins), structure)
+
+    def apply(self, call: Call) -> Any:
+        own = list(filter(self.owns, call.leaves))
+        others = [leaf for leaf in call.leaves if isinstance(leaf, Tensor) and not self.owns(leaf)]
+        if (
+            own
+            and not call.unsafe_leaves
+            and all(type(other) is Tensor and not other.requires_grad for other in others)
+        ):
+            known = min(stand_in.slot.knows_size for stand_in in own)
+            if call.name in WRITERS and self.owns(call.target):
+                self.defer(call, ())
+                return call.target
+            if call.name in FACTORIES and known is KnownSizes.ALL:
+                return call.run(StandIn.peek)
+            # The values of a mask, or of a scalar that serves as a size, decide the shape of the result.
+            needs_values = any(self.owns(x) and (call.name == "getitem" or not x.dim()) for x in call.leaves[1:])
+            if call.name in DEFERRED and call.target is None and not needs_values:
+                with suppress(RuntimeError, IndexError):  # The arguments may not fit the earlier batch.
+                    if isinstance(template := call.run(StandIn.peek), Tensor):
+                        keeps_length = call.name in SAME_SIZE and all(x.dim() == template.dim() for x in own)
+                        is_as_known = known is KnownSizes.ALL or keeps_length
+                        return self.record(call, template, known if is_as_known else KnownSizes.NONE)
+        load_stand_ins(call.leaves)
+        return call.run(StandIn.load)
+
+
+def count_samples(data: object) -> int:
+    """Return the usual length of a batch's first tensor, or 0 if it is unknown. This never loads the batch."""
+    first = next((tensor for tensor in iter_tensors(data) if tensor.dim()), ())
+    if not isinstance(first, StandIn):
+        return len(first)
+    return len(first.peek()) if isinstance(first.recorder, DeferredBatch) and first.recorder.has_usual_length else 0

@@ -1,0 +1,98 @@
+"""The types that can hold stand-ins. A batch or a model's call with any other type is loaded or computed in full.
+
+A container is safe if its items are its whole state, so that a new one with other items has nothing of the old batch.
+"""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Iterable, Iterator
+from enum import Enum
+from numbers import Number
+from types import EllipsisType, NoneType
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor
+
+SEQUENCES = tuple, list, torch.Size
+MAPPINGS = dict, OrderedDict
+
+LIBRARY_BATCHES = {("transformers", "BatchEncoding"), ("transformers", "BatchFeature")}
+LIBRARY_OUTPUTS = {("transformers", "ModelOutput"), ("diffusers", "BaseOutput")}
+"""Mappings of other libraries, by package and name. Each model has its own subclass of the outputs."""
+
+LIBRARY_CACHES = {("transformers", "Cache")}
+"""Language models return these objects even in training, where scripts ignore them."""
+
+CONSTANTS = NoneType, EllipsisType, Number, str, Enum, torch.dtype, torch.device, torch.memory_format
+"""The immutable values that the arguments of a call may hold beside tensors."""
+
+
+class Structure(NamedTuple):
+    """The type of a container, the keys of a mapping, and the structures of the items. That of a leaf is None."""
+
+    cls: Any
+    keys: tuple[Any, ...] | None
+    items: tuple[Structure | None, ...]
+
+
+def library_name(definition: Any) -> tuple[str, str]:
+    """Return the package and the name of a class or function, by which it is recognized without an import."""
+    return str(definition.__module__).partition(".")[0], definition.__name__
+
+
+def derives_from(value: object, classes: set[tuple[str, str]]) -> bool:
+    return not classes.isdisjoint(map(library_name, type(value).__mro__))
+
+
+def is_dense_tensor(value: object) -> bool:
+    return type(value) is Tensor and value.layout is torch.strided and not (value.is_nested or value.is_quantized)
+
+
+def describe_type(value: object) -> str:
+    return "a sparse or otherwise special tensor" if type(value) is Tensor else f"a `{type(value).__name__}`"
+
+
+def _split_container(value: Any) -> tuple[tuple[Any, ...] | None, Iterable[Any]] | None:
+    """Return the keys and the items of a safe container, or None for any other value."""
+    cls = type(value)
+    if isinstance(value, Tensor):
+        return None
+    if cls in SEQUENCES or cls.__module__ == "torch.return_types":
+        return None, value
+    if cls is slice:
+        return None, (value.start, value.stop, value.step)
+    if isinstance(value, tuple) and hasattr(cls, "_make"):
+        return None if getattr(value, "__dict__", None) else (None, value)
+    if cls in MAPPINGS or library_name(cls) in LIBRARY_BATCHES or derives_from(value, LIBRARY_OUTPUTS):
+        # A tokenizer's result, for example, may keep the words of its batch beside the items.
+        attributes = {name for name, state in getattr(value, "__dict__", {}).items() if state is not None}
+        return (tuple(value.keys()), value.values()) if attributes <= {"data", *value.keys()} else None
+    return None
+
+
+def flatten(value: object) -> tuple[list[Any], Structure | None]:
+    """Return the leaves of nested safe containers, and their structure. An unfamiliar container is a leaf."""
+    if (container := _split_container(value)) is None:
+        return [value], None
+    keys, items = container
+    flat_items = [flatten(item) for item in items]
+    structure = Structure(type(value), keys, tuple(inner for _, inner in flat_items))
+    return [leaf for leaves, _ in flat_items for leaf in leaves], structure
+
+
+def unflatten(leaves: Iterator[Any], structure: Structure | None) -> Any:
+    """Return new containers of the given structure, which hold the next values of `leaves`."""
+    if structure is None:
+        return next(leaves)
+    cls, items = structure.cls, [unflatten(leaves, inner) for inner in structure.items]
+    if structure.keys is None:
+        return slice(*items) if cls is slice else getattr(cls, "_make", cls)(items)
+    mapping = dict(zip(structure.keys, items, strict=True))
+    return cls(**mapping) if hasattr(cls, "__dataclass_fields__") else cls(mapping)
+
+
+def describe_layout(leaves: list[Any], structure: Structure | None) -> object:
+    """Return a value that is equal for two results of `flatten` if they differ only in sizes and values."""
+    return structure, [(leaf.dtype, leaf.dim()) if isinstance(leaf, Tensor) else type(leaf) for leaf in leaves]

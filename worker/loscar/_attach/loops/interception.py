@@ -1,0 +1,86 @@
+"""Identifies the places from which a script calls PyTorch, and intercepts its calls of the trained modules."""
+
+from __future__ import annotations
+
+import sys
+import traceback
+from collections.abc import Callable, Iterable
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+from loscar._attach.model_discovery import live_instances
+
+CallSite = tuple[tuple[str, int], ...]
+
+_OWN_DIRECTORY = str(Path(__file__).parents[1])
+
+
+def call_site() -> CallSite:
+    """Return a key that is equal for two calls if they come from the same line through the same chain of calls."""
+    lines = ((frame.f_code.co_filename, line) for frame, line in traceback.walk_stack(sys._getframe(1)))
+    return tuple(line for line in lines if not line[0].startswith(_OWN_DIRECTORY))
+
+
+def module_depth(site: CallSite) -> int:
+    """Return a number that grows with each call of a module that encloses `site`."""
+    return sum(filename == nn.modules.module.__file__ for filename, _ in site)
+
+
+class ModuleInterceptor:
+    """Passes the calls of the outermost modules that hold any of `parameters` to `handler(module, call, args, kwargs)`.
+
+    Calls from compiled code are not intercepted, because a graph break would silently slow that code down.
+    """
+
+    def __init__(self, parameters: Iterable[Tensor], handler: Callable[[nn.Module, Any, Any, Any], Any]) -> None:
+        self._trained_ids = set(map(id, parameters))
+        self._handler = handler
+        self._original_calls: dict[nn.Module, Callable[..., Any] | None] = {}
+        self._uncalled: set[nn.Module] = set()
+        owners = list(filter(self._is_trained, live_instances(nn.Module)))
+        inner_ids = {id(child) for module in owners for child in module.children()}
+        for module in owners:
+            if id(module) not in inner_ids:
+                self._intercept(module)
+
+    def descend(self) -> None:
+        """Intercept the children of the modules that training has not called, because it may call them directly."""
+        uncalled, self._uncalled = self._uncalled, set()
+        for child in [child for module in uncalled for child in module.children()]:
+            self._intercept(child)
+
+    def close(self) -> None:
+        for module, call in self._original_calls.items():
+            vars(module).pop("_compiled_call_impl", None)
+            if call is not None:
+                vars(module)["_compiled_call_impl"] = call
+        self._original_calls.clear()
+        self._uncalled.clear()
+
+    def _is_trained(self, module: nn.Module) -> bool:
+        return hasattr(module, "_parameters") and not self._trained_ids.isdisjoint(map(id, module.parameters()))
+
+    def _intercept(self, module: nn.Module) -> None:
+        if module in self._original_calls or not self._is_trained(module):
+            return
+        if getattr(module.forward, "__func__", None) is nn.Module.forward:  # A container, such as ModuleList.
+            for child in module.children():
+                self._intercept(child)
+            return
+        self._uncalled.add(module)
+        self._original_calls[module] = vars(module).get("_compiled_call_impl")  # Set by `module.compile()`.
+        call = self._original_calls[module] or module._call_impl
+
+        def intercepted(*args: Any, **kwargs: Any) -> Any:
+            if torch.compiler.is_compiling():
+                return call(*args, **kwargs)
+            if torch.is_grad_enabled():
+                self._uncalled.discard(module)
+            return self._handler(module, call, args, kwargs)
+
+        # Unlike a hook or a replaced `forward`, this attribute is left out of pickles and deep copies.
+        # `setattr` would not do: wrappers, such as Lightning Fabric's, pass it on to the module that they call.
+        vars(module)["_compiled_call_impl"] = intercepted

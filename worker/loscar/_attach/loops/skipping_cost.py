@@ -1,0 +1,57 @@
+"""Reports once which work a machine repeats for the batches of the others, what that costs, and how to avoid it."""
+
+from __future__ import annotations
+
+import logging
+from typing import NamedTuple
+
+from loscar._attach.splitting.pass_timing import PassTimer
+
+log = logging.getLogger("loscar.worker")
+
+NUM_TIMED_PASSES = 20
+"""Number of computed passes after which slow skipping is reported, even if its reason is unknown."""
+
+
+class Obstacle(NamedTuple):
+    """The reason why work is not skipped, and the edit that avoids it. The default is the loop's own remedy."""
+
+    reason: str
+    remedy: str = ""
+
+
+class SkippingCost:
+    """Collects the obstacles of one loop.
+
+    Attributes:
+        forward: Why the forward passes of other machines are computed, or None.
+        loading: Why their batches are loaded, or None.
+        remedy: How a script of this kind skips more of its code, or an empty string.
+    """
+
+    def __init__(self) -> None:
+        self.forward: Obstacle | None = None
+        self.loading: Obstacle | None = None
+        self.remedy = ""
+        self._has_reported = False
+
+    def report_once(self, timer: PassTimer) -> None:
+        """Log the cost if there is one. Loading alone causes no warning unless it is slow."""
+        skip_s, compute_s = timer.skipped.mean_s, timer.computed.mean_s
+        is_slow = 2 * skip_s > compute_s
+        obstacles = {"computes all forward passes": self.forward, "loads all batches": self.loading}
+        if not (self.forward or self.loading) and is_slow and timer.computed.count == NUM_TIMED_PASSES:
+            obstacles["runs the rest of the loop"] = Obstacle("only the model and a map-style DataLoader are skipped")
+        if self._has_reported or not any(obstacles.values()):
+            return
+        self._has_reported = True
+        remedies = {obstacle.remedy or self.remedy: None for obstacle in obstacles.values() if obstacle}
+        edits = ", and ".join(filter(None, remedies))
+        log.log(
+            logging.WARNING if is_slow or self.forward else logging.INFO,
+            "every machine %s. Skipping a micro-batch therefore takes %.3g s, and computing one %.3g s%s",
+            ", and ".join(f"{work}, because {obstacle.reason}" for work, obstacle in obstacles.items() if obstacle),
+            skip_s,
+            compute_s,
+            edits and f". To avoid that, {edits}",
+        )

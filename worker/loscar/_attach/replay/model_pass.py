@@ -1,0 +1,254 @@
+"""Records a script's operations on the model's outputs in computed passes, and defers them in skipped ones.
+
+A deferred result is computed as soon as the script needs its values or an uncertain size, or keeps it beyond the next
+pass. The one exception is a `Metric`: a loss, or another single number to which the script reduces its predictions. It
+has the value of the last computed pass, in which the predictions and the labels belonged together.
+
+Operations are identified by their call stack. The training thread owns these objects.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter, defaultdict
+from collections.abc import Callable, Hashable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from functools import partial
+from types import NoneType
+from typing import Any
+from weakref import WeakValueDictionary
+
+import torch
+from torch import Tensor
+from torch.utils import checkpoint
+
+from loscar._attach.deferred.safe_types import flatten, is_dense_tensor, unflatten
+from loscar._attach.deferred.stand_in import (
+    Call,
+    Recorder,
+    Slot,
+    StandIn,
+    TrackedTensor,
+    as_plain,
+    is_pending,
+    load_stand_ins,
+)
+from loscar._attach.loops.interception import CallSite, call_site
+from loscar._attach.loops.side_effects import OwnRandomNumbers
+from loscar._attach.replay.recording import Recording, TensorRecord, sizes_depend_on_values
+from loscar._torch.backward_pass import release_saved_tensors
+
+REDUCTIONS = re.compile(r"(nan)?(sum|mean)|.*norm|std|var|a?m(ax|in)|all|any|is_all_true|.*(loss|entropy).*|kl_div|dot")
+DIVISIONS = {"div", "idiv", "truediv", "itruediv"}
+
+
+class Prediction(StandIn):
+    """A stand-in that derives from a model's floating-point output. A mask or a count that it returns does not."""
+
+
+class Metric(Prediction):
+    """A loss or a metric. Reading it does not compute the pass."""
+
+    def load(self) -> Any:
+        return self.peek()
+
+
+class DeferredObject:
+    """Stands in for one of the `LIBRARY_CACHES`, and computes the pass if the script uses it."""
+
+    def __init__(self, recorder: Recorder, slot: Slot) -> None:
+        self._recorder, self._slot = recorder, slot
+
+    def load_object(self) -> Any:
+        self._recorder.compute()
+        return self._slot.value
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("_"):  # Copying and PyTorch's dispatch search for optional methods.
+            raise AttributeError(name)
+        return getattr(self.load_object(), name)
+
+
+@dataclass
+class ReplayContext:
+    """What all passes of a loop share.
+
+    Attributes:
+        feature_sizes: The lengths of the model's parameters. No selection changes a last dimension of such a size.
+        draws_random_numbers: Whether an operation on the model's outputs is random, so that every pass must track them.
+        is_suspended: Whether a module, a deferred call or a backward pass is running, in which nothing is recorded.
+    """
+
+    random_numbers: OwnRandomNumbers
+    feature_sizes: set[int]
+    operations: defaultdict[Hashable, Recording] = field(default_factory=lambda: defaultdict(Recording))
+    draws_random_numbers: bool = False
+    is_suspended: bool = False
+
+    @contextmanager
+    def suspend(self) -> Iterator[None]:
+        previous, self.is_suspended = self.is_suspended, True
+        try:
+            yield
+        finally:
+            self.is_suspended = previous
+
+    def own_generators(self, site: CallSite) -> AbstractContextManager[None]:
+        """Return `random_numbers`, except in checkpointed code, which is repeated with the script's generators."""
+        return nullcontext() if any(filename == checkpoint.__file__ for filename, _ in site) else self.random_numbers
+
+
+class PassPhase(Enum):
+    FORWARD = auto()
+    AFTER_BACKWARD = auto()  # The script may still compute its metrics.
+    SUPERSEDED = auto()  # The next pass has begun.
+
+
+class ModelPass(Recorder):
+    """The outputs of one training pass, and everything that the script derives from them.
+
+    Attributes:
+        priority: The number of the pass, from 1.
+        recorded_since: The pass whose outputs this one replays. Older recordings do not belong to them.
+        reason_to_compute: Why a skipped pass has called the model, or an empty string.
+    """
+
+    def __init__(self, context: ReplayContext, number: int) -> None:
+        super().__init__()
+        self.priority = self.recorded_since = number
+        self.phase = PassPhase.FORWARD
+        self.reason_to_compute = ""
+        self._context = context
+        self._repetitions: Counter[Hashable] = Counter()
+        self._stand_ins: WeakValueDictionary[Slot, StandIn] = WeakValueDictionary()
+
+    def make_stand_in(self, template: Tensor, slot: Slot, cls: type[StandIn] = StandIn) -> StandIn:
+        stand_in = self._stand_ins[slot] = super().make_stand_in(template, slot, cls)
+        return stand_in
+
+    def apply(self, call: Call) -> Any:
+        tracked = [leaf for leaf in call.leaves if isinstance(leaf, TrackedTensor)]
+        # A finished loss enters running averages, which no recording describes.
+        is_log = self.phase is PassPhase.AFTER_BACKWARD and not any(tensor.dim() for tensor in tracked)
+        if call.function is torch.autograd.grad:
+            self.compute("the script calls torch.autograd.grad")
+        elif self._context.is_suspended or self.phase is PassPhase.SUPERSEDED or is_log:
+            return call.run(as_plain)
+        site = call_site()
+        self._repetitions[site, call.function] += 1
+        recording = self._context.operations[site, call.function, self._repetitions[site, call.function]]
+        own = list(filter(self.owns, tracked))
+        has_only_metrics = all(isinstance(tensor, Metric) for tensor in own)
+        # The sum of an earlier batch's losses must be divided by the size of that batch.
+        if own and (not has_only_metrics or call.name in DIVISIONS) and self._can_replay(call, recording):
+            return self.replay(call, recording, partial(_classify, call))
+        if not has_only_metrics:
+            self.compute(f"the script needs the model's true outputs for `{call.name}`")
+        elif own:
+            return self._apply_to_metrics(call)
+        load_stand_ins([tensor for tensor in tracked if not tensor.recorder.priority])
+        return self.track(self._run_and_record(call, recording, site), call)
+
+    def _can_replay(self, call: Call, recording: Recording) -> bool:
+        is_current = recording.pass_number >= self.recorded_since and recording.argument_layout == call.layout
+        if not is_current or call.unsafe_leaves or not (call.target is None or self.owns(call.target)):
+            return False
+        has_variable_length = recording.structure is not None and recording.structure.cls in (tuple, list)
+        return not (has_variable_length and call.name != "broadcast_tensors" and recording.compare(call)())
+
+    def _apply_to_metrics(self, call: Call) -> Any:
+        """Run an operation on the old values of metrics. It is deferred too, in case the pass is computed later."""
+        result = call.run(as_plain)
+        if not is_dense_tensor(result) or not (call.target is None or self.owns(call.target)):
+            return result
+        slot = Slot(lambda _: True)
+        self.defer(call, [slot])
+        return self.make_stand_in(result, slot, Metric) if call.target is None else call.target
+
+    def _run_and_record(self, call: Call, recording: Recording, site: CallSite = ()) -> Any:
+        """Return the result of an operation, or the tensor that it has changed."""
+        context = self._context
+        states = context.random_numbers.states
+        with context.own_generators(site):
+            result = call.run(as_plain)
+        if recording.pass_number < 0:
+            context.draws_random_numbers |= not all(map(torch.equal, states, context.random_numbers.states))
+            recording.is_dynamic = sizes_depend_on_values(call)
+        result = call.target if result is None else result
+        leaves = [] if call.name == "tolist" else flatten(result)[0]
+        if leaves and not call.unsafe_leaves and all(is_dense_tensor(as_plain(leaf)) for leaf in leaves):
+            recording.record(call, result, max(self.priority, recording.pass_number))
+        return result
+
+    def track(self, result: Any, call: Call) -> Any:
+        """Return the true result of a call, with tensors whose operations are recorded."""
+        if call.target is not None or call.name == "tolist":
+            return result
+        leaves, structure = flatten(result)
+        for index, leaf in enumerate(leaves):
+            if is_dense_tensor(leaf):
+                leaves[index] = leaf.as_subclass(TrackedTensor)
+                leaves[index].recorder = self
+        return unflatten(iter(leaves), structure)
+
+    def replay(self, call: Call, recording: Recording, classify: Callable[[Tensor], type[StandIn]]) -> Any:
+        """Defer a call, and return stand-ins for its result. `classify` chooses the class for each template."""
+        find_changes, feature_sizes = recording.compare(call), self._context.feature_sizes
+
+        def knows_size(index: int, leaf: TensorRecord, dimension: int) -> bool:
+            counts_features = 0 < dimension == len(leaf.shape) - 1 and leaf.shape[-1] in feature_sizes
+            is_static = counts_features or not recording.is_dynamic
+            return is_static and recording.is_size_unaffected(index, dimension, find_changes())
+
+        slots, results = [], list[Any]()
+        for index, leaf in enumerate(recording.leaves):
+            slots.append(slot := Slot(partial(knows_size, index, leaf)))
+            if isinstance(leaf, TensorRecord):
+                template = leaf.make_template()
+                results.append(self.make_stand_in(template, slot, classify(template)))
+            else:
+                results.append(None if leaf is NoneType else DeferredObject(self, slot))
+        if call.name:  # The call of a module records its result by itself.
+            function = call.function
+            call.function = lambda *args, **kwargs: self._run_and_record(Call(function, args, kwargs), recording)
+        self.defer(call, slots)
+        if call.target is None:
+            return unflatten(iter(results), recording.structure)
+        call.target.__class__ = type(results[0])
+        vars(call.target).update(vars(results[0]))
+        return call.target
+
+    def compute(self, reason: str = "the script uses the model's true outputs outside of its loss") -> None:
+        if not self._calls:
+            return
+        self.reason_to_compute = self.reason_to_compute or reason
+        slots = [slot for call in self._calls for slot in call.slots]
+        with self._context.suspend():
+            super().compute()
+        if self.phase is not PassPhase.FORWARD:
+            release_saved_tensors([slot.value for slot in slots])
+
+    def close(self) -> None:
+        """Compute the outputs that the script still holds, and release the batch."""
+        self.phase = PassPhase.SUPERSEDED
+        held = list(self._stand_ins.values())
+        self._stand_ins.clear()
+        if not all(isinstance(tensor, Metric) for tensor in filter(is_pending, held)):
+            self.compute("the script keeps the model's outputs beyond their batch")
+        for tensor in held:
+            tensor.slot.knows_size = lambda _: True  # The old function refers to the batch.
+        load_stand_ins(held)
+        self._calls.clear()
+        self._repetitions.clear()
+
+
+def _classify(call: Call, template: Tensor) -> type[StandIn]:
+    """Return the class for a result of an operation, by the arguments from which its values derive."""
+    sources = call.leaves[:1] if call.name == "to" or call.name.endswith("_as") else call.leaves
+    predictions = [leaf for leaf in sources if isinstance(leaf, Prediction)]
+    if not predictions or call.name.endswith("_like") or call.name.startswith("new_"):
+        return StandIn
+    is_reduced = REDUCTIONS.fullmatch(call.name) or all(isinstance(leaf, Metric) for leaf in predictions)
+    return Metric if is_reduced and template.numel() == 1 else Prediction
