@@ -25,6 +25,7 @@ from torch.optim.lr_scheduler import LRScheduler
 from typing_extensions import Self
 
 from loscar._attach.loop_gate import LoopFactory, LoopGate
+from loscar._attach.loops.interception import is_tuning
 from loscar._attach.loops.loop import POSITION_KEY, Loop
 from loscar._attach.main_worker import record_role
 from loscar._attach.model_discovery import (
@@ -40,7 +41,6 @@ from loscar._attach.script_report import no_optimizer_step_error
 from loscar._attach.splitting.batch_fingerprint import BatchFingerprinter
 from loscar._attach.splitting.local_state import find_saved_position
 from loscar._attach.splitting.work_splitting import DRAIN_TIMEOUT_S
-from loscar._attach.trainers.trainer_loops import is_tuning
 from loscar._join import join
 from loscar._torch.backward_pass import after_backward, is_in_backward
 from loscar._torch.model_metadata import dataset_metadata, tokenizer_metadata

@@ -29,6 +29,12 @@ def module_depth(site: CallSite) -> int:
     return sum(filename == nn.modules.module.__file__ for filename, _ in site)
 
 
+def is_tuning() -> bool:
+    """Return whether the caller is Lightning's search for a learning rate or a batch size, which restores the model."""
+    names = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(sys._getframe()))
+    return any(name.startswith(("lightning.pytorch.tuner.", "pytorch_lightning.tuner.")) for name in names)
+
+
 class ModuleInterceptor:
     """Passes the calls of the outermost modules that hold any of `parameters` to `handler(module, call, args, kwargs)`.
 

@@ -9,8 +9,8 @@ from loscar._attach.splitting.pass_timing import PassTimer
 
 log = logging.getLogger("loscar.worker")
 
-NUM_TIMED_PASSES = 20
-"""Number of computed passes after which slow skipping is reported, even if its reason is unknown."""
+TIMING_CHECK = 8
+"""The only check that reports slow skipping without a known obstacle. Among many checks, noise would fail one."""
 
 
 class Obstacle(NamedTuple):
@@ -33,14 +33,16 @@ class SkippingCost:
         self.forward: Obstacle | None = None
         self.loading: Obstacle | None = None
         self.remedy = ""
+        self._num_checks = 0
         self._has_reported = False
 
     def report_once(self, timer: PassTimer) -> None:
         """Log the cost if there is one. Loading alone causes no warning unless it is slow."""
+        self._num_checks += 1
         skip_s, compute_s = timer.skipped.mean_s, timer.computed.mean_s
         is_slow = 2 * skip_s > compute_s
         obstacles = {"computes all forward passes": self.forward, "loads all batches": self.loading}
-        if not (self.forward or self.loading) and is_slow and timer.computed.count == NUM_TIMED_PASSES:
+        if not (self.forward or self.loading) and is_slow and self._num_checks == TIMING_CHECK:
             obstacles["runs the rest of the loop"] = Obstacle("only the model and a map-style DataLoader are skipped")
         if self._has_reported or not any(obstacles.values()):
             return

@@ -15,6 +15,7 @@ import torch
 from torch import Tensor
 from torch.nn.parameter import is_lazy
 
+from loscar._attach.loops.interception import is_tuning
 from loscar._attach.trainers.lightning_logs import LightningLogs
 from loscar._attach.trainers.trackers import disable_wandb, do_nothing, mute_logger
 from loscar._attach.trainers.trainer_integration import (
@@ -24,7 +25,7 @@ from loscar._attach.trainers.trainer_integration import (
     save_temporarily,
     warn_about_open_trackers,
 )
-from loscar._attach.trainers.trainer_loops import LightningLoop, find_script_classes, is_tuning
+from loscar._attach.trainers.trainer_loops import LightningLoop, find_script_classes
 from loscar._shared_paths import separate_lightning_checkpoints
 from loscar._torch.model_metadata import dataset_metadata, tokenizer_metadata
 from loscar._torch.patches import Patches

@@ -8,8 +8,6 @@ from __future__ import annotations
 
 import logging
 import math
-import sys
-import traceback
 from collections.abc import Callable, Mapping
 from contextlib import nullcontext
 from functools import cache, partial
@@ -33,12 +31,6 @@ LIGHTNING_PACKAGES = frozenset({"lightning", "pytorch_lightning"})
 
 STATE_CHECK_PASSES = 3
 """Number of first computed passes in which the worker looks for a tensor that one pass leaves to the next."""
-
-
-def is_tuning() -> bool:
-    """Return whether the caller is Lightning's search for a learning rate or a batch size, which restores the model."""
-    names = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(sys._getframe()))
-    return any(name.partition(".")[0] in LIGHTNING_PACKAGES and ".tuner." in name for name in names)
 
 
 def find_script_classes(trainer: Any, hook: str) -> set[type]:
