@@ -5,7 +5,7 @@ A container is safe if its items are its whole state, so that a new one with oth
 
 from __future__ import annotations
 
-from collections import OrderedDict
+from collections import OrderedDict, UserDict
 from collections.abc import Iterable, Iterator
 from enum import Enum
 from numbers import Number
@@ -17,6 +17,7 @@ from torch import Tensor
 
 SEQUENCES = tuple, list, torch.Size
 MAPPINGS = dict, OrderedDict
+CONTAINER_BASES: Any = tuple, list, dict, slice, UserDict
 
 LIBRARY_BATCHES = {("transformers", "BatchEncoding"), ("transformers", "BatchFeature")}
 LIBRARY_OUTPUTS = {("transformers", "ModelOutput"), ("diffusers", "BaseOutput")}
@@ -57,7 +58,7 @@ def describe_type(value: object) -> str:
 def _split_container(value: Any) -> tuple[tuple[Any, ...] | None, Iterable[Any]] | None:
     """Return the keys and the items of a safe container, or None for any other value."""
     cls = type(value)
-    if isinstance(value, Tensor):
+    if not isinstance(value, CONTAINER_BASES):
         return None
     if cls in SEQUENCES or cls.__module__ == "torch.return_types":
         return None, value

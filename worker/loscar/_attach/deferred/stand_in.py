@@ -30,8 +30,10 @@ from loscar._attach.splitting.work_splitting import cannot_split_error
 from loscar._torch.module_calls import iter_tensors
 from loscar._torch.private_api import DisableTorchFunctionSubclass, disable_dynamo
 
-TYPE_READERS = {"device", "dim", "dtype", "hash", "is_cuda", "is_floating_point", "is_nested", "layout", "ndim"}
-TYPE_READERS |= {"grad_fn", "is_complex", "is_inference", "is_sparse", "ndimension", "requires_grad", "record_stream"}
+TYPE_PROPERTIES = "device", "dtype", "grad_fn", "is_cuda", "is_nested", "is_sparse", "layout", "ndim", "requires_grad"
+TYPE_READERS = {getattr(Tensor, name).__get__ for name in TYPE_PROPERTIES}
+TYPE_READERS |= {Tensor.dim, Tensor.is_complex, Tensor.is_floating_point, Tensor.is_inference, Tensor.record_stream}
+TYPE_READERS |= {Tensor.ndimension, torch.is_complex, torch.is_floating_point}
 SHAPE_READERS = {"len", "numel", "nelement", "shape", "size"}
 IN_PLACE_OPERATORS = {"setitem", "set", "iadd", "isub", "imul", "idiv", "itruediv", "ipow", "iand", "ior", "ixor"}
 
@@ -55,7 +57,8 @@ class Call:
 
     @cached_property
     def layout(self) -> object:
-        return describe_layout(self.leaves, self.structure)
+        with DisableTorchFunctionSubclass():
+            return describe_layout([x.peek() if isinstance(x, StandIn) else x for x in self.leaves], self.structure)
 
     @cached_property
     def unsafe_leaves(self) -> list[Any]:
@@ -93,8 +96,11 @@ class TrackedTensor(Tensor):
     @classmethod
     @disable_dynamo
     def __torch_function__(cls, function: Any, _: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if function in TYPE_READERS and not kwargs:
+            with DisableTorchFunctionSubclass():
+                return function(args[0].peek() if isinstance(args[0], StandIn) else args[0], *args[1:])
         call = Call(function, args, kwargs)
-        if call.target is None and _is_known_without_values(call):
+        if call.name in SHAPE_READERS and _reads_known_sizes(call):
             return call.run(StandIn.peek)
         # Other code can create instances too, for example with `type(tensor)(values)`. Those have no recorder.
         recorders = [x.recorder for x in call.leaves if isinstance(x, TrackedTensor) and hasattr(x, "recorder")]
@@ -151,10 +157,7 @@ class StandIn(TrackedTensor):
         return self.slot.value
 
 
-def _is_known_without_values(call: Call) -> bool:
-    """Return whether a call reads only a tensor's type, or sizes that are certain."""
-    if call.name not in SHAPE_READERS:
-        return call.name in TYPE_READERS
+def _reads_known_sizes(call: Call) -> bool:
     tensor, *dimensions = [*call.leaves, 0] if call.name == "len" else call.leaves
     if not is_pending(tensor):
         return True

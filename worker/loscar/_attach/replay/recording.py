@@ -75,7 +75,7 @@ class TensorRecord(NamedTuple):
 def _defer_sizes(leaf: Any) -> Callable[[], list[object]]:
     """Return a function that lists an argument's sizes, with NaN for an uncertain one. It may load a batch."""
     if not is_pending(leaf):
-        sizes: list[object] = [*leaf.shape] if isinstance(leaf, Tensor) else [leaf]
+        sizes: list[object] = [*as_plain(leaf).shape] if isinstance(leaf, Tensor) else [leaf]
         return lambda: sizes
     if isinstance(leaf.recorder, DeferredBatch):
         return lambda: list(leaf.shape)
