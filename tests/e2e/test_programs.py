@@ -68,7 +68,7 @@ def test_workers_split_the_work_and_save_the_final_model(
         if not (program.saved.startswith("checkpoint-") and "this worker only trains" in worker.err):
             assert has_saved_the_final_model(program, tmp_path / label)
         assert f"{STEPS * ACCUMULATION} trained, {ACCUMULATION} repeated, 0 never trained" in worker.err
-        assert "computes all forward passes" not in worker.err
+        assert "repeats the others' forward passes" not in worker.err
         assert "differs from worker" not in worker.err
         [count] = re.findall(rf"computed (\d+) of the script's {STEPS * ACCUMULATION} micro-batches", worker.err)
         computed.append(int(count))

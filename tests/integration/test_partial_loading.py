@@ -299,3 +299,9 @@ def test_any_use_of_a_stand_in_gives_the_result_of_the_true_batch(use: Callable[
     stand_in = DeferredBatch(has_usual_length=True).record(Call(true.clone), template, KnownSizes.LENGTH)
     assert torch.as_tensor(use(stand_in)).tolist() == torch.as_tensor(use(true.clone())).tolist()
     assert (template == 9).all()
+
+
+def test_stand_in_gets_its_tensors_by_key_if_the_true_batch_has_another_order() -> None:
+    template, true = {"x": torch.zeros(1), "y": torch.zeros(1)}, {"y": torch.tensor([2.0]), "x": torch.tensor([1.0])}
+    batch = DeferredBatch(has_usual_length=True).record(Call(true.copy), template, KnownSizes.ALL)
+    assert (batch["x"].item(), batch["y"].item()) == (1, 2)

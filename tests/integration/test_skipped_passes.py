@@ -21,7 +21,6 @@ from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader
 
 import loscar
-from loscar._attach.replay.recording import MIN_SIZE_CHANGES
 from loscar._attach.splitting.work_splitting import WorkSplitter
 from loscar_core.errors import ConfigError
 
@@ -136,7 +135,7 @@ def test_logged_loss_is_right_with_variable_lengths(loss_function: Callable[...,
             optimizer.step()
             assert f"{loss:.2f}" == f"{average:.2f}" == f"{COPIER_LOSS:.2f}"
     if loss_function is not compiled_loss:  # Whether the compiler reads the length depends on its version.
-        assert (model.calls[0] > MIN_SIZE_CHANGES + STEPS // 3) is (loss_function is reshaped_labels)
+        assert (model.calls[0] > 2 + STEPS // 3) is (loss_function is reshaped_labels)
 
 
 @pytest.mark.parametrize("interval", [1, 4])
@@ -191,7 +190,7 @@ def test_forward_passes_that_cannot_be_skipped_cause_a_warning(
                 if uses_numpy:
                     logits.argmax(-1).numpy()
             optimizer.step()
-    assert caplog.text.count("every machine computes all forward passes") == uses_numpy
+    assert caplog.text.count("every machine repeats the others' forward passes") == uses_numpy
 
 
 # --- Side effects -------------------------------------------------------------------------------------------
@@ -246,6 +245,18 @@ def test_outputs_that_the_script_keeps_belong_to_their_own_batches(
             if not before_loss:
                 keep(kept, logits)
     assert torch.equal(torch.cat(kept).argmax(-1), batches.flatten(0, 1))
+
+
+def test_last_output_can_be_read_after_the_loop(split_run: Any) -> None:
+    model = Copier()
+    optimizer = SGD(model.parameters(), 1e-6)
+    with split_run:
+        for _ in range(STEPS):
+            for tokens in torch.randint(VOCABULARY, (3, 4, 8)):
+                cross_entropy(logits := model(tokens), tokens).backward()
+            optimizer.step()
+        assert model.calls[0] == 3 + STEPS  # The first step, the own passes, and the first recording.
+        assert logits.argmax(-1).tolist() == tokens.tolist()
 
 
 class Summing(nn.Linear):

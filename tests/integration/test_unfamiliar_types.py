@@ -155,6 +155,22 @@ def two_losses(model: Any, batch: Any) -> object:
     return fit(logits, batch[1])
 
 
+def scale_gradient_in_hook(model: Any, batch: Any) -> None:
+    loss, logits = model(*batch)
+    logits.register_hook(lambda gradient: 3 * gradient)
+    loss.backward()
+
+
+def add_dimension_in_place(model: Any, batch: Any) -> object:
+    logits = model(batch[0])
+    return fit(logits, batch[1], logits.detach().unsqueeze_(0).shape)
+
+
+def subtract_mean_output(model: Any, batch: Any) -> object:
+    logits = model(batch[0])
+    return fit(logits, batch[1], (batch[0] - logits.mean()).double().round(decimals=2).tolist())
+
+
 def classify(model: Any, batch: Any) -> object:
     return fit(model(batch[0]), batch[1])
 
@@ -183,13 +199,15 @@ CASES = {
         lambda m, b: fit(m(b), b.y, b.x.tolist()),
         lambda: Net(lambda linear, batch: linear(batch.x)),
         lambda samples: SimpleNamespace(**as_fields(samples)),
-        "the model receives a `SimpleNamespace`",
+        "the model receives the type `SimpleNamespace`",
     ),
     "own mapping": Case(
-        lambda m, b: fit(m(b["x"]), b["y"]), collate=lambda s: UserDict(as_fields(s)), reason="yields a `UserDict`"
+        lambda m, b: fit(m(b["x"]), b["y"]),
+        collate=lambda s: UserDict(as_fields(s)),
+        reason="yields the type `UserDict`",
     ),
     "dictionary with an attribute": Case(
-        lambda m, b: fit(m(b["x"]), b["y"], b.total), collate=CountedBatch, reason="yields a `CountedBatch`"
+        lambda m, b: fit(m(b["x"]), b["y"], b.total), collate=CountedBatch, reason="yields the type `CountedBatch`"
     ),
     "lists of samples": Case(
         lambda m, b: (m(*b).backward(), len(b[0])), make_list_model, lambda s: tuple(zip(*s, strict=True))
@@ -198,18 +216,33 @@ CASES = {
         lambda m, b: (m(*b).backward(), len(b[0])),
         make_list_model,
         lambda samples: tuple(zip(*(sample for sample in samples if sample[0][1]), strict=True)),
-        "may drop samples from a list",
+        "may drop samples",
     ),
     "distribution as output": Case(
         lambda m, b: fit(m(b[0]).logits, b[1]),
         lambda: Net(lambda linear, x: torch.distributions.Categorical(logits=linear(x))),
-        reason="the model returns a `Categorical`",
+        reason="the model returns the type `Categorical`",
     ),
     "number in the output": Case(
-        with_count, lambda: Net(lambda linear, x: (linear(x), x[:, 1].sum().item())), reason="returns a `float`"
+        with_count, lambda: Net(lambda linear, x: (linear(x), x[:, 1].sum().item())), reason="returns the type `float`"
     ),
     "count in the output": Case(
         with_count, lambda: Net(lambda linear, x: (linear(x), x[:, 1].long().sum())), reason="true outputs"
+    ),
+    "count as a float": Case(
+        with_count, lambda: Net(lambda linear, x: (linear(x), x[:, 1].sum())), reason="true outputs"
+    ),
+    "hook on an output": Case(
+        scale_gradient_in_hook,
+        lambda: Net(lambda linear, x, y: (cross_entropy(logits := linear(x), y), logits)),
+        reason="for `register_hook`",
+    ),
+    "shape changed in place": Case(add_dimension_in_place),
+    "tensor from a metric": Case(subtract_mean_output, reason="for `tolist`"),
+    "rare key": Case(
+        lambda m, b: fit(m(b["x"]), b["y"], len(b)),
+        collate=lambda s: as_fields(s) | ({} if all(x[1] for x, _ in s) else {"weight": torch.ones(1)}),
+        reason="may drop samples or keys",
     ),
     "changed batch": Case(read_stored_logits, lambda: Net(store_logits), as_fields, "changes its arguments"),
     "rare output size": Case(count_rows, lambda: Net(lambda linear, x: linear(x[x[:, 1] > 0])), reason="for `len`"),
@@ -259,7 +292,7 @@ def test_graph_batch_gives_outputs_for_its_own_nodes(check: Any) -> None:
         logits = model(batch)
         return fit(logits, batch.y, logits.argmax(1).eq(batch.y).sum().item())
 
-    check(Case(train, lambda: Net(lambda linear, batch: linear(batch.x)), collate, "receives a `DataBatch`"))
+    check(Case(train, lambda: Net(lambda linear, batch: linear(batch.x)), collate, "receives the type `DataBatch`"))
 
 
 def test_tensordict_batch_has_its_own_values(check: Any) -> None:
@@ -273,7 +306,7 @@ def test_tensordict_batch_has_its_own_values(check: Any) -> None:
             lambda m, b: fit(m(b)["logits"], b["y"], b["x"].tolist()),
             lambda: tensordict.nn.TensorDictModule(Net(), in_keys=["x"], out_keys=["logits"]),
             lambda samples: tensordict.TensorDict(as_fields(samples), batch_size=[BATCH_SIZE]),
-            "receives a `TensorDict`",
+            "receives the type `TensorDict`",
         )
     )
 
@@ -298,7 +331,7 @@ def test_language_model_is_replayed_and_its_cache_is_true(check: Any) -> None:
     config = transformers.GPT2Config(vocab_size=3, n_embd=8, n_layer=1, n_head=2)
 
     def collate(samples: Any) -> Any:
-        tokens = default_collate(samples)[1].repeat(2, 2 if all(x[1] for x, _ in samples) else 3)
+        tokens = default_collate(samples)[1].repeat(2, 6 - int(default_collate(samples)[0][:, 1].sum()))
         return transformers.BatchEncoding({"input_ids": tokens, "labels": tokens})
 
     passes = iter(2 * list(range(STEPS)))

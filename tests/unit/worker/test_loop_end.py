@@ -5,6 +5,8 @@ from __future__ import annotations
 import math
 import runpy
 import textwrap
+import time
+import weakref
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -122,3 +124,14 @@ def test_end_is_found_after_the_last_step_and_before_the_script_uses_the_model(
 
 def test_source_that_has_changed_since_the_start_is_not_trusted(tmp_path: Path) -> None:
     assert run(SCRIPTS["loop over data"][0], tmp_path, started_at=0.0) == "ssw"
+
+
+def test_reading_the_position_of_a_loop_keeps_none_of_its_variables_alive() -> None:
+    loops = TrainingLoops([current_stack()], time.time())
+    for step in range(2):
+        output = {step}
+        reference = weakref.ref(output)
+        loops.record_step()
+        assert loops.completed_fraction(None) == (step + 1) / 2
+        del output
+        assert reference() is None

@@ -95,6 +95,7 @@ class LoopGate:
         self._step_depth = sys.maxsize  # The `module_depth` of the optimizer's steps.
         self._is_in_backward = False
         self._is_in_step = False
+        self._is_graph_retained = False
         self._num_step_calls = 0
         self._optimizers: WeakSet[Optimizer] = WeakSet()
         self._unfinished: WeakSet[Optimizer] = WeakSet()  # Optimizers that have yet to complete the latest update.
@@ -195,13 +196,17 @@ class LoopGate:
             finally:
                 self._is_in_backward = False
 
+        retains_graph = any([*args[1:3], kwargs.get("retain_graph"), kwargs.get("create_graph")])
         if self.loop is None:
-            self.history.backward_sites.append(site)
-            self.history.early_passes[threading.get_ident()] += 1
+            sites = self.history.backward_sites
+            is_further_loss = self._is_graph_retained and sites[:1] not in ([], [site])
+            self._is_graph_retained = retains_graph
+            self.history.num_further_losses = (self.history.num_further_losses if sites else 0) + is_further_loss
+            self.history.early_passes[threading.get_ident()] += not is_further_loss
+            sites.append(site)
             self._refuse_updates_by_hand(tensors)
             run(1.0)
         else:
-            retains_graph = any([*args[1:3], kwargs.get("retain_graph"), kwargs.get("create_graph")])
             self.loop.on_backward(BackwardCall(run, site, tensors, retains_graph))
 
     def _trains_other_model(self, losses: object) -> bool:
@@ -347,7 +352,7 @@ def should_compute(batch: object = None) -> bool:
     anything from it. In any other run, and without a run, the result is always True.
 
     Without this call, LOSCAR skips only the trained model and the loss. Use it if the loop does real work outside of
-    them, such as running a frozen encoder or a teacher, or if LOSCAR reports that every machine computes all forward
+    them, such as running a frozen encoder or a teacher, or if LOSCAR reports that the machines repeat forward
     passes. The loop then skips its own code, and nothing is replayed.
 
     Everything under the `if` runs on only one machine, so keep loading, counters and schedulers outside. If the

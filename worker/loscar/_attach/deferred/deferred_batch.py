@@ -64,33 +64,37 @@ class DeferredBatch(Recorder):
         """Defer a call, and return a copy of `template` with stand-ins for the tensors of its result."""
         leaves, structure = flatten(template)
         stand_ins = [self.make_stand_in(leaf, Slot(known)) for leaf in leaves]
-        self.defer(call, (stand_in.slot for stand_in in stand_ins))
+        self.defer(call, [stand_in.slot for stand_in in stand_ins], structure)
         return unflatten(iter(stand_ins), structure)
 
     def apply(self, call: Call) -> Any:
         own = list(filter(self.owns, call.leaves))
         others = [leaf for leaf in call.leaves if isinstance(leaf, Tensor) and not self.owns(leaf)]
-        if (
-            own
-            and not call.unsafe_leaves
-            and all(type(other) is Tensor and not other.requires_grad for other in others)
-        ):
-            known = min(stand_in.slot.knows_size for stand_in in own)
-            if call.name in WRITERS and self.owns(call.target):
-                self.defer(call, ())
-                return call.target
-            if call.name in FACTORIES and known is KnownSizes.ALL:
-                return call.run(StandIn.peek)
-            # The values of a mask, or of a scalar that serves as a size, decide the shape of the result.
-            needs_values = any(self.owns(x) and (call.name == "getitem" or not x.dim()) for x in call.leaves[1:])
-            if call.name in DEFERRED and call.target is None and not needs_values:
-                with suppress(RuntimeError, IndexError):  # The arguments may not fit the earlier batch.
-                    if isinstance(template := call.run(StandIn.peek), Tensor):
-                        keeps_length = call.name in SAME_SIZE and all(x.dim() == template.dim() for x in own)
-                        is_as_known = known is KnownSizes.ALL or keeps_length
-                        return self.record(call, template, known if is_as_known else KnownSizes.NONE)
+        if own and not call.unsafe_leaves and all(type(x) is Tensor and not x.requires_grad for x in others):
+            with suppress(RuntimeError, IndexError):  # The arguments may not fit the earlier batch.
+                if (result := self._try_defer(call, own)) is not None:
+                    return result
         load_stand_ins(call.leaves)
         return call.run(StandIn.load)
+
+    def _try_defer(self, call: Call, own: list[Any]) -> Any:
+        """Return the result of an operation on the stand-ins `own`, or None if it needs their batch."""
+        known = min(stand_in.slot.knows_size for stand_in in own)
+        if call.name in WRITERS and self.owns(call.target):
+            self.defer(call, [])
+            return call.target
+        if call.name in FACTORIES and known is KnownSizes.ALL:
+            return call.run(StandIn.peek)
+        # The values of a mask, or of a scalar that serves as a size, decide the shape of the result.
+        needs_values = any(self.owns(x) and (call.name == "getitem" or not x.dim()) for x in call.leaves[1:])
+        needs_sizes = call.name == "squeeze" and known is not KnownSizes.ALL
+        if call.name not in DEFERRED or call.target is not None or needs_values or needs_sizes:
+            return None
+        if not isinstance(template := call.run(StandIn.peek), Tensor):
+            return None
+        keeps_length = call.name in SAME_SIZE and all(stand_in.dim() == template.dim() for stand_in in own)
+        keeps_length |= call.name in ("view", "reshape") and call.leaves[1:2] == list(template.shape[:1])
+        return self.record(call, template, known if known is KnownSizes.ALL or keeps_length else KnownSizes.NONE)
 
 
 def count_samples(data: object) -> int:

@@ -26,7 +26,7 @@ LIBRARY_OUTPUTS = {("transformers", "ModelOutput"), ("diffusers", "BaseOutput")}
 LIBRARY_CACHES = {("transformers", "Cache")}
 """Language models return these objects even in training, where scripts ignore them."""
 
-CONSTANTS = NoneType, EllipsisType, Number, str, Enum, torch.dtype, torch.device, torch.memory_format
+CONSTANTS = NoneType, EllipsisType, Number, str, range, Enum, torch.dtype, torch.device, torch.memory_format
 """The immutable values that the arguments of a call may hold beside tensors."""
 
 
@@ -48,11 +48,14 @@ def derives_from(value: object, classes: set[tuple[str, str]]) -> bool:
 
 
 def is_dense_tensor(value: object) -> bool:
-    return type(value) is Tensor and value.layout is torch.strided and not (value.is_nested or value.is_quantized)
+    """Return whether `value` is an ordinary tensor, to which the script has attached nothing."""
+    if type(value) is not Tensor or not all(name.startswith("_") for name in vars(value)):
+        return False
+    return value.layout is torch.strided and not (value.is_nested or value.is_quantized)
 
 
 def describe_type(value: object) -> str:
-    return "a sparse or otherwise special tensor" if type(value) is Tensor else f"a `{type(value).__name__}`"
+    return "a sparse or otherwise special tensor" if type(value) is Tensor else f"the type `{type(value).__name__}`"
 
 
 def _split_container(value: Any) -> tuple[tuple[Any, ...] | None, Iterable[Any]] | None:
@@ -92,6 +95,16 @@ def unflatten(leaves: Iterator[Any], structure: Structure | None) -> Any:
         return slice(*items) if cls is slice else getattr(cls, "_make", cls)(items)
     mapping = dict(zip(structure.keys, items, strict=True))
     return cls(**mapping) if hasattr(cls, "__dataclass_fields__") else cls(mapping)
+
+
+def flatten_like(value: Any, structure: Structure | None) -> list[Any]:
+    """Return the leaves of `value` in the order of the keys in `structure`. Raises ValueError if it has other items."""
+    if structure is None:
+        return [value]
+    keys, items = _split_container(value) or ((), ())
+    if structure.keys is not None:
+        items = [value[key] for key in structure.keys] if set(keys or ()) == set(structure.keys) else ()
+    return [leaf for item, inner in zip(items, structure.items, strict=True) for leaf in flatten_like(item, inner)]
 
 
 def describe_layout(leaves: list[Any], structure: Structure | None) -> object:

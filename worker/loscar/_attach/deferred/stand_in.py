@@ -10,7 +10,7 @@ The training thread owns these objects.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext, suppress
 from functools import cached_property, partial
 from typing import Any, NamedTuple
@@ -23,6 +23,7 @@ from loscar._attach.deferred.safe_types import (
     Structure,
     describe_layout,
     flatten,
+    flatten_like,
     is_dense_tensor,
     unflatten,
 )
@@ -59,6 +60,10 @@ class Call:
     def layout(self) -> object:
         with DisableTorchFunctionSubclass():
             return describe_layout([x.peek() if isinstance(x, StandIn) else x for x in self.leaves], self.structure)
+
+    @property
+    def constants(self) -> list[object]:
+        return [leaf for leaf in self.leaves if isinstance(leaf, CONSTANTS)]
 
     @cached_property
     def unsafe_leaves(self) -> list[Any]:
@@ -172,6 +177,7 @@ class _DeferredCall(NamedTuple):
     leaves: list[Any]
     structure: Structure | None
     slots: list[Slot]
+    result_structure: Structure | None
     is_grad_enabled: bool
     autocast: Callable[[], AbstractContextManager[Any]]
 
@@ -200,8 +206,8 @@ class Recorder:
         vars(stand_in).update(recorder=self, slot=slot, template=template)
         return stand_in
 
-    def defer(self, call: Call, slots: Iterable[Slot]) -> None:
-        """Remember a call, whose flattened result will fill `slots`."""
+    def defer(self, call: Call, slots: list[Slot], structure: Structure | None = None) -> None:
+        """Remember a call, whose result has the given `structure` and a leaf for each slot."""
 
         def keep(leaf: Any) -> Any:
             if self.owns(leaf):
@@ -217,7 +223,7 @@ class Recorder:
             settings = torch.get_autocast_dtype(device), torch.is_autocast_enabled(device)
             autocast = partial(torch.autocast, device, *settings, cache_enabled=False)
         leaves, has_grad = list(map(keep, call.leaves)), torch.is_grad_enabled()
-        self._calls.append(_DeferredCall(call.function, leaves, call.structure, list(slots), has_grad, autocast))
+        self._calls.append(_DeferredCall(call.function, leaves, call.structure, slots, structure, has_grad, autocast))
 
     def compute(self) -> None:
         """Run the deferred calls. Raises ConfigError if a result has another structure than its stand-in."""
@@ -226,12 +232,14 @@ class Recorder:
             leaves = (leaf.value if isinstance(leaf, Slot) else as_plain(leaf) for leaf in call.leaves)
             args, kwargs = unflatten(leaves, call.structure)
             with torch.inference_mode(mode=False), torch.set_grad_enabled(call.is_grad_enabled), call.autocast():
-                values, _ = flatten(call.function(*args, **kwargs))
-            if call.slots and len(values) != len(call.slots):
+                result = call.function(*args, **kwargs)
+            try:
+                values = flatten_like(result, call.result_structure)
+            except ValueError:
                 raise cannot_split_error(
-                    "a skipped batch or output has another number of tensors than all earlier ones",
+                    "a skipped batch or output has other items than all earlier ones",
                     "give all of them the same keys",
-                )
+                ) from None
             for slot, value in zip(call.slots, values, strict=False):
                 slot.value = value
             self._calls.popleft()
@@ -259,5 +267,7 @@ def load_stand_ins(value: object) -> None:
     """Compute the stand-ins in `value`, and turn those without an autograd graph into ordinary tensors in place."""
     for tensor in iter_tensors(value):
         if isinstance(tensor, StandIn) and not (true_tensor := tensor.load()).requires_grad:
+            plain = as_plain(true_tensor).detach()
+            vars(plain).update({k: v for k, v in vars(tensor).items() if k not in ("recorder", "slot", "template")})
             with suppress(RuntimeError), DisableTorchFunctionSubclass():  # Others may refer to its implementation.
-                torch.utils.swap_tensors(tensor, true_tensor.detach())  # type: ignore[no-untyped-call]
+                torch.utils.swap_tensors(tensor, plain)  # type: ignore[no-untyped-call]

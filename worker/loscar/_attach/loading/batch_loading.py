@@ -119,14 +119,12 @@ class _Source:
 
     def _check_loader(self, iterator: Any, batch: object, reload: Callable[[], object]) -> None:
         self.is_checked = True
-        known_sizes = find_known_sizes(iterator, flatten(batch)[1], self.size)
+        known_sizes = find_known_sizes(iterator, batch, self.size)
         self.known_sizes = min(self.known_sizes, known_sizes or KnownSizes.NONE)
         hasher = BatchHasher()
         hasher.digest(self.template)  # It compares only the labels, unless they are constant.
         if known_sizes is None:
-            self.obstacle = Obstacle(
-                "its `collate_fn` may drop samples from a list", "let that function only `zip` them"
-            )
+            self.obstacle = Obstacle("the `collate_fn` may drop samples or keys", "remove its conditions")
         # Two machines that skip different batches would draw the same samples from a dataset's own generator.
         elif copy(hasher).digest(reload()) != hasher.digest(batch):
             self.obstacle = Obstacle("the dataset has a state or a generator of its own", "use the global generators")

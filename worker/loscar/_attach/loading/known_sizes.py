@@ -13,20 +13,25 @@ from typing import Any
 from torch.utils import data
 
 from loscar._attach.deferred.deferred_batch import KnownSizes
-from loscar._attach.deferred.safe_types import Structure, library_name
+from loscar._attach.deferred.safe_types import Structure, flatten, library_name
 
 STACKING_FUNCTIONS = {("torch", "default_collate"), ("timm", "fast_collate"), ("timm", "FastCollateMixup")}
 STACKING_FUNCTIONS |= {("transformers", "default_data_collator"), ("transformers", "DefaultDataCollator")}
 
-REGROUPING_NAMES = {"zip", "tuple", "list", "dict", "map", "append", "torch", "stack", "tensor", "long", "float"}
+STACKING_NAMES = {"zip", "tuple", "list", "dict", "map", "append", "torch", "stack", "tensor", "long", "float"}
+"""A function without conditions that uses only these names can neither pad nor join its samples."""
+
 RANDOM_SAMPLERS = data.RandomSampler, data.SubsetRandomSampler, data.WeightedRandomSampler
 
 
-def _only_regroups(code: CodeType) -> bool:
-    """Return whether a function has no conditions, and calls nothing that could drop, join or pad samples."""
-    has_condition = any("_IF_" in instruction.opname for instruction in dis.get_instructions(code))
-    inner = (constant for constant in code.co_consts if isinstance(constant, CodeType))
-    return not has_condition and set(code.co_names) <= REGROUPING_NAMES and all(map(_only_regroups, inner))
+def _list_names(code: CodeType, variables: dict[str, Any]) -> set[str]:
+    """Return the names that a function and its helpers use, and "if" if any of them has a condition."""
+    names = {*code.co_names, *code.co_freevars}
+    names |= {"if" for instruction in dis.get_instructions(code) if "_IF_" in instruction.opname}
+    helpers = (variables.pop(name, None) for name in code.co_names)
+    inner = [f.__code__ for f in helpers if isinstance(f, FunctionType) and library_name(f)[0] != "torch"]
+    inner += [constant for constant in code.co_consts if isinstance(constant, CodeType)]
+    return names.union(*(_list_names(other, variables) for other in inner))
 
 
 def _lists_samples(structure: Structure | None, batch_size: int) -> bool:
@@ -37,21 +42,27 @@ def _lists_samples(structure: Structure | None, batch_size: int) -> bool:
     return is_list or any(_lists_samples(item, batch_size) for item in structure.items)
 
 
-def find_known_sizes(iterator: Any, structure: Structure | None, batch_size: int) -> KnownSizes | None:
-    """Return the sizes that all full batches share, or None if not even the lengths of their lists are certain."""
+def find_known_sizes(iterator: Any, batch: object, batch_size: int) -> KnownSizes | None:
+    """Return the sizes that all full batches share with `batch`, or None if not even their structure is certain."""
     collate = iterator._collate_fn
     if library_name(type(collate)) == ("transformers", "RemoveColumnsCollator"):
         collate = collate.data_collator
-    is_function = isinstance(collate, FunctionType)
-    stacks = library_name(collate if is_function else type(collate)) in STACKING_FUNCTIONS
-    regroups = is_function and not (collate.__closure__ or collate.__defaults__) and _only_regroups(collate.__code__)
-    if not stacks and _lists_samples(structure, batch_size):
-        return KnownSizes.NONE if regroups else None
+    package, name = library_name(collate if hasattr(collate, "__name__") else type(collate))
+    stacks = (package, name) in STACKING_FUNCTIONS
+    if not stacks and package in ("torch", "transformers"):
+        return KnownSizes.NONE  # Their other functions pad or join the samples.
+    if not stacks:
+        function = collate if hasattr(collate, "__code__") else getattr(collate, "func", collate.__call__)
+        names = _list_names(function.__code__, dict(function.__globals__)) if hasattr(function, "__code__") else {"if"}
+        if names & {"if", "filter", "filterfalse", "compress"}:
+            return None
+        tensors, structure = flatten(batch)
+        has_rows = all(tensor.shape[:1] == (batch_size,) for tensor in tensors)
+        if not (has_rows and names <= STACKING_NAMES) or _lists_samples(structure, batch_size):
+            return KnownSizes.NONE
     # In a random order, samples of unequal shapes would meet in a batch, and could not be stacked.
-    sampler = iterator._index_sampler
-    mixes_samples = (
-        batch_size > 1 and type(sampler) is data.BatchSampler and isinstance(sampler.sampler, RANDOM_SAMPLERS)
-    )
-    if (stacks or regroups) and (mixes_samples or type(iterator._dataset) is data.TensorDataset):
+    sampler = iterator._index_sampler.sampler if type(iterator._index_sampler) is data.BatchSampler else None
+    is_shuffled = isinstance(sampler, RANDOM_SAMPLERS) or (type(sampler) is data.DistributedSampler and sampler.shuffle)
+    if (is_shuffled and batch_size > 1) or type(iterator._dataset) is data.TensorDataset:
         return KnownSizes.ALL
     return KnownSizes.LENGTH if stacks else KnownSizes.NONE

@@ -15,7 +15,6 @@ from torch.optim import Optimizer
 
 from loscar._attach.deferred.deferred_batch import count_samples
 from loscar._attach.loops.loop import BackwardCall, LoopPhase, ScriptHistory, ScriptLoop
-from loscar._attach.splitting.batch_fingerprint import has_tensors
 from loscar._torch.patches import Patches
 from loscar.session import Session
 
@@ -67,7 +66,7 @@ class AskingLoop(ScriptLoop):
         if not self._index:
             self._end_step()
         data = self._history.loaded_batch if batch is None else batch
-        if not self.num_passes and not has_tensors(data):
+        if not self.num_passes and data is None:
             log.warning(
                 "should_compute() sees no batch, so the machines cannot check their data. If the script loads a batch "
                 "only after that call, they all train the same ones. Load it first, and call should_compute(batch)"

@@ -94,6 +94,7 @@ class ScriptHistory:
         backward_sites: The backward calls since the last optimizer step that no loop has accounted for.
         num_omitted_steps: Number of steps before joining, which a gradient scaler has omitted because of overflows.
         early_passes: Number of backward calls before joining, by the ID of their thread.
+        num_further_losses: Number of the first step's `backward_sites` that have reused a retained graph.
         num_questions: Number of calls of `should_compute`.
         asks_if_catching_up: Whether the script has called `is_catching_up`.
         latest_dataset: The dataset that a `DataLoader` has read most recently, or None.
@@ -109,6 +110,7 @@ class ScriptHistory:
     backward_sites: list[CallSite] = field(default_factory=list)
     num_omitted_steps: int = 0
     early_passes: Counter[int] = field(default_factory=Counter)
+    num_further_losses: int = 0
     num_questions: int = 0
     asks_if_catching_up: bool = False
     latest_dataset: object = None

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import ast
 import functools
+import inspect
 import linecache
 import math
 import operator
@@ -43,6 +44,16 @@ def script_frames() -> list[FrameType]:
     """Return the running frames, innermost first, without the frames of PyTorch and LOSCAR."""
     stack = traceback.walk_stack(sys._getframe(1))
     return [frame for frame, _ in stack if not frame.f_code.co_filename.startswith(_IGNORED_DIRECTORIES)]
+
+
+def _read_locals(frame: FrameType) -> dict[str, Any]:
+    """Return a frame's variables. Before Python 3.13, that leaves a snapshot which would keep their tensors alive."""
+    snapshot = frame.f_locals
+    variables = dict(snapshot)
+    is_snapshot = sys.version_info < (3, 13) and frame.f_code.co_flags & inspect.CO_OPTIMIZED
+    if is_snapshot and sys.getrefcount(snapshot) <= 3:  # Otherwise the script holds the result of `locals()`.
+        snapshot.clear()
+    return variables
 
 
 def current_stack() -> list[Line]:
@@ -119,7 +130,9 @@ class _TrainingLoop:
     def values(self, frame: FrameType) -> Sequence[object] | None:
         """Return the range or the distinct constants over which the loop in `frame` runs, or None for other loops."""
         with suppress(Exception):
-            values: Any = self.is_counted and _read_value(self.node.iter, ChainMap(frame.f_locals, frame.f_globals))
+            values: Any = self.is_counted and _read_value(
+                self.node.iter, ChainMap(_read_locals(frame), frame.f_globals)
+            )
             is_literal = isinstance(self.node.iter, ast.Tuple | ast.List) and len(set(values)) == len(values)
             return values if is_literal or isinstance(values, range) else None
         return None
@@ -128,7 +141,7 @@ class _TrainingLoop:
         """Return the index of the current iteration in `frame` and the number of iterations, or None if unknown."""
         values = self.values(frame)
         with suppress(KeyError, ValueError):
-            return None if values is None else (values.index(frame.f_locals[self.node.target.id]), len(values))
+            return None if values is None else (values.index(_read_locals(frame)[self.node.target.id]), len(values))
         return None
 
     def is_last_iteration(self, frame: FrameType) -> bool:

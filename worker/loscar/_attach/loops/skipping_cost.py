@@ -41,7 +41,9 @@ class SkippingCost:
         self._num_checks += 1
         skip_s, compute_s = timer.skipped.mean_s, timer.computed.mean_s
         is_slow = 2 * skip_s > compute_s
-        obstacles = {"computes all forward passes": self.forward, "loads all batches": self.loading}
+        # The forward pass needs the batch, so only an obstacle with a remedy of its own adds to that.
+        loading = None if self.forward and not (self.loading and self.loading.remedy) else self.loading
+        obstacles = {"repeats the others' forward passes": self.forward, "loads all batches": loading}
         if not (self.forward or self.loading) and is_slow and self._num_checks == TIMING_CHECK:
             obstacles["runs the rest of the loop"] = Obstacle("only the model and a map-style DataLoader are skipped")
         if self._has_reported or not any(obstacles.values()):

@@ -37,15 +37,19 @@ from loscar._attach.deferred.stand_in import (
 )
 from loscar._attach.loops.interception import CallSite, call_site
 from loscar._attach.loops.side_effects import OwnRandomNumbers
-from loscar._attach.replay.recording import Recording, TensorRecord, sizes_depend_on_values
+from loscar._attach.replay.recording import Arguments, Recording, TensorRecord, sizes_depend_on_values
 from loscar._torch.backward_pass import release_saved_tensors
 
-REDUCTIONS = re.compile(r"(nan)?(sum|mean)|.*norm|std|var|a?m(ax|in)|all|any|is_all_true|.*(loss|entropy).*|kl_div|dot")
+REDUCTIONS = re.compile(r"(nan)?(sum|mean)|.*norm|std|var|all|any|is_all_true|.*(loss|entropy).*|kl_div|dot")
 DIVISIONS = {"div", "idiv", "truediv", "itruediv"}
+SPLITS = {"unbind", "split", "split_with_sizes", "tensor_split", "chunk"}
+"""The operations whose number of results depends on sizes."""
+
+DIFFERENTIATES = "the script calls torch.autograd.grad"
 
 
 class Prediction(StandIn):
-    """A stand-in that derives from a model's floating-point output. A mask or a count that it returns does not."""
+    """A stand-in that derives from a model's differentiable output. A mask or a count that it returns does not."""
 
 
 class Metric(Prediction):
@@ -70,13 +74,22 @@ class DeferredObject:
             raise AttributeError(name)
         return getattr(self.load_object(), name)
 
+    def __len__(self) -> int:
+        return len(self.load_object())
+
+    def __iter__(self) -> Any:
+        return iter(self.load_object())
+
+    def __getitem__(self, key: object) -> Any:
+        return self.load_object()[key]
+
 
 @dataclass
 class ReplayContext:
     """What all passes of a loop share.
 
     Attributes:
-        feature_sizes: The lengths of the model's parameters. No selection changes a last dimension of such a size.
+        feature_sizes: The lengths of the model's parameters.
         draws_random_numbers: Whether an operation on the model's outputs is random, so that every pass must track them.
         is_suspended: Whether a module, a deferred call or a backward pass is running, in which nothing is recorded.
     """
@@ -130,21 +143,22 @@ class ModelPass(Recorder):
 
     def apply(self, call: Call) -> Any:
         tracked = [leaf for leaf in call.leaves if isinstance(leaf, TrackedTensor)]
-        # A finished loss enters running averages, which no recording describes.
-        is_log = self.phase is PassPhase.AFTER_BACKWARD and not any(tensor.dim() for tensor in tracked)
+        has_only_numbers = all(_is_number(leaf) for leaf in call.leaves if leaf is not call.target or self.owns(leaf))
+        # Numbers enter running totals, which no recording describes. But an old sum needs the divisor of its own batch.
+        needs_recording = not has_only_numbers or call.name in DIVISIONS
+        is_log = self.phase is PassPhase.AFTER_BACKWARD and not needs_recording and call.target is None
         if call.function is torch.autograd.grad:
-            self.compute("the script calls torch.autograd.grad")
+            self.compute(DIFFERENTIATES)
         elif self._context.is_suspended or self.phase is PassPhase.SUPERSEDED or is_log:
             return call.run(as_plain)
         site = call_site()
         self._repetitions[site, call.function] += 1
         recording = self._context.operations[site, call.function, self._repetitions[site, call.function]]
         own = list(filter(self.owns, tracked))
-        has_only_metrics = all(isinstance(tensor, Metric) for tensor in own)
-        # The sum of an earlier batch's losses must be divided by the size of that batch.
-        if own and (not has_only_metrics or call.name in DIVISIONS) and self._can_replay(call, recording):
+        has_only_metrics = has_only_numbers and all(isinstance(tensor, Metric) for tensor in own)
+        if own and (needs_recording or not has_only_metrics) and self._can_replay(call, recording):
             return self.replay(call, recording, partial(_classify, call))
-        if not has_only_metrics:
+        if own and not has_only_metrics:
             self.compute(f"the script needs the model's true outputs for `{call.name}`")
         elif own:
             return self._apply_to_metrics(call)
@@ -152,11 +166,14 @@ class ModelPass(Recorder):
         return self.track(self._run_and_record(call, recording, site), call)
 
     def _can_replay(self, call: Call, recording: Recording) -> bool:
-        is_current = recording.pass_number >= self.recorded_since and recording.argument_layout == call.layout
+        is_current = recording.pass_number >= self.recorded_since and recording.arguments.layout == call.layout
         if not is_current or call.unsafe_leaves or not (call.target is None or self.owns(call.target)):
             return False
-        has_variable_length = recording.structure is not None and recording.structure.cls in (tuple, list)
-        return not (has_variable_length and call.name != "broadcast_tensors" and recording.compare(call)())
+        if call.name not in SPLITS:
+            return True
+        is_known = all(leaf.slot.knows_size(d) for leaf in filter(self.owns, call.leaves) for d in range(leaf.dim()))
+        shapes = is_known and [leaf.shape for leaf in call.leaves if isinstance(leaf, Tensor)]
+        return recording.arguments == (call.layout, shapes, call.constants)
 
     def _apply_to_metrics(self, call: Call) -> Any:
         """Run an operation on the old values of metrics. It is deferred too, in case the pass is computed later."""
@@ -171,6 +188,7 @@ class ModelPass(Recorder):
         """Return the result of an operation, or the tensor that it has changed."""
         context = self._context
         states = context.random_numbers.states
+        arguments = Arguments.of(call)  # An operation in place may change them.
         with context.own_generators(site):
             result = call.run(as_plain)
         if recording.pass_number < 0:
@@ -179,7 +197,7 @@ class ModelPass(Recorder):
         result = call.target if result is None else result
         leaves = [] if call.name == "tolist" else flatten(result)[0]
         if leaves and not call.unsafe_leaves and all(is_dense_tensor(as_plain(leaf)) for leaf in leaves):
-            recording.record(call, result, max(self.priority, recording.pass_number))
+            recording.record(arguments, result, max(self.priority, recording.pass_number))
         return result
 
     def track(self, result: Any, call: Call) -> Any:
@@ -188,23 +206,19 @@ class ModelPass(Recorder):
             return result
         leaves, structure = flatten(result)
         for index, leaf in enumerate(leaves):
-            if is_dense_tensor(leaf):
-                leaves[index] = leaf.as_subclass(TrackedTensor)
+            if is_dense_tensor(leaf) and not (leaf.is_leaf and leaf.requires_grad):
+                # Hooks need the tensor that is in the graph. Any other may be a buffer, which must keep its class.
+                leaves[index] = leaf if leaf.requires_grad else leaf.detach()
+                leaves[index].__class__ = TrackedTensor
                 leaves[index].recorder = self
         return unflatten(iter(leaves), structure)
 
     def replay(self, call: Call, recording: Recording, classify: Callable[[Tensor], type[StandIn]]) -> Any:
         """Defer a call, and return stand-ins for its result. `classify` chooses the class for each template."""
-        find_changes, feature_sizes = recording.compare(call), self._context.feature_sizes
-
-        def knows_size(index: int, leaf: TensorRecord, dimension: int) -> bool:
-            counts_features = 0 < dimension == len(leaf.shape) - 1 and leaf.shape[-1] in feature_sizes
-            is_static = counts_features or not recording.is_dynamic
-            return is_static and recording.is_size_unaffected(index, dimension, find_changes())
-
+        knows_size = recording.judge_sizes(call, self._context.feature_sizes)
         slots, results = [], list[Any]()
         for index, leaf in enumerate(recording.leaves):
-            slots.append(slot := Slot(partial(knows_size, index, leaf)))
+            slots.append(slot := Slot(partial(knows_size, index)))
             if isinstance(leaf, TensorRecord):
                 template = leaf.make_template()
                 results.append(self.make_stand_in(template, slot, classify(template)))
@@ -213,7 +227,7 @@ class ModelPass(Recorder):
         if call.name:  # The call of a module records its result by itself.
             function = call.function
             call.function = lambda *args, **kwargs: self._run_and_record(Call(function, args, kwargs), recording)
-        self.defer(call, slots)
+        self.defer(call, slots, recording.structure)
         if call.target is None:
             return unflatten(iter(results), recording.structure)
         call.target.__class__ = type(results[0])
@@ -227,7 +241,7 @@ class ModelPass(Recorder):
         slots = [slot for call in self._calls for slot in call.slots]
         with self._context.suspend():
             super().compute()
-        if self.phase is not PassPhase.FORWARD:
+        if self.phase is not PassPhase.FORWARD and reason != DIFFERENTIATES:
             release_saved_tensors([slot.value for slot in slots])
 
     def close(self) -> None:
@@ -244,11 +258,20 @@ class ModelPass(Recorder):
         self._repetitions.clear()
 
 
+def _is_number(leaf: object) -> bool:
+    if isinstance(leaf, TrackedTensor):
+        return isinstance(leaf, Metric) or not leaf.dim()
+    return not isinstance(leaf, Tensor) or leaf.numel() == 1
+
+
 def _classify(call: Call, template: Tensor) -> type[StandIn]:
     """Return the class for a result of an operation, by the arguments from which its values derive."""
     sources = call.leaves[:1] if call.name == "to" or call.name.endswith("_as") else call.leaves
     predictions = [leaf for leaf in sources if isinstance(leaf, Prediction)]
     if not predictions or call.name.endswith("_like") or call.name.startswith("new_"):
         return StandIn
-    is_reduced = REDUCTIONS.fullmatch(call.name) or all(isinstance(leaf, Metric) for leaf in predictions)
+    if call.name == "broadcast_tensors" and not template.requires_grad:
+        return StandIn
+    is_extreme = call.name in ("max", "min") and len(call.leaves) == 1  # With a dimension, they select predictions.
+    is_reduced = is_extreme or REDUCTIONS.fullmatch(call.name) or all(isinstance(leaf, Metric) for leaf in predictions)
     return Metric if is_reduced and template.numel() == 1 else Prediction

@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import Callable, Hashable
 from contextlib import ExitStack
 from functools import partial
+from types import NoneType
 from typing import Any
 
 import torch
@@ -29,7 +30,7 @@ from loscar._attach.deferred.stand_in import Call, StandIn, TrackedTensor, as_pl
 from loscar._attach.loops.interception import CallSite, call_site, module_depth
 from loscar._attach.loops.side_effects import ModuleState
 from loscar._attach.replay.model_pass import DeferredObject, Metric, ModelPass, PassPhase, Prediction, ReplayContext
-from loscar._attach.replay.recording import Recording, ValueProbe, first_length
+from loscar._attach.replay.recording import Arguments, Recording, ValueProbe, first_length
 from loscar._torch.backward_pass import iter_graph
 from loscar._torch.module_wrappers import iter_wrapped_modules
 
@@ -63,8 +64,7 @@ class _ModelCall:
         self.obstacle = ""
         self.changed_attribute: str | None = None
         self.num_computed = 0
-        self._constants: list[object] = []
-        self._num_rows: int | None = None  # If the output has a row for each row of the input, and no loss.
+        self._num_rows: int | None = None  # If the output has a row for each row of the input.
 
     def find_reason_to_compute(self, call: Call) -> str:
         """Return why the recording cannot stand for `call`, or an empty string."""
@@ -74,17 +74,24 @@ class _ModelCall:
             return "the previous pass was not recorded"
         if not self._has_arguments(call):
             return "the model's arguments differ between batches in other things than the values of their tensors"
-        if self._num_rows not in (None, first_length(call.leaves)):  # The script divides its metrics by this size.
-            return "the first dimension of the model's output differs between batches"
         return ""
 
     def _has_arguments(self, call: Call) -> bool:
-        return self.recording.argument_layout == call.layout and self._constants == _list_constants(call)
+        return (self.recording.arguments.layout, self.recording.arguments.constants) == (call.layout, call.constants)
+
+    def classify(self, call: Call, template: Tensor) -> type[StandIn]:
+        """Return the class of the stand-in for an output. Masks and counts must be true."""
+        if not template.dim():
+            is_metric = template.requires_grad or (template.is_floating_point() and template.frac())
+            return Metric if is_metric else StandIn
+        has_same_rows = self._num_rows in (None, first_length(call.leaves))  # Scripts divide their metrics by them.
+        return Prediction if template.requires_grad and has_same_rows else StandIn
 
     def record(self, call: Call, output: object, pass_number: int) -> None:
         """Record a computed call, or the reason why it cannot be replayed."""
         leaves, structure = flatten(output)
-        unsafe = [x for x in leaves if not (is_dense_tensor(x) or x is None or derives_from(x, LIBRARY_CACHES))]
+        unsafe = [x for x in leaves if not (is_dense_tensor(x) or type(x) in (NoneType, nn.Parameter))]
+        unsafe = [leaf for leaf in unsafe if not derives_from(leaf, LIBRARY_CACHES)]
         if call.unsafe_leaves:
             self.obstacle = f"the model receives {describe_type(call.unsafe_leaves[0])}"
         elif unsafe:
@@ -92,26 +99,14 @@ class _ModelCall:
         elif self._has_arguments(call) and structure != self.recording.structure:
             self.obstacle = "the structure of the model's output differs between batches"
         else:
-            self.recording.record(call, output, pass_number)
-            self._constants = _list_constants(call)
-            has_loss = any(isinstance(leaf, Tensor) and leaf.requires_grad and not leaf.dim() for leaf in leaves)
+            self.recording.record(Arguments.of(call), output, pass_number)
             num_rows = first_length(leaves)
-            self._num_rows = num_rows if num_rows == first_length(call.leaves) and not has_loss else None
-
-
-def _list_constants(call: Call) -> list[object]:
-    return [leaf for leaf in call.leaves if not isinstance(leaf, Tensor)]
+            self._num_rows = num_rows if num_rows == first_length(call.leaves) else None
 
 
 def _identify(leaves: list[Any]) -> list[tuple[int, int]]:
     """Return a value that changes if a leaf is replaced, or a tensor is written to."""
     return [(id(x), x._version if isinstance(x, Tensor) and not x.is_inference() else 0) for x in leaves]
-
-
-def _classify_output(template: Tensor) -> type[StandIn]:
-    if not template.is_floating_point():
-        return StandIn
-    return Prediction if template.dim() else Metric
 
 
 class OutputReplay:
@@ -198,7 +193,7 @@ class OutputReplay:
         call = Call(partial(self._compute_late, known, current.priority), args, kwargs)
         if is_skipped and not (reason := known.find_reason_to_compute(call)):
             current.recorded_since = min(current.recorded_since, known.recording.pass_number)
-            return current.replay(call, known.recording, _classify_output)
+            return current.replay(call, known.recording, partial(known.classify, call))
         is_tracked = (
             is_skipped or current.priority == 1 or self._context.draws_random_numbers or self._needs_recording()
         )

@@ -5,8 +5,6 @@ Only the values of single numbers are kept, so a recording holds no activations.
 
 from __future__ import annotations
 
-import math
-from collections import Counter
 from collections.abc import Callable
 from functools import cache
 from typing import Any, NamedTuple
@@ -22,9 +20,7 @@ from loscar._attach.deferred.stand_in import Call, StandIn, as_plain, is_pending
 SELECTIONS = {"nonzero", "argwhere", "masked_select", "unique", "unique_consecutive", "bincount", "nms", "tolist"}
 SELECTIONS |= {"numpy", "pack_padded_sequence", "pad_packed_sequence"}
 SIZE_TAKERS = {"item", "int", "index", "getitem", "narrow", "view", "reshape", "expand", "repeat", "arange", "topk"}
-
-MIN_SIZE_CHANGES = 3
-"""A size is independent of an argument's size once that has changed this often without ever affecting it."""
+SIZE_TAKERS |= {"zeros", "ones", "empty", "full", "new_zeros", "new_ones", "new_empty", "new_full"}
 
 
 def sizes_depend_on_values(call: Call) -> bool:
@@ -72,71 +68,82 @@ class TensorRecord(NamedTuple):
         return (torch.empty if self.options["dtype"].is_floating_point else torch.zeros)(self.shape, **self.options)
 
 
-def _defer_sizes(leaf: Any) -> Callable[[], list[object]]:
-    """Return a function that lists an argument's sizes, with NaN for an uncertain one. It may load a batch."""
-    if not is_pending(leaf):
-        sizes: list[object] = [*as_plain(leaf).shape] if isinstance(leaf, Tensor) else [leaf]
-        return lambda: sizes
-    if isinstance(leaf.recorder, DeferredBatch):
-        return lambda: list(leaf.shape)
-    shape, slot = leaf.template.shape, leaf.slot  # A reference to the stand-in would count as the script's.
-    return lambda: [size if slot.knows_size(index) else math.nan for index, size in enumerate(shape)]
+class Arguments(NamedTuple):
+    """The arguments of a computed call, without the values of their tensors."""
+
+    layout: object
+    shapes: list[torch.Size]
+    constants: list[object]
+
+    @classmethod
+    def of(cls, call: Call) -> Arguments:
+        return cls(call.layout, [as_plain(x).shape for x in call.leaves if isinstance(x, Tensor)], call.constants)
+
+
+def _defer_sizes(tensor: Any) -> Callable[[int], int | None]:
+    """Return a function that gives the size of a dimension, or None if that needs the model. It may load a batch."""
+    if not is_pending(tensor):
+        return list(tensor.shape).__getitem__
+    if isinstance(tensor.recorder, DeferredBatch):
+        return lambda dimension: int(tensor.size(dimension))
+    shape, slot = tensor.template.shape, tensor.slot  # A reference to the stand-in would count as the script's.
+    return lambda dimension: shape[dimension] if slot.knows_size(dimension % len(shape)) else None
 
 
 class Recording:
     """The latest result of the calls from one place in a script.
 
     Attributes:
-        pass_number: The pass that has computed this result.
-        argument_layout: The `layout` of that call.
-        argument_sizes: The sizes of its tensors, and its constants.
+        pass_number: The pass that has computed this result, or -1 if the later operations were not recorded.
         leaves: The flattened result, with a `TensorRecord` for each tensor and the type of any other value.
-        is_dynamic: Whether the values of the arguments can decide the result's sizes.
+        is_dynamic: Whether anything but the sizes and constants of the arguments can decide the result's sizes.
     """
 
     def __init__(self) -> None:
         self.pass_number = -1
-        self.argument_layout: object = None
-        self.argument_sizes: list[object] = []
+        self.arguments = Arguments(None, [], [])
         self.leaves: list[Any] = []
         self.structure: Structure | None = None
         self.is_dynamic = False
-        self._sizes: dict[tuple[int, int], int] = {}  # By the indices of the leaf and the dimension.
-        self._harmless_changes: dict[tuple[int, int], Counter[int]] = {}  # Without the sizes that nothing explains.
+        self._varying: set[int] = set()  # The leaves whose last dimension has changed.
+        self._detached: set[tuple[int, int]] = set()  # The leaves and ends that have differed from the first argument.
 
-    def record(self, call: Call, result: object, pass_number: int) -> None:
-        """Replace the result, and learn which changes of the arguments leave each of its sizes alone."""
+    def record(self, arguments: Arguments, result: object, pass_number: int) -> None:
         leaves, self.structure = flatten(result)
-        self.leaves = [TensorRecord.of(as_plain(x)) if isinstance(x, Tensor) else type(x) for x in leaves]
-        sizes = {
-            (i, d): n for i, leaf in enumerate(leaves) if isinstance(leaf, Tensor) for d, n in enumerate(leaf.shape)
-        }
-        types = call.layout
-        argument_sizes = [size for leaf in call.leaves for size in _defer_sizes(leaf)()]
-        if types != self.argument_layout or sizes.keys() != self._sizes.keys():
-            self._harmless_changes = {key: Counter() for key in sizes}
-        else:
-            changed = _find_changes(self.argument_sizes, argument_sizes)
-            for key, harmless in list(self._harmless_changes.items()):
-                if sizes[key] == self._sizes[key]:
-                    harmless.update(changed)
-                elif changed <= harmless.keys():
-                    del self._harmless_changes[key]
-        self.pass_number = pass_number
-        self.argument_layout, self.argument_sizes, self._sizes = types, argument_sizes, sizes
+        leaves = [TensorRecord.of(as_plain(x)) if isinstance(x, Tensor) else type(x) for x in leaves]
+        first = next(iter(arguments.shapes), ())
+        for index, leaf in enumerate(leaves):
+            shape = getattr(leaf, "shape", ())
+            earlier = getattr(self.leaves[index], "shape", ()) if index < len(self.leaves) else shape
+            self.is_dynamic |= shape != earlier and arguments == self.arguments
+            self._detached |= {(index, end) for end in (0, -1) if not (shape and first and shape[end] == first[end])}
+            if shape[-1:] != earlier[-1:]:
+                self._varying.add(index)
+        self.pass_number, self.arguments, self.leaves = pass_number, arguments, leaves
 
-    def compare(self, call: Call) -> Callable[[], set[int]]:
-        """Return a function that finds the indices of the `argument_sizes` which may differ in `call`."""
-        recorded, getters = self.argument_sizes, list(map(_defer_sizes, call.leaves))
-        return cache(lambda: _find_changes(recorded, [size for get_sizes in getters for size in get_sizes()]))
+    def judge_sizes(self, call: Call, feature_sizes: set[int]) -> Callable[[int, int], bool]:
+        """Return a function that decides whether a leaf and dimension of the result of `call` has its recorded size.
 
-    def is_size_unaffected(self, leaf: int, dimension: int, changed: set[int]) -> bool:
-        harmless = self._harmless_changes.get((leaf, dimension))
-        return harmless is not None and all(harmless[index] >= MIN_SIZE_CHANGES for index in changed)
+        That holds for a number of features, for an outer dimension that follows an unchanged one of the first argument,
+        and for any dimension if no size of the arguments has changed.
+        """
+        shapes, leaves = self.arguments.shapes, self.leaves
+        readers = [_defer_sizes(leaf) for leaf in call.leaves if isinstance(leaf, Tensor)]
+        is_static = not self.is_dynamic and call.constants == self.arguments.constants
 
+        @cache
+        def is_recorded_size(index: int, dimension: int) -> bool:
+            shape: torch.Size = leaves[index].shape
+            end = -1 if 0 < dimension == len(shape) - 1 else dimension
+            is_own_size = end == -1 and index not in self._varying and all(shape[-1] not in other for other in shapes)
+            if is_own_size and shape[-1] in feature_sizes:
+                return True
+            if is_static and end <= 0 and (index, end) not in self._detached:
+                return readers[0](end) == shape[end]
+            pairs = zip(readers, shapes, strict=True)
+            return is_static and all(read(d) == size for read, sizes in pairs for d, size in enumerate(sizes))
 
-def _find_changes(old: list[object], new: list[object]) -> set[int]:
-    return {index for index, (first, second) in enumerate(zip(old, new, strict=True)) if first != second}
+        return is_recorded_size
 
 
 def first_length(leaves: list[Any]) -> int | None:

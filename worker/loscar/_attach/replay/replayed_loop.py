@@ -78,6 +78,10 @@ class ReplayedLoop(ScriptLoop):
         self._on_read()
         return self._replay.call_module(module, call, args, kwargs)
 
+    def _on_read(self, *, is_save: bool = False) -> None:
+        if not self._context.is_suspended:  # Otherwise a deferred call uses the model.
+            super()._on_read(is_save=is_save)
+
     # --- Passes ---------------------------------------------------------------------------------------------
 
     @property
@@ -189,7 +193,7 @@ class ReplayedLoop(ScriptLoop):
                 for p in self._parameters
                 if p.grad is not None and p not in self._zero_gradients
             }
-        self._recent_lengths.append(max(1, self._index or len(unknown_sites)))
+        self._recent_lengths.append(max(1, self._index or len(unknown_sites) - self._history.num_further_losses))
         applies = super().on_step(optimizer)
         has_run_model = self._replay.num_computed_calls != self._computed_calls_at_step
         self.has_run_model = has_run_model or not self._replay.passes
