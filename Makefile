@@ -60,6 +60,9 @@ suite.rotation = $(suite.slow) --rotation=$(COMMIT)
 needs.integrations := $(VENV)/dev.stamp
 suite.integrations = $(PYTEST) $(addprefix tests/integration/test_,callbacks.py peft.py reported_losses.py saving.py ranks.py shared_outputs.py) $(ARGS)
 
+needs.scripts := $(VENV)/dev.stamp
+suite.scripts = $(BIN)/python tests/harness/generated_scripts --jobs $(JOBS) $(ARGS)
+
 needs.deployment := $(VENV)/test.stamp
 suite.deployment = $(BIN)/python -m pytest tests/deployment/compose/test_make_up.py -m ci $(ARGS)
 

@@ -3,6 +3,9 @@
 Run as a script, this module is the fork server, which starts no threads and computes nothing. Each connection to its
 socket runs one command: the client sends a JSON line, and the server replies with the process id and later with the
 exit code.
+
+The variable PRELOAD in a command's environment lists further modules to import. Each list has its own fork server.
+With that variable, `python SCRIPT` is forked too.
 """
 
 from __future__ import annotations
@@ -13,6 +16,7 @@ import gc
 import importlib
 import json
 import os
+import runpy
 import select
 import shutil
 import signal
@@ -22,6 +26,7 @@ import sys
 import tempfile
 import threading
 from collections.abc import Sequence
+from functools import cache
 from itertools import pairwise
 from pathlib import Path
 from typing import Any, NoReturn
@@ -41,28 +46,36 @@ MODULES = (
 )
 
 
+@cache
+def start_fork_server(*libraries: str) -> tuple[str, subprocess.Popen[bytes]]:
+    """Start the fork server that also imports `libraries`, and return the path of its socket and its process.
+
+    The server exits when its standard input closes, which happens when this process exits.
+    """
+    path = os.path.join(tempfile.mkdtemp(prefix="loscar-warm-"), "socket")
+    # These variables are read when the interpreter starts or a library is imported.
+    environment = {**os.environ, "OMP_NUM_THREADS": "1", "GRPC_VERBOSITY": "NONE", "PYTHONHASHSEED": "0"}
+    for name in ("FAST_START", "REAL_DYNAMO"):  # They belong to the current test, which the server outlives.
+        environment.pop(name, None)
+    if libraries:  # They may import the compiler, whose stub works only in the process that has installed it.
+        environment["REAL_DYNAMO"] = "1"
+    command = [sys.executable, __file__, path, *libraries]
+    server = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment)
+    assert server.stdout is not None
+    assert server.stdout.readline() == b"ready\n"
+    return path, server
+
+
 class ForkedCommand:
     """A forked `loscar` command with the subset of the `subprocess.Popen` interface that tests need."""
 
-    _socket: Path | None = None
-    _fork_server: subprocess.Popen[bytes] | None = None
-    """The fork server. It exits when its standard input closes, which happens when this process exits."""
+    _start_lock = threading.Lock()
 
     def __init__(self, arguments: Sequence[str], out: Path, err: Path, cwd: Path | None, env: dict[str, str]) -> None:
-        if ForkedCommand._fork_server is None:
-            ForkedCommand._socket = Path(tempfile.mkdtemp(prefix="loscar-warm-")) / "socket"
-            command = [sys.executable, __file__, str(ForkedCommand._socket)]
-            # These variables are read when the interpreter starts or a library is imported.
-            environment = {**os.environ, "OMP_NUM_THREADS": "1", "GRPC_VERBOSITY": "NONE", "PYTHONHASHSEED": "0"}
-            for name in ("FAST_START", "REAL_DYNAMO"):  # They belong to the current test, which the server outlives.
-                environment.pop(name, None)
-            ForkedCommand._fork_server = subprocess.Popen(
-                command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment
-            )
-            assert ForkedCommand._fork_server.stdout is not None
-            assert ForkedCommand._fork_server.stdout.readline() == b"ready\n"
+        with self._start_lock:
+            path, _ = start_fork_server(*env.get("PRELOAD", "").split())
         self._connection = socket.socket(socket.AF_UNIX)
-        self._connection.connect(str(ForkedCommand._socket))
+        self._connection.connect(path)
         self._replies = self._connection.makefile("r")
         directory = str(cwd or Path.cwd())
         request = {"arguments": arguments, "out": str(out), "err": str(err), "cwd": directory, "environment": env}
@@ -93,7 +106,7 @@ class ForkedCommand:
 
 
 def run_command(request: dict[str, Any]) -> NoReturn:
-    """Turn this fork into a freshly started `loscar` command."""
+    """Turn this fork into a freshly started `loscar` command or script."""
     os.setsid()
     for target, path, flags in (
         (0, os.devnull, os.O_RDONLY),
@@ -105,7 +118,11 @@ def run_command(request: dict[str, Any]) -> NoReturn:
     os.environ.update(request["environment"])
     os.chdir(request["cwd"])
     sys.path[0:1] = [request["cwd"], *filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))]
-    sys.argv = ["loscar", *request["arguments"]]
+    if request["arguments"][:2] != ["-m", "loscar_cli"]:
+        sys.argv = request["arguments"]
+        runpy.run_path(sys.argv[0], run_name="__main__")
+        exit_quickly(0)
+    sys.argv = ["loscar", *request["arguments"][2:]]
     from loscar_cli.entry import main
 
     runs_python = "--task" in sys.argv or ("--", sys.executable) in pairwise(sys.argv)
@@ -117,7 +134,11 @@ def run_command(request: dict[str, Any]) -> NoReturn:
         code = main()
     except SystemExit as exit_request:
         code = exit_request.code if isinstance(exit_request.code, int) else 0
-    # Shut down like the interpreter, but skip module teardown, which would copy all shared pages.
+    exit_quickly(code)
+
+
+def exit_quickly(code: int) -> NoReturn:
+    """Shut down like the interpreter, but skip module teardown, which would copy all shared pages."""
     threading._shutdown()  # type: ignore[attr-defined]
     atexit._run_exitfuncs()
     sys.stdout.flush()
@@ -164,7 +185,7 @@ def serve(path: str) -> None:
 
 if __name__ == "__main__":
     gc.disable()
-    for name in MODULES:
+    for name in (*MODULES, *sys.argv[2:]):
         importlib.import_module(name)
     gc.freeze()  # Garbage collection in the forks would otherwise copy the shared pages.
     gc.enable()

@@ -102,7 +102,9 @@ def run_script(command: list[str], environment: dict[str, str]) -> NoReturn:
 
 def run_startup_hook() -> None:
     """Import `sitecustomize` from the script's path, and let its hook see the imports that have happened already."""
-    sys.meta_path.remove(sys.modules.pop("sitecustomize").FINDER)  # The hook imports the harness's module again.
+    finder = sys.modules.pop("sitecustomize").FINDER  # The hook imports the harness's module again.
+    if finder in sys.meta_path:  # A fork server with further libraries has the real compiler.
+        sys.meta_path.remove(finder)
     importlib.import_module("sitecustomize")
     [hook] = (finder for finder in sys.meta_path if type(finder).__name__ == "TorchImportHook")
     for module in (np.random, torch):

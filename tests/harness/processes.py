@@ -102,10 +102,10 @@ class Process:
         self._out, self._err = log.with_suffix(".out"), log.with_suffix(".err")
         self.arguments = list(arguments)
         self.popen: subprocess.Popen[bytes] | ForkedCommand
-        if arguments[1:3] == ["-m", "loscar_cli"]:
+        if arguments[1:3] == ["-m", "loscar_cli"] or "PRELOAD" in environment:
             self._out.touch()
             self._err.touch()
-            self.popen = ForkedCommand(arguments[3:], self._out, self._err, cwd, environment)
+            self.popen = ForkedCommand(arguments[1:], self._out, self._err, cwd, environment)
             return
         with self._out.open("wb") as out, self._err.open("wb") as err:
             self.popen = subprocess.Popen(
