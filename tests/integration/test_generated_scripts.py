@@ -15,6 +15,8 @@ VERDICTS = {
     "rare_length-dict-forked-moved-loss_inside-adamw-cosine-every_third-scaler-sizes": Verdict.TRAINED,
     "default_collate-namedtuple-persistent-norm_and_dropout-while-evaluation-kept_batches": Verdict.TRAINED,
     "variable_lengths-prefetcher-two_optimizers-should_compute-gradient_penalty-tokens": Verdict.TRAINED,
+    "rare_size-own_class-shuffled-whole_batch-distribution-metrics": Verdict.TRAINED,
+    "dict_with_attribute-batch_sampler-adapter-closure-some_values": Verdict.TRAINED,
     "plateau": Verdict.REFUSED,
 }
 

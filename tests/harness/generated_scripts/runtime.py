@@ -53,14 +53,17 @@ def see(*values: object) -> None:
 
 
 def _watch_gradient(ids: Tensor, logits: Tensor) -> Tensor:
-    """Return `logits`, whose first gradient will be recorded as a trained batch unless it is zero."""
+    """Return `logits`, whose batch will be recorded as trained if a backward pass gives them a nonzero gradient."""
+    gradients: list[Tensor] = []
 
     def on_gradient(gradient: Tensor) -> None:
-        hook.remove()
+        gradients.append(gradient.detach())
+        if torch.is_grad_enabled() or not gradient.any():  # The `autograd.grad` of a penalty trains nothing.
+            return
         time.sleep(PASS_S)
-        is_trained = gradient.any(-1)
-        batch = f"rows {ids[is_trained].long().tolist()} with labels {gradient[is_trained].argmin(-1).tolist()}"
-        if is_trained.any() and [batch] != _record["trained"][-1:]:  # LBFGS repeats its batch.
+        is_trained = gradients[0].any(-1)  # Later gradients include other losses than the cross entropy.
+        batch = f"rows {ids[is_trained].long().tolist()} with labels {gradients[0][is_trained].argmin(-1).tolist()}"
+        if [batch] != _record["trained"][-1:]:  # LBFGS and a second loss repeat the batch.
             _record["trained"].append(batch)
         if len(_record["trained"]) == MEETING_BATCH and "PEER" in os.environ:
             Path("arrived").touch()
@@ -70,7 +73,7 @@ def _watch_gradient(ids: Tensor, logits: Tensor) -> Tensor:
     if logits.requires_grad:
         _record["forward_passes"] += 1
         time.sleep(PASS_S)
-        hook = logits.register_hook(on_gradient)
+        logits.register_hook(on_gradient)
     return logits
 
 
