@@ -29,6 +29,14 @@ def test_two_workers_see_and_train_what_the_lone_script_does(script_id: str, tmp
     assert verdict is VERDICTS[script_id], detail
 
 
+@pytest.mark.slow
+@pytest.mark.ci
+def test_ordinary_script_with_accumulation_repeats_neither_loading_nor_forward_passes(tmp_path: Path) -> None:
+    verdict, detail = run_combination(Combination.from_id("variable_lengths-dict-shuffled-every_third"), tmp_path)
+    assert verdict is Verdict.TRAINED, detail
+    assert "every machine" not in detail
+
+
 def test_default_sample_is_reproducible_and_covers_all_parts_and_most_pairs() -> None:
     sample = list(islice(generate(0), 200))
     assert sample[:5] == list(islice(generate(0), 5)) != list(islice(generate(1), 5))

@@ -102,9 +102,10 @@ def sample_index(sample: tuple[Tensor, Tensor]) -> int:
 
 
 def pad(inputs: Sequence[Tensor], labels: Sequence[Tensor]) -> tuple[Tensor, Tensor]:
-    if labels[0].dim() == 0:
-        return torch.stack(inputs), torch.stack(labels)
-    return pad_sequence(inputs, batch_first=True), pad_sequence(labels, batch_first=True, padding_value=IGNORED)
+    """Stack rows or pad sequences. A condition here would make the workers load all batches of most scripts."""
+    x = pad_sequence(inputs, batch_first=True)
+    y = pad_sequence([label.view(-1) for label in labels], batch_first=True, padding_value=IGNORED)
+    return x, y.view(x.shape[:-1])
 
 
 class Samples(Dataset[Any]):
