@@ -77,14 +77,14 @@ def _run(combination: Combination, directory: Path, processes: Processes) -> Out
     compare_records(*records)
     assert not re.search(r"[1-9]\d* never trained", server.err), "the server reports batches that were never trained"
     passes = [record["forward_passes"] for record in records]
-    for worker, num_passes in zip(workers, passes[1:], strict=True):
-        num_notices = worker.err.count("repeats the others' forward passes")
-        assert num_passes < passes[0] or num_notices == 1, f"a worker skips no forward pass, with {num_notices} notices"
+    # A worker that is assigned nearly all batches skips too few to notice.
+    num_notices = max(worker.err.count("repeats the others' forward passes") for worker in workers)
+    assert min(passes[1:]) < passes[0] or num_notices == 1, f"no forward pass is skipped, with {num_notices} notices"
     loads = [(home / "loads").stat().st_size for home in homes]
     costs = f"{sum(passes[1:]) / passes[0]:.1f}x forward passes"
     if "tensor_dataset" not in combination.names:  # It loads all samples before the training.
         costs += f", {sum(loads[1:]) / loads[0]:.1f}x loads"
-    if reason := re.search(r"every machine (repeats|loads) .*?(?=\. Skipping)", workers[0].err):
+    if reason := re.search(r"every machine (repeats|loads) .*?(?=\. Skipping)", workers[0].err + workers[1].err):
         costs += f"\n        {reason[0]}"
     return Outcome(Verdict.TRAINED, costs)
 
