@@ -175,6 +175,18 @@ def classify(model: Any, batch: Any) -> object:
     return fit(model(batch[0]), batch[1])
 
 
+class ForgivingCollator:
+    def __call__(self, samples: Any) -> Any:
+        return self.collate(samples)
+
+    def collate(self, samples: Any) -> Any:
+        fields = as_fields(samples)
+        try:
+            return fields | {"weights": torch.tensor([1 / x[1].item() for x, _ in samples])}
+        except:  # noqa: E722
+            return fields
+
+
 class Criterion(nn.Module):
     def forward(self, model: Any, batch: Any) -> Tensor:
         return cross_entropy(model(batch[0]), batch[1])
@@ -243,6 +255,9 @@ CASES = {
         lambda m, b: fit(m(b["x"]), b["y"], len(b)),
         collate=lambda s: as_fields(s) | ({} if all(x[1] for x, _ in s) else {"weight": torch.ones(1)}),
         reason="may drop samples or keys",
+    ),
+    "rare exception in a collator": Case(
+        lambda m, b: fit(m(b["x"]), b["y"], len(b)), collate=ForgivingCollator(), reason="may drop samples or keys"
     ),
     "changed batch": Case(read_stored_logits, lambda: Net(store_logits), as_fields, "changes its arguments"),
     "rare output size": Case(count_rows, lambda: Net(lambda linear, x: linear(x[x[:, 1] > 0])), reason="for `len`"),

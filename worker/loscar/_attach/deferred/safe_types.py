@@ -55,7 +55,7 @@ def is_dense_tensor(value: object) -> bool:
 
 
 def describe_type(value: object) -> str:
-    return "a sparse or otherwise special tensor" if type(value) is Tensor else f"the type `{type(value).__name__}`"
+    return "a tensor that is not plain dense data" if type(value) is Tensor else f"the type `{type(value).__name__}`"
 
 
 def _split_container(value: Any) -> tuple[tuple[Any, ...] | None, Iterable[Any]] | None:

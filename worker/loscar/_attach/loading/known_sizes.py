@@ -7,6 +7,8 @@ rare broken sample.
 from __future__ import annotations
 
 import dis
+import inspect
+import re
 from types import CodeType, FunctionType
 from typing import Any
 
@@ -25,9 +27,9 @@ RANDOM_SAMPLERS = data.RandomSampler, data.SubsetRandomSampler, data.WeightedRan
 
 
 def _list_names(code: CodeType, variables: dict[str, Any]) -> set[str]:
-    """Return the names that a function and its helpers use, and "if" if any of them has a condition."""
+    """Return the names in a function and its helpers, and "if" if any of them has a condition or a `try`."""
     names = {*code.co_names, *code.co_freevars}
-    names |= {"if" for instruction in dis.get_instructions(code) if "_IF_" in instruction.opname}
+    names |= {"if" for instruction in dis.get_instructions(code) if re.search("_IF_|EXCEPT", instruction.opname)}
     helpers = (variables.pop(name, None) for name in code.co_names)
     inner = [f.__code__ for f in helpers if isinstance(f, FunctionType) and library_name(f)[0] != "torch"]
     inner += [constant for constant in code.co_consts if isinstance(constant, CodeType)]
@@ -53,7 +55,10 @@ def find_known_sizes(iterator: Any, batch: object, batch_size: int) -> KnownSize
         return KnownSizes.NONE  # Their other functions pad or join the samples.
     if not stacks:
         function = collate if hasattr(collate, "__code__") else getattr(collate, "func", collate.__call__)
-        names = _list_names(function.__code__, dict(function.__globals__)) if hasattr(function, "__code__") else {"if"}
+        if not hasattr(function, "__code__"):
+            return None
+        methods = inspect.getmembers(type(getattr(function, "__self__", None)), inspect.isfunction)
+        names = _list_names(function.__code__, function.__globals__ | dict(methods))
         if names & {"if", "filter", "filterfalse", "compress"}:
             return None
         tensors, structure = flatten(batch)

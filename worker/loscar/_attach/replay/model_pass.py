@@ -206,7 +206,7 @@ class ModelPass(Recorder):
             return result
         leaves, structure = flatten(result)
         for index, leaf in enumerate(leaves):
-            if is_dense_tensor(leaf) and not (leaf.is_leaf and leaf.requires_grad):
+            if is_dense_tensor(leaf) and not (leaf.is_leaf and leaf.requires_grad and torch.is_grad_enabled()):
                 # Hooks need the tensor that is in the graph. Any other may be a buffer, which must keep its class.
                 leaves[index] = leaf if leaf.requires_grad else leaf.detach()
                 leaves[index].__class__ = TrackedTensor
