@@ -165,6 +165,8 @@ class MicroBatchReport:
         settings: The script's settings, until the first reply.
         is_interrupted: Whether the loop has ended through an error or a signal, and is sending its last updates.
         next_pause: The tick at which the loop is expected to evaluate or save next, or 0 while it catches up.
+        steps_per_group: If above 1, each group of this many steps should go to one worker.
+        continues_alone: Whether the loop ends because the script now trains parameters that the run does not average.
     """
 
     per_step: int
@@ -183,13 +185,16 @@ class MicroBatchReport:
     settings: tuple[ScriptSetting, ...] = ()
     is_interrupted: bool = False
     next_pause: int = 0
+    steps_per_group: int = 0
+    continues_alone: bool = False
 
     @property
     def has_ended(self) -> bool:
         return not self.lookahead_s and not self.is_interrupted
 
     def __post_init__(self) -> None:
-        if not 0 < self.per_step <= MAX_MICRO_BATCHES_PER_STEP or max(self.position, self.frontier) > MAX_TICK // 2:
+        ticks = self.position, self.frontier, self.steps_per_group * TICKS_PER_STEP
+        if not 0 < self.per_step <= MAX_MICRO_BATCHES_PER_STEP or max(ticks) > MAX_TICK // 2:
             raise MalformedMessageError("a micro-batch report has counts that are out of range")
         if not all(0 <= seconds <= MAX_LOOKAHEAD_S for seconds in (self.compute_s, self.skip_s, self.lookahead_s)):
             raise MalformedMessageError("a micro-batch report has durations that are out of range")
@@ -210,6 +215,7 @@ class MicroBatchAssignment:
         loop_end: The tick at which the run's training ends, or 0 while the script's loop goes on.
         has_other_values: Whether this loop reads the run's sample indices, but always gets other values for them.
         checkpoint_step: The script's step in the server's newest checkpoint, or 0.
+        continues_alone: Whether the main worker's script trains on outside of the run after `loop_end`.
     """
 
     frontier: int
@@ -221,6 +227,7 @@ class MicroBatchAssignment:
     loop_end: int = 0
     has_other_values: bool = False
     checkpoint_step: int = 0
+    continues_alone: bool = False
 
     def __post_init__(self) -> None:
         if not 0 < self.largest_share <= 1 <= self.cells_per_step:

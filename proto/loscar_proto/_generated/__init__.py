@@ -1,3 +1,3 @@
 """Generated from proto/loscar/v1/parameter_server.proto: `make proto`."""
 
-SHA256 = "b0f5182c647ee757b8b8dc1b214d70f5be4217541df36e8f74949d96c0ce7676"
+SHA256 = "962af9e6145868aec9b0c402b726e8ea24fb4e0e7c5877b7104d6150b39f2aab"

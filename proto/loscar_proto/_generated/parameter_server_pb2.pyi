@@ -484,7 +484,7 @@ class ScriptSetting(_message.Message):
     def __init__(self, name: _Optional[str] = ..., value: _Optional[str] = ..., must_match: bool = ..., is_argument: bool = ...) -> None: ...
 
 class MicroBatchReport(_message.Message):
-    __slots__ = ("per_step", "total_steps", "takes_whole_steps", "generation", "position", "frontier", "held", "trained", "ledger", "compute_s", "skip_s", "lookahead_s", "steps", "settings", "is_interrupted", "next_pause")
+    __slots__ = ("per_step", "total_steps", "takes_whole_steps", "generation", "position", "frontier", "held", "trained", "ledger", "compute_s", "skip_s", "lookahead_s", "steps", "settings", "is_interrupted", "next_pause", "steps_per_group", "continues_alone")
     PER_STEP_FIELD_NUMBER: _ClassVar[int]
     TOTAL_STEPS_FIELD_NUMBER: _ClassVar[int]
     TAKES_WHOLE_STEPS_FIELD_NUMBER: _ClassVar[int]
@@ -501,6 +501,8 @@ class MicroBatchReport(_message.Message):
     SETTINGS_FIELD_NUMBER: _ClassVar[int]
     IS_INTERRUPTED_FIELD_NUMBER: _ClassVar[int]
     NEXT_PAUSE_FIELD_NUMBER: _ClassVar[int]
+    STEPS_PER_GROUP_FIELD_NUMBER: _ClassVar[int]
+    CONTINUES_ALONE_FIELD_NUMBER: _ClassVar[int]
     per_step: int
     total_steps: int
     takes_whole_steps: bool
@@ -517,10 +519,12 @@ class MicroBatchReport(_message.Message):
     settings: _containers.RepeatedCompositeFieldContainer[ScriptSetting]
     is_interrupted: bool
     next_pause: int
-    def __init__(self, per_step: _Optional[int] = ..., total_steps: _Optional[int] = ..., takes_whole_steps: bool = ..., generation: _Optional[int] = ..., position: _Optional[int] = ..., frontier: _Optional[int] = ..., held: _Optional[_Iterable[int]] = ..., trained: _Optional[_Iterable[int]] = ..., ledger: _Optional[_Union[MicroBatchLedger, _Mapping]] = ..., compute_s: _Optional[float] = ..., skip_s: _Optional[float] = ..., lookahead_s: _Optional[float] = ..., steps: _Optional[_Iterable[_Union[StepFingerprint, _Mapping]]] = ..., settings: _Optional[_Iterable[_Union[ScriptSetting, _Mapping]]] = ..., is_interrupted: bool = ..., next_pause: _Optional[int] = ...) -> None: ...
+    steps_per_group: int
+    continues_alone: bool
+    def __init__(self, per_step: _Optional[int] = ..., total_steps: _Optional[int] = ..., takes_whole_steps: bool = ..., generation: _Optional[int] = ..., position: _Optional[int] = ..., frontier: _Optional[int] = ..., held: _Optional[_Iterable[int]] = ..., trained: _Optional[_Iterable[int]] = ..., ledger: _Optional[_Union[MicroBatchLedger, _Mapping]] = ..., compute_s: _Optional[float] = ..., skip_s: _Optional[float] = ..., lookahead_s: _Optional[float] = ..., steps: _Optional[_Iterable[_Union[StepFingerprint, _Mapping]]] = ..., settings: _Optional[_Iterable[_Union[ScriptSetting, _Mapping]]] = ..., is_interrupted: bool = ..., next_pause: _Optional[int] = ..., steps_per_group: _Optional[int] = ..., continues_alone: bool = ...) -> None: ...
 
 class MicroBatchAssignment(_message.Message):
-    __slots__ = ("frontier", "held", "ledger", "cells_per_step", "largest_share", "run_position", "loop_end", "has_other_values", "checkpoint_step")
+    __slots__ = ("frontier", "held", "ledger", "cells_per_step", "largest_share", "run_position", "loop_end", "has_other_values", "checkpoint_step", "continues_alone")
     FRONTIER_FIELD_NUMBER: _ClassVar[int]
     HELD_FIELD_NUMBER: _ClassVar[int]
     LEDGER_FIELD_NUMBER: _ClassVar[int]
@@ -530,6 +534,7 @@ class MicroBatchAssignment(_message.Message):
     LOOP_END_FIELD_NUMBER: _ClassVar[int]
     HAS_OTHER_VALUES_FIELD_NUMBER: _ClassVar[int]
     CHECKPOINT_STEP_FIELD_NUMBER: _ClassVar[int]
+    CONTINUES_ALONE_FIELD_NUMBER: _ClassVar[int]
     frontier: int
     held: _containers.RepeatedScalarFieldContainer[int]
     ledger: MicroBatchLedger
@@ -539,7 +544,8 @@ class MicroBatchAssignment(_message.Message):
     loop_end: int
     has_other_values: bool
     checkpoint_step: int
-    def __init__(self, frontier: _Optional[int] = ..., held: _Optional[_Iterable[int]] = ..., ledger: _Optional[_Union[MicroBatchLedger, _Mapping]] = ..., cells_per_step: _Optional[int] = ..., largest_share: _Optional[float] = ..., run_position: _Optional[int] = ..., loop_end: _Optional[int] = ..., has_other_values: bool = ..., checkpoint_step: _Optional[int] = ...) -> None: ...
+    continues_alone: bool
+    def __init__(self, frontier: _Optional[int] = ..., held: _Optional[_Iterable[int]] = ..., ledger: _Optional[_Union[MicroBatchLedger, _Mapping]] = ..., cells_per_step: _Optional[int] = ..., largest_share: _Optional[float] = ..., run_position: _Optional[int] = ..., loop_end: _Optional[int] = ..., has_other_values: bool = ..., checkpoint_step: _Optional[int] = ..., continues_alone: bool = ...) -> None: ...
 
 class Heartbeat(_message.Message):
     __slots__ = ("timestamp_ns", "round", "report", "micro_batches")
