@@ -70,6 +70,24 @@ def test_script_that_imports_torch_in_a_thread_joins_and_leaves_on_sigterm(proce
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(
+    "position", ["0", "sys.meta_path.index(importlib.machinery.PathFinder) - 1"], ids=["before ours", "after ours"]
+)
+def test_script_joins_once_beside_another_import_hook(position: str, processes: Processes) -> None:
+    """wrapt 2.5.2 asks all finders again, and returns a proxy that forwards assignments to the loader (importer.py)."""
+    script = (
+        "import importlib.machinery, sys, wrapt; wrapt.register_post_import_hook(lambda _: print('hooked'), 'torch'); "
+        f"sys.meta_path.insert({position}, sys.meta_path.pop(0)); {TRAIN}"
+    )
+    worker = processes.loscar(
+        "join", processes.server("--min-workers", "1").address, "--", sys.executable, "-c", script
+    )
+    assert worker.wait() == 0, worker.err
+    assert worker.out == "hooked\n"
+    assert worker.err.count("joined run") == 1
+
+
+@pytest.mark.slow
 def test_pth_file_imports_nothing_in_other_processes(installed_python: str) -> None:
     code = "import sys; print([name for name in sys.modules if 'loscar' in name or name == 'importlib.util'])"
     assert subprocess.check_output([installed_python, "-c", code], text=True) == "[]\n"

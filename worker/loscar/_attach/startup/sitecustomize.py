@@ -26,6 +26,23 @@ SHUTDOWN_SIGNALS = "SIGINT", "SIGTERM", "SIGHUP", "SIGXCPU", "SIGPWR", "SIGBREAK
 """SIGUSR1 and SIGUSR2 are left to the script's libraries, and SIGQUIT must be able to end a script that hangs."""
 
 
+class _NotifyingLoader:
+    """Calls `on_import` after another loader has run a module. That loader may be a proxy, so it is not changed."""
+
+    def __init__(self, loader: Any, on_import: Callable[[ModuleType], None]) -> None:
+        self._loader = loader
+        self._on_import = on_import
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._loader, name)
+
+    def exec_module(self, module: Any) -> None:
+        if module.__loader__ is self:  # pkg_resources, for example, selects its code by the loader's type.
+            module.__loader__ = module.__spec__.loader = self._loader
+        self._loader.exec_module(module)
+        self._on_import(module)
+
+
 class TorchImportHook:
     """An import finder that delegates to the other finders, and creates a `ScriptProcess` after torch is imported.
 
@@ -57,25 +74,24 @@ class TorchImportHook:
         others = (finder for finder in sys.meta_path if finder is not self)
         spec = next(filter(None, (finder.find_spec(name, path, target) for finder in others)), None)
         if spec is not None and spec.loader is not None:
-            execute = spec.loader.exec_module
-
-            def execute_and_attach(module: ModuleType) -> None:
-                execute(module)
-                if self._seed is not None:
-                    (module.manual_seed if name == "torch" else module.seed)(self._seed)
-                if name != "torch":
-                    return
-                try:
-                    from loscar._attach.process.script_process import ScriptProcess
-                except ModuleNotFoundError as error:
-                    settings = json.loads(os.environ["LOSCAR_ATTACH"])["startup"]
-                    print(f"loscar: LOSCAR is not installed for {sys.executable} ({error})", file=sys.stderr)
-                    print(f"  {_install_hint(settings)}", file=sys.stderr)
-                    raise SystemExit(settings["exit_code"]) from None  # Libraries would catch an ImportError.
-                self._prepare_for_signal = ScriptProcess().prepare_for_signal
-
-            spec.loader.exec_module = execute_and_attach  # type: ignore[method-assign]
+            spec.loader = _NotifyingLoader(spec.loader, self._on_import)  # type: ignore[assignment]
         return spec
+
+    def _on_import(self, module: ModuleType) -> None:
+        is_torch = module.__name__ == "torch"
+        if self._seed is not None:
+            (module.manual_seed if is_torch else module.seed)(self._seed)
+        # Another hook may ask all finders again, so that one import has two of these loaders.
+        if not is_torch or self._prepare_for_signal is not None:
+            return
+        try:
+            from loscar._attach.process.script_process import ScriptProcess
+        except ModuleNotFoundError as error:
+            settings = json.loads(os.environ["LOSCAR_ATTACH"])["startup"]
+            print(f"loscar: LOSCAR is not installed for {sys.executable} ({error})", file=sys.stderr)
+            print(f"  {_install_hint(settings)}", file=sys.stderr)
+            raise SystemExit(settings["exit_code"]) from None  # Libraries would catch an ImportError.
+        self._prepare_for_signal = ScriptProcess().prepare_for_signal
 
 
 def _install_hint(settings: dict[str, Any]) -> str:
