@@ -81,7 +81,7 @@ suite.gpu = PYTHON=$(BIN)/python sh tests/gpu/run.sh $(ARGS)
 needs.long := $(VENV)/long.stamp $(LIBRARIES)/stamp $(PROGRAMS)/stamp
 define suite.long
 $(BIN)/python -m pytest -m long $(ARGS)
-$(LIBRARIES)/bin/python -m pytest -m long tests/e2e/test_libraries.py $(ARGS)
+$(LIBRARIES)/bin/python -m pytest -m long tests/e2e/test_libraries.py tests/e2e/test_common_scripts.py $(ARGS)
 $(PROGRAMS)/bin/python -m pytest -m long tests/e2e/test_programs.py $(ARGS)
 endef
 

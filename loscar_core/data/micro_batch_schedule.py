@@ -292,6 +292,11 @@ class MicroBatchScheduler:
         """The tick at which the run's training ends, or 0 while the script's loop goes on."""
         return 0 if self.ended_worker is None else self.ended_worker.report.position
 
+    @property
+    def continues_alone(self) -> bool:
+        """Whether the main worker's script trains on outside of the run after `loop_end`."""
+        return self.ended_worker is not None and self.ended_worker.report.continues_alone
+
     def _run_position(self, now: float) -> int:
         """Return the position of the main worker's loop, or that of the furthest loop while the main one is away."""
         if self.main is not None and self.main.has_trained and self.main.is_running(now):
@@ -518,7 +523,9 @@ class MicroBatchScheduler:
         run_position = self._run_position(now)
         if self.has_given_up(worker) and not (self.main is not None and self.main.is_running(now)):
             run_position = worker.report.position + TICKS_PER_STEP  # The worker leaves, and the run waits for others.
-        return replace(assignment, run_position=run_position, loop_end=self.loop_end)
+        return replace(
+            assignment, run_position=run_position, loop_end=self.loop_end, continues_alone=self.continues_alone
+        )
 
     def _release_delayed_ticks(self, position: int, now: float) -> None:
         """Free the ticks from `position` on that lagging or silent workers hold, before another loop skips them."""
@@ -536,6 +543,7 @@ class MicroBatchScheduler:
         punctual = {c.incarnation for c in candidates if not self._is_lagging(c.worker)}
         main = next((c for c in candidates if c.worker is self.main and c.worker.is_running(now)), None)
         cells_per_step = self.cells_per_step
+        group_ticks = requester.report.steps_per_group * TICKS_PER_STEP
         earliest = max(self.ledger.position, min(candidate.worker.report.position for candidate in candidates))
         unavailable = [*self.ledger.done, *(ticks for worker in self.workers.values() for ticks in worker.held)]
         unavailable += self._reserved if now < self._reserved_until_s else []
@@ -544,6 +552,8 @@ class MicroBatchScheduler:
             start = gap_start
             while start < gap_stop:
                 stop = min(gap_stop, _next_boundary(start, cells_per_step))
+                if group_ticks > TICKS_PER_STEP:
+                    stop = min(gap_stop, (start // group_ticks + 1) * group_ticks)
                 able = [candidate for candidate in candidates if candidate.worker.report.position <= start]
                 able = [candidate for candidate in able if not candidate.worker.is_excluded] or able
                 able = [candidate for candidate in able if candidate.incarnation in punctual] or able

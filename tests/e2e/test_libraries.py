@@ -25,7 +25,7 @@ WAIT_S = 300.0
 def test_both_workers_save_the_same_model(name: str, processes: Processes, tmp_path: Path) -> None:
     server = processes.server("--min-workers", "2", "--duration", "5s", "--linger", f"{2 * WAIT_S}s")
     script = EXAMPLES_DIR / f"{name}.py"
-    joins_itself = "import loscar" in script.read_text(encoding="utf-8")
+    joins_itself = re.search(r"loscar\.(join|attach)", script.read_text(encoding="utf-8"))
     started = []
     for worker in ("first", "second"):
         (tmp_path / worker).mkdir()

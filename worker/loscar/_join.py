@@ -101,6 +101,11 @@ def intercept_joins(interceptor: JoinInterceptor, override: Callable[[dict[str, 
     _override_arguments = override
 
 
+def override_arguments(arguments: dict[str, Any]) -> dict[str, Any]:
+    """Return the arguments with which a call of `join` would be performed in this process."""
+    return _override_arguments(arguments)
+
+
 def _interceptable(function: Callable[P, Session]) -> Callable[P, Session]:
     @wraps(function)
     def call(*args: P.args, **kwargs: P.kwargs) -> Session:

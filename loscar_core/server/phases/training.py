@@ -618,9 +618,12 @@ class Training(PhaseHandler):
         scheduler = self.server.micro_batches
         is_cut_short = any(map(scheduler.has_given_up, scheduler.workers.values()))
         if all(member.stats.report.done for member in self.members.workers()) and not is_cut_short:
-            return split_run_end.ALL_WORKERS_DONE
-        is_trained = split_run_end.are_last_batches_trained(self.server, self.aggregator)
-        return split_run_end.LOOP_HAS_ENDED if is_trained else None
+            reason = split_run_end.ALL_WORKERS_DONE
+        elif split_run_end.are_last_batches_trained(self.server, self.aggregator):
+            reason = split_run_end.LOOP_HAS_ENDED
+        else:
+            return None
+        return split_run_end.CONTINUES_ALONE if scheduler.continues_alone else reason
 
     def finish(self, reason: str) -> None:
         self._end(reason)

@@ -294,3 +294,15 @@ def test_forecast_of_a_resumed_trainer_follows_its_evaluations_and_not_a_busy_ma
     forecast.record(1050, is_announced=True)
     forecast.record(1070)
     assert forecast.next_after(1080) == 1100
+
+
+def test_each_group_of_steps_goes_to_one_worker() -> None:
+    class GeneratingWorker(SimulatedWorker):
+        def report(self) -> MicroBatchReport:
+            return replace(super().report(), takes_whole_steps=True, steps_per_group=4)
+
+    workers = GeneratingWorker(0.1), GeneratingWorker(0.17)
+    simulate(*workers)
+    for worker in workers:
+        assert set(Counter(step // 4 for step, _ in worker.trained).values()) == {4 * worker.per_step}
+    assert sum(len(worker.trained) for worker in workers) == 3 * STEPS

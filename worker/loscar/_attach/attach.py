@@ -11,11 +11,12 @@ import logging
 import sys
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack, suppress
+from enum import Enum, auto
 from functools import partial
 from importlib import import_module
 from types import ModuleType, TracebackType
 from typing import Any
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import WeakKeyDictionary, WeakSet, WeakValueDictionary
 
 import torch
 import wrapt
@@ -41,7 +42,8 @@ from loscar._attach.script_report import no_optimizer_step_error
 from loscar._attach.splitting.batch_fingerprint import BatchFingerprinter
 from loscar._attach.splitting.local_state import find_saved_position
 from loscar._attach.splitting.work_splitting import DRAIN_TIMEOUT_S
-from loscar._join import join
+from loscar._attach.unfreezing import find_followed
+from loscar._join import join, override_arguments
 from loscar._torch.backward_pass import after_backward, is_in_backward
 from loscar._torch.model_metadata import dataset_metadata, tokenizer_metadata
 from loscar._torch.optimizer_hooks import parameters_of
@@ -60,9 +62,6 @@ TRAINERS = {
 }
 """For each module with a class `Trainer`, its training method and the module whose `install` adds the callback."""
 
-MAX_FINAL_RATE_FRACTION = 0.3
-"""Fraction of the highest learning rate above which a schedule counts as cut off. Most schedules end at 0.1 or less."""
-
 attached_blocks: list[AttachContext] = []
 """The open `attach` blocks. A trainer's callback uses the session of the innermost."""
 
@@ -72,6 +71,18 @@ _optimizer_groups: WeakKeyDictionary[Optimizer, object] = WeakKeyDictionary()
 
 class RunFinishedExit(SystemExit):
     """Exits the `attach` block or the process when the run finishes. Libraries do not catch a `SystemExit`."""
+
+
+class Phase(Enum):
+    """How far the script of an `attach` block has come."""
+
+    WAITING = auto()  # For the first optimizer step, or for a trainer.
+    JOINING = auto()  # The current call of `loscar.join` is the block's and not the script's.
+    TRAINING = auto()
+    LAST_STEP = auto()  # The current step trains parameters that the run lacks, so the run ends after it.
+    ENDED = auto()
+    ONE_STEP_LATE = auto()  # A single step after the end may be the unused last one of the loop.
+    ALONE = auto()  # The script trains on outside of the run, and has been warned.
 
 
 class AttachContext:
@@ -99,17 +110,15 @@ class AttachContext:
         self.options = dict(options)
         self.global_model_scope = ExitStack()  # Open while a trainer's module holds the global model.
         self.servers = servers
-        self._gate: LoopGate | None = None
-        self._has_ended = False
+        self.gate: LoopGate | None = None
+        self.phase = Phase.WAITING
         self.exit_on_finish = exit_on_finish
         self.is_superfluous: Callable[[], bool] = lambda: False  # If true, it acts like `exit_on_finish`.
         self._spans_process = spans_process
-        self.is_joining = False  # Whether a call of `loscar.join` is this block's and not the script's.
         self._batches = BatchFingerprinter()
-        self._schedule: ScheduleCutOffCheck | None = None
         self._last_step_of: WeakKeyDictionary[Optimizer, int] = WeakKeyDictionary()  # Values of `session.steps`.
         self._unrelated: WeakSet[Optimizer] = WeakSet()  # Optimizers that train no averaged parameter.
-        self._num_late_steps = 0
+        self._frozen: WeakValueDictionary[int, torch.Tensor] = WeakValueDictionary()  # At the join, by ID.
         self._patches = Patches()
 
     @property
@@ -124,17 +133,13 @@ class AttachContext:
 
     @property
     def loop(self) -> Loop | None:
-        return None if self._gate is None else self._gate.loop
+        return None if self.gate is None else self.gate.loop
 
     @property
     def has_training_ended(self) -> bool:
         """Whether the script has reached the end of the training with which it joined."""
-        return self._has_ended or (self.loop is not None and self.loop.has_ended)
-
-    @property
-    def is_updating(self) -> bool:
-        """Whether only some of the parameters may have received the current step."""
-        return self._gate is not None and self._gate.is_updating
+        has_loop_ended = self.loop is not None and self.loop.has_ended
+        return has_loop_ended or self.phase in (Phase.ENDED, Phase.ONE_STEP_LATE, Phase.ALONE)
 
     def __reduce__(self) -> tuple[Callable[[], AttachContext], tuple[()]]:
         """Pickle only the arguments. Lightning's `ddp_spawn` sends the callbacks to its processes in this way."""
@@ -149,7 +154,7 @@ class AttachContext:
         record_optimizer_order(self._patches)
         self._batches.observe(observing=True)
         self._patches.callback(self._batches.observe, observing=False)
-        self._gate = LoopGate()
+        self.gate = LoopGate()
         attached_blocks.append(self)
         self._patches.callback(attached_blocks.remove, self)
         for name in TRAINERS:
@@ -207,9 +212,9 @@ class AttachContext:
                 log.warning("the last steps could not be sent within %.0f s", DRAIN_TIMEOUT_S)
 
     def _close_gate(self, error: BaseException | None = None) -> None:
-        if self._gate is not None:
-            self._gate.close(error)
-            self._gate = None
+        if self.gate is not None:
+            self.gate.close(error)
+            self.gate = None
 
     def join_trainer(
         self, model: torch.nn.Module, optimizer: Optimizer, metadata: Mapping[str, Any], make_loop: LoopFactory | None
@@ -221,11 +226,9 @@ class AttachContext:
 
     def finish_training(self) -> None:
         """Wait for the final model. This must precede the loading of a best model, which would count as training."""
-        if self._schedule is not None and self.finished and not self.has_training_ended:
-            self._schedule.warn_if_cut_off()
         self.global_model_scope.close()
         if self.session is not None and not self.session.closed and not self.has_training_ended:
-            self._has_ended = True
+            self.phase = Phase.ENDED
             (self.loop or self.session).finish()
             self.session.internals.step_counter.keeps_edits = True
         self._release_model()
@@ -240,23 +243,68 @@ class AttachContext:
             if self.loop is not None:
                 self.loop.hand_over_file_guard(self._patches)
             self._close_gate()
-            self._has_ended = True
-            self._schedule = None
+            self.phase = Phase.ENDED
             session.internals.release_model()
 
-    def on_signal(self) -> None:
-        if self._gate is not None:
-            self._gate.history.is_interrupted = True
-
-    def _train_alone(self, session: Session) -> None:
+    def _on_late_step(self, optimizer: Optimizer, session: Session) -> None:
         """Leave the finished run, whose model a further training must be free to change."""
-        self._num_late_steps += 1
         session.close()
-        if self._num_late_steps == 2:  # A single step may be the unused last one of the loop.
-            log.warning(
-                "the script trains again after the end of the run, and each machine does that alone. Launch one run "
-                "for each model. If plain loops train one model in stages, give --steps for all stages together"
-            )
+        if self.phase is not Phase.ONE_STEP_LATE:
+            self.phase = Phase.ONE_STEP_LATE
+            return
+        self.phase = Phase.ALONE
+        is_next_stage = any(id(p) in self._frozen for p in trainable_parameters(optimizer))
+        log.warning(
+            "the script trains again after the end of the run, and %s does that alone, so the run's model lacks these "
+            "steps. Launch one run for each model. If plain loops train one model in stages, give --steps for all "
+            "stages together",
+            "the main worker" if is_next_stage and session.status.splits_work else "each machine",
+        )
+        if is_next_stage and not session.status.is_main_worker:
+            raise RunFinishedExit
+
+    def _has_outgrown_run(self, optimizer: Optimizer | None, session: Session) -> bool:
+        """Return whether the script has unfrozen or added parameters that the run does not average."""
+        if optimizer is None or self.phase is not Phase.TRAINING:
+            return False
+        if self.loop is not None and session.status.is_main_worker and not self.loop.is_within_run:
+            return False  # The run was stopped earlier, so all remaining steps are skipped.
+        trained = set(map(id, trainable_parameters(optimizer)))
+        unsynced = trained.difference(map(id, session.internals.flat_model.parameters))
+        return 0 < len(unsynced) < len(trained) or any(key in self._frozen for key in unsynced)
+
+    def _continue_alone(self, session: Session) -> None:
+        """End the run at the current step. Only the main worker's script goes on, from the run's final model."""
+        is_main = session.status.is_main_worker
+        log.warning(
+            "the script now trains parameters that the run does not average, so the run ends here and %s. To share all "
+            "steps, give these layers a learning rate of 0 instead of freezing them (docs/guides/split-work.md)",
+            "this worker continues alone" if is_main else "only the main worker continues",
+        )
+        self.phase = Phase.ALONE
+        session.internals.flat_model.stop_checks()
+        if self.loop is not None and self.loop.splitter is not None:
+            self.loop.splitter.continues_alone = True
+        (self.loop or session).finish()
+        session.close()
+        if not is_main:  # Its script would save an unfinished model.
+            raise RunFinishedExit
+
+    def _before_question(self, session: Session) -> None:
+        """Check the parameters in a loop that may skip its optimizer steps."""
+        if not self.has_training_ended and self._has_outgrown_run(session.internals.step_counter.optimizer, session):
+            self._continue_alone(session)
+
+    def _after_step(self, session: Session) -> None:
+        if self.phase is Phase.LAST_STEP:
+            # An optimizer of only the new parameters may precede the one that completes the step.
+            if self.loop is None or not self.loop.awaits_update:
+                self.phase = Phase.ALONE  # Further optimizers may step within the same backward pass.
+                after_backward(partial(self._continue_alone, session))
+        elif self.phase is Phase.TRAINING and session.finished and not session.status.is_main_worker:
+            assert session.internals.servers is not None
+            if session.internals.servers.primary_connection.micro_batches.cursor.assignment.continues_alone:
+                self._continue_alone(session)  # A lagging trainer would stop before it reaches the new parameters.
 
     def _before_step(self, optimizer: Optimizer) -> None:
         self._batches.before_step(optimizer)
@@ -264,34 +312,29 @@ class AttachContext:
         if self.session is None:
             if is_tuning():
                 self._close_gate()  # The passes so far are not part of the training.
-                self._gate = LoopGate()
+                self.gate = LoopGate()
             elif is_in_backward():
                 after_backward(partial(self._join_after_step, optimizer))
             else:
                 self._find_model_and_join(optimizer)
             return
-        if self.has_training_ended:
-            if optimizer not in self._last_step_of:  # Otherwise it completes the last step.
-                self._train_alone(self.session)
-            return
-        step_counter = self.session.internals.step_counter
-        if optimizer is not step_counter.optimizer and optimizer not in self._unrelated:
-            self._on_other_optimizer(optimizer, self.session)
-        if optimizer is step_counter.optimizer:
-            if self._schedule is not None:
-                self._schedule.before_step(optimizer, has_run_finished=self.session.finished)
-            self._start_gate_if_needed(self.session, optimizer)
-        if (
-            self.session.finished
-            and (self.exit_on_finish or self.is_superfluous())
-            and optimizer not in self._unrelated
-        ):
-            raise RunFinishedExit
+        if not self.has_training_ended:
+            self._before_training_step(optimizer, self.session)
+        elif self.phase is not Phase.ALONE and optimizer not in self._last_step_of:  # It may complete the last step.
+            self._on_late_step(optimizer, self.session)
 
-    def explain(self, error: BaseException) -> None:
-        """Add a note to an exception that the script has raised in a skipped pass."""
-        if self._gate is not None:
-            self._gate.explain(error)
+    def _before_training_step(self, optimizer: Optimizer, session: Session) -> None:
+        if self._has_outgrown_run(optimizer, session):
+            # Another worker may have computed this step's micro-batches, so it still belongs to the run.
+            self.phase = Phase.LAST_STEP
+            session.internals.flat_model.stop_checks()
+        step_counter = session.internals.step_counter
+        if optimizer is not step_counter.optimizer and optimizer not in self._unrelated:
+            self._on_other_optimizer(optimizer, session)
+        if optimizer is step_counter.optimizer:
+            self._start_gate_if_needed(session, optimizer)
+        if session.finished and optimizer not in self._unrelated and (self.exit_on_finish or self.is_superfluous()):
+            raise RunFinishedExit
 
     def _join_after_step(self, optimizer: Optimizer) -> None:
         """Join at the end of the first backward pass in which optimizers have stepped, and count it as one step."""
@@ -302,15 +345,16 @@ class AttachContext:
         self, session: Session, optimizer: Optimizer, make_loop: LoopFactory | None = None
     ) -> None:
         """Begin to skip passes if the run splits the script's work or has finished."""
-        if self._gate is None:
+        if self.gate is None:
             if session.finished:
-                self._gate = LoopGate()
-                self._gate.start(session, optimizer)
-        elif self._gate.loop is not None:
+                self.gate = LoopGate()
+                self.gate.start(session, optimizer)
+        elif self.gate.loop is not None:
             return
         elif session.status.splits_work:
-            self._gate.history.on_training_end = self._release_model
-            self._gate.start(session, optimizer, make_loop)
+            self.gate.history.on_training_end = self._release_model
+            self.gate.before_question = partial(self._before_question, session)
+            self.gate.start(session, optimizer, make_loop)
         else:
             self._close_gate()  # Training runs without any patches until the run has finished.
 
@@ -327,7 +371,7 @@ class AttachContext:
         if previous_step is None:
             trained_ids = set(map(id, trainable_parameters(optimizer)))
             synced_ids = set(map(id, session.internals.flat_model.parameters))
-            if not trained_ids <= synced_ids:
+            if self.phase is Phase.TRAINING and not trained_ids <= synced_ids:
                 log.warning(
                     "%s trains parameters that the run does not average, because no optimizer had them when the model "
                     "joined",
@@ -349,7 +393,7 @@ class AttachContext:
         tokenization = sys.modules.get("transformers.tokenization_utils_base")
         tokenizer_classes = [] if tokenization is None else [tokenization.PreTrainedTokenizerBase]
         with single_search(torch.nn.Module, Optimizer, LRScheduler, Session, *tokenizer_classes):
-            detected = dataset_metadata(self._gate and self._gate.history.latest_dataset)
+            detected = dataset_metadata(self.gate and self.gate.history.latest_dataset)
             detected |= tokenizer_metadata(tokenizer for cls in tokenizer_classes for tokenizer in live_instances(cls))
             return self._join_with_live_objects(optimizer, {**detected, **(metadata or {})}, make_loop)
 
@@ -366,10 +410,15 @@ class AttachContext:
             optimizer.param_groups[0].setdefault(POSITION_KEY, position)
         # A GAN's critic may be frozen while the generator takes the first step.
         frozen = [p for other in others if not trainable_parameters(other) for p in parameters_of(other)]
+        modules = live_instances(torch.nn.Module)
+        self._frozen.update((id(p), p) for m in modules for p in m.parameters(recurse=False) if not p.requires_grad)
         for p in frozen:
             p.requires_grad_(True)
         try:
             model = find_model([optimizer, *others])
+            if followed := find_followed(model, [optimizer, *others], override_arguments(self.options)):
+                frozen += [p.requires_grad_(True) for p in followed]
+                model = find_model([optimizer, *others])
             is_resumed = has_stepped(optimizer) or POSITION_KEY in optimizer.param_groups[0]
             tensors = [*(p for p in model.parameters() if p.requires_grad), *model.buffers()] if is_resumed else []
             own_checkpoint = [(tensor, tensor.detach().to("cpu", copy=True)) for tensor in tensors]
@@ -384,8 +433,8 @@ class AttachContext:
         # In a run that splits the work, the batches must be equal, and a worker may finish before the last step.
         if servers is not None and not servers.status.splits_work:
             self._batches.on_join(servers)
-            self._schedule = ScheduleCutOffCheck()
         self._start_gate_if_needed(session, optimizer, make_loop)
+        self._patches.after_step(lambda _: self._after_step(session))  # The session and the gate see each step first.
         splitter = self.loop.splitter if self.loop else None
         if own_checkpoint and splitter is not None and splitter.try_advance_run():
             log.info("continuing from the script's own checkpoint, because the server has no later one")
@@ -398,50 +447,13 @@ class AttachContext:
     def _join(self, model: torch.nn.Module, metadata: Mapping[str, Any], optimizer: Optimizer) -> Session:
         """Call `loscar.join`. The user's metadata takes precedence over the detected `metadata`."""
         options = {**self.options, "metadata": {**metadata, **(self.options.get("metadata") or {})}}
-        self.is_joining = True
+        self.phase = Phase.JOINING
         try:
             self.session = join(self.servers, model, optimizer=optimizer, **options)
         finally:
-            self.is_joining = False
+            self.phase = Phase.WAITING if self.session is None else Phase.TRAINING
         record_role(is_main=self.session.status.is_main_worker)
         return self.session
-
-
-class ScheduleCutOffCheck:
-    """Follows the learning rate, and warns at the first step after the run's end if the rate had not decayed by then.
-
-    A script that takes no such step has completed its own schedule, whatever the last rate was.
-    """
-
-    def __init__(self) -> None:
-        self._highest_rate = 0.0
-        self._last_rate: float | None = None
-        self._has_changed = False
-
-    def before_step(self, optimizer: Optimizer, *, has_run_finished: bool) -> None:
-        if has_run_finished:
-            self.warn_if_cut_off()
-            return
-        rates = (group.get("lr") for group in optimizer.param_groups)
-        # Reading a rate from a GPU would make every step wait for it.
-        readable = [float(r) for r in rates if r is not None and (not isinstance(r, torch.Tensor) or r.is_cpu)]
-        if readable:
-            rate = max(readable)
-            self._has_changed |= self._last_rate not in (None, rate)
-            self._highest_rate = max(self._highest_rate, rate)
-            self._last_rate = rate
-
-    def warn_if_cut_off(self) -> None:
-        rate = self._last_rate or 0.0
-        if self._has_changed and rate > MAX_FINAL_RATE_FRACTION * self._highest_rate:
-            self._has_changed = False  # Warn only once.
-            log.warning(
-                "the run ended before the script's schedule did, at a learning rate of %.3g (%.0f%% of its highest "
-                "value), so the model was not annealed. To complete the schedule, set no limit and split the work, "
-                "as `loscar launch` and `loscar server --split-work` do",
-                rate,
-                100 * rate / self._highest_rate,
-            )
 
 
 def _patch_trainer(patches: Patches, module: ModuleType) -> None:

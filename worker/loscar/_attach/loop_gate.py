@@ -84,10 +84,12 @@ class LoopGate:
 
     Attributes:
         loop: The loop, or None before `start`.
+        before_question: Called at each call of `should_compute`. It may end the loop.
     """
 
     def __init__(self) -> None:
         self.loop: Loop | None = None
+        self.before_question: Callable[[], None] = lambda: None
         self._session: Session | None = None
         self.history = ScriptHistory([current_stack()])
         self._patches = Patches()
@@ -169,6 +171,7 @@ class LoopGate:
 
     def should_compute(self, batch: object) -> bool:
         self.history.num_questions += 1
+        self.before_question()
         return not isinstance(self.loop, AskingLoop) or self.loop.has_ended or self.loop.should_compute(batch)
 
     def _prepare_loading(self) -> Loop | None:

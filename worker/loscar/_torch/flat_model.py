@@ -256,13 +256,17 @@ class FlatModel:
                     )
                 p.data = self._storage_map.view(index, p.shape).copy_(p.data)
 
+    def stop_checks(self) -> None:
+        """Accept changes of the module's structure and of its frozen tensors from now on."""
+        self.change_detector.is_enabled = False
+        self.frozen_check.disable()
+
     def reclaim_parameters(self) -> None:
         """Undo casts and moves of the parameters, and accept any structure, because the module's owner is done with it.
 
         The flat tensors still hold the values from before such a change.
         """
-        self.change_detector.is_enabled = False
-        self.frozen_check.disable()  # The owner may have merged an adapter to export it.
+        self.stop_checks()  # The owner may have merged an adapter to export it.
         for index, (p, spec) in enumerate(zip(self.parameters, self.layout.parameters, strict=True)):
             view = self._storage_map.view(index, spec.shape)
             if (p.shape, p.dtype, p.device) != (view.shape, view.dtype, view.device):

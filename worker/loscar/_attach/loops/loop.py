@@ -193,6 +193,11 @@ class Loop:
         return not self.has_ended and self._splitter is not None and self._splitter.is_behind(self.steps_taken)
 
     @property
+    def is_within_run(self) -> bool:
+        """Whether the run, which may have finished, extends to the script's current step."""
+        return self.splitter is not None or bool(self._splitter and self._splitter.is_behind(self.steps_taken - 1))
+
+    @property
     def skips_earlier_training(self) -> bool:
         """Whether the script skips steps that the run has trained without it, as after a restart."""
         return self.is_behind and not self._session.status.joined_at_start
@@ -236,6 +241,11 @@ class Loop:
     def _advance(self, old: LoopPhase, new: LoopPhase) -> None:
         if self.phase is old:
             self.phase = new
+
+    @property
+    def awaits_update(self) -> bool:
+        """Whether the latest passes are no more than one step, and no optimizer of the model has used them yet."""
+        return 0 < self.num_passes - self._passes_at_update <= self._per_step
 
     def _start_splitting(self, first_step: int, settings: dict[str, object]) -> WorkSplitter:
         """Create the splitter for a script that has started at `first_step`, with a trainer's further `settings`."""

@@ -20,6 +20,7 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
+from enum import Enum, auto
 from functools import partial
 from pathlib import Path
 from traceback import walk_stack
@@ -28,7 +29,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from loscar._attach.attach import AttachContext, RunFinishedExit, attached_blocks
+from loscar._attach.attach import AttachContext, Phase, RunFinishedExit, attached_blocks
 from loscar._attach.main_worker import is_main_worker, record_role
 from loscar._attach.process.final_model import FinalModelWriter
 from loscar._attach.script_report import (
@@ -65,6 +66,14 @@ MAX_UPDATE_WAIT_S = 5.0
 """A signal waits this long for the optimizers of a step. One of them may hang, or take no step this time."""
 
 
+class _Shutdown(Enum):
+    """The kind of signal on which the process has acted last."""
+
+    NONE = auto()
+    INTERRUPTED = auto()
+    TERMINATING = auto()
+
+
 class ScriptProcess:
     """Applies the supervisor's settings to this process, and reports to the supervisor through files.
 
@@ -79,8 +88,7 @@ class ScriptProcess:
         self._pid = os.getpid()  # Forked children inherit the handlers and must ignore them.
         self._stop_signal: int | None = None
         self._first_signal_s = math.inf
-        self._is_leaving = False
-        self._is_terminating = False
+        self._shutdown = _Shutdown.NONE
         self._metrics: WorkerMetrics | None = None
         self._script_owns_session = False  # Whether the script has called `loscar.join`.
         self._json_formatter = self._configure_log()
@@ -132,7 +140,7 @@ class ScriptProcess:
             )
         # An orphaned script would train on beside the one that the user starts next.
         terminate_when_unlocked(self._report_dir / PARENT_LOCK_FILE)
-        joining_block = next((block for block in attached_blocks if block.is_joining), None)
+        joining_block = next((block for block in attached_blocks if block.phase is Phase.JOINING), None)
         self._script_owns_session = joining_block is None
         self._block = joining_block or self._outer_block
         self._block.exit_on_finish |= self._settings["exit_on_finish"]
@@ -206,7 +214,8 @@ class ScriptProcess:
 
     def _on_uncaught(self, cls: type[BaseException], error: BaseException, traceback: TracebackType | None) -> None:
         if not isinstance(error, LoscarError):
-            self._block.explain(error)
+            if self._block.gate is not None:
+                self._block.gate.explain(error)
             self._previous_excepthook(cls, error, traceback)
             return
         FailureRecord(error.exit_code, str(error)).write(self._report_dir)
@@ -241,25 +250,26 @@ class ScriptProcess:
         session = self._block.session
         if session is None or os.getpid() != self._pid:
             return True
-        if self._is_terminating and number != signal.SIGINT:
+        if self._shutdown is _Shutdown.TERMINATING and number != signal.SIGINT:
             return False  # The supervisor forwards signals that the whole process group may have received.
         if number == signal.SIGINT and self._stop_signal is None:
             with suppress(OSError):
                 (self._report_dir / INTERRUPT_RECEIPT_FILE).touch()
         self._stop_signal = self._stop_signal or number
-        self._block.on_signal()
+        if (gate := self._block.gate) is not None:
+            gate.history.is_interrupted = True
         self._first_signal_s = min(self._first_signal_s, time.monotonic())
-        would_tear_model = self._block.is_updating and time.monotonic() < self._first_signal_s + MAX_UPDATE_WAIT_S
+        would_tear_model = gate and gate.is_updating and time.monotonic() < self._first_signal_s + MAX_UPDATE_WAIT_S
         if would_tear_model or is_in_critical_section(frame):
             threading.Timer(SIGNAL_RETRY_S, _thread.interrupt_main, [number]).start()
             return False
-        self._is_terminating = number != signal.SIGINT
-        # SIGINT raises an exception, after which an `attach` block sends the progress. A session's block only closes.
-        if number != signal.SIGINT or (self._script_owns_session and not self._is_leaving):
-            self._is_leaving = True  # A second Ctrl+C ends the wait.
+        previous = self._shutdown
+        self._shutdown = _Shutdown.INTERRUPTED if number == signal.SIGINT else _Shutdown.TERMINATING
+        if self._shutdown is _Shutdown.TERMINATING:
             self._block.send_remaining_progress()
-        if number != signal.SIGINT:
             session.close()  # Otherwise the run would wait for this worker to reconnect.
+        elif self._script_owns_session and previous is _Shutdown.NONE:  # A second Ctrl+C ends the wait.
+            self._block.send_remaining_progress()  # An `attach` block does that itself after the KeyboardInterrupt.
         return True
 
 

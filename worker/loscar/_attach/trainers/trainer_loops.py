@@ -21,6 +21,7 @@ from loscar._attach.deferred.deferred_batch import count_samples
 from loscar._attach.deferred.stand_in import has_stand_ins
 from loscar._attach.loops.loop import Loop, LoopPhase, ScriptHistory
 from loscar._attach.loops.side_effects import DataFlowTracker, ModuleState
+from loscar._attach.splitting.work_splitting import WorkSplitter
 from loscar._attach.trainers.transformers_logs import TransformersLogs
 from loscar._torch.patches import Patches
 from loscar.session import Session
@@ -127,11 +128,9 @@ class TransformersLoop(_TrainerLoop):
         names = "lr_scheduler_type", "warmup_steps", "max_grad_norm", "data_seed"
         settings: dict[str, object] = {f"the trainer's {name}": getattr(trainer.args, name, None) for name in names}
         self._start(int(trainer.state.max_steps), settings)
-        if (getattr(trainer.args, "steps_per_generation", None) or 1) * getattr(trainer.args, "num_iterations", 1) > 1:
-            self.refuse(
-                "its trainer generates the samples of several micro-batches at once",
-                "set steps_per_generation and num_iterations to 1",
-            )
+        self._has_buffer = hasattr(trainer, "_buffered_inputs")  # TRL generates several micro-batches at once.
+        if self._has_buffer and self.splitter is not None:
+            self._assign_whole_generations(self.splitter)
         self.logs = TransformersLogs(trainer)
         self._count_step_labels: Callable[[], Any] | None = None  # If counting has been postponed.
         if type(trainer.lr_scheduler).__name__ == "GreedyLR":
@@ -142,6 +141,18 @@ class TransformersLoop(_TrainerLoop):
         if counter := getattr(getattr(trainer.model, "num_parameters", None), "__self__", None):
             # For `total_flos`, the trainer would visit all modules after each micro-batch, even a skipped one.
             patches.replace(type(counter), "num_parameters", cache(lambda count, *args, **kw: count(*args, **kw)))
+
+    def _assign_whole_generations(self, splitter: WorkSplitter) -> None:
+        """Ask that the worker which generates samples gets all micro-batches that use them."""
+        args, per_step = self._trainer.args, self._per_step
+        num_passes = getattr(args, "steps_per_generation", per_step) * getattr(args, "num_iterations", 1)
+        if num_passes % per_step and per_step % num_passes:
+            self.refuse(
+                f"each generation serves {num_passes} micro-batches, which does not line up with steps of {per_step}",
+                f"set steps_per_generation to a multiple of {per_step}",
+            )
+        splitter.takes_whole_steps = num_passes > 1
+        splitter.steps_per_group = num_passes // per_step
 
     def _count_labels(self, count: Callable[..., Any], batches: list[Any], *args: Any, **kwargs: Any) -> Any:
         """Count the labels of a step, which loads its batches. Postpone that if the whole step may be skipped."""
@@ -163,6 +174,9 @@ class TransformersLoop(_TrainerLoop):
         self._begin_pass(inputs, self._trainer.args.train_batch_size)
         if not self._weight:
             self.is_skipping = True
+            if self._has_buffer:  # If this worker takes over within a generation, TRL repeats it, as after resuming.
+                self._trainer._buffered_inputs = None
+                self._trainer._step = getattr(self._trainer, "_step", 0) + 1
             self.logs.on_skipped_pass(is_earlier_training=self.skips_earlier_training)
             return torch.zeros((), device=self._trainer.args.device)
         if num_items_in_batch is None and self._count_step_labels is not None:

@@ -1,0 +1,162 @@
+"""Tests of scripts that unfreeze layers, generate their samples or use fastai, under `loscar launch` and `join`."""
+
+from __future__ import annotations
+
+import json
+import re
+import sys
+from collections import Counter
+from pathlib import Path
+from typing import Any
+
+import pytest
+import staged_script
+import torch
+from doc_pages import ROOT
+from processes import Process, Processes
+from safetensors.torch import load_file
+from staged_script import NUM_SAMPLES
+
+from loscar_core.errors import ConfigError
+
+WAIT_S = 150.0
+RUN_MODEL = "a/.loscar/run-1/model.safetensors"
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(2 * WAIT_S)]
+
+
+def command(loop: str, **arguments: object) -> list[str]:
+    return ["--", sys.executable, staged_script.__file__, loop, json.dumps(arguments)]
+
+
+def launch(processes: Processes, directory: Path, *arguments: str) -> Process:
+    (directory / "a").mkdir(exist_ok=True)
+    options = "--listen", "127.0.0.1:0", "--dashboard", "127.0.0.1:0", "--name", "a"
+    return processes.loscar("launch", *options, *arguments, cwd=directory / "a")
+
+
+def train_on_two_machines(processes: Processes, directory: Path, script: list[str]) -> tuple[Process, Process]:
+    main = launch(processes, directory, "--min-workers", "2", *script)
+    main.wait_for_output("Dashboard:")
+    (directory / "b").mkdir()
+    url = re.findall(r"loscar://[^\s']+", main.err)[0]
+    other = processes.loscar("join", url, "--name", "b", *script, cwd=directory / "b")
+    assert [main.wait(WAIT_S), other.wait(WAIT_S)] == [0, 0], main.err + other.err
+    assert "The model lacks" not in main.err
+    return main, other
+
+
+def assert_samples_are_shared(directory: Path, *, num_epochs: int, num_repeated: int = 0) -> None:
+    """Check the samples that the machines have computed. In a plain loop, each computes the batch before its join."""
+    main, other = (Counter(map(int, (directory / name / "samples.txt").read_text().split())) for name in "ab")
+    assert other.total() > num_repeated
+    assert main + other >= Counter(num_epochs * list(range(NUM_SAMPLES)))
+    assert (main + other).total() == num_epochs * NUM_SAMPLES + num_repeated
+
+
+def test_run_follows_layers_that_the_optimizer_has_from_the_start(processes: Processes, tmp_path: Path) -> None:
+    train_on_two_machines(processes, tmp_path, command("plain", how="from the start"))
+    assert_samples_are_shared(tmp_path, num_epochs=2, num_repeated=staged_script.BATCH_SIZE)
+    final = load_file(tmp_path / RUN_MODEL)
+    assert final["backbone.bias"].any()
+    for name in "ab":
+        torch.testing.assert_close(dict(torch.load(tmp_path / name / "model.pt")), final, rtol=0, atol=0)
+
+
+@pytest.mark.parametrize(
+    ("loop", "arguments"),
+    [
+        ("plain", {"how": "new group"}),
+        ("plain", {"how": "new group", "asks": True}),
+        ("plain", {"how": "new optimizer"}),
+        ("plain", {"how": "second optimizer"}),
+        ("trainer", {}),
+        ("lightning", {}),
+    ],
+    ids=str,
+)
+def test_main_worker_trains_alone_what_the_run_cannot_follow(
+    loop: str, arguments: dict[str, Any], processes: Processes, tmp_path: Path
+) -> None:
+    """Transformers 5.23.0 gives its optimizer only the trainable parameters (`Trainer.create_optimizer`).
+
+    Lightning 2.6.6 adds a parameter group at the start of an epoch (`BackboneFinetuning` in callbacks/finetuning.py).
+    """
+    pytest.importorskip({"plain": "torch", "trainer": "transformers"}.get(loop, loop))
+    for machine in train_on_two_machines(processes, tmp_path, command(loop, **arguments)):
+        assert machine.err.count("the script now trains parameters") == 1
+        assert "trains again" not in machine.err
+        assert "The run's model lacks the later steps" in machine.err
+    assert_samples_are_shared(tmp_path, num_epochs=2, num_repeated=staged_script.BATCH_SIZE * (loop == "plain"))
+    saved = torch.load(tmp_path / "a/model.pt")
+    assert saved["backbone.bias"].any()
+    assert not torch.equal(saved["head.weight"], load_file(tmp_path / RUN_MODEL)["head.weight"])
+    assert not (tmp_path / "b/model.pt").exists()
+
+
+def test_only_the_main_worker_runs_a_second_training_with_unfrozen_layers(processes: Processes, tmp_path: Path) -> None:
+    pytest.importorskip("transformers")
+    main, _ = train_on_two_machines(processes, tmp_path, command("trainer", trains_twice=True))
+    assert main.err.count("the main worker does that alone") == 1
+    assert torch.load(tmp_path / "a/model.pt")["backbone.bias"].any()
+    assert not (tmp_path / "b/model.pt").exists()
+
+
+@pytest.mark.parametrize("asks", [False, True])
+def test_restarted_main_worker_repeats_its_lone_stage(asks: bool, processes: Processes, tmp_path: Path) -> None:
+    script = command("plain", how="new group", asks=asks)
+    (tmp_path / "a").mkdir()
+    (tmp_path / "a/crash").touch()
+    assert launch(processes, tmp_path, *script).wait(WAIT_S) == 1
+    (tmp_path / "a/crash").unlink()
+    main = launch(processes, tmp_path, *script)
+    assert main.wait(WAIT_S) == 0, main.err
+    assert "Resuming run-1" in main.err
+    assert torch.load(tmp_path / "a/model.pt")["backbone.bias"].any()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"algorithm": "GRPO", "gradient_accumulation_steps": 2},
+        {"algorithm": "GRPO", "gradient_accumulation_steps": 6, "steps_per_generation": 2},
+        {"algorithm": "GRPO", "gradient_accumulation_steps": 2, "num_iterations": 2},
+        {"algorithm": "RLOO", "steps_per_generation": 4},
+    ],
+    ids=str,
+)
+def test_each_prompt_is_generated_on_one_machine(
+    settings: dict[str, Any], processes: Processes, tmp_path: Path
+) -> None:
+    """TRL 1.20.0 generates for `steps_per_generation` micro-batches at once, which defaults to the accumulation.
+
+    It buffers the result for `num_iterations` passes, and selects from it by counting its calls of `training_step`
+    (`_prepare_inputs` in trl/trainer/grpo_trainer.py and rloo_trainer.py).
+    """
+    pytest.importorskip("trl")
+    train_on_two_machines(processes, tmp_path, command("trl", **settings))
+    assert_samples_are_shared(tmp_path, num_epochs=1)
+    torch.testing.assert_close(*(torch.load(tmp_path / name / "model.pt") for name in "ab"), rtol=0, atol=0)
+
+
+@pytest.mark.long
+def test_generation_that_does_not_line_up_with_steps_is_refused(processes: Processes, tmp_path: Path) -> None:
+    pytest.importorskip("trl")
+    script = command("trl", algorithm="GRPO", gradient_accumulation_steps=2, steps_per_generation=3)
+    main = launch(processes, tmp_path, *script)
+    assert main.wait(WAIT_S) == ConfigError.exit_code
+    assert "set steps_per_generation to a multiple of 2" in main.err
+
+
+@pytest.mark.long
+def test_fastai_shares_both_stages_of_fine_tune(processes: Processes, tmp_path: Path) -> None:
+    """fastai 2.8.12 has optimizers of its own, and `fine_tune` unfreezes between two fits (callback/schedule.py)."""
+    pytest.importorskip("fastai")
+    script = ["--", sys.executable, str(ROOT / "examples/libraries/fastai_learner.py"), "."]
+    machines = train_on_two_machines(processes, tmp_path, script)
+    for name, machine in zip("ab", machines, strict=True):
+        [(computed, total)] = re.findall(r"computed (\d+) of the script's (\d+)", machine.err)
+        assert 0 < int(computed) < int(total) == 21 * 16
+        saved = torch.load(tmp_path / name / "models/model.pth", weights_only=False)["model"]
+        torch.testing.assert_close(dict(saved), load_file(tmp_path / RUN_MODEL), rtol=0, atol=0)
