@@ -66,7 +66,7 @@ learner = Learner(
     path=Path(sys.argv[1]),
     cbs=[Loscar()],
 )
-learner.fine_tune(20)
+learner.to_bf16().fine_tune(20)
 
 learner.save("model")
 learner.load("model")

@@ -107,7 +107,10 @@ def test_restarted_main_worker_repeats_its_lone_stage(asks: bool, processes: Pro
     script = command("plain", how="new group", asks=asks)
     (tmp_path / "a").mkdir()
     (tmp_path / "a/crash").touch()
-    assert launch(processes, tmp_path, *script).wait(WAIT_S) == 1
+    crashed = launch(processes, tmp_path, *script)
+    assert crashed.wait(WAIT_S) == 1
+    assert "To continue after the shared steps" in crashed.err
+    assert "final model is" not in crashed.err
     (tmp_path / "a/crash").unlink()
     main = launch(processes, tmp_path, *script)
     assert main.wait(WAIT_S) == 0, main.err
@@ -151,7 +154,10 @@ def test_generation_that_does_not_line_up_with_steps_is_refused(processes: Proce
 
 @pytest.mark.long
 def test_fastai_shares_both_stages_of_fine_tune(processes: Processes, tmp_path: Path) -> None:
-    """fastai 2.8.12 has optimizers of its own, and `fine_tune` unfreezes between two fits (callback/schedule.py)."""
+    """fastai 2.8.12 has optimizers of its own, and `fine_tune` unfreezes between two fits (callback/schedule.py).
+
+    With mixed precision, it passes a callback to `GradScaler.step` in place of an optimizer (callback/fp16.py).
+    """
     pytest.importorskip("fastai")
     script = ["--", sys.executable, str(ROOT / "examples/libraries/fastai_learner.py"), "."]
     machines = train_on_two_machines(processes, tmp_path, script)

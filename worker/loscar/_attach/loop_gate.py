@@ -276,6 +276,9 @@ class LoopGate:
         inner = unwrap_optimizer(optimizer)
         if num_step_calls != self._num_step_calls or self._patches.is_closed:
             return result
+        # fastai passes a callback that only records an overflow, and takes the optimizer's step afterward.
+        if not isinstance(inner, Optimizer) and (self.loop is not None or not getattr(inner, "skipped", True)):
+            return result
         if self.loop is None:
             self.history.num_omitted_steps += bool(self.history.backward_sites)
             self.history.backward_sites.clear()
