@@ -35,7 +35,12 @@ import loscar
 INTERNAL_MODULES = re.compile(r".*\._.*|loscar\.optim\..*|loscar\.tasks\.(?!models$).*")
 """Modules that users do not import. Their public names are exported by a parent package."""
 
-INTEGRATIONS = {"huggingface": ("transformers", "accelerate"), "lightning": ("lightning",), "peft": ("peft",)}
+INTEGRATIONS = {
+    "fastai": ("fastai",),
+    "huggingface": ("transformers", "accelerate"),
+    "lightning": ("lightning",),
+    "peft": ("peft",),
+}
 """The libraries that each module of `loscar.integrations` needs. Slow tests run their examples."""
 
 MIXVR_SERVER_FLAGS = ("--min-workers", "1", "--rounds", "1000000", "--method", "mixvr")
