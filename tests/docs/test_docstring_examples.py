@@ -147,6 +147,7 @@ def test_every_public_name_has_an_example_that_runs(
 @pytest.mark.slow
 @pytest.mark.timeout(200)
 @pytest.mark.filterwarnings("ignore:.*does not have many workers", "ignore:.*LeafSpec:FutureWarning")
+@pytest.mark.filterwarnings("ignore:`torch.jit.script` is deprecated", "ignore:.*chained_assignment")  # In fastai.
 @pytest.mark.parametrize("integration", INTEGRATIONS)
 def test_integration_example_runs(
     integration: str, processes: Processes, tmp_path: Any, monkeypatch: pytest.MonkeyPatch

@@ -42,7 +42,7 @@ class LoscarCallback(Callback):
         >>> from fastai.basics import DataLoaders, Learner
         >>> from loscar.integrations.fastai import LoscarCallback
         >>> learner = Learner(DataLoaders(loader, loader), model, loss_fn, cbs=[LoscarCallback()])
-        >>> with loscar.attach(address) as run, learner.no_logging():
+        >>> with loscar.attach(address) as run, learner.no_bar(), learner.no_logging():
         ...     learner.fit(1)
         >>> run.finished
         True
