@@ -9,7 +9,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import IO, NamedTuple
@@ -21,6 +21,12 @@ ORPHAN_EXIT_TIMEOUT_S = 10.0
 
 WINDOWS_CONTROL_C_EXIT = 0xC000013A
 """The exit code of a Windows process that Ctrl+C or Ctrl+Break has ended."""
+
+
+def call_in_forked_children(action: Callable[[], None]) -> None:
+    """Call `action` at the start of each process that this one forks. Windows has no such processes."""
+    if hasattr(os, "register_at_fork"):
+        os.register_at_fork(after_in_child=action)
 
 
 def start_command(

@@ -115,7 +115,6 @@ class AttachContext:
         self.exit_on_finish = exit_on_finish
         self.is_superfluous: Callable[[], bool] = lambda: False  # If true, it acts like `exit_on_finish`.
         self._spans_process = spans_process
-        self._batches = BatchFingerprinter()
         self._last_step_of: WeakKeyDictionary[Optimizer, int] = WeakKeyDictionary()  # Values of `session.steps`.
         self._unrelated: WeakSet[Optimizer] = WeakSet()  # Optimizers that train no averaged parameter.
         self._frozen: WeakValueDictionary[int, torch.Tensor] = WeakValueDictionary()  # At the join, by ID.
@@ -152,8 +151,6 @@ class AttachContext:
         self._patches = Patches()
         self._patches.before_step(self._before_step)
         record_optimizer_order(self._patches)
-        self._batches.observe(observing=True)
-        self._patches.callback(self._batches.observe, observing=False)
         self.gate = LoopGate()
         attached_blocks.append(self)
         self._patches.callback(attached_blocks.remove, self)
@@ -307,7 +304,6 @@ class AttachContext:
                 self._continue_alone(session)  # A lagging trainer would stop before it reaches the new parameters.
 
     def _before_step(self, optimizer: Optimizer) -> None:
-        self._batches.before_step(optimizer)
         optimizer = unwrap_optimizer(optimizer)
         if self.session is None:
             if is_tuning():
@@ -432,7 +428,7 @@ class AttachContext:
         servers = session.internals.servers
         # In a run that splits the work, the batches must be equal, and a worker may finish before the last step.
         if servers is not None and not servers.status.splits_work:
-            self._batches.on_join(servers)
+            BatchFingerprinter(servers, self._patches)
         self._start_gate_if_needed(session, optimizer, make_loop)
         self._patches.after_step(lambda _: self._after_step(session))  # The session and the gate see each step first.
         splitter = self.loop.splitter if self.loop else None

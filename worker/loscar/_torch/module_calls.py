@@ -3,6 +3,7 @@
 Calls are intercepted through `Module._compiled_call_impl`. A global forward hook would miss keyword arguments, and
 `torch.compile` would trace it. The attribute is reset for the duration of each call, so the compiler does not see it.
 Calls from compiled code are not observed. Setting the attribute is slow, so observers should watch only a few steps.
+Only a worker that has joined a run without split work has observers.
 """
 
 from __future__ import annotations
@@ -14,6 +15,8 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
+
+from loscar_proto.system.processes import call_in_forked_children
 
 MAX_INPUT_DEPTH = 4
 """Number of nested containers in which tensors are looked for."""
@@ -37,10 +40,18 @@ def _update_interception() -> None:
     nn.Module._compiled_call_impl = _observe_call if _thread_ids else None
 
 
+def _forget_observers() -> None:
+    _thread_ids.clear()
+    _update_interception()
+
+
+call_in_forked_children(_forget_observers)  # A loader's process takes no steps, so nothing else would end them there.
+
+
 def _observe_call(module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
     """Call `module`, and report its inputs unless it is being evaluated. The calls inside it are not intercepted."""
     call: Callable[..., Any] = module._call_impl
-    if torch.compiler.is_compiling():
+    if torch.compiler.is_compiling() or not (module._parameters or module._modules):  # A transform has neither.
         return call(*args, **kwargs)
     if torch.is_grad_enabled() and not torch._C._is_tracing():
         for observer, thread_id in _thread_ids.copy().items():

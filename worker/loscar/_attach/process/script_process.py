@@ -193,6 +193,8 @@ class ScriptProcess:
             session.internals.on_final_model = writer.write  # It is saved on arrival, before a crash can lose it.
         FailureRecord.file_in(self._report_dir).unlink(missing_ok=True)  # The command may have made an earlier attempt.
         (self._report_dir / JOINED_FILE).touch()
+        self._settings["startup"]["is_parent_main"] = is_main_worker()  # Later loader processes need not attach.
+        os.environ[ATTACH_ENV_VAR] = json.dumps(self._settings)
 
     def _serve_metrics(self, session: Session, host: str, port: int) -> None:
         from loscar.metrics import WorkerMetrics

@@ -1,16 +1,12 @@
-"""Summarizes a script's first batches in one number, by which the server finds workers that train on the same data.
+"""Summarizes a script's batches in numbers that the server compares between workers.
 
-The fingerprint is taken where every data pipeline ends: at the inputs of the outermost modules. Those inputs can also
-be constants, such as masks, so they count only if the second step has inputs that the first step did not have.
-Otherwise, and if the modules are called from compiled code, the first gradient serves as the fingerprint. It is equal
-only on workers that have the same initial weights too, which a fixed seed usually gives them.
-
-In a run that splits the script's work, the batches must be equal instead. `BatchHasher` summarizes one of every step.
+If a run splits the script's work, all workers must read the same batches (`DataComparison`). In any other run, they
+should read different ones (`BatchFingerprinter`).
 """
 
 from __future__ import annotations
 
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from copy import copy
@@ -28,6 +24,7 @@ from torch.optim import Optimizer
 from loscar._sync.server_group import ServerGroup
 from loscar._torch.module_calls import iter_tensors, set_observing
 from loscar._torch.optimizer_hooks import parameters_of
+from loscar._torch.patches import Patches
 from loscar._torch.private_api import disable_dynamo
 from loscar_core.data.micro_batches import MAX_REPORTED_STEPS, StepFingerprint
 
@@ -40,54 +37,36 @@ NUM_FIRST_COMPARED_STEPS, COMPARISON_INTERVAL_STEPS = 6, 48
 MAX_SAMPLED_VALUES = 1024
 """Number of evenly spaced values by which a tensor is represented."""
 
-MAX_GRADIENT_TENSORS = 16
 MAX_HASHED_TENSORS = 8
 MAX_HASHED_INTEGERS = 128
 
 MAX_HASHED_FLOATS = 16
 """Few values are unlikely to include one that two machines round differently."""
 
-MIN_DISTINCT_GRADIENT_VALUES = 8
-"""A gradient with fewer distinct values, such as that of a few scalars under an L1 loss, can be equal by chance."""
-
 
 class BatchFingerprinter:
-    """Observes the first two steps of the calling thread, and reports their fingerprint to the server."""
+    """Reports a hash of the modules' inputs in the calling thread's steps 1 and 2, unless compiled code calls them."""
 
-    def __init__(self) -> None:
-        self._servers: ServerGroup | None = None
-        self._inputs: list[bytes] = []  # A digest of each observed call.
-        self._num_first_step_inputs: int | None = None  # Set by the first optimizer step.
-        self._gradient: bytes | None = None
-
-    def observe(self, *, observing: bool) -> None:
-        set_observing(self.record_call, observing=observing)
-
-    def on_join(self, servers: ServerGroup) -> None:
-        """Continue with the second step."""
+    def __init__(self, servers: ServerGroup, patches: Patches) -> None:
         self._servers = servers
-        self.observe(observing=True)
+        self._inputs: dict[int, list[bytes]] = defaultdict(list)  # A digest of each observed call, by its step.
+        self._observation = patches.enter_context(Patches())
+        self._observation.before_step(self._before_step)
+        self._observation.callback(set_observing, self._record_call, observing=False)
+        set_observing(self._record_call, observing=True)
 
-    def before_step(self, optimizer: Optimizer) -> None:
-        servers = self._servers
-        if self._num_first_step_inputs is None:
-            self._num_first_step_inputs = len(self._inputs)
-            self._gradient = _digest_gradient(optimizer)
-            self.observe(observing=servers is not None)  # A trainer joins before its first step.
-        elif servers is not None and servers.stats.steps > 0:
-            first = self._inputs[: self._num_first_step_inputs]
-            second = self._inputs[self._num_first_step_inputs :]
-            if first and not second and servers.stats.steps == 1:
-                return  # This is another optimizer of the first step.
-            inputs_vary = first and not set(second) <= set(first)
-            self._servers = None
-            self.observe(observing=False)
-            if summary := b"".join(self._inputs) if inputs_vary else self._gradient:
-                servers.stats.batch_fingerprint = int.from_bytes(blake2b(summary, digest_size=8).digest(), "little")
-                servers.primary_connection.request_heartbeat()
+    def _before_step(self, _: Optimizer) -> None:
+        if self._servers.stats.steps < 2:  # A plain loop has computed its step 0 before joining.
+            return
+        self._observation.close()
+        first, second = self._inputs[1], self._inputs[2]
+        if first and set(second) - set(first):  # Otherwise the inputs are constants, such as masks.
+            summary = blake2b(b"".join(first + second), digest_size=8).digest()
+            self._servers.stats.batch_fingerprint = int.from_bytes(summary, "little")
+            self._servers.primary_connection.request_heartbeat()
 
     @disable_dynamo
-    def record_call(self, _: nn.Module, inputs: object) -> None:
+    def _record_call(self, _: nn.Module, inputs: object) -> None:
         """Record the data among a module's inputs. Activations are left out, because they depend on the weights."""
         with suppress(Exception):  # Tensors under `vmap` or on the meta device, for example, have no readable values.
             tensors = [tensor for tensor in iter_tensors(inputs) if tensor.grad_fn is None]
@@ -97,8 +76,8 @@ class BatchFingerprinter:
                 return
             # Rounding hides most differences between the arithmetic of two machines.
             samples = [_sample(tensor) for tensor in tensors if not isinstance(tensor, nn.Parameter)]
-            if samples:
-                self._inputs.append(_digest(s.bfloat16() if s.is_floating_point() else s for s in samples))
+            rounded = (s.bfloat16() if s.is_floating_point() else s for s in samples)
+            self._inputs[self._servers.stats.steps].append(_digest(rounded))
 
 
 class BatchHasher:
@@ -226,14 +205,3 @@ def _sample(tensor: Tensor, count: int = MAX_SAMPLED_VALUES) -> Tensor:
 
 def _digest(samples: Iterable[Tensor]) -> bytes:
     return blake2b(repr([sample.tolist() for sample in samples]).encode(), digest_size=8).digest()
-
-
-def _digest_gradient(optimizer: Optimizer) -> bytes | None:
-    """Return a digest of the optimizer's gradients, or None if they say too little about the batch."""
-    gradients = [p.grad for p in parameters_of(optimizer)]
-    with suppress(Exception):  # A tensor subclass may not support these operations.
-        samples = [_sample(gradient).float() for gradient in list(iter_tensors(gradients))[-MAX_GRADIENT_TENSORS:]]
-        values = torch.cat(samples)
-        if values.isfinite().all() and len(set(values.tolist())) >= MIN_DISTINCT_GRADIENT_VALUES:
-            return _digest(samples)
-    return None
