@@ -13,6 +13,7 @@ import multiprocessing
 import pickle
 import random
 from collections.abc import Callable, Iterable
+from contextlib import nullcontext
 from typing import Any
 
 import numpy as np
@@ -21,7 +22,7 @@ import torch
 from processes import Processes
 from torch import Tensor, nn
 from torch.nn import functional
-from torch.utils.data import DataLoader, Dataset
+from torch.utils.data import DataLoader, Dataset, RandomSampler
 
 import loscar
 from loscar._attach.deferred.deferred_batch import DeferredBatch, KnownSizes
@@ -117,6 +118,43 @@ def test_evaluation_of_a_skipped_batch_gets_its_values(
     assert_own_batches(train(run, epochs(loader), lambda _, inputs, __: seen.extend(inputs[:, 0].tolist())))
     assert seen == 3 * list(range(NUM_BATCHES * BATCH_SIZE))
     assert "loads all batches, because their values or sizes are read" in caplog.text
+
+
+class Simultaneous(Numbers):
+    """A dataset that returns three of the worker's own batches only while all of them are being loaded."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.barrier = multiprocessing.Barrier(3, timeout=30)
+
+    def __getitem__(self, index: int) -> Any:
+        if index / BATCH_SIZE in (18, 21, 24):
+            self.barrier.wait()
+        return super().__getitem__(index)
+
+
+@pytest.mark.filterwarnings("ignore:This DataLoader will create")
+def test_batches_of_other_machines_leave_no_loader_process_idle(run: Any) -> None:
+    assert_own_batches(train(run, epochs(DataLoader(Simultaneous(), BATCH_SIZE, num_workers=3))))
+
+
+@pytest.mark.parametrize("kind", ["shuffle", "replacement", "own sampler"])
+def test_sampler_uses_its_generator_in_the_same_steps_as_alone(kind: str, run: Any) -> None:
+    generator, dataset = torch.Generator(), Numbers()
+
+    class OwnSampler(RandomSampler):
+        def __iter__(self) -> Any:
+            return (int(torch.randint(len(self), (), generator=generator)) for _ in range(len(self)))
+
+    def draw_after_each_step(context: Any) -> list[float]:
+        cls = OwnSampler if kind == "own sampler" else RandomSampler
+        sampler = cls(dataset, replacement=kind == "replacement", generator=generator.manual_seed(0))
+        draws: list[float] = []
+        loader = DataLoader(dataset, sampler=sampler, num_workers=2)
+        train(context, loader, lambda *_: draws.append(torch.rand((), generator=generator).item()))
+        return draws
+
+    assert draw_after_each_step(run) == draw_after_each_step(nullcontext())
 
 
 class OpenedInProcess(Numbers):

@@ -1,6 +1,6 @@
 """Lets a map-style `DataLoader` load only the batches that this worker computes, and yield stand-ins for the others.
 
-The sampler draws all indices at its usual pace. The n-th batch of an epoch is expected in the n-th pass of that epoch.
+The sampler still draws all indices. The n-th batch of an epoch is expected in the n-th pass of that epoch.
 Each training batch is loaded with a seed of its own, so that loading leaves the script's generators equal on all
 machines, and no two machines repeat each other's random augmentation.
 
@@ -24,10 +24,7 @@ from weakref import WeakKeyDictionary, WeakValueDictionary
 
 import numpy as np
 import torch
-from torch.utils.data import (
-    DataLoader,
-    IterableDataset,
-)
+from torch.utils.data import BatchSampler, DataLoader, IterableDataset, RandomSampler
 
 from loscar._attach.deferred.deferred_batch import DeferredBatch, KnownSizes, count_samples
 from loscar._attach.deferred.safe_types import describe_layout, describe_type, flatten, is_dense_tensor, unflatten
@@ -45,6 +42,9 @@ LATE_LOADS_PER_STAND_IN = 0.1
 """A loader loads everything once its stand-ins have needed their values too often: in a burst, or at this rate."""
 
 TENSORS_REMEDY = "yield only tensors, in tuples, lists or dictionaries"
+
+MAX_PREFETCH_WINDOWS = 8
+"""To keep its processes busy with this worker's batches, a loader draws up to this multiple of its usual prefetch."""
 
 
 def _seed_generators(seed: int, result: object = None) -> object:
@@ -158,6 +158,7 @@ class _Epoch:
     sampler: object
     source: _Source
     first_pass: int
+    first_step: int
     requests: deque[_Request]
     length: int | None = None
 
@@ -168,6 +169,37 @@ class _Epoch:
             with suppress(TypeError, NotImplementedError):
                 self.length = len(iterator)
         return self.length
+
+    def count_free_slots(self, iterator: Any) -> int:
+        """Return how many more batches the iterator's processes may prefetch."""
+        return _prefetch_window(iterator) - sum(not request.is_deferred for request in self.requests)
+
+    def may_draw(self, iterator: Any, loop: Loop | None) -> bool:
+        """Return whether the next indices are due, or can be drawn early without an effect on the script."""
+        window, number = _prefetch_window(iterator), iterator._num_yielded + len(self.requests)
+        if not window or len(self.requests) < window:
+            return True
+        if loop is None or not self.count_free_slots(iterator) or len(self.requests) >= MAX_PREFETCH_WINDOWS * window:
+            return False
+        # A sampler runs further code at its end, which it may reach with the last batch.
+        if not _has_fixed_order(iterator._index_sampler) or number + 1 >= self.count_batches(iterator):
+            return False
+        # A batch whose owner is still unknown would be loaded. A later skip shows that the server has decided.
+        distance = self.first_pass + number - loop.total_passes
+        return any(map(loop.will_skip, range(distance, distance + window)))
+
+
+def _prefetch_window(iterator: Any) -> int:
+    """Return how many batches a standard iterator's processes load in advance, or 0 for any other iterator."""
+    return int(_is_standard(iterator) and iterator._num_workers and iterator._num_workers * iterator._prefetch_factor)
+
+
+def _has_fixed_order(batch_sampler: Any) -> bool:
+    """Return whether a sampler is known to use no generator of the script between its first and its last batch."""
+    sampler: Any = batch_sampler.sampler if type(batch_sampler) is BatchSampler else None
+    if isinstance(sampler, RandomSampler) and (sampler.replacement or len(sampler) > len(sampler.data_source)):
+        return False
+    return type(sampler).__module__.partition(".")[0] in ("torch", "accelerate", "transformers")
 
 
 def _is_standard(iterator: object) -> bool:
@@ -233,7 +265,8 @@ class BatchLoading:
             # The epoch may be older than the patch.
             first_pass = self._count_passes() - iterator._num_yielded
             requests = deque([_Request()] * (getattr(iterator, "_send_idx", 0) - iterator._num_yielded))
-            epoch = _Epoch(iterator._sampler_iter, source, first_pass, requests)
+            loop = self._get_loop()
+            epoch = _Epoch(iterator._sampler_iter, source, first_pass, loop.steps_taken if loop else 0, requests)
             self._epochs[iterator] = epoch
         return epoch
 
@@ -242,20 +275,22 @@ class BatchLoading:
         if epoch is None:
             return draw(iterator)
         loop = self._get_loop()
+        if not epoch.may_draw(iterator, loop):
+            raise StopIteration  # The iterator then loads nothing, and `_load_unless_deferred` asks again.
         indices = draw(iterator)
         number, source = iterator._num_yielded + len(epoch.requests), epoch.source
         is_standard = _is_standard(iterator) and iterator._auto_collation
         if not (source.is_training and is_standard and isinstance(indices, Sized)):
             epoch.requests.append(_Request(indices))
             return indices
-        batch_key = torch.initial_seed(), loop.steps_taken if loop else 0, number, digest_indices(indices)
+        batch_key = torch.initial_seed(), epoch.first_step, number, digest_indices(indices)
         seed = 1 + hash(batch_key) % (2**32 - 1)  # NumPy takes 32 bits, and 0 stands for no seed.
         # The first batch shows whether the epoch has other shapes, and Lightning's loop may have to compute it.
         can_defer = number > 0 and source.is_checked and not source.obstacle and len(indices) == source.size
         is_deferred = can_defer and loop is not None and loop.will_skip(epoch.first_pass + number - loop.total_passes)
         epoch.requests.append(_Request(indices, seed, is_deferred))
         if is_deferred:
-            raise StopIteration  # The iterator then loads nothing, and asks again later.
+            raise StopIteration
         if iterator._num_workers:
             return epoch.requests[-1]
         self._seeding.enter_context(_seeded(seed))
@@ -297,9 +332,7 @@ class BatchLoading:
     def _load_unless_deferred(self, load: Callable[[Any], Any], iterator: Any, epoch: _Epoch) -> tuple[_Request, Any]:
         requests, batch = epoch.requests, None
         try:
-            if requests and requests[0].is_deferred:
-                iterator._try_put_index()
-            else:
+            if not (requests and requests[0].is_deferred):
                 batch = load(iterator)
         except StopIteration:
             if not (requests and requests[0].is_deferred):
@@ -308,7 +341,11 @@ class BatchLoading:
             request = requests.popleft() if requests else _Request()
             if request.seed:
                 self._seeding.close()
-        iterator._num_yielded += request.is_deferred
+            iterator._num_yielded += request.is_deferred
+            num_drawn = -1
+            while len(requests) > num_drawn and epoch.count_free_slots(iterator) > 0 and not iterator._shutdown:
+                num_drawn = len(requests)
+                iterator._try_put_index()
         return request, batch
 
     def _request_deferred(self) -> None:
@@ -317,6 +354,6 @@ class BatchLoading:
             deferred = [request.indices for request in epoch.requests if request.is_deferred]
             if deferred and not iterator._shutdown:
                 iterator._sampler_iter = chain(deferred, iterator._sampler_iter)
-                for _ in deferred:
+                for _ in range(epoch.count_free_slots(iterator)):
                     iterator._try_put_index()
         self._sources.clear()
