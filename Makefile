@@ -100,7 +100,8 @@ endef
 TORCH_VERSIONS ?= 2.4.0 2.14.1
 needs.torch := $(TORCH_VERSIONS:%=.venv-torch-%/stamp)
 suite.torch = for version in $(TORCH_VERSIONS); do .venv-torch-$$version/bin/python -m pytest --numprocesses $(JOBS) \
-	tests/unit/worker/test_private_api.py $(addprefix tests/integration/test_,attach.py skipped_passes.py split_work.py) \
+	tests/unit/worker/test_private_api.py \
+	$(addprefix tests/integration/test_,attach.py partial_loading.py skipped_passes.py split_work.py) \
 	-W ignore::FutureWarning -W ignore::UserWarning $(ARGS) || exit; done
 
 needs.wine := $(VENV)/test.stamp $(WINE_VENV)/stamp

@@ -45,3 +45,18 @@ def test_worker_uses_no_private_name_of_pytorch_that_is_not_listed() -> None:
             source = path.read_text(encoding="utf-8")
             assert not re.search(r"^\s*from torch\S*(\._| import _)", source, re.MULTILINE), path
             assert set(re.findall(r"\btorch\._[A-Za-z][\w.]*", source)) <= listed, path
+
+
+def test_loading_uses_no_attribute_of_an_iterator_that_is_not_listed() -> None:
+    listed = {name.rpartition(".")[2] for name in private_api.PRIVATE_NAMES}
+    listed.update(private_api.LOADER_ITERATOR_ATTRIBUTES, private_api.PROCESS_ITERATOR_ATTRIBUTES)
+    source = (ROOT / "worker/loscar/_attach/loading/batch_loading.py").read_text(encoding="utf-8")
+    assert set(re.findall(r'[iI]terator(?:\.|, ")(_\w+)', source)) <= listed
+
+
+@pytest.mark.usefixtures("unchecked")
+def test_pytorch_with_other_loader_processes_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    loaders = torch.utils.data.dataloader
+    monkeypatch.setattr(loaders, "_MultiProcessingDataLoaderIter", loaders._SingleProcessDataLoaderIter)
+    with pytest.raises(loscar.ConfigError, match=r"a loader's iterator\._task_info"):
+        private_api.check_private_api()

@@ -49,12 +49,32 @@ PRIVATE_NAMES = {
     "torch.utils.data.dataloader:_MultiProcessingDataLoaderIter._get_data": "batches that are loaded late",
     "torch.utils.data._utils.fetch:_MapDatasetFetcher": "batches that are loaded late",
     "torch.nn:Module._apply": "casts of the model after its training (patched)",
+    "torch:Tensor._make_subclass": "stand-ins",
     "torch:Tensor._version": "changes of tensors",
 }
 """What each name is needed for. `_find_missing` also checks the attributes of instances, and `find_update_rule`."""
 
 MODULE_ATTRIBUTES = ("_buffers", "_forward_hooks", "_modules", "_non_persistent_buffers_set", "_parameters")
-LOADER_ITERATOR_ATTRIBUTES = ("_auto_collation", "_collate_fn", "_dataset", "_index_sampler", "_num_yielded")
+LOADER_ITERATOR_ATTRIBUTES = (
+    "_auto_collation",
+    "_collate_fn",
+    "_dataset",
+    "_index_sampler",
+    "_num_workers",
+    "_num_yielded",
+    "_persistent_workers",
+    "_sampler_iter",
+)
+PROCESS_ITERATOR_ATTRIBUTES = (
+    "_in_order",
+    "_index_queues",
+    "_prefetch_factor",
+    "_send_idx",
+    "_shutdown",
+    "_task_info",
+    "_tasks_outstanding",
+)
+"""The further attributes of an iterator with processes."""
 
 
 def find_update_rule(step: Callable[..., Any]) -> CellType | None:
@@ -66,6 +86,16 @@ def find_update_rule(step: Callable[..., Any]) -> CellType | None:
     hook_runner = inspect.unwrap(step, stop=lambda function: "func" in function.__code__.co_freevars)
     cells = dict(zip(hook_runner.__code__.co_freevars, hook_runner.__closure__ or (), strict=True))
     return cells.get("func")
+
+
+def _find_missing_process_attributes() -> list[str]:
+    """Search the code of an iterator with processes for its attributes, because an instance would start a process."""
+    cls = getattr(torch.utils.data.dataloader, "_MultiProcessingDataLoaderIter", object)
+    methods = (inspect.unwrap(method) for _, method in inspect.getmembers(cls, inspect.isfunction))
+    names = {name for method in methods for name in method.__code__.co_names}
+    if "in_order" not in inspect.signature(torch.utils.data.DataLoader.__init__).parameters:
+        names.add("_in_order")  # Before PyTorch 2.6, all loaders keep the order.
+    return [name for name in PROCESS_ITERATOR_ATTRIBUTES if name not in names]
 
 
 def _find_missing() -> Iterator[str]:
@@ -80,6 +110,7 @@ def _find_missing() -> Iterator[str]:
         torch.utils.data.DataLoader(torch.utils.data.TensorDataset(torch.ones(1)), generator=torch.Generator())
     )
     yield from (f"a loader's iterator.{name}" for name in LOADER_ITERATOR_ATTRIBUTES if not hasattr(iterator, name))
+    yield from (f"a loader's iterator.{name}" for name in _find_missing_process_attributes())
     add_hooks = getattr(torch.optim.Optimizer, "profile_hook_step", None)
     if add_hooks is None or find_update_rule(add_hooks(lambda: None)) is None:
         yield "the variable `func` in torch.optim.Optimizer.profile_hook_step"
