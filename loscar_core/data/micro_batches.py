@@ -117,6 +117,8 @@ class StepFingerprint:
         order: A 32-bit hash of the indices of the first batch's samples, or 0 if they are unknown.
         dataset_size: Number of samples in the dataset of those indices, or 0.
         learning_rate: The script's highest learning rate, or 0 if it is unknown.
+        first_sample: A 32-bit hash of the index of the step's first sample, or 0 if it is unknown. Unlike `order`, it
+            does not depend on the size of the micro-batches.
     """
 
     step: int
@@ -126,6 +128,7 @@ class StepFingerprint:
     order: int = 0
     dataset_size: int = 0
     learning_rate: float = 0.0
+    first_sample: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,3 +1,3 @@
 """Generated from proto/loscar/v1/parameter_server.proto: `make proto`."""
 
-SHA256 = "962af9e6145868aec9b0c402b726e8ea24fb4e0e7c5877b7104d6150b39f2aab"
+SHA256 = "8ba0593d4c39fd1779a01657d7f3a1b2eb932fb3dded71d212d2ddf91d0b349a"

@@ -454,7 +454,7 @@ class MicroBatchLedger(_message.Message):
     def __init__(self, done: _Optional[_Iterable[int]] = ..., position: _Optional[int] = ..., num_trained: _Optional[int] = ..., num_repeated: _Optional[int] = ..., lost_ticks: _Optional[int] = ..., num_dropped: _Optional[int] = ..., uncertainty: _Optional[int] = ...) -> None: ...
 
 class StepFingerprint(_message.Message):
-    __slots__ = ("step", "digest", "num_micro_batches", "num_samples", "order", "dataset_size", "learning_rate")
+    __slots__ = ("step", "digest", "num_micro_batches", "num_samples", "order", "dataset_size", "learning_rate", "first_sample")
     STEP_FIELD_NUMBER: _ClassVar[int]
     DIGEST_FIELD_NUMBER: _ClassVar[int]
     NUM_MICRO_BATCHES_FIELD_NUMBER: _ClassVar[int]
@@ -462,6 +462,7 @@ class StepFingerprint(_message.Message):
     ORDER_FIELD_NUMBER: _ClassVar[int]
     DATASET_SIZE_FIELD_NUMBER: _ClassVar[int]
     LEARNING_RATE_FIELD_NUMBER: _ClassVar[int]
+    FIRST_SAMPLE_FIELD_NUMBER: _ClassVar[int]
     step: int
     digest: int
     num_micro_batches: int
@@ -469,7 +470,8 @@ class StepFingerprint(_message.Message):
     order: int
     dataset_size: int
     learning_rate: float
-    def __init__(self, step: _Optional[int] = ..., digest: _Optional[int] = ..., num_micro_batches: _Optional[int] = ..., num_samples: _Optional[int] = ..., order: _Optional[int] = ..., dataset_size: _Optional[int] = ..., learning_rate: _Optional[float] = ...) -> None: ...
+    first_sample: int
+    def __init__(self, step: _Optional[int] = ..., digest: _Optional[int] = ..., num_micro_batches: _Optional[int] = ..., num_samples: _Optional[int] = ..., order: _Optional[int] = ..., dataset_size: _Optional[int] = ..., learning_rate: _Optional[float] = ..., first_sample: _Optional[int] = ...) -> None: ...
 
 class ScriptSetting(_message.Message):
     __slots__ = ("name", "value", "must_match", "is_argument")
