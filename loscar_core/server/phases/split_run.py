@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 from itertools import chain, islice
+from statistics import mode
 
 from loscar_core.data.micro_batch_schedule import MicroBatchScheduler, ScheduledWorker
 from loscar_core.data.micro_batches import (
@@ -143,7 +144,8 @@ def _compare_steps(server: ServerState, member: Member, worker: ScheduledWorker,
     """Warn if a loop reads its samples in another order, and return whether the same samples have other values.
 
     Raises:
-        ConfigError: If the loop has another length, dataset or batch size, or has changed its rate while skipping.
+        ConfigError: If the loop has another length, dataset or batch size, has changed its rate while skipping, or
+            reads other samples with another size of micro-batches.
     """
     ours, theirs = worker.report.total_steps, reference.report.total_steps
     if ours and theirs and ours != theirs:
@@ -167,6 +169,24 @@ def _compare_steps(server: ServerState, member: Member, worker: ScheduledWorker,
         raise _refusal(reference, difference, "Use the same product of batch size, accumulation and GPUs per worker")
     if not member.stats.report.steps and _has_other_rate(own, reference):
         raise behind_run_error(f"has set a learning rate of {own.learning_rate:.3g}, not {other.learning_rate:.3g},")
+    if always_differ("num_micro_batches"):
+        # The last step of an epoch may have another number.
+        own_count, other_count = mode((first.num_micro_batches, second.num_micro_batches) for first, second in pairs)
+        division = f"{own_count} micro-batches per step instead of {other_count}"
+        if always_differ("first_sample"):
+            difference = (
+                f"with {division}, this script reads other samples in step {own.step + 1}, so its epochs have another "
+                "number of steps or another order"
+            )
+            remedy = "Cut the dataset to a multiple of the samples per step, or use the same batch size"
+            raise _refusal(reference, difference, remedy)
+        has_indices = any(first.first_sample and second.first_sample for first, second in pairs)
+        if not has_indices and member.should_warn_once(OneTimeWarning.BATCH_ORDER):
+            server.warn(
+                f"worker {worker.name} has {division}, and its samples cannot be compared with the run's. Unless its "
+                "epochs have the same order and number of steps, samples are repeated and missed",
+                *server.members.workers(),
+            )
     if any(first.num_micro_batches != second.num_micro_batches for first, second in pairs):
         return False
     if any(first.order == second.order != 0 for first, second in pairs):
@@ -180,7 +200,7 @@ def _compare_steps(server: ServerState, member: Member, worker: ScheduledWorker,
         server.warn(
             f"worker {worker.name} reads other batches than the run from step {pairs[-1][0].step + 1} on or earlier. "
             f"{cause or 'In that order, '}{count} samples of each shared epoch are repeated, and as many are missed. "
-            "To avoid that, seed the shuffle with the epoch's number",
+            "To avoid that, seed the shuffle with the epoch's number, and let a parallel loader keep the order",
             *server.members.workers(),
         )
     return False

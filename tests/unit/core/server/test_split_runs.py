@@ -99,6 +99,17 @@ def test_newer_worker_is_stopped_if_its_loop_differs(fields: dict[str, Any], err
     assert error in str(server.error(2)) if error else server.error(2) is None
 
 
+@pytest.mark.parametrize("first_sample", [7, 8, 0], ids=["same", "other", "unknown"])
+def test_smaller_micro_batches_are_named_unless_their_steps_begin_with_the_same_sample(first_sample: int) -> None:
+    server = start(1, 2)
+    report(server, 1, steps=tuple(replace(step, first_sample=7) for step in steps(1, 2, 3, 4)))
+    smaller = tuple(replace(step, first_sample=first_sample) for step in steps(9, 9, 9, 9, passes=8))
+    report(server, 2, steps=smaller, per_step=8)
+    difference = "8 micro-batches per step instead of 4"
+    assert (difference in str(server.error(2))) == (first_sample == 8)
+    assert (f"{difference}, and its samples cannot be compared" in log(server)) == (first_sample == 0)
+
+
 @pytest.mark.parametrize("crashes", [False, True])
 def test_misconfigured_worker_does_not_block_the_run_after_it_has_left(crashes: bool) -> None:
     server = start(1, 2, 3)

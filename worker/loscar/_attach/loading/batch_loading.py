@@ -46,6 +46,9 @@ TENSORS_REMEDY = "yield only tensors, in tuples, lists or dictionaries"
 MAX_PREFETCH_WINDOWS = 8
 """To keep its processes busy with this worker's batches, a loader draws up to this multiple of its usual prefetch."""
 
+MAX_READ_AHEAD = 256
+"""Number of batches by which a script may read ahead of its passes before their samples count as unknown."""
+
 
 def _seed_generators(seed: int, result: object = None) -> object:
     """Seed the global generators and return `result`, which an unpickled `_Request` thereby becomes."""
@@ -161,6 +164,7 @@ class _Epoch:
     first_step: int
     requests: deque[_Request]
     length: int | None = None
+    yielded: deque[object] = field(default_factory=lambda: deque(maxlen=MAX_READ_AHEAD))  # Indices, latest first.
 
     def count_batches(self, iterator: LoaderIterator) -> int:
         """Return the number of batches, or 0 if it is unknown. A sampler may take long to count them."""
@@ -307,7 +311,10 @@ class BatchLoading:
             history.loaded_samples = history.loader_position = None
             if epoch is not None:
                 reload = partial(_load_batch, iterator)
-                history.loaded_samples = SampleSelection(request.indices, len(iterator._dataset), reload)
+                epoch.yielded.appendleft(request.indices)
+                num_ahead = max(0, epoch.first_pass + iterator._num_yielded - 1 - loop.total_passes)
+                next_indices = epoch.yielded[num_ahead] if num_ahead < len(epoch.yielded) else None
+                history.loaded_samples = SampleSelection(request.indices, len(iterator._dataset), reload, next_indices)
                 if length := epoch.count_batches(iterator):
                     history.loader_position = iterator._num_yielded - 1, length
         return batch

@@ -105,11 +105,15 @@ class BatchHasher:
 
 
 class SampleSelection(NamedTuple):
-    """The samples of a `DataLoader`'s batch: their indices, the size of their dataset, and how to load them again."""
+    """The samples of a `DataLoader`'s batch: their indices, the size of their dataset, and how to load them again.
+
+    `next_pass_indices` belong to the next pass. That is an earlier batch if the script reads ahead, as `Trainer` does.
+    """
 
     indices: object
     dataset_size: int
     load: Callable[[object], object]
+    next_pass_indices: object
 
 
 class MicroBatch(NamedTuple):
@@ -162,6 +166,7 @@ class DataComparison:
             step = StepFingerprint(batch.step, digest, 0, 0, learning_rate=batch.learning_rate)
             if (samples := batch.samples) is not None:
                 step = replace(step, order=digest_indices(samples.indices), dataset_size=samples.dataset_size)
+                step = replace(step, first_sample=digest_indices(samples.next_pass_indices, count=1))
         self._current = replace(
             step, num_micro_batches=step.num_micro_batches + 1, num_samples=step.num_samples + batch.num_samples
         )
@@ -181,10 +186,10 @@ class DataComparison:
         return not self._may_be_augmented
 
 
-def digest_indices(indices: object) -> int:
-    """Return a 32-bit hash of a batch's indices, or 0 if a sampler yields something else than numbers."""
+def digest_indices(indices: object, count: int | None = None) -> int:
+    """Return a 32-bit hash of a batch's indices or of the first `count` of them, or 0 if they are no numbers."""
     with suppress(TypeError, ValueError, OverflowError):
-        return crc32(np.asarray(indices, "<i8").tobytes()) or 1
+        return crc32(np.asarray(indices, "<i8").ravel()[:count].tobytes()) or 1
     return 0
 
 
