@@ -174,16 +174,12 @@ class _Epoch:
                 self.length = len(iterator)
         return self.length
 
-    def count_free_slots(self, iterator: Any) -> int:
-        """Return how many more batches the iterator's processes may prefetch."""
-        return _prefetch_window(iterator) - sum(not request.is_deferred for request in self.requests)
-
     def may_draw(self, iterator: Any, loop: Loop | None) -> bool:
         """Return whether the next indices are due, or can be drawn early without an effect on the script."""
         window, number = _prefetch_window(iterator), iterator._num_yielded + len(self.requests)
         if not window or len(self.requests) < window:
             return True
-        if loop is None or not self.count_free_slots(iterator) or len(self.requests) >= MAX_PREFETCH_WINDOWS * window:
+        if loop is None or len(self.requests) >= MAX_PREFETCH_WINDOWS * window:
             return False
         # A sampler runs further code at its end, which it may reach with the last batch.
         if not _has_fixed_order(iterator._index_sampler) or number + 1 >= self.count_batches(iterator):
@@ -196,6 +192,12 @@ class _Epoch:
 def _prefetch_window(iterator: Any) -> int:
     """Return how many batches a standard iterator's processes load in advance, or 0 for any other iterator."""
     return int(_is_standard(iterator) and iterator._num_workers and iterator._num_workers * iterator._prefetch_factor)
+
+
+def _count_free_slots(iterator: Any) -> int:
+    """Return how many more batches the iterator's processes may prefetch."""
+    window = _prefetch_window(iterator)
+    return window - len(iterator._task_info) if window and not iterator._shutdown else 0
 
 
 def _has_fixed_order(batch_sampler: Any) -> bool:
@@ -350,7 +352,7 @@ class BatchLoading:
                 self._seeding.close()
             iterator._num_yielded += request.is_deferred
             num_drawn = -1
-            while len(requests) > num_drawn and epoch.count_free_slots(iterator) > 0 and not iterator._shutdown:
+            while len(requests) > num_drawn and _count_free_slots(iterator):
                 num_drawn = len(requests)
                 iterator._try_put_index()
         return request, batch
@@ -359,8 +361,8 @@ class BatchLoading:
         """Let the iterators load their deferred batches after all, because the script may continue to use them."""
         for iterator, epoch in self._epochs.items():
             deferred = [request.indices for request in epoch.requests if request.is_deferred]
-            if deferred and not iterator._shutdown:
+            if deferred:
                 iterator._sampler_iter = chain(deferred, iterator._sampler_iter)
-                for _ in range(epoch.count_free_slots(iterator)):
+                for _ in range(_count_free_slots(iterator)):
                     iterator._try_put_index()
         self._sources.clear()
