@@ -2,6 +2,11 @@
 
 from __future__ import annotations
 
+import os
+from pathlib import Path
+
+import psutil
+
 _is_main = True
 
 
@@ -9,6 +14,20 @@ def record_role(*, is_main: bool) -> None:
     """Remember what the supervisor or the server has said about this process."""
     global _is_main
     _is_main = is_main
+
+
+def share_role(directory: Path) -> None:
+    """Leave the role of this joined process to its descendants. A fork server would not pass a new variable on."""
+    (directory / f"role-{os.getpid()}").write_bytes(b"main" if _is_main else b"")
+
+
+def inherit_role(directory: Path) -> bool:
+    """Adopt the role of an ancestor process that has joined, and return whether there is one."""
+    for ancestor in psutil.Process().parents():
+        if (path := directory / f"role-{ancestor.pid}").exists():
+            record_role(is_main=path.read_bytes() == b"main")
+            return True
+    return False
 
 
 def is_main_worker() -> bool:

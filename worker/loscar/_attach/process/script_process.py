@@ -30,7 +30,7 @@ from typing import TYPE_CHECKING, Any
 import torch
 
 from loscar._attach.attach import AttachContext, Phase, RunFinishedExit, attached_blocks
-from loscar._attach.main_worker import is_main_worker, record_role
+from loscar._attach.main_worker import is_main_worker, record_role, share_role
 from loscar._attach.process.final_model import FinalModelWriter
 from loscar._attach.script_report import (
     ATTACH_ENV_VAR,
@@ -193,8 +193,7 @@ class ScriptProcess:
             session.internals.on_final_model = writer.write  # It is saved on arrival, before a crash can lose it.
         FailureRecord.file_in(self._report_dir).unlink(missing_ok=True)  # The command may have made an earlier attempt.
         (self._report_dir / JOINED_FILE).touch()
-        self._settings["startup"]["is_parent_main"] = is_main_worker()  # Later loader processes need not attach.
-        os.environ[ATTACH_ENV_VAR] = json.dumps(self._settings)
+        share_role(self._report_dir)
 
     def _serve_metrics(self, session: Session, host: str, port: int) -> None:
         from loscar.metrics import WorkerMetrics

@@ -85,6 +85,10 @@ class TorchImportHook:
         if not is_torch or self._prepare_for_signal is not None:
             return
         try:
+            from loscar._attach.main_worker import inherit_role
+
+            if inherit_role(Path(json.loads(os.environ["LOSCAR_ATTACH"])["report_dir"])):
+                return  # A worker's child, such as a loader's process, need not import the worker.
             from loscar._attach.process.script_process import ScriptProcess
         except ModuleNotFoundError as error:
             settings = json.loads(os.environ["LOSCAR_ATTACH"])["startup"]
