@@ -782,7 +782,7 @@ class Session:
             return self.finish()
         finally:
             self._should_leave = lambda: False
-            self._step_counter.keeps_edits = self.finished  # The rest of the last step may apply a constraint.
+            self._step_counter.keeps_edits = True  # The rest of the last step may apply a constraint.
 
     def _release_model(self) -> None:
         """Let go of the model of a finished run. The session still reports validation losses and writes its file."""
