@@ -14,6 +14,7 @@ import pickle
 import random
 from collections.abc import Callable, Iterable
 from contextlib import nullcontext
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -155,6 +156,16 @@ def test_sampler_uses_its_generator_in_the_same_steps_as_alone(kind: str, run: A
         return draws
 
     assert draw_after_each_step(run) == draw_after_each_step(nullcontext())
+
+
+def test_loading_counts_toward_computed_passes(run: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    dataset, splitters = Numbers(), []
+    clock = SimpleNamespace(perf_counter=lambda: 100.0 * dataset.loads.sum().item())
+    for module in ("loading.batch_loading", "splitting.pass_timing"):
+        monkeypatch.setattr(f"loscar._attach.{module}.time", clock)
+    train(run, epochs(DataLoader(dataset, BATCH_SIZE)), lambda *_: splitters.append(run.loop.splitter))
+    timer = splitters[0].timer
+    assert timer.computed.mean_s > 100 > 10 * timer.skipped.mean_s
 
 
 class OpenedInProcess(Numbers):

@@ -50,7 +50,7 @@ def test_worker_uses_no_private_name_of_pytorch_that_is_not_listed() -> None:
 def test_loading_uses_no_attribute_of_an_iterator_that_is_not_listed() -> None:
     listed = {name.rpartition(".")[2] for name in private_api.PRIVATE_NAMES}
     listed.update(private_api.LOADER_ITERATOR_ATTRIBUTES, private_api.PROCESS_ITERATOR_ATTRIBUTES)
-    source = (ROOT / "worker/loscar/_attach/loading/batch_loading.py").read_text(encoding="utf-8")
+    source = "".join(path.read_text(encoding="utf-8") for path in ROOT.glob("worker/loscar/_attach/loading/*.py"))
     assert set(re.findall(r'[iI]terator(?:\.|, ")(_\w+)', source)) <= listed
 
 

@@ -12,6 +12,7 @@ from __future__ import annotations
 import random
 import secrets
 import threading
+import time
 from collections import deque
 from collections.abc import Callable, Iterator, Sized
 from contextlib import ExitStack, contextmanager, suppress
@@ -179,7 +180,7 @@ class _Epoch:
         window, number = _prefetch_window(iterator), iterator._num_yielded + len(self.requests)
         if not window or len(self.requests) < window:
             return True
-        if loop is None or len(self.requests) >= MAX_PREFETCH_WINDOWS * window:
+        if loop is None or not loop.may_skip or len(self.requests) >= MAX_PREFETCH_WINDOWS * window:
             return False
         # A sampler runs further code at its end, which it may reach with the last batch.
         if not _has_fixed_order(iterator._index_sampler) or number + 1 >= self.count_batches(iterator):
@@ -329,11 +330,14 @@ class BatchLoading:
             epoch.source.is_training |= self._count_passes() > epoch.first_pass
         if not epoch.requests:  # An iterator with processes draws ahead, so its epoch is over.
             epoch.source.release_processes(iterator)
+        started_s = time.perf_counter()
         request, batch = self._load_unless_deferred(load, iterator, epoch)
         reload = partial(_load_batch, iterator, request.indices, request.seed)
         if request.is_deferred:
             return request, epoch.source.make_stand_in(reload)
         if request.seed and loop is not None and loop.may_skip:
+            if loop.splitter is not None and not epoch.source.obstacle:
+                loop.splitter.timer.record_loading(time.perf_counter() - started_s)
             epoch.source.learn_from(iterator, batch, len(request.indices), reload)
             loop.skipping_cost.loading = epoch.source.obstacle or loop.skipping_cost.loading
         return request, batch

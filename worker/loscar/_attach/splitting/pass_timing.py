@@ -42,6 +42,7 @@ class PassTimer:
         self._stats = stats
         self._is_synchronous = all(storage.is_cpu for storage in model.storages)
         self._started_s = 0.0
+        self._loading_s = 0.0
 
     @property
     def has_paused(self) -> bool:
@@ -63,8 +64,17 @@ class PassTimer:
     def stop(self) -> None:
         self._wait_for_device(is_needed=self._times_next_pass)
         if self.running is not None and self._stats.work.is_interval_exact:
-            self.running.add(self._busy_s() - self._started_s)
+            loading_s = self._loading_s if self.running is self.computed else 0.0
+            self.running.add(self._busy_s() - self._started_s + loading_s)
+        if self.running is self.computed:
+            self._loading_s = 0.0
         self.running = None
+
+    def record_loading(self, duration_s: float) -> None:
+        """Count the wait for an own batch toward a computed pass, although it may follow a skipped one."""
+        if self.computed.count:
+            self._started_s += duration_s
+            self._loading_s += duration_s
 
     def on_update(self, *, applies: bool) -> None:
         self._wait_for_device()

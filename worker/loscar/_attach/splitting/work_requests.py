@@ -61,7 +61,8 @@ class WorkRequester:
         network_s = max(self._min_lookahead_s, 4 * (self._connection.rtt_s or 0.0))
         compute_s = self._timer.computed.mean_s
         slow_start_s = self._timer.computed.count * compute_s  # The first estimates of the speeds are rough.
-        prefetch_s = 2 * self.prefetch_distance * compute_s  # A loader must know its batches that early.
+        # A loader must know its batches early. The margin allows for twice this worker's usual share of them.
+        prefetch_s = 2 * self.prefetch_distance * compute_s * min(1.0, 2 / self._mailbox.cursor.stride)
         return max(min(max(regular_s, network_s + prefetch_s), slow_start_s, MAX_REGULAR_LOOKAHEAD_S), 2 * compute_s)
 
     def ask(self, step: int, index: int, per_step: int) -> bool:
