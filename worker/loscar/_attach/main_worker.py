@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from pathlib import Path
 
 import psutil
@@ -23,10 +24,11 @@ def share_role(directory: Path) -> None:
 
 def inherit_role(directory: Path) -> bool:
     """Adopt the role of an ancestor process that has joined, and return whether there is one."""
-    for ancestor in psutil.Process().parents():
-        if (path := directory / f"role-{ancestor.pid}").exists():
-            record_role(is_main=path.read_bytes() == b"main")
-            return True
+    with suppress(psutil.Error):  # The system may hide the processes of other users.
+        for ancestor in psutil.Process().parents():
+            if (path := directory / f"role-{ancestor.pid}").exists():
+                record_role(is_main=path.read_bytes() == b"main")
+                return True
     return False
 
 
