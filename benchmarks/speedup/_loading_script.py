@@ -1,4 +1,4 @@
-"""Trains on augmented images, and writes the median CPU seconds of a sample's transforms, for `loading_cost.py`.
+"""Trains on augmented images, and writes the relative CPU time of a sample's transforms, for `loading_cost.py`.
 
 Usage: _loading_script.py none|fork|spawn|forkserver
 """
@@ -9,6 +9,7 @@ import sys
 import time
 from pathlib import Path
 
+import numpy as np
 import torch
 from torch.utils.data import DataLoader, Dataset
 
@@ -25,7 +26,11 @@ class Images(Dataset[tuple[torch.Tensor, float]]):
 
     def __getitem__(self, index: int) -> tuple[torch.Tensor, float]:
         started_s = time.thread_time()
-        return self.transform(self.image), time.thread_time() - started_s
+        image = self.transform(self.image)
+        transformed_s = time.thread_time()
+        for _ in range(20):
+            np.linspace(0, 1, 1000).std()
+        return image, (transformed_s - started_s) / (time.thread_time() - transformed_s)
 
 
 def main(start_method: str) -> None:
@@ -34,14 +39,14 @@ def main(start_method: str) -> None:
         loader = DataLoader(Images(), 32, num_workers=1, persistent_workers=True, multiprocessing_context=start_method)
     model = torch.nn.Linear(3 * 64 * 64, 1)
     optimizer = torch.optim.AdamW(model.parameters())
-    costs_s = []
+    costs = []
     for _epoch in range(3):
-        for images, seconds in loader:
+        for images, batch_costs in loader:
             optimizer.zero_grad()
             model(images.flatten(1)).square().mean().backward()
             optimizer.step()
-            costs_s += seconds.tolist()
-    Path("cost.txt").write_text(str(statistics.median(costs_s)), encoding="utf-8")
+            costs += batch_costs.tolist()
+    Path("cost.txt").write_text(str(statistics.median(costs)), encoding="utf-8")
 
 
 if __name__ == "__main__":
