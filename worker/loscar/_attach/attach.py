@@ -38,6 +38,7 @@ from loscar._attach.model_discovery import (
     single_search,
     trainable_parameters,
 )
+from loscar._attach.schedule_check import ScheduleCutOffCheck
 from loscar._attach.script_report import no_optimizer_step_error
 from loscar._attach.splitting.batch_fingerprint import BatchFingerprinter
 from loscar._attach.splitting.local_state import find_saved_position
@@ -115,6 +116,7 @@ class AttachContext:
         self.exit_on_finish = exit_on_finish
         self.is_superfluous: Callable[[], bool] = lambda: False  # If true, it acts like `exit_on_finish`.
         self._spans_process = spans_process
+        self._schedule = ScheduleCutOffCheck()
         self._last_step_of: WeakKeyDictionary[Optimizer, int] = WeakKeyDictionary()  # Values of `session.steps`.
         self._unrelated: WeakSet[Optimizer] = WeakSet()  # Optimizers that train no averaged parameter.
         self._frozen: WeakValueDictionary[int, torch.Tensor] = WeakValueDictionary()  # At the join, by ID.
@@ -225,6 +227,8 @@ class AttachContext:
         """Wait for the final model. This must precede the loading of a best model, which would count as training."""
         self.global_model_scope.close()
         if self.session is not None and not self.session.closed and not self.has_training_ended:
+            if self.finished:
+                self._schedule.warn_if_cut_off()
             self.phase = Phase.ENDED
             (self.loop or self.session).finish()
             self.session.internals.step_counter.keeps_edits = True
@@ -328,6 +332,8 @@ class AttachContext:
         if optimizer is not step_counter.optimizer and optimizer not in self._unrelated:
             self._on_other_optimizer(optimizer, session)
         if optimizer is step_counter.optimizer:
+            if session.internals.servers is not None and self.loop is None:  # Split work keeps the whole schedule.
+                self._schedule.before_step(optimizer, has_run_finished=session.finished)
             self._start_gate_if_needed(session, optimizer)
         if session.finished and optimizer not in self._unrelated and (self.exit_on_finish or self.is_superfluous()):
             raise RunFinishedExit

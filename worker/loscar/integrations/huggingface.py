@@ -65,7 +65,7 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
     place of the best one.
 
     Otherwise give each worker its own data or `data_seed`, and use `loscar.lr_scheduler` for a schedule that spans the
-    run; equal batches cause a warning. If another worker uses the same `output_dir`, the
+    run; equal batches and a schedule that is cut off cause warnings. If another worker uses the same `output_dir`, the
     callback then changes it to a subdirectory such as `_worker-2`. A trainer with several processes is one worker.
 
     Use the callback as a context manager around `train()`, because the trainer does not report exceptions to callbacks.

@@ -66,7 +66,7 @@ def find_known_sizes(iterator: Any, batch: object, batch_size: int) -> KnownSize
         if not (has_rows and names <= STACKING_NAMES) or _lists_samples(structure, batch_size):
             return KnownSizes.NONE
     # In a random order, samples of unequal shapes would meet in a batch, and could not be stacked.
-    sampler = iterator._index_sampler.sampler if type(iterator._index_sampler) is data.BatchSampler else None
+    sampler: Any = iterator._index_sampler.sampler if type(iterator._index_sampler) is data.BatchSampler else None
     is_shuffled = isinstance(sampler, RANDOM_SAMPLERS) or (type(sampler) is data.DistributedSampler and sampler.shuffle)
     if (is_shuffled and batch_size > 1) or type(iterator._dataset) is data.TensorDataset:
         return KnownSizes.ALL
