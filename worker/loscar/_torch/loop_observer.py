@@ -46,7 +46,7 @@ class BackwardLossObserver:
 
     def __init__(self) -> None:
         self._losses: list[Tensor] = []
-        self._scaled_step_losses: list[Tensor] = []  # Of the step that a gradient scaler has completed last.
+        self._scaler_states: object = None  # `GradScaler.update` replaces this object after each step.
         self._scale: Tensor | None = None
         self._previous: tuple[Tensor, int] | None = None  # The last step's sum of losses and number of passes.
         self._first_count = 0
@@ -57,13 +57,11 @@ class BackwardLossObserver:
         # This function lies below `torch.autograd.backward`, so it does not see the passes that a `LoopGate` skips.
         patches.replace(torch.autograd, "_engine_run_backward", self._on_backward)
         patches.replace(GradScaler, "scale", self._on_scale)
-        patches.replace(GradScaler, "update", self._on_scaler_update)
 
     def pop_losses(self) -> list[Tensor]:
         """Return the losses of the backward passes since the last call."""
         self._thread_id = threading.get_ident()  # A loop may run in another thread than the call of `join`.
-        losses = self._losses or self._scaled_step_losses
-        self._losses, self._scaled_step_losses = [], []
+        losses, self._losses = self._losses, []
         return losses
 
     def combine(self, losses: Sequence[Tensor], pass_weights: Sequence[float]) -> Tensor:
@@ -108,12 +106,10 @@ class BackwardLossObserver:
     def _on_scale(self, scale: Callable[..., Any], scaler: GradScaler, outputs: Any) -> Any:
         if scaler.is_enabled() and isinstance(outputs, Tensor) and threading.get_ident() == self._thread_id:
             self._scale = scale(scaler, torch.ones((), device=outputs.device))  # `get_scale` would wait for the GPU.
+            if scaler._per_optimizer_states is not self._scaler_states:
+                self._scaler_states = scaler._per_optimizer_states
+                self._losses = []  # If the scaler has omitted the last step, no call has taken its losses.
         return scale(scaler, outputs)
-
-    def _on_scaler_update(self, update: Callable[..., None], *args: Any, **kwargs: Any) -> None:
-        if threading.get_ident() == self._thread_id:  # If the scaler has omitted the step, no call may take them.
-            self._scaled_step_losses, self._losses = self._losses, []
-        update(*args, **kwargs)
 
 
 def find_enlargement(before: Tensor, after: Tensor) -> float | None:
