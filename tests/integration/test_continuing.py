@@ -293,6 +293,7 @@ CHANGES: dict[str, Callable[[Path], object]] = {
     "truncate": lambda path: os.truncate(path, 0),
     "in place": lambda path: np.memmap(path, mode="r+").fill(0),
     "unlink": lambda path: path.unlink(),
+    "imported by name": os.unlink,
     "rmtree": lambda path: shutil.rmtree(path.parent),
 }
 
@@ -318,6 +319,16 @@ def test_file_that_a_loop_destroys_after_skipping_survives_once(change: str, tmp
     with FileGuard((0, time.time()), tmp_path / "backups", lambda: False):
         CHANGES[change](path)
     assert [file.read_bytes() for file in tmp_path.rglob("*") if file.is_file()].count(b"old") == 1
+
+
+def test_file_that_a_skipping_loop_keeps_open_is_copied_instead_of_put_back(tmp_path: Path) -> None:
+    path = tmp_path / "log.txt"
+    path.write_text("old")
+    SGD([torch.zeros(1)])
+    with FileGuard((0, time.time()), tmp_path / "backups", lambda: True) as guard, path.open("w") as file:
+        guard.restore()
+        file.write("new")
+    assert [file.read_text() for file in (path, *tmp_path.glob("backups/*/*"))] == ["new", "old"]
 
 
 def fit(model: nn.Module, batches: Any, epochs: range = range(2)) -> None:

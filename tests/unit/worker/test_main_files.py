@@ -12,6 +12,7 @@ import pytest
 import torch
 from safetensors.torch import save_file
 
+from loscar._attach.attach import RunFinishedExit
 from loscar._attach.trainers.main_files import MainWorkerFiles
 from loscar._torch.patches import Patches
 from loscar_proto.system.atomic_files import open_atomic
@@ -30,6 +31,7 @@ WRITERS: dict[str, Callable[[Path], object]] = {
 REMOVERS: dict[str, Callable[[Path], object]] = {
     "rename": lambda path: os.rename(path, path.with_name("previous")),
     "remove": lambda path: os.remove(path),
+    "imported by name": os.unlink,
     "rmtree": lambda path: shutil.rmtree(path.parent),
 }
 
@@ -48,17 +50,36 @@ def path(tmp_path: Path) -> Iterator[Path]:
 
 
 def write_as_main_worker(path: Path) -> None:
-    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
+    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT)
     os.write(descriptor, b"main")
     os.close(descriptor)
 
 
-@pytest.mark.parametrize("change", WRITERS | REMOVERS)
+@pytest.mark.parametrize("change", WRITERS)
 def test_file_of_the_main_worker_is_kept(change: str, path: Path) -> None:
     write_as_main_worker(path)
-    (WRITERS | REMOVERS)[change](path)
+    for _ in range(2):  # The first attempt must not make it this worker's file.
+        WRITERS[change](path)
     assert path.read_bytes() == b"main"
     assert not list(path.parent.glob(".*"))
+
+
+@pytest.mark.parametrize("remover", REMOVERS)
+def test_script_ends_before_it_removes_a_file_of_the_main_worker(
+    remover: str, path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    write_as_main_worker(path)
+    with pytest.raises(RunFinishedExit):
+        REMOVERS[remover](path)
+    assert path.read_bytes() == b"main"
+    assert "would remove the main worker's" in caplog.text
+
+
+@pytest.mark.parametrize("remover", REMOVERS)
+def test_own_file_is_removed(remover: str, path: Path) -> None:
+    path.write_bytes(b"other")
+    REMOVERS[remover](path)
+    assert not path.exists()
 
 
 @pytest.mark.parametrize("writer", WRITERS)

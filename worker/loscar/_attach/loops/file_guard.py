@@ -10,19 +10,17 @@ that are changed before that step, or by other threads and programs.
 
 from __future__ import annotations
 
-import builtins
-import io
 import logging
 import os
 import shutil
 import tempfile
 import threading
-from collections.abc import Callable
-from functools import partial
+from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
-from typing import IO, Any
-from weakref import WeakValueDictionary
+from typing import Any
 
+import psutil
 import safetensors.torch
 import torch
 
@@ -41,52 +39,39 @@ class FileGuard(Patches):
         super().__init__()
         self.thread_id = threading.get_ident()
         self._period = period
-        self._backup_dir = backup_dir
+        self._backup_dir = backup_dir.resolve()
         self.is_behind = is_behind
         self._backups: dict[Path, Path] = {}
-        self._handles: WeakValueDictionary[Path, IO[Any]] = WeakValueDictionary()
-        self._is_restoring = False
         self._copied: set[tuple[Path, float]] = set()  # The files with a lasting copy, and their modification times.
         self.callback(self.restore)
-        for module in (builtins, io):
-            self.replace(module, "open", self._on_open)
+        self.before_event("open", self._on_open)
+        self.before_event("os.rename", self._on_rename)
+        self.before_event("os.remove", self._back_up)
+        self.before_event("shutil.rmtree", self._back_up)
+        self.before_event("os.truncate", lambda name, _: self._back_up(name))
         for owner, name in MODEL_WRITERS:
-            self.replace(owner, name, partial(self._on_write, moves=False))
-        for name in ("rename", "replace"):
-            self.replace(os, name, partial(self._on_write, moves=True))
-        for owner, name in ((os, "remove"), (os, "unlink"), (os, "truncate"), (shutil, "rmtree")):
-            self.replace(owner, name, self._on_delete)
+            self.replace(owner, name, self._on_save)
 
-    def _on_open(self, open_file: Callable[..., Any], file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
-        paths = self._back_up(file) if "w" in mode or {"r", "+"} <= set(mode) else []
-        handle = open_file(file, mode, *args, **kwargs)
-        self._handles |= dict.fromkeys(paths, handle)
-        return handle
+    def _on_open(self, name: object, mode: str | None, flags: int) -> None:
+        # `os.open`, with which libraries open their lock files, has no mode.
+        if mode and flags & (os.O_WRONLY | os.O_RDWR) and not flags & os.O_APPEND:
+            self._back_up(name)
 
-    def _on_delete(self, delete: Callable[..., Any], path: Any, *args: Any, **kwargs: Any) -> Any:
-        if kwargs.get("dir_fd") is None:  # Otherwise the call is a part of `rmtree`.
-            self._back_up(path)
-        return delete(path, *args, **kwargs)
-
-    def _on_write(self, function: Callable[..., Any], *args: Any, moves: bool, **kwargs: Any) -> Any:
-        source, target, *_ = *args, *kwargs.values(), None
-        if moves and self.is_behind():
+    def _on_rename(self, source: object, target: object, *_: object) -> None:
+        if self.is_behind():
             self._back_up(source)
         self._back_up(target)
-        return function(*args, **kwargs)
 
-    def _back_up(self, name: object) -> list[Path]:
-        """Copy the protected files at or below `name`, and return them."""
-        if self._is_restoring or not isinstance(name, str | os.PathLike):
-            return []
-        root = Path(name).resolve()
-        files = (path for path in (root, *root.rglob("*")) if path.is_file() and path not in self._backups)
-        protected = [path for path in files if self._period[0] <= path.stat().st_mtime < self._period[1]]
-        if protected and not {root, root.parent}.isdisjoint(self._backup_dir.resolve().glob("state-*")):
-            return []  # The worker's own state.
-        for path in protected:
-            version = path, path.stat().st_mtime
-            if version in self._copied:
+    def _on_save(self, save: Callable[..., Any], obj: object, f: object, *args: Any, **kwargs: Any) -> Any:
+        self._back_up(f)
+        return save(obj, f, *args, **kwargs)
+
+    def _back_up(self, name: object, dir_fd: int | None = None) -> None:
+        for path, status in find_files(name, dir_fd):
+            version = path, status.st_mtime
+            is_protected = self._period[0] <= status.st_mtime < self._period[1]
+            is_internal = self._backup_dir in path.parents and path.parent.name.startswith(("state-", "replaced-"))
+            if not is_protected or is_internal or path in self._backups or version in self._copied:
                 continue
             self._backup_dir.mkdir(parents=True, exist_ok=True)
             backup = Path(shutil.copy2(path, tempfile.mkdtemp(prefix="replaced-", dir=self._backup_dir)))
@@ -95,22 +80,26 @@ class FileGuard(Patches):
             else:
                 self._copied.add(version)
                 _log_backup(path, backup)
-        return protected
 
     def restore(self) -> None:
         """Put back the files that the script has changed while it was behind, except those that it keeps open."""
-        self._is_restoring = True
-        try:
-            for path, backup in list(self._backups.items()):
-                if path in self._handles and not self._handles[path].closed:
-                    _log_backup(path, backup)
-                else:
-                    path.parent.mkdir(parents=True, exist_ok=True)
-                    shutil.move(backup, path)
-                    backup.parent.rmdir()
-                del self._backups[path]
-        finally:
-            self._is_restoring = False
+        for path, backup in list(self._backups.items()):
+            if any(Path(file.path) == path for file in psutil.Process().open_files()):
+                _log_backup(path, backup)
+            else:
+                path.parent.mkdir(parents=True, exist_ok=True)
+                shutil.move(backup, path)
+                backup.parent.rmdir()
+            del self._backups[path]
+
+
+def find_files(name: object, dir_fd: int | None = None) -> Iterator[tuple[Path, os.stat_result]]:
+    """Yield the files at or below a file function's argument. Calls with a `dir_fd` are parts of `rmtree`."""
+    if isinstance(name, str | os.PathLike) and dir_fd in (None, -1):
+        root = Path(name).resolve()
+        for path in filter(Path.is_file, (root, *root.rglob("*"))):
+            with suppress(FileNotFoundError):
+                yield path, path.stat()
 
 
 def _log_backup(path: Path, backup: Path) -> None:

@@ -2,24 +2,26 @@
 
 Both scripts save their results under the same names, but only the main worker has the evaluations and the best model.
 The other script therefore writes each file under a temporary name, and the file gets its real name only if the main
-worker has not written it. Either way, the script finds a file there afterward.
+worker has not written it. Either way, the script finds a file there afterward. A removal cannot be diverted in this
+way, so it ends the script.
 """
 
 from __future__ import annotations
 
 import builtins
+import filecmp
 import io
 import logging
 import os
 import shutil
 import weakref
 from collections.abc import Callable, Iterable
-from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-from loscar._attach.loops.file_guard import MODEL_WRITERS
+from loscar._attach.attach import RunFinishedExit
+from loscar._attach.loops.file_guard import MODEL_WRITERS, find_files
 from loscar._attach.splitting.local_state import state_root
 from loscar._torch.patches import Patches
 from loscar_proto.system.claims import find_claim_time
@@ -37,8 +39,6 @@ class MainWorkerFiles:
         self._claim_times: dict[Path, float] = {}
         self._own_files: set[tuple[int, int]] = set()  # The inode and modification time of each written file.
         self._reserved: set[Path] = set()
-        self._replace = os.replace
-        self._has_logged = False
 
     def find_claims(self) -> None:
         """Begin to guard the directories that the main worker has claimed by now. It may join later and exit first."""
@@ -50,13 +50,13 @@ class MainWorkerFiles:
             return
         for module in (builtins, io):
             self._patches.replace(module, "open", self._on_open)
-        self._patches.replace(os, "open", self._on_create)
         for owner, name in MODEL_WRITERS:
             self._patches.replace(owner, name, self._on_save)
-        for owner, name in ((os, "rename"), (os, "replace")):
-            self._patches.replace(owner, name, self._on_rename)
-        for owner, name in ((os, "remove"), (os, "unlink"), (shutil, "rmtree")):
-            self._patches.replace(owner, name, self._on_remove)
+        self._patches.before_event("open", self._on_create)
+        self._patches.before_event("os.rename", self._on_rename)
+        self._patches.before_event("os.remove", self._on_remove)
+        self._patches.before_event("shutil.rmtree", self._on_remove)
+        log.info("the main worker uses the same directory, so this script's writes to that worker's files are ignored")
 
     def _find_guarded(self, name: object) -> Path | None:
         """Return the absolute path for a name in a guarded directory. Hidden files are caches or temporary."""
@@ -69,25 +69,17 @@ class MainWorkerFiles:
         is_visible = any(all(not part.startswith(".") for part in relative.parts) for relative in relative_paths)
         return path if is_visible else None
 
-    def _must_keep(self, name: object) -> bool:
-        """Return whether another process has written a file at or below `name` during the main worker's training."""
-        path = self._find_guarded(name)
-        if path is None:
-            return False
-        for file in filter(Path.is_file, (path, *path.rglob("*"))):
-            with suppress(FileNotFoundError):
-                status = file.stat()
-                is_recent = status.st_mtime >= min(self._claim_times.values())
-                if is_recent and (status.st_ino, status.st_mtime_ns) not in self._own_files:
-                    return True
-        return False
+    def _find_kept(self, name: object, dir_fd: int | None = None) -> list[os.stat_result]:
+        """Return the files at or below `name` that another process has written during the main worker's training."""
+        files = (status for path, status in find_files(name, dir_fd) if self._find_guarded(path))
+        recent = (status for status in files if status.st_mtime >= min(self._claim_times.values()))
+        return [status for status in recent if (status.st_ino, status.st_mtime_ns) not in self._own_files]
 
-    def _on_create(self, open_file: Callable[..., int], path: Any, flags: int, *args: Any, **kwargs: Any) -> int:
-        """Leave a file unguarded whose unused name this process has reserved, as `tempfile` does."""
-        descriptor = open_file(path, flags, *args, **kwargs)
-        if flags & os.O_EXCL and (guarded := self._find_guarded(path)) is not None:
-            self._reserved.add(guarded)
-        return descriptor
+    def _on_create(self, name: object, mode: str | None, flags: int) -> None:
+        """Leave a file unguarded whose unused name this process reserves, as `tempfile` and `open_atomic` do."""
+        is_reserving = flags & os.O_EXCL or (mode is None and flags & os.O_TRUNC)  # `os.open` has no mode.
+        if is_reserving and (path := self._find_guarded(name)) is not None and not path.exists():
+            self._reserved.add(path)
 
     def _on_open(self, open_file: Callable[..., Any], file: Any, mode: str = "r", *args: Any, **kwargs: Any) -> Any:
         path = self._find_guarded(file) if "w" in mode and not kwargs.get("opener") else None
@@ -104,43 +96,32 @@ class MainWorkerFiles:
             type(handle).close(handle)
         self._publish(temporary, path)
 
-    def _on_save(self, save: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        path = self._find_guarded(args[1] if len(args) > 1 else kwargs.get("f"))
-        if path is None:
-            return save(*args, **kwargs)
+    def _on_save(self, save: Callable[..., Any], obj: object, f: object, *args: Any, **kwargs: Any) -> Any:
+        if (path := self._find_guarded(f)) is None:
+            return save(obj, f, *args, **kwargs)
         temporary = _make_temporary_path(path)
-        if len(args) > 1:
-            save(args[0], str(temporary), *args[2:], **kwargs)
-        else:
-            save(*args, **kwargs | {"f": temporary})
+        save(obj, str(temporary), *args, **kwargs)
         return self._publish(temporary, path)
 
-    def _on_rename(self, rename: Callable[..., None], src: Any, dst: Any, **kwargs: Any) -> None:
-        path = self._find_guarded(dst)
-        if path is None or kwargs or not Path(src).is_file():
-            rename(src, dst, **kwargs)
-        elif self._must_keep(src):  # The main worker's script is about to rename it too.
-            shutil.copyfile(src, dst)
+    def _on_rename(self, source: str, target: str, *_: object) -> None:
+        self._on_remove(source)
+        if self._find_kept(target) and Path(source).is_file():
+            # An audit hook cannot skip the call, so the call moves a copy of the main worker's file.
+            while not filecmp.cmp(target, source):  # That worker may replace its file during the copy.
+                shutil.copy2(target, source)
         else:
-            self._publish(Path(src), path)
+            self._own_files.update((status.st_ino, status.st_mtime_ns) for _, status in find_files(source))
 
-    def _on_remove(self, remove: Callable[..., None], path: Any, *args: Any, **kwargs: Any) -> None:
-        if kwargs.get("dir_fd") is not None or not self._must_keep(path):
-            remove(path, *args, **kwargs)
+    def _on_remove(self, name: object, dir_fd: int | None = None) -> None:
+        if any(status.st_size for status in self._find_kept(name, dir_fd)):  # Libraries remove their empty lock files.
+            log.warning("ending this script, which would remove the main worker's %s; see loscar.is_main_worker", name)
+            raise RunFinishedExit
 
     def _publish(self, temporary: Path, path: Path) -> None:
         """Give a complete file its real name, or discard it if the main worker has written that file."""
-        if not temporary.exists():  # A file may be closed twice.
-            return
-        status = temporary.stat()
-        self._own_files.add((status.st_ino, status.st_mtime_ns))
-        if not self._must_keep(path):
-            self._replace(temporary, path)
-            return
-        temporary.unlink()
-        if not self._has_logged:
-            self._has_logged = True
-            log.info("keeping the main worker's %s, and any other file of that worker which this script writes", path)
+        if temporary.exists() and not self._find_kept(path):  # A file may be closed twice.
+            temporary.replace(path)
+        temporary.unlink(missing_ok=True)
 
 
 def _make_temporary_path(path: Path) -> Path:
