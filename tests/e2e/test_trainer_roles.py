@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import sys
+from importlib.metadata import version
 from importlib.util import find_spec
 from pathlib import Path
 from typing import Any
@@ -45,7 +46,8 @@ def read_record(process: Process, path: Path) -> Any:
 
 
 def check_roles(kind: str, main: Any, other: Any) -> None:
-    assert (main["evaluations_in_training"], other["evaluations_in_training"]) == (EVALUATIONS[kind], 0)
+    omits_last = kind == "trainer" and version("transformers").startswith("4.")  # Version 5 evaluates its last step.
+    assert (main["evaluations_in_training"], other["evaluations_in_training"]) == (EVALUATIONS[kind] - omits_last, 0)
     assert main["orders"] == other["orders"]
     assert other["score"] == "nan" != main["score"]
     assert main["saved"] == main["best"] != other["best"]
@@ -115,6 +117,7 @@ def test_trainer_opens_its_trackers_after_joining_if_the_server_has_no_main_work
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.usefixtures("no_earlier_optimizers")
 def test_schedule_that_follows_the_evaluations_is_refused(processes: Processes, tmp_path: Path) -> None:
+    pytest.importorskip("transformers", minversion="5.23")
     from transformers import Trainer, TrainingArguments
 
     arguments = TrainingArguments(str(tmp_path), lr_scheduler_type="greedy", eval_strategy="epoch", use_cpu=True)
@@ -129,7 +132,7 @@ def test_steps_of_a_checkpoint_that_begins_a_run_count_as_done(processes: Proces
     """Otherwise the workers without that checkpoint would train these steps again."""
     from transformers import Trainer, TrainingArguments
 
-    arguments = TrainingArguments(str(tmp_path), max_steps=6, save_steps=4, use_cpu=True)
+    arguments = TrainingArguments(str(tmp_path), max_steps=6, save_steps=4, report_to="none", use_cpu=True)
     Trainer(Net(), arguments, train_dataset=Samples()).train()
     address = processes.server("--split-work", "--min-workers", "1").address
     with loscar.attach(address):

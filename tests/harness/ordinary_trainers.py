@@ -132,6 +132,8 @@ def lightning(name: str, address: str | None) -> None:
             loss = self.trainer.callback_metrics["val_loss"].item()
             loggers[0].experiment.add_scalar("own", loss)
             loggers[1].experiment.config.update({"own": 1})
+            for directory in (self.trainer.log_dir, loggers[1].experiment.dir):
+                Path(directory, "own.txt").write_text("own")
             self.trainer.should_stop = not loss < 1000
 
         def configure_optimizers(self) -> Any:
@@ -154,12 +156,14 @@ def lightning(name: str, address: str | None) -> None:
     record["score"] = f"{saver.best_model_score:.1f}"
     record["last_loss"] = f"{fitter.callback_metrics.get('val_loss'):.1f}"
     Module.load_from_checkpoint(saver.best_model_path)
-    Module.load_from_checkpoint("out/best.ckpt")
     fitter.test(dataloaders=validation, ckpt_path="best")
     fitter.save_checkpoint("final/model.ckpt")
-    for checkpoint in ("out/last.ckpt", "last", "best"):
+    for checkpoint in ("last", "best"):
         fitter.test(dataloaders=validation, ckpt_path=checkpoint)
     record["saved"] = Module.load_from_checkpoint("final/model.ckpt").model.bias.item()
+    if address:  # A later trainer without the callback must log again.
+        pl.Trainer(max_epochs=0, logger=pl.loggers.CSVLogger(name)).fit(Module(), validation)
+        assert list(Path(name).rglob("version_0"))
 
 
 def main(kind: str, name: str, address: str | None = None) -> None:

@@ -23,6 +23,7 @@ from torch.utils.data import DataLoader, Dataset
 import loscar
 from loscar._attach.attach import attached_blocks
 from loscar._torch.flat_model import FlatModel
+from loscar._torch.patch_table import warn_if_untested
 from loscar.session import Session
 from loscar_core.errors import ConfigError, ConnectError
 from loscar_proto.formats.model_file import save_model
@@ -532,18 +533,14 @@ def test_huggingface_reports_an_exception_to_the_server(processes: Processes, hu
         ("failed", "ArithmeticError: the batch is broken")
     ]
 
-    # Without a `with` block, the session stays open until the next training starts.
+    # Without a `with` block, `train` itself reports it, and the callback can join again.
     model = Net()
     model.fails_at = 20
     callback = LoscarCallback(server.address, name="outside")
     with pytest.raises(ArithmeticError):
         huggingface_trainer(huggingface, tmp_path, model, callback).train()
-    left_open = callback.session
-    assert left_open is not None
-    assert left_open.status.connected
     huggingface_trainer(huggingface, tmp_path, model, callback, max_steps=2).train()
-    assert callback.session is not left_open
-    assert [d.reason for d in departures(server, "outside", 2)] == ["left", "finished"]
+    assert [d.reason for d in departures(server, "outside", 2)] == ["failed", "finished"]
 
 
 def test_huggingface_resumes_its_checkpoint_as_a_new_worker_with_the_old_name(
@@ -611,25 +608,43 @@ def test_huggingface_that_cannot_join_leaves_no_block_open(huggingface: Any, tmp
     assert not attached_blocks
 
 
-def test_new_callback_replaces_an_open_block_only_in_the_same_thread(
+def test_second_callback_is_refused_until_the_first_training_has_failed(
     processes: Processes, huggingface: Any, tmp_path: Path
 ) -> None:
     from loscar.integrations.huggingface import LoscarCallback
 
     server = processes.server(*SERVER_FLAGS, "--min-workers", "1")
     model = Net()
-    model.fails_at = 5
-    with LoscarCallback(server.address) as first, LoscarCallback(server.address) as second:
-        with pytest.raises(ArithmeticError):
-            huggingface_trainer(huggingface, tmp_path, model, first).train()
-        trainer = huggingface_trainer(huggingface, tmp_path, model, second, max_steps=2)
-        with ThreadPoolExecutor(1) as pool, pytest.raises(ConfigError, match="another thread"):
+    first, second = LoscarCallback(server.address), LoscarCallback(server.address)
+    failing = huggingface_trainer(huggingface, tmp_path, model, first)
+    trainer = huggingface_trainer(huggingface, tmp_path, model, second, max_steps=2)
+
+    def train_in_another_thread(*_: Any) -> None:
+        with ThreadPoolExecutor(1) as pool, pytest.raises(ConfigError, match="another trainer"):
             pool.submit(trainer.train).result()
         assert not first.session.closed
-        trainer.train()
-        assert first.session.closed
-        assert second.session.finished
-        assert not attached_blocks
+        raise ArithmeticError
+
+    with model.register_forward_pre_hook(train_in_another_thread), pytest.raises(ArithmeticError):
+        failing.train()
+    assert first.session.closed
+    trainer.train()
+    assert second.session.finished
+    assert not attached_blocks
+
+
+@pytest.mark.parametrize(("version", "num_warnings"), [("2.5.6", 1), ("2.6.0", 0), ("2.6.99", 0), ("2.10.0rc1", 1)])
+def test_trainer_of_an_untested_version_gets_one_warning(
+    version: str, num_warnings: int, lightning: Any, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    from loscar.integrations.lightning import LoscarCallback
+
+    monkeypatch.setattr("lightning.__version__", version)
+    warn_if_untested.cache_clear()
+    for _ in range(2):
+        trainer = lightning.Trainer(max_epochs=0, callbacks=[LoscarCallback("127.0.0.1:1")], barebones=True)
+        trainer.fit(lightning_net(lightning), [0])
+    assert caplog.text.count(f"tested with lightning 2.6, but this script uses {version}") == num_warnings
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16])

@@ -55,8 +55,8 @@ def run(address: str, monkeypatch: pytest.MonkeyPatch) -> Any:
     return loscar.attach(address)
 
 
-def select(curve: dict[int, float], steps: Any) -> Any:
-    return pytest.approx({step: curve[step] for step in steps})
+def select(curve: dict[int, float], steps: Any, **tolerance: float) -> Any:
+    return pytest.approx({step: curve[step] for step in steps}, **tolerance)
 
 
 class TokenModel(nn.Module):
@@ -110,6 +110,7 @@ def train_transformers(run: Any, interrupt_at: int | None = None, **options: Any
         curves["divisor"][trainer.state.global_step] = divisor
 
     options = {"logging_steps": 1, "per_device_train_batch_size": 1, "gradient_accumulation_steps": 2, **options}
+    options["report_to"] = "none"  # By default, Transformers 4 reports to every installed tracker.
     arguments = transformers.TrainingArguments("out", max_steps=STEPS, learning_rate=0.0, use_cpu=True, **options)
     rows = [{"input_ids": tokens, "labels": tokens} for tokens in SAMPLES]
     trainer = Trainer(TokenModel(), arguments, train_dataset=rows, callbacks=[Tracker()])
@@ -148,7 +149,7 @@ def test_restarted_transformers_omits_the_mean_loss_and_the_throughput(address: 
         train_transformers(loscar.attach(address), interrupt_at=4, logging_steps=4)
     curves, output = train_transformers(loscar.attach(address), logging_steps=4)
     alone, _ = train_transformers(nullcontext(), logging_steps=4)
-    assert curves["loss"] == select(alone["loss"], range(7, STEPS, 4))
+    assert curves["loss"] == select(alone["loss"], range(7, STEPS, 4), abs=5e-5)  # Transformers 4 rounds its losses.
     assert curves["total_flos"] == alone["total_flos"]
     assert curves.keys().isdisjoint({"train_loss", "train_samples_per_second", "train_steps_per_second"})
     assert math.isnan(output.training_loss)

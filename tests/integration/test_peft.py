@@ -136,7 +136,7 @@ def test_partly_frozen_model_is_fetched_completely(processes: Processes, tmp_pat
     model.transformer.requires_grad_(False)
     train(server, model, "only")
     assert fetch(processes, server, tmp_path / "base", tmp_path / "fetched") == ""
-    loaded = transformers.AutoModelForSequenceClassification.from_pretrained(tmp_path / "fetched")
+    loaded = transformers.AutoModelForSequenceClassification.from_pretrained(tmp_path / "fetched", dtype="auto")
     assert loaded.dtype is torch.bfloat16
     for name, value in model.state_dict().items():
         assert torch.equal(loaded.state_dict()[name], value), name

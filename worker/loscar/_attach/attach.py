@@ -12,7 +12,7 @@ import sys
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack, suppress
 from enum import Enum, auto
-from functools import partial
+from functools import cache, partial
 from importlib import import_module
 from types import ModuleType, TracebackType
 from typing import Any
@@ -48,6 +48,7 @@ from loscar._join import join, override_arguments
 from loscar._torch.backward_pass import after_backward, is_in_backward
 from loscar._torch.model_metadata import dataset_metadata, tokenizer_metadata
 from loscar._torch.optimizer_hooks import parameters_of
+from loscar._torch.patch_table import warn_if_untested
 from loscar._torch.patches import Patches
 from loscar._torch.private_api import check_private_api
 from loscar._torch.shadow_weights import unwrap_optimizer
@@ -156,8 +157,7 @@ class AttachContext:
         self.gate = LoopGate()
         attached_blocks.append(self)
         self._patches.callback(attached_blocks.remove, self)
-        for name in TRAINERS:
-            wrapt.register_post_import_hook(partial(_patch_trainer, self._patches), name)
+        watch_trainings()
         return self
 
     def __exit__(
@@ -458,17 +458,24 @@ class AttachContext:
         return self.session
 
 
-def _patch_trainer(patches: Patches, module: ModuleType) -> None:
+@cache
+def watch_trainings() -> None:
+    """Pass each later training to the trainer's `LoscarCallback`, because no hook of a trainer is early enough."""
+    for name in TRAINERS:
+        wrapt.register_post_import_hook(_patch_trainer, name)
+
+
+def _patch_trainer(module: ModuleType) -> None:
     method, integration = TRAINERS[module.__name__]
 
     def train(original: Callable[..., Any], trainer: Any, *args: Any, **kwargs: Any) -> Any:
         callback = import_module(integration).install(trainer, module)
-        if callback.is_automatic:  # Otherwise `watch_trainings` makes this call.
-            return callback.run_training(original, trainer, *args, **kwargs)
-        return original(trainer, *args, **kwargs)
+        if callback is None:
+            return original(trainer, *args, **kwargs)
+        warn_if_untested(module.__name__.partition(".")[0])
+        return callback.run_training(original, trainer, *args, **kwargs)
 
-    if not patches.is_closed:
-        patches.replace(module.Trainer, method, train)
+    Patches().replace(module.Trainer, method, train)
 
 
 def _group_with_live_optimizers(optimizer: Optimizer) -> list[Optimizer]:

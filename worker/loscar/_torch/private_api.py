@@ -2,17 +2,7 @@
 
 `loscar.join` and `loscar.attach` call `check_private_api` first. Other modules import private names from here, so that
 a PyTorch version without one of them causes that error, and not an ImportError.
-
-The worker also replaces these attributes of other libraries for a while:
-
-- Transformers: `train`, `training_step`, `log`, `_finalize_training` and `_get_num_items_in_batch` of `Trainer`,
-  a model's `num_parameters`, and `on_evaluate` of early stopping callbacks.
-- Lightning: `Trainer.fit`, `Strategy.training_step`, the training results' `log` and `metrics`, the logger
-  connector's `update_train_step_metrics`, the loggers' `log_metrics`, the
-  validation loop's `run`, and the hooks of checkpoint and early stopping callbacks.
-- safetensors: `serialize_file`.
-- Python: `sys.exit`, `sys.excepthook` and `SystemExit.code`. In a restarted script also `open`, `shutil.rmtree`,
-  and the functions of `os` that rename and remove files.
+`patch_table` lists the attributes that the worker replaces.
 """
 
 from __future__ import annotations
@@ -105,6 +95,8 @@ def _find_missing() -> Iterator[str]:
         except (ImportError, AttributeError):
             yield name.replace(":", ".")
     yield from (f"torch.nn.Module.{name}" for name in MODULE_ATTRIBUTES if name not in vars(torch.nn.Module()))
+    if not hasattr(torch.amp.GradScaler("cpu"), "_per_optimizer_states"):
+        yield "torch.amp.GradScaler._per_optimizer_states"
     # Without a generator of its own, the loader would advance the script's.
     iterator = iter(
         torch.utils.data.DataLoader(torch.utils.data.TensorDataset(torch.ones(1)), generator=torch.Generator())

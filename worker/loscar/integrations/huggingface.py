@@ -2,39 +2,27 @@
 
 from __future__ import annotations
 
+import copy
 import json
 import logging
 import math
 import sys
 import traceback
 from collections.abc import Callable
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 from types import ModuleType, TracebackType
 from typing import Any
 
-from transformers import (
-    DefaultFlowCallback,
-    PreTrainedModel,
-    Trainer,
-    TrainerCallback,
-    TrainerControl,
-    TrainerState,
-    TrainingArguments,
-)
+from transformers import PreTrainedModel, Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 from transformers.trainer import TRAINER_STATE_NAME
-from transformers.trainer_utils import get_last_checkpoint
+from transformers.trainer_utils import TrainOutput, get_last_checkpoint
 from typing_extensions import Self
 
-from loscar._attach.trainers.trackers import do_nothing, mute_transformers_trainer
-from loscar._attach.trainers.trainer_integration import (
-    Role,
-    TrainerIntegration,
-    is_early_stopping,
-    save_temporarily,
-    warn_about_open_trackers,
-    watch_trainings,
-)
+from loscar._attach.attach import attached_blocks
+from loscar._attach.trainers.trackers import disable_wandb, mute_transformers, save_temporarily
+from loscar._attach.trainers.trainer_integration import JoinPhase, Role, TrainerIntegration, is_early_stopping
 from loscar._attach.trainers.trainer_loops import TransformersLoop
 from loscar._attach.trainers.transformers_logs import TransformersLogs
 from loscar._shared_paths import WORKER_DIR_PREFIX, claim_output_dir
@@ -45,6 +33,9 @@ from loscar_core.errors import ConfigError
 log = logging.getLogger("loscar.worker")
 
 RESULT_FIELDS = "best_metric", "best_global_step", "best_model_checkpoint", "log_history"
+
+LOADS_BEST_MODEL_FIRST = not hasattr(Trainer, "_finalize_training")
+"""Whether the trainer loads its best model before it logs its summary, as Transformers 4 does."""
 
 
 class LoscarCallback(TrainerIntegration, TrainerCallback):
@@ -68,9 +59,8 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
     run; equal batches and a schedule that is cut off cause warnings. If another worker uses the same `output_dir`, the
     callback then changes it to a subdirectory such as `_worker-2`. A trainer with several processes is one worker.
 
-    Use the callback as a context manager around `train()`, because the trainer does not report exceptions to callbacks.
-    An exception that leaves the block closes the session and is reported to the server. Without the block, the session
-    would stay open until the next `train()` or the end of the process.
+    An exception that leaves `Trainer.train` closes the session and is reported to the server. As a context manager,
+    the callback does the same for a subclass that has replaced that method.
 
     Args:
         servers: The server address, in any form that `loscar.join` accepts. None uses the environment variable
@@ -103,8 +93,6 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
         self._stoppers: list[Any] = []
         self._own_dirs: dict[str | None, str] = {}  # This worker's directory for each one that it may resume from.
         self._given_dirs: dict[str | None, str | None] = {}  # The script's own choice for each of those.
-        if not self.is_automatic:
-            watch_trainings(Trainer, "train", "callback_handler.callbacks")
 
     def __enter__(self) -> Self:
         return self
@@ -117,7 +105,7 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
     def on_init_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
         self._predict_role(args.world_size)
         if self._role is Role.TRAINS_ONLY:
-            mute_transformers_trainer(_find_trainer())
+            _mute(_find_trainer())
         if self._role is not Role.EQUAL:
             return
         # `train` looks for a checkpoint before the next callback. A worker that has none starts from another worker's.
@@ -132,28 +120,48 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
     def run_training(
         self, train: Callable[..., Any], trainer: Any, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any
     ) -> Any:
+        """Call the trainer's `train`, after preparing a worker that only trains."""
         self._predict_role(trainer.args.world_size)
         if self._role is Role.TRAINS_ONLY:
-            mute_transformers_trainer(trainer)
+            _mute(trainer)
             resume_from_checkpoint = _find_complete_checkpoint(resume_from_checkpoint, trainer.args.output_dir)
-        with Patches() as patches:
-            callbacks = [callback for callback in trainer.callback_handler.callbacks if callback is not self]
-            for tracker in filter(_is_tracker, callbacks):  # MLflow draws the name of its run from Python's generator.
-                patches.replace(tracker, "on_train_begin", self._call_with_own_random_numbers)
-            # The join must follow the script's own hooks, because they may change the model.
-            packages = {callback.on_train_begin.__module__.partition(".")[0] for callback in callbacks}
-            if self._role is Role.UNDECIDED and packages <= {"transformers"}:
-                patches.replace(trainer.callback_handler, "on_train_begin", self._join_before_trackers)
-            return train(trainer, resume_from_checkpoint, *args, **kwargs)
+        with self:
+            handler = trainer.callback_handler
+            self._patches.replace(handler, "call_event", partial(self._call_callbacks, handler))
+            output = train(trainer, resume_from_checkpoint, *args, **kwargs)
+        if self._role is not Role.EQUAL and isinstance(output, TrainOutput):  # Only the metrics have been corrected.
+            return output._replace(training_loss=output.metrics.get("train_loss", math.nan))
+        return output
 
-    def _join_before_trackers(self, begin_training: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        handler = _find_trainer().callback_handler
+    def _call_callbacks(
+        self, handler: Any, _: object, event: str, args: Any, state: Any, control: Any, **kwargs: Any
+    ) -> Any:
+        """Call the callbacks one by one, so that none of them evaluates, saves or stops against the worker's role."""
         callbacks = handler.callbacks
-        handler.callbacks = sorted(callbacks, key=lambda callback: callback is not self)
-        try:
-            return begin_training(*args, **kwargs)
-        finally:
-            handler.callbacks = callbacks
+        if event == "on_train_begin" and self._joins_before_trackers(callbacks):
+            callbacks = sorted(callbacks, key=lambda callback: callback is not self)
+        if event == "on_evaluate" and self._ignores_results(state.global_step):  # A script may evaluate at any step.
+            callbacks = [callback for callback in callbacks if callback not in self._stoppers]
+        single = copy.copy(handler)
+        for callback in callbacks:
+            if self._role is Role.TRAINS_ONLY and type(callback).__name__ == "JITCheckpointCallback":
+                continue  # It saves regardless of `should_save`.
+            single.callbacks = [callback]
+            # MLflow draws the name of its run from Python's generator.
+            is_main_only = event in ("on_log", "on_save") or (event == "on_train_begin" and _is_tracker(callback))
+            with self._own_random_numbers() if is_main_only else nullcontext():
+                control = type(handler).call_event(single, event, args, state, control, **kwargs)
+            if self._role is Role.TRAINS_ONLY:
+                control.should_evaluate = control.should_save = False
+        is_last_result = event == "on_save" or (event == "on_evaluate" and not control.should_save)
+        if LOADS_BEST_MODEL_FIRST and is_last_result and control.should_training_stop:
+            self._run.finish_training()
+        return control
+
+    def _joins_before_trackers(self, callbacks: list[Any]) -> bool:
+        """Return whether the role is still open, and no hook of the script may change the model before the join."""
+        hooks = (callback.on_train_begin for callback in callbacks if callback is not self)
+        return self._role is Role.UNDECIDED and all(hook.__module__.startswith("transformers.") for hook in hooks)
 
     def on_train_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
@@ -168,73 +176,46 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
         make_loop = partial(TransformersLoop, trainer)
         self._join(kwargs["model"], kwargs["optimizer"], metadata, make_loop)
         self._take_role_if_joined(args, state)
-        if args.eval_on_start and self._skips_evaluation(state.global_step):  # No flag controls this evaluation.
-            first_evaluation = self._patches.enter_context(Patches())
-            first_evaluation.replace(trainer, "_evaluate", lambda *_, **__: first_evaluation.close())
+        if args.eval_on_start and self._ignores_results(state.global_step):  # `control` has no flag for it.
+            args.eval_on_start = False
+            self._patches.callback(setattr, args, "eval_on_start", True)
 
     def _take_role_if_joined(self, args: TrainingArguments, state: TrainerState) -> None:
-        """Prepare the trainer for its part in the run. With lazy parameters, it joins only in its first step."""
-        if not self._awaits_role or self.session is None:
+        """Prepare the trainer for its part in the run."""
+        if self._phase is not JoinPhase.JOINING or self.session is None:
             return
         trainer = _find_trainer()
         given_dir = self._given_dirs.get(args.output_dir, args.output_dir)
-        lasting_patches = self._take_role([given_dir])
+        callbacks = trainer.callback_handler.callbacks
+        earlier_callbacks = [] if self._joins_before_trackers(callbacks) else callbacks[: callbacks.index(self)]
+        is_logging = state.is_world_process_zero and any(map(_is_tracker, earlier_callbacks))
+        lasting_patches = self._take_role([given_dir], has_open_trackers=is_logging)
         if self._role is Role.EQUAL:
             name = self._run.options.get("name")
             args.output_dir = self._own_dirs.get(args.output_dir) or claim_output_dir(args, name)
             return
         args.output_dir = given_dir
         self._patches.replace(trainer, "evaluate", self._evaluate)
-        for event in ("on_log", "on_save"):
-            self._patches.replace(trainer.callback_handler, event, self._call_with_own_random_numbers)
-        self._stoppers = list(filter(is_early_stopping, trainer.callback_handler.callbacks))
-        for stopper in self._stoppers:  # The script's own callbacks may evaluate at any step.
-            self._patches.replace(stopper, "on_evaluate", partial(self._unless_skipped, state))
+        if isinstance(loop := self._run.loop, TransformersLoop):
+            self._patches.replace(trainer, "log", loop.logs.log)
+            # The trainer may be iterating over the old list.
+            trainer.callback_handler.callbacks = [_LogFilter(loop.logs), *callbacks]
+        self._stoppers = list(filter(is_early_stopping, callbacks))
         if self._role is Role.TRAINS_ONLY:
-            self._leave_results_to_main_worker(trainer, lasting_patches)
+            _mute(trainer)
+            state.best_model_checkpoint = None  # A resumed trainer would load it at its end, and delete the others.
+            for cls in {PreTrainedModel, type(trainer.model), type(trainer.processing_class)}:
+                if hasattr(cls, "push_to_hub"):
+                    lasting_patches.replace(cls, "push_to_hub", _skip_upload)
         elif (results := self._load_results()) is not None:
             for owner, values in zip([state, *self._stoppers], json.loads(results), strict=False):
                 vars(owner).update(values)
-
-    def _leave_results_to_main_worker(self, trainer: Any, lasting_patches: Patches) -> None:
-        """Turn off the trainer's evaluations, checkpoints, trackers and uploads."""
-        handler = trainer.callback_handler
-        earlier_callbacks = handler.callbacks[: handler.callbacks.index(self)]
-        if trainer.state.is_world_process_zero and any(map(_is_tracker, earlier_callbacks)):
-            warn_about_open_trackers()
-        mute_transformers_trainer(trainer)
-        # A resumed trainer would load this checkpoint at its end, and delete the others.
-        trainer.state.best_model_checkpoint = None
-        # The script's callbacks read the flags that the default flow sets, and may set them again.
-        flows = (callback for callback in handler.callbacks if isinstance(callback, DefaultFlowCallback))
-        for owner in (*flows, handler):
-            self._patches.replace(owner, "on_step_end", _cancel_evaluation_and_save)
-            self._patches.replace(owner, "on_epoch_end", _cancel_evaluation_and_save)
-        self._patches.replace(trainer, "_save_checkpoint", do_nothing)  # `enable_jit_checkpoint` calls it directly.
-        for cls in (PreTrainedModel, type(trainer.model), type(trainer.processing_class)):
-            if hasattr(cls, "push_to_hub"):
-                lasting_patches.replace(cls, "push_to_hub", _skip_upload)
-
-    def _skips_evaluation(self, step: int) -> bool:
-        return self._role is Role.TRAINS_ONLY or self._is_quiet(step)
-
-    def _unless_skipped(self, state: TrainerState, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        return None if self._skips_evaluation(state.global_step) else function(*args, **kwargs)
-
-    def _evaluate(self, evaluate: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        self._pause()
-        return self._call_with_own_random_numbers(evaluate, *args, **kwargs)
-
-    def _call_with_own_random_numbers(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        with self._own_random_numbers():
-            return function(*args, **kwargs)
 
     def on_step_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
         self._run.global_model_scope.close()
         if self._has_new_results:
-            self._has_new_results = False
             results = {name: getattr(state, name, None) for name in RESULT_FIELDS}
             counters = (s.state()["attributes"] if hasattr(s, "state") else {} for s in self._stoppers)
             self._save_results(state.global_step, json.dumps([results, *counters], default=str))
@@ -245,18 +226,12 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
 
     def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
         self._take_role_if_joined(args, state)
-        self._look_for_main_files()
+        self._guard_main_files()
         if self._must_stop(state.global_step):  # Evaluate and save as the trainer does after its last step.
             control.should_training_stop = True
             control.should_evaluate |= args.eval_strategy == "steps"
             control.should_save |= args.save_strategy == "steps"
         self._prepare_evaluation(state, control)
-
-    def on_epoch_begin(
-        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
-    ) -> None:
-        if isinstance(loop := self._run.loop, TransformersLoop):
-            loop.logs.install(self._patches, _LogFilter(loop.logs))
 
     def on_epoch_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
@@ -326,20 +301,21 @@ def _find_complete_checkpoint(requested: str | bool | None, output_dir: str) -> 
     return str(requested) if requested and Path(str(requested), TRAINER_STATE_NAME).exists() else None
 
 
-def _cancel_evaluation_and_save(hook: Callable[..., Any], args: Any, state: Any, control: Any, **kwargs: Any) -> Any:
-    control = hook(args, state, control, **kwargs) or control
-    control.should_evaluate = control.should_save = False
-    return control
+def _mute(trainer: Trainer) -> None:
+    if trainer.is_world_process_zero():
+        mute_transformers(Patches(), trainer)
+    trainer.state.is_world_process_zero = False
+    disable_wandb()
 
 
 def _skip_upload(*_: Any, **__: Any) -> None:
     log.warning("skipping push_to_hub, because only the main worker uploads the run's model")
 
 
-def install(trainer: Trainer, _: ModuleType) -> LoscarCallback:
+def install(trainer: Trainer, _: ModuleType) -> LoscarCallback | None:
     """Return the trainer's callback, and add one for `loscar.attach` if it has none."""
     callback = next((other for other in trainer.callback_handler.callbacks if isinstance(other, LoscarCallback)), None)
-    if callback is None:
+    if callback is None and attached_blocks:
         callback = _AutomaticCallback(None)
         trainer.add_callback(callback)
     return callback

@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Any
-
-from lightning.pytorch import Callback, Trainer
+from lightning.pytorch import Callback
 
 from loscar._attach.trainers.lightning_hooks import LightningHooks
-from loscar._attach.trainers.trainer_integration import watch_trainings
 
 
 class LoscarCallback(LightningHooks, Callback):
@@ -59,10 +56,6 @@ class LoscarCallback(LightningHooks, Callback):
         >>> callback.session.finished
         True
     """
-
-    def __init__(self, servers: str | None, **options: Any) -> None:
-        super().__init__(servers, **options)
-        watch_trainings(Trainer, "fit", "callbacks")
 
 
 __all__ = ["LoscarCallback"]

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import logging
 import math
-import sys
 from collections.abc import Callable
+from contextlib import ExitStack
+from enum import Enum, auto
 from functools import partial
+from importlib import import_module
 from pathlib import Path
 from types import ModuleType
 from typing import Any
@@ -15,17 +17,12 @@ import torch
 from torch import Tensor
 from torch.nn.parameter import is_lazy
 
+from loscar._attach.attach import attached_blocks
 from loscar._attach.loops.interception import is_tuning
 from loscar._attach.trainers.lightning_logs import LightningLogs
-from loscar._attach.trainers.trackers import disable_wandb, do_nothing, mute_logger
-from loscar._attach.trainers.trainer_integration import (
-    Role,
-    TrainerIntegration,
-    is_early_stopping,
-    save_temporarily,
-    warn_about_open_trackers,
-)
-from loscar._attach.trainers.trainer_loops import LightningLoop, find_script_classes
+from loscar._attach.trainers.trackers import disable_wandb, mute_lightning, save_temporarily, scratch_directory
+from loscar._attach.trainers.trainer_integration import JoinPhase, Role, TrainerIntegration, is_early_stopping
+from loscar._attach.trainers.trainer_loops import LightningLoop, has_epoch_hook
 from loscar._shared_paths import separate_lightning_checkpoints
 from loscar._torch.model_metadata import dataset_metadata, tokenizer_metadata
 from loscar._torch.patches import Patches
@@ -40,36 +37,49 @@ RANDOM_STATE_KEY = "loscar_random_state"
 SUMMARY_HOOKS = "on_train_epoch_end", "on_train_end", "on_fit_end"
 """The hooks in which scripts read what their validation has left behind."""
 
+MONITOR_HOOKS = *SUMMARY_HOOKS, "on_train_batch_end", "on_validation_end", "on_exception"
+"""The hooks in which callbacks save checkpoints or stop early."""
+
+_muting = ExitStack()
+"""Mutes the loggers of a worker that only trains until its next `fit`, because scripts test their model in between."""
+
+
+class ExtraValidation(Enum):
+    """How often a trainer whose results are ignored validates anyway, because the script's hooks read them."""
+
+    NEVER = auto()
+    ONCE = auto()
+    ALWAYS = auto()
+
 
 class LightningHooks(TrainerIntegration):
     """See `loscar.integrations.lightning.LoscarCallback`."""
 
     def __init__(self, servers: str | None, **options: Any) -> None:
         super().__init__(servers, **options)
-        self._holds_global_model = False
         self._is_batch_quiet = False
-        self._has_loaded_results = False
-        self._needs_metrics = False
-        self._lasting_patches = Patches()
-        self._fit_patches: Patches | None = None  # Unlike `_patches`, they cover the hooks that follow the training.
+        self._extra_validation = ExtraValidation.NEVER
+        self._logs: LightningLogs | None = None
         self._shared_random_state: Tensor | None = None  # During a validation, which has random numbers of its own.
         self._resumed_random_state: Tensor | None = None  # From loading a checkpoint to the next batch.
 
     def run_training(self, train: Callable[..., Any], trainer: Any, *args: Any, **kwargs: Any) -> Any:
+        """Call the trainer's `fit`, after preparing a worker that only trains."""
         self._predict_role(trainer.world_size)
-        self._fit_patches = Patches()
-        with self._fit_patches as patches:
-            if self._role is Role.TRAINS_ONLY:
-                disable_wandb(patches)
+        if self._role is Role.TRAINS_ONLY:
+            _mute_loggers(trainer)
+            path = str(kwargs.get("ckpt_path"))
+            if Path(path).suffix and "://" not in path and not Path(path).exists():
+                kwargs["ckpt_path"] = None  # This worker has saved none, so it skips forward instead.
+        elif self._role is not Role.EQUAL:
+            with self._own_random_numbers():  # MLflow draws the name of its run from Python's generator.
                 for logger in trainer.loggers:
-                    mute_logger(logger)
-                patches.replace(trainer, "_run_sanity_check", partial(_skip_sanity_check, trainer))
-                patches.replace(trainer._checkpoint_connector, "_parse_ckpt_path", _ignore_missing_checkpoint)
-            elif self._role is not Role.EQUAL:
-                with self._own_random_numbers():  # MLflow draws the name of its run from Python's generator.
-                    for logger in trainer.loggers:
-                        getattr(logger, "run_id", None)
-            return train(trainer, *args, **kwargs)
+                    getattr(logger, "run_id", None)
+        return train(trainer, *args, **kwargs)
+
+    def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
+        if stage == "fit":
+            self._patches.replace(trainer.fit_loop.epoch_loop.val_loop, "run", partial(self._validate, trainer))
 
     def on_load_checkpoint(self, trainer: Any, pl_module: Any, checkpoint: dict[str, Any]) -> None:
         """Shuffle like the workers that skip forward without a checkpoint. Lightning would repeat its first shuffle."""
@@ -91,101 +101,93 @@ class LightningHooks(TrainerIntegration):
         loads_batches = "dataloader_iter" in pl_module.training_step.__code__.co_varnames
         make_loop = partial(LightningLoop, trainer) if pl_module.automatic_optimization and not loads_batches else None
         self._join(pl_module, trainer.optimizers[0], metadata, make_loop)
-        self._has_loaded_results = False
-        self._patches.replace(trainer.fit_loop.epoch_loop.val_loop, "run", partial(self._validate, trainer))
+        call = _import_from_lightning(trainer, "trainer.call")
+        self._patches.replace(call, "_call_callback_hooks", self._call_callbacks)
+        self._patches.replace(call, "_call_lightning_module_hook", self._call_module)
         self._take_role_if_joined(trainer)
 
     def _take_role_if_joined(self, trainer: Any) -> None:
-        """Prepare the trainer for its part in the run. With manual optimization, it joins only in its first step."""
-        if not self._awaits_role or self.session is None:
+        """Prepare the trainer for its part in the run."""
+        if self._phase is not JoinPhase.JOINING or self.session is None:
             return
-        self._lasting_patches = self._take_role(saver.dirpath for saver in _savers(trainer))
+        is_logging = bool(trainer.loggers) and not _import_from_lightning(trainer, "utilities").rank_zero_only.rank
+        self._take_role((saver.dirpath for saver in _savers(trainer)), has_open_trackers=is_logging)
         if self._role is Role.EQUAL:
             separate_lightning_checkpoints(trainer, self._run.options.get("name"))
             trainer.should_stop = trainer.should_stop or self.session.finished
             return
-        LightningLogs(trainer, self._patches, lambda: self._run.loop)
-        # The script's own hooks may read the validation's metrics, so they get one validation while skipping.
-        self._needs_metrics = self._role is Role.MAIN and bool(find_script_classes(trainer, "on_train_epoch_end"))
-        # The classes are patched, because an instance's attribute would be pickled.
-        for cls in set(map(type, _monitors(trainer))):
-            self._patches.replace(cls, "on_train_batch_end", self._unless_quiet)
-            self._patches.replace(cls, "on_train_epoch_end", self._on_monitor_hook)
-            self._patches.replace(cls, "on_validation_end", self._on_monitor_hook)
+        if self._run.loop is not None:
+            self._logs = LightningLogs(trainer, self._patches, self._run.loop)
+        for cls in set(map(type, trainer.loggers)):  # An instance's attribute would be pickled.
+            self._patches.replace(cls, "log_metrics", partial(self._log_metrics, trainer))
         if self._role is Role.TRAINS_ONLY:
-            self._leave_results_to_main_worker(trainer)
-        else:
-            for cls in set(map(type, trainer.loggers)):
-                self._patches.replace(cls, "log_metrics", self._unless_quiet)
-
-    def _leave_results_to_main_worker(self, trainer: Any) -> None:
-        """Turn off the trainer's loggers and last checkpoints, and let the script's hooks work without validations."""
-        if any(logger.log_metrics is not do_nothing for logger in trainer.loggers):
-            warn_about_open_trackers()
-        for logger in trainer.loggers:
-            mute_logger(logger)
-        patches = self._fit_patches or self._patches  # `configure_callbacks` adds a callback only within `fit`.
-        for cls in set(map(type, trainer.checkpoint_callbacks)):
-            patches.replace(cls, "on_train_end", do_nothing)
-            patches.replace(cls, "on_exception", do_nothing)
-        if not trainer.enable_validation:
+            _mute_loggers(trainer)
+            if trainer.enable_validation:
+                trainer._logger_connector._callback_metrics = _PartialMetrics(trainer.callback_metrics)
             return
-        connector = trainer._logger_connector
-        connector._callback_metrics = _PartialMetrics(connector._callback_metrics)
-        connector._logged_metrics = _PartialMetrics(connector._logged_metrics)
-        for name in SUMMARY_HOOKS:
-            for cls in find_script_classes(trainer, name):
-                patches.replace(cls, name, partial(self._on_summary_hook, trainer))
+        self._extra_validation = ExtraValidation.ONCE if has_epoch_hook(trainer) else ExtraValidation.NEVER
+        for monitor, state in zip(_monitors(trainer), self._load_results() or (), strict=False):
+            if "dirpath" in state:  # In the logger's next directory, it would forget its best checkpoints.
+                monitor.dirpath = state["dirpath"]
+            monitor.load_state_dict(state)
+        self._is_batch_quiet = super()._is_quiet(trainer.global_step)
 
-    def _on_summary_hook(self, trainer: Any, hook: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
-        """Call a hook of the script on a worker that only trains, and validate after all if it fails without that."""
+    def _log_metrics(self, trainer: Any, log_metrics: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
+        if not self._ignores_results(trainer.global_step):
+            log_metrics(*args, **kwargs)
+
+    def _call_callbacks(self, call: Callable[..., None], trainer: Any, name: str, *args: Any, **kwargs: Any) -> None:
+        """Call a hook of all callbacks, but leave out the monitors while the trainer's results are ignored."""
+        if name not in MONITOR_HOOKS or self not in trainer.callbacks:
+            return call(trainer, name, *args, **kwargs)
+        if name == "on_train_batch_end":
+            self._take_role_if_joined(trainer)
+            self._guard_main_files()
+            self._is_batch_quiet = super()._is_quiet(trainer.global_step)
+            trainer.should_stop = trainer.should_stop or self._must_stop(trainer.global_step)
+        if not self._ignores_results(trainer.global_step):
+            self._has_new_results |= name != "on_train_batch_end"
+            call(trainer, name, *args, **kwargs)
+        elif not kwargs.pop("monitoring_callbacks", False):
+            module, monitors = trainer.lightning_module, _monitors(trainer)
+            outer_name, module._current_fx_name = module._current_fx_name, name  # `self.log` needs its hook's name.
+            for callback in (other for other in trainer.callbacks if other not in monitors):
+                self._call_hook(trainer, name, partial(getattr(callback, name), trainer, module, *args, **kwargs))
+            module._current_fx_name = outer_name
+
+    def _call_module(self, call: Callable[..., Any], trainer: Any, name: str, *args: Any, **kwargs: Any) -> Any:
+        result = self._call_hook(trainer, name, partial(call, trainer, name, *args, **kwargs))
+        if name == "on_train_batch_end" and self._logs is not None and self in trainer.callbacks:
+            self._logs.on_batch_end()
+        return result
+
+    def _call_hook(self, trainer: Any, name: str, hook: Callable[[], Any]) -> Any:
+        """Call a hook. A worker that only trains validates after all if the hook fails without that."""
+        if name not in SUMMARY_HOOKS or not isinstance(trainer._logger_connector._callback_metrics, _PartialMetrics):
+            return hook()
         was_stopping = trainer.should_stop
         try:
-            hook(*args, **kwargs)
+            hook()
         except Exception as error:
             if isinstance(error, LoscarError) or trainer.fit_loop.epoch_loop.val_loop._has_run:
                 raise
-            self._needs_metrics = True
+            self._extra_validation = ExtraValidation.ALWAYS
             log.warning(
                 "%s has failed without a validation (%r), so this worker omits the rest of that call, and validates "
                 "from now on. To save that time, put the hook's use of the results under `if loscar.is_main_worker():`",
-                hook.__qualname__,
+                name,
                 error,
             )
         trainer.should_stop = was_stopping  # Early stopping by hand sees no improvement in a missing metric.
-
-    @property
-    def _ignores_results(self) -> bool:
-        return self._is_batch_quiet or self._role is Role.TRAINS_ONLY
-
-    def _unless_quiet(self, function: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
-        if not self._ignores_results:
-            function(*args, **kwargs)
-
-    def _on_monitor_hook(self, hook: Callable[..., None], monitor: Any, trainer: Any, pl_module: Any) -> None:
-        if not self._ignores_results:
-            hook(monitor, trainer, pl_module)
-            self._has_new_results = True
 
     def on_train_batch_start(self, trainer: Any, pl_module: Any, batch: Any, batch_idx: int) -> None:
         if self._resumed_random_state is not None and batch_idx:  # The saved state follows this epoch's shuffle.
             torch.set_rng_state(self._resumed_random_state)
         self._resumed_random_state = None
+        if self._logs is not None and batch_idx % trainer.accumulate_grad_batches == 0:
+            self._logs.on_step_start()
         if self._has_new_results:
-            self._has_new_results = False
             self._save_results(trainer.global_step, [monitor.state_dict() for monitor in _monitors(trainer)])
-
-    def on_train_batch_end(self, trainer: Any, *_: Any, **__: Any) -> None:
-        self._take_role_if_joined(trainer)
-        self._look_for_main_files()
-        if self._role is Role.MAIN and not self._awaits_role and not self._has_loaded_results:
-            self._has_loaded_results = True
-            for monitor, state in zip(_monitors(trainer), self._load_results() or (), strict=False):
-                if "dirpath" in state:  # In the logger's next directory, it would forget its best checkpoints.
-                    monitor.dirpath = state["dirpath"]
-                monitor.load_state_dict(state)
-        self._is_batch_quiet = super()._is_quiet(trainer.global_step)
-        trainer.should_stop = trainer.should_stop or self._must_stop(trainer.global_step)
 
     def _is_quiet(self, step: int) -> bool:
         """Keep the decision until the next batch, because the monitors fail without a preceding validation."""
@@ -194,22 +196,24 @@ class LightningHooks(TrainerIntegration):
     def _validate(self, trainer: Any, run: Callable[[], Any]) -> Any:
         """Validate unless the trainer is behind or only trains. Either way, the next epoch gets the same shuffle."""
         trainer.fit_loop.epoch_loop.val_loop.setup_data()
+        if self._phase is JoinPhase.ALONE:  # The sanity check may have to initialize lazy parameters.
+            is_needed = self._role is not Role.TRAINS_ONLY or any(map(is_lazy, trainer.lightning_module.parameters()))
+            return run() if is_needed else []
         random_state = torch.get_rng_state()
         is_timed = getattr(trainer, "_val_check_time_interval", None) is not None  # Each machine has its own clock.
         if self._run.loop is not None and not is_timed:
             for _ in pytree.tree_leaves(trainer.val_dataloaders):
                 torch.empty((), dtype=torch.int64).random_()  # The seed that a loader would draw without LOSCAR.
-        if self._ignores_results and not self._needs_metrics:
+        if self._ignores_results(trainer.global_step) and self._extra_validation is ExtraValidation.NEVER:
             return []
-        self._needs_metrics &= self._role is Role.TRAINS_ONLY
-        self._pause()
+        if self._extra_validation is ExtraValidation.ONCE:
+            self._extra_validation = ExtraValidation.NEVER
         # A trainer that resumes from a checkpoint of this validation repeats the validation only at an epoch's end.
         self._shared_random_state = random_state if trainer.is_last_batch else torch.get_rng_state()
         # This encloses all callbacks' hooks, some of which swap their own averaged weights in and out.
-        with self._run.global_model_scope, self._own_random_numbers():
-            self._holds_global_model = self._load_global_model()
-            results = run()
-        self._holds_global_model = False
+        with self._run.global_model_scope:
+            self._load_global_model()
+            results = self._evaluate(run)
         self._shared_random_state = None
         return results
 
@@ -222,7 +226,7 @@ class LightningHooks(TrainerIntegration):
         if self._splitter is not None:
             shared_state = self._shared_random_state
             checkpoint[RANDOM_STATE_KEY] = torch.get_rng_state() if shared_state is None else shared_state
-        if not self._holds_global_model and self._load_global_model():
+        if self._shared_random_state is None and self._load_global_model():  # A validation has loaded it already.
             with self._run.global_model_scope:  # The checkpoint refers to the module's tensors.
                 tensors = checkpoint["state_dict"]
                 tensors.update(pytree.tree_map_only(Tensor, lambda value: value.to("cpu", copy=True), dict(tensors)))
@@ -230,14 +234,16 @@ class LightningHooks(TrainerIntegration):
     def on_train_end(self, trainer: Any, pl_module: Any) -> None:
         self._finish()  # Before the last checkpoint is written.
         if self._role is Role.TRAINS_ONLY and not is_tuning():
-            _substitute_final_model(trainer, self._lasting_patches)
+            _substitute_final_model(trainer)
 
     def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
-        self._holds_global_model = False
+        self._logs = self._shared_random_state = None
         self._exit(exception)
 
     def teardown(self, trainer: Any, pl_module: Any, stage: str) -> None:
-        self._close()
+        self._logs = None
+        self._close_own_block()
+        self._exit(None)
 
 
 class _PartialMetrics(dict[str, Any]):
@@ -250,23 +256,21 @@ class _PartialMetrics(dict[str, Any]):
         return self[name] if default is None else super().get(name, default)
 
 
-def _skip_sanity_check(trainer: Any, check: Callable[[], None]) -> None:
-    """Do only the parts of the check that draw random numbers, which Lightning hides from the training's shuffles."""
-    val_loop = trainer.fit_loop.epoch_loop.val_loop
-    with Patches() as patches:
-        if not any(map(is_lazy, trainer.lightning_module.parameters())):
-            patches.replace(val_loop, "run", lambda _: val_loop.setup_data())
-        check()
+def _import_from_lightning(trainer: Any, name: str) -> ModuleType:
+    """Return a module of `lightning.pytorch` or `pytorch_lightning`, whichever defines the trainer."""
+    return import_module(type(trainer.state).__module__.replace("trainer.states", name))
 
 
-def _ignore_missing_checkpoint(parse: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-    """Resolve the `ckpt_path` of `fit` on a worker that saves none. Without a checkpoint, it skips forward instead."""
-    path = parse(*args, **kwargs)
-    return path if path and ("://" in str(path) or Path(path).exists()) else None
+def _mute_loggers(trainer: Any) -> None:
+    mute_lightning(_muting.enter_context(Patches()))
+    disable_wandb()
+    for logger in trainer.loggers:
+        if hasattr(logger, "_get_next_version"):  # Scripts write to `log_dir`, whose last part is the version.
+            logger._version = scratch_directory().name
 
 
-def _substitute_final_model(trainer: Any, patches: Patches) -> None:
-    """Let the script load the final model wherever it expects a checkpoint that only the main worker has saved."""
+def _substitute_final_model(trainer: Any) -> None:
+    """Give the script the final model if it asks for the best or last checkpoint, which only the main worker has."""
     savers = _savers(trainer)
 
     def save(path: str) -> None:
@@ -275,17 +279,8 @@ def _substitute_final_model(trainer: Any, patches: Patches) -> None:
             saver.best_model_score = torch.tensor(math.nan) if saver.monitor else None
         trainer.save_checkpoint(path, weights_only=all(saver.save_weights_only for saver in savers))
 
-    if not savers or (final := save_temporarily(save, "final.ckpt")) is None:
-        return
-    directories = {Path(saver.dirpath).resolve() for saver in savers}
-
-    def load(original: Callable[..., Any], path: Any, *args: Any, **kwargs: Any) -> Any:
-        is_missing = isinstance(path, str | Path) and not Path(path).exists()
-        return original(final if is_missing and Path(path).resolve().parent in directories else path, *args, **kwargs)
-
-    patches.replace(trainer.strategy.checkpoint_io, "load_checkpoint", load)
-    for name in {"lightning.pytorch.core.saving", "pytorch_lightning.core.saving"} & sys.modules.keys():
-        patches.replace(sys.modules[name], "pl_load", load)  # For `load_from_checkpoint`.
+    if savers:
+        save_temporarily(save, "final.ckpt")
 
 
 def _savers(trainer: Any) -> list[Any]:
@@ -303,10 +298,11 @@ def _make_automatic_callback(base: type) -> LightningHooks:
     return callback
 
 
-def install(trainer: Any, module: ModuleType) -> LightningHooks:
+def install(trainer: Any, module: ModuleType) -> LightningHooks | None:
     """Return the trainer's callback, and add one for `loscar.attach` if it has none. `module` defines its class."""
+    _muting.close()
     callback = next((other for other in trainer.callbacks if isinstance(other, LightningHooks)), None)
-    if callback is None:
+    if callback is None and attached_blocks:
         callback = _make_automatic_callback(module.Callback)
         trainer.callbacks.insert(0, callback)
     return callback

@@ -33,42 +33,30 @@ def _is_total(result: Any) -> bool:
 
 
 class LightningLogs:
-    """Corrects the training logs of `trainer` until `patches` is closed.
+    """Corrects the training logs of `trainer`, whose passes `loop` skips, until `patches` is closed."""
 
-    Args:
-        get_loop: Returns the script's loop, or None while nothing can be skipped.
-    """
-
-    def __init__(self, trainer: Any, patches: Patches, get_loop: Callable[[], Loop | None]) -> None:
+    def __init__(self, trainer: Any, patches: Patches, loop: Loop) -> None:
         self._trainer = trainer
-        self._get_loop = get_loop
+        self._loop = loop
         self._results = trainer.fit_loop.epoch_loop._results
         self._measured: set[tuple[str, str]] = set()  # The hooks and names that the current step has logged.
-        self._num_skipped_before_step = 0
         self._num_reweighted_before_step = 0
+        self._num_skipped = 0
         self._last_shared_epoch = -1
         self._last_resumed_epoch = -1
         self._is_entry_overdue = False
         patches.replace(self._results, "log", self._log)
         patches.replace(self._results, "metrics", self._collect)
-        patches.replace(trainer._logger_connector, "update_train_step_metrics", self._on_batch_end)
-
-    @property
-    def _is_step_shared(self) -> bool:
-        loop = self._get_loop()
-        return loop is not None and loop.num_skipped > self._num_skipped_before_step
 
     @property
     def _is_gradient_inexact(self) -> bool:
-        loop = self._get_loop()
-        return loop is not None and loop.num_reweighted > self._num_reweighted_before_step
+        return self._loop.num_reweighted > self._num_reweighted_before_step
 
     @disable_dynamo
     def _log(self, log: Callable[..., None], hook: str, name: str, *args: Any, **kwargs: Any) -> None:
         """Ignore a value that may derive from a skipped pass or from an incomplete gradient."""
-        loop = self._get_loop()
-        if loop is not None and hook in PASS_HOOKS:
-            if self._is_gradient_inexact and (loop.is_skipping or hook in GRADIENT_HOOKS):
+        if hook in PASS_HOOKS:
+            if self._is_gradient_inexact and (self._loop.is_skipping or hook in GRADIENT_HOOKS):
                 return
             self._measured.add((hook, name))
         log(hook, name, *args, **kwargs)
@@ -97,29 +85,27 @@ class LightningLogs:
     def _hide_total(self, metrics: Any, names: set[str]) -> None:
         """Replace an incomplete total by NaN, because the script's hooks would fail without its key."""
         monitored = names & {str(getattr(callback, "monitor", "")) for callback in self._trainer.callbacks}
-        if monitored and (loop := self._get_loop()) is not None:
-            loop.refuse(f"a callback monitors `{min(monitored)}`, which needs all training batches", "monitor a mean")
+        if monitored:
+            self._loop.refuse(f"a callback monitors `{min(monitored)}`, which needs all batches", "monitor a mean")
         for values in (metrics["callback"], metrics["pbar"]):
             values.update({name: values[name] * math.nan for name in names & values.keys()})
 
-    def _on_batch_end(self, write_if_due: Callable[[], None]) -> None:
-        """Write a step's entry. If that step was skipped, write the next computed one, so that the curve continues."""
-        write_if_due()
-        trainer, loop = self._trainer, self._get_loop()
-        if loop is None:
+    def on_step_start(self) -> None:
+        self._measured.clear()
+        self._num_reweighted_before_step = self._loop.num_reweighted
+
+    def on_batch_end(self) -> None:
+        """If the step of the last entry was skipped, write the next computed one, so that the curve continues."""
+        connector = self._trainer._logger_connector
+        if self._loop.num_skipped > self._num_skipped:
+            self._num_skipped = self._loop.num_skipped
+            self._last_shared_epoch = self._trainer.current_epoch
+            if self._loop.skips_earlier_training:
+                self._last_resumed_epoch = self._trainer.current_epoch
+        if self._trainer.fit_loop._should_accumulate():
             return
-        if self._is_step_shared:
-            self._last_shared_epoch = trainer.current_epoch
-            if loop.skips_earlier_training:
-                self._last_resumed_epoch = trainer.current_epoch
-        if trainer.fit_loop._should_accumulate():
-            return
-        connector = trainer._logger_connector
         if connector.should_update_logs:
-            self._is_entry_overdue = self._is_step_shared and not self._measured
+            self._is_entry_overdue = self._is_gradient_inexact and not self._measured
         elif self._is_entry_overdue and self._measured:
             self._is_entry_overdue = False
             connector.log_metrics(connector.metrics["log"])
-        self._measured.clear()
-        self._num_skipped_before_step = loop.num_skipped
-        self._num_reweighted_before_step = loop.num_reweighted

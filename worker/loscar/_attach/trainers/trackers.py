@@ -1,4 +1,4 @@
-"""Keeps the trainers of a worker that is not the main worker from opening a tracker's run, and from writing to one.
+"""Provides substitutes for the trackers and the best checkpoint, which only the main worker has.
 
 The script was written for one machine, so it may use its trackers anywhere. They stay in place and do nothing.
 """
@@ -6,11 +6,13 @@ The script was written for one machine, so it may use its trackers anywhere. The
 from __future__ import annotations
 
 import logging
+import os
 import sys
 import tempfile
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import cache
+from pathlib import Path
 from types import ModuleType
 from typing import Any
 
@@ -21,12 +23,7 @@ from loscar._torch.patches import Patches
 
 log = logging.getLogger("loscar.worker")
 
-LOGGER_METHODS = "save", "finalize", "after_save_checkpoint", "watch", "_create_experiment"
-"""The methods of Lightning's loggers that write or open something, beside those whose names begin with `log_`."""
-
-
-def do_nothing(*_: Any, **__: Any) -> None:
-    """Take the place of a function that only the main worker runs."""
+LOGGER_MODULES = "lightning.fabric.loggers.logger", "lightning_fabric.loggers.logger"
 
 
 @cache
@@ -38,90 +35,71 @@ def scratch_directory() -> tempfile.TemporaryDirectory[str]:
     return tempfile.TemporaryDirectory(prefix="loscar-", ignore_cleanup_errors=True)
 
 
+def save_temporarily(save: Callable[[str], object], name: str) -> str | None:
+    """Save the final model for a script that loads its best checkpoint. Return the path, or None after a failure."""
+    try:
+        path = str(Path(scratch_directory().name) / name)
+        save(path)
+    except Exception as error:  # Each writer has its own error for a full disk, and most scripts never read the file.
+        log.warning("this worker has no best checkpoint, because it cannot write a temporary file: %s", error)
+        return None
+    log.info("the final model is this trainer's best checkpoint. Other checkpoint paths exist only on the main worker")
+    return path
+
+
 def mute_future_trackers(patches: Patches) -> None:
-    """Mute trainers and loggers as they are created, because a script may log or evaluate before it trains."""
+    """Make all trainers act as on a second node, because a script may log or evaluate before it trains."""
 
-    def on_transformers(module: ModuleType) -> None:
-        disable_wandb(patches)
-        patches.replace(module.Trainer, "is_world_process_zero", _return_false)
+    def mute(module: ModuleType) -> None:
+        os.environ["WANDB_MODE"] = "disabled"  # Scripts often open the run that their trainer reports to.
+        if module.__name__ in LOGGER_MODULES:
+            mute_lightning(patches)
+        else:
+            mute_transformers(patches, module.Trainer)
 
-    def on_lightning(module: ModuleType) -> None:
-        def initialize(_: object, logger: Any, /, *args: Any, **kwargs: Any) -> None:
-            super(module.Logger, logger).__init__(*args, **kwargs)  # The base class has no constructor of its own.
-            mute_logger(logger)
-
-        disable_wandb(patches)
-        patches.replace(module.Logger, "__init__", initialize)
-
-    wrapt.register_post_import_hook(on_transformers, "transformers.trainer")
-    for package in ("lightning.fabric", "lightning_fabric"):
-        wrapt.register_post_import_hook(on_lightning, f"{package}.loggers.logger")
+    for name in ("transformers.trainer", *LOGGER_MODULES):
+        wrapt.register_post_import_hook(mute, name)
 
 
-def disable_wandb(patches: Patches) -> None:
-    """Let `wandb.init` return a run that records nothing. Scripts often open the run that their trainer reports to."""
-
-    def on_import(wandb: ModuleType) -> None:
-        if not patches.is_closed and hasattr(wandb, "init"):  # A directory of logs can be imported under this name.
-            patches.replace(wandb, "init", _open_disabled_run)
-
-    wrapt.register_post_import_hook(on_import, "wandb")
+def mute_transformers(patches: Patches, trainer: object) -> None:
+    """Make a `Trainer` or its class leave trackers, the Hub and files of metrics to the main worker."""
+    patches.replace(trainer, "is_world_process_zero", lambda *_: False)
 
 
-def _open_disabled_run(init: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-    if kwargs.get("mode") != "disabled":
-        log.info("W&B is disabled in this process, because only the main worker reports to trackers")
-    return init(*args, **kwargs | {"mode": "disabled"})
+def mute_lightning(patches: Patches) -> None:
+    """Give Lightning's loggers the rank 1, at which they write nothing."""
+    for module in (sys.modules[name] for name in LOGGER_MODULES if name in sys.modules):
+        patches.callback(setattr, module.rank_zero_only, "rank", module.rank_zero_only.rank)
+        module.rank_zero_only.rank = 1
+        patches.replace(module, "_DummyExperiment", lambda _: _NullExperiment())
 
 
-def mute_transformers_trainer(trainer: Any) -> None:
-    """Make a `Trainer` act as on a second node, where it leaves trackers, the Hub and files of metrics to the first."""
-    trainer.is_world_process_zero = _return_false
-    trainer.state.is_world_process_zero = False
-    wandb = sys.modules.get("wandb")
-    if wandb is not None and hasattr(wandb, "init") and wandb.run is None:
-        wandb.init(mode="disabled")  # The script's own calls of `wandb.log` rely on the trainer's run.
+def disable_wandb() -> None:
+    """Open a run that records nothing, because the script's own calls of `wandb.log` rely on the trainer's run."""
+    wandb: Any = sys.modules.get("wandb")
+    if not hasattr(wandb, "init"):  # A directory of logs can be imported under this name.
+        return
+    if wandb.run is None:
+        wandb.init(mode="disabled")
+    elif not wandb.run.disabled:
+        log.warning("this worker has a W&B run of its own; pass mode='disabled' unless `loscar.is_main_worker()`")
 
 
-def _return_false(*_: Any) -> bool:
-    return False
-
-
-class _NullExperiment:
+class _NullExperiment(nullcontext[None]):
     """Accepts any chain of attributes, items and calls. Lightning's own dummy fails at `experiment.config.update`."""
 
     def _return_self(self, *_: Any, **__: Any) -> _NullExperiment:
         return self
 
-    __call__ = __getitem__ = __enter__ = _return_self
-    __setitem__ = __exit__ = do_nothing
+    __call__ = __getitem__ = __setitem__ = _return_self
 
     def __iter__(self) -> Iterator[Any]:
         return iter(())
 
+    def __fspath__(self) -> str:
+        return scratch_directory().name  # Scripts build paths from their run's name or directory.
+
     def __getattr__(self, name: str) -> _NullExperiment:
-        if name.startswith("__"):  # Copying and pickling look for optional methods.
+        if name.startswith("__"):  # Copying and pickling search for optional methods.
             raise AttributeError(name)
         return self
-
-
-def mute_logger(logger: Any) -> None:
-    """Make a logger of Lightning write nothing, and keep its type for the script's `isinstance` checks."""
-    if logger.log_metrics is not do_nothing:
-        log.info("%s writes nothing here, because only the main worker reports to trackers", type(logger).__name__)
-        logger.__class__ = _make_muted_class(logger.__class__)
-
-
-@cache
-def _make_muted_class(cls: type) -> type:
-    def reduce(logger: Any, _: int) -> tuple[Callable[..., Any], tuple[type], object]:
-        """Pickle the logger as an instance of its own class, which can be imported."""
-        return object.__new__, (cls,), getattr(logger, "__getstate__", vars(logger).copy)()
-
-    writers = (name for name in dir(cls) if name.startswith("log_") or name in LOGGER_METHODS)
-    members: dict[str, Any] = {name: staticmethod(do_nothing) for name in writers if callable(getattr(cls, name))}
-    members["log_dir"] = property(lambda _: scratch_directory().name, do_nothing)
-    members["__reduce_ex__"] = reduce
-    if all(base.__name__ != "WandbLogger" for base in cls.__mro__):  # Its disabled run also serves `wandb.log`.
-        members["experiment"] = property(lambda _: _NullExperiment(), do_nothing)
-    return type(cls.__name__, (cls,), members)

@@ -5,26 +5,22 @@ from __future__ import annotations
 import logging
 import os
 import re
-import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, nullcontext, suppress
 from enum import Enum, auto
-from functools import cache
-from operator import attrgetter
 from pathlib import Path
 from typing import Any
 
 from torch import nn
 from torch.optim import Optimizer
 
-from loscar._attach.attach import AttachContext, attached_blocks
+from loscar._attach.attach import AttachContext, attached_blocks, watch_trainings
 from loscar._attach.loop_gate import LoopFactory
 from loscar._attach.loops.side_effects import preserve_python_generators
 from loscar._attach.main_worker import is_main_worker
 from loscar._attach.script_report import ATTACH_ENV_VAR, no_optimizer_step_error
 from loscar._attach.splitting.work_splitting import WorkSplitter
 from loscar._attach.trainers.main_files import MainWorkerFiles
-from loscar._attach.trainers.trackers import scratch_directory
 from loscar._join import preview_join
 from loscar._torch.patches import Patches
 from loscar._torch.shadow_weights import unwrap_optimizer
@@ -38,8 +34,8 @@ log = logging.getLogger("loscar.worker")
 LOSS_NAME = re.compile(r"(e?val|valid|validation|dev)[\W_](.*[\W_])?loss|loss[\W_](e?val|valid)", re.IGNORECASE)
 """Matches the beginning of names such as eval_loss, val/loss, val_loss_epoch and loss/validation."""
 
-_block_owners: dict[TrainerIntegration, threading.Thread] = {}
-"""The callback that has opened an `attach` block itself and not closed it yet, if any, with its training thread."""
+_block_owners: set[TrainerIntegration] = set()
+"""The callback that has opened an `attach` block itself and not closed it yet, if any."""
 
 _lasting_patches = Patches()
 """The patches for the code that follows a training on a worker that only trains. They end when another one joins."""
@@ -52,6 +48,14 @@ class Role(Enum):
     UNDECIDED = auto()  # The first worker to join will be the main worker.
     MAIN = auto()
     TRAINS_ONLY = auto()
+
+
+class JoinPhase(Enum):
+    """How far a training has come. Before `JOINED`, its role is only a prediction."""
+
+    ALONE = auto()  # It has not begun, or takes no part in a run.
+    JOINING = auto()  # With lazy parameters or manual optimization, this lasts until the first step.
+    JOINED = auto()
 
 
 class TrainerIntegration:
@@ -69,10 +73,11 @@ class TrainerIntegration:
         self._run = self._make_block()  # Without a session, it makes the hooks do nothing until a training joins.
         self._patches = Patches()
         self._role = Role.EQUAL
-        self._awaits_role = False  # Whether `_role` is only a prediction, although the training has begun.
+        self._phase = JoinPhase.ALONE
         self._main_files: MainWorkerFiles | None = None
         self._has_new_results = False  # Whether the trainer has evaluated or saved since `_save_results`.
         self._evaluated_until = 0  # The step up to which an earlier process has evaluated and saved.
+        watch_trainings()
 
     @property
     def session(self) -> Session | None:
@@ -94,15 +99,13 @@ class TrainerIntegration:
     def _make_block(self) -> AttachContext:
         return AttachContext(self._servers, exit_on_finish=False, options=self._options)
 
-    def run_training(self, train: Callable[..., Any], trainer: Any, *args: Any, **kwargs: Any) -> Any:
-        """Call the trainer's `train` or `fit`, after preparing a worker that only trains."""
-        raise NotImplementedError
-
     def _predict_role(self, world_size: int) -> None:
         """Ask the server for this worker's role, because a trainer opens its trackers and files before it can join."""
         self._role = Role.EQUAL
+        if self.is_automatic and not attached_blocks:
+            return
         block = attached_blocks[-1] if attached_blocks else self._make_block()
-        if world_size > 1 or (block.session is not None and not _block_owners):  # Neither training can be split.
+        if world_size > 1 or block.session is not None:  # Neither training can be split.
             return
         if ATTACH_ENV_VAR in os.environ and not is_main_worker():  # The supervisor has asked already.
             self._role = Role.TRAINS_ONLY
@@ -116,7 +119,7 @@ class TrainerIntegration:
         else:
             self._role = Role.MAIN if status.main_worker == name else Role.TRAINS_ONLY
 
-    def _take_role(self, output_dirs: Iterable[str | None]) -> Patches:
+    def _take_role(self, output_dirs: Iterable[str | None], *, has_open_trackers: bool) -> Patches:
         """Adopt the role that the join has settled, and return the patches that last until another training joins."""
         assert self.session is not None
         status = self.session.status
@@ -125,7 +128,7 @@ class TrainerIntegration:
         directories = [Path.cwd(), *(Path(name) for name in output_dirs if name and "://" not in str(name))]
         claim = f"main worker of {status.run_id}"
         self._main_files = None
-        self._awaits_role = False
+        self._phase = JoinPhase.JOINED
         if not status.splits_work:
             self._role = Role.EQUAL
         elif status.is_main_worker:
@@ -140,6 +143,11 @@ class TrainerIntegration:
                 "this worker only trains, and the main worker evaluates, saves checkpoints and reports to trackers. "
                 "Code that needs these results belongs under `if loscar.is_main_worker():`"
             )
+            if has_open_trackers:
+                log.warning(
+                    "this worker learned only when it joined that it is not the main worker, so its trackers may have "
+                    "an empty run. To avoid that, start the server first, and give it --main-worker"
+                )
         return patches
 
     @contextmanager
@@ -151,15 +159,20 @@ class TrainerIntegration:
         with preserve_python_generators(), self._run.loop.random_numbers if self._run.loop else nullcontext():
             yield
 
-    def _pause(self) -> None:
-        """Let the other workers train on up to the next evaluation, because this worker is about to evaluate."""
+    def _evaluate(self, evaluate: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Call `evaluate`, and let the other workers train on up to the next evaluation meanwhile."""
         if self._splitter is not None:
             self._splitter.pause()
+        with self._own_random_numbers():
+            return evaluate(*args, **kwargs)
 
     def _select_run(self) -> bool:
         """Choose the block for a training that begins, and return False if that training does not join."""
-        if not self.is_automatic:
-            _close_abandoned_block()
+        self._close_own_block()  # `auto_find_batch_size` begins again within one call of `train`.
+        if _block_owners and not self.is_automatic:  # A block observes the optimizers of all threads.
+            raise ConfigError("another trainer of this process is training with a LoscarCallback").with_hint(
+                "start each worker in a process of its own"
+            )
         if not attached_blocks:
             self._run = self._make_block()
             return not self.is_automatic
@@ -176,15 +189,9 @@ class TrainerIntegration:
         """Join through the selected block, and open it first if necessary."""
         if self._run not in attached_blocks:
             self._run.__enter__()
-            _block_owners[self] = threading.current_thread()
-        try:
-            self._run.join_trainer(model, unwrap_optimizer(optimizer), metadata, make_loop)
-        except BaseException as error:
-            self._exit(error)  # An open block would join with whichever optimizer steps next.
-            raise
-        self._patches.close()
-        self._patches = Patches()
-        self._awaits_role = True
+            _block_owners.add(self)
+        self._run.join_trainer(model, unwrap_optimizer(optimizer), metadata, make_loop)
+        self._phase = JoinPhase.JOINING
 
     def _load_results(self) -> Any:
         """Return what an earlier process has saved if the trainer has to skip forward, or else None."""
@@ -195,6 +202,7 @@ class TrainerIntegration:
 
     def _save_results(self, step: int, results: object) -> None:
         """Keep the trainer's record of its evaluations, which a restarted trainer does not repeat."""
+        self._has_new_results = False
         if self._role is Role.MAIN and self._splitter is not None and not self._is_quiet(step):
             self._splitter.local_state.save("trainer", (step, results))
 
@@ -203,11 +211,14 @@ class TrainerIntegration:
         loop = self._run.loop
         return loop is not None and not loop.has_ended and (loop.is_behind or 0 < step <= self._evaluated_until)
 
+    def _ignores_results(self, step: int) -> bool:
+        return self._role is Role.TRAINS_ONLY or self._is_quiet(step)
+
     def _must_stop(self, step: int) -> bool:
         """Return whether the run has finished before the trainer."""
         return self._training_session is not None and self._training_session.finished and not self._is_quiet(step)
 
-    def _look_for_main_files(self) -> None:
+    def _guard_main_files(self) -> None:
         if self._main_files is not None:
             self._main_files.find_claims()
 
@@ -232,8 +243,11 @@ class TrainerIntegration:
     def _exit(self, error: BaseException | None) -> None:
         """Clean up after a training that may have failed, and exit the block if this callback has opened it."""
         self._patches.close()
+        self._patches = Patches()
+        self._phase = JoinPhase.ALONE
         error_type = None if error is None else type(error)
-        if _block_owners.pop(self, None) is not None:
+        if self in _block_owners:
+            _block_owners.remove(self)
             self._run.__exit__(error_type, error, None)
         else:
             self._run.global_model_scope.__exit__(error_type, error, None)
@@ -246,61 +260,14 @@ class TrainerIntegration:
         """
         has_missed_run = self in _block_owners and self.session is None
         self._run.finish_training()
-        self._close()
+        self._close_own_block()
         if has_missed_run:
             raise no_optimizer_step_error()
 
-    def _close(self) -> None:
-        """Undo the trainer's patches, and leave the run at once if this callback has opened the block."""
-        self._patches.close()
-        if _block_owners.pop(self, None) is not None:
+    def _close_own_block(self) -> None:
+        if self in _block_owners:
+            _block_owners.remove(self)
             self._run.close()
-
-
-def _close_abandoned_block() -> None:
-    """Close the block of a training that has failed, because Transformers does not tell its callbacks about that.
-
-    Raises:
-        ConfigError: If another thread may still be training. A block observes the optimizers of all threads.
-    """
-    for owner, thread in list(_block_owners.items()):
-        if thread is not threading.current_thread() and thread.is_alive():
-            raise ConfigError("another thread of this process is training with a LoscarCallback").with_hint(
-                "start each worker in a process of its own"
-            )
-        owner._close()
-
-
-@cache
-def watch_trainings(trainer_class: type, method: str, callbacks_attribute: str) -> None:
-    """Pass each training to the `run_training` of a callback that the script has added, because no hook is as early."""
-
-    def train(original: Callable[..., Any], trainer: Any, *args: Any, **kwargs: Any) -> Any:
-        for callback in attrgetter(callbacks_attribute)(trainer):
-            if isinstance(callback, TrainerIntegration) and not callback.is_automatic:
-                return callback.run_training(original, trainer, *args, **kwargs)
-        return original(trainer, *args, **kwargs)
-
-    Patches().replace(trainer_class, method, train)
-
-
-def save_temporarily(save: Callable[[str], object], name: str) -> str | None:
-    """Save the final model for a script that loads its best checkpoint. Return the path, or None after a failure."""
-    try:
-        path = str(Path(scratch_directory().name) / name)
-        save(path)
-    except Exception as error:  # Each writer has its own error for a full disk, and most scripts never read the file.
-        log.warning("this worker has no best checkpoint, because it cannot write a temporary file: %s", error)
-        return None
-    log.info("only the main worker has the best checkpoint, so the final model takes its place in this script")
-    return path
-
-
-def warn_about_open_trackers() -> None:
-    log.warning(
-        "this worker learned only when it joined that it is not the main worker, so its trackers may have an empty "
-        "run. To avoid that, start the server first, and give it --main-worker"
-    )
 
 
 def is_early_stopping(callback: object) -> bool:

@@ -31,14 +31,13 @@ log = logging.getLogger("loscar.worker")
 LIGHTNING_PACKAGES = frozenset({"lightning", "pytorch_lightning"})
 
 STATE_CHECK_PASSES = 3
-"""Number of first computed passes in which the worker looks for a tensor that one pass leaves to the next."""
+"""Number of first computed passes in which the worker searches for a tensor that one pass leaves to the next."""
 
 
-def find_script_classes(trainer: Any, hook: str) -> set[type]:
-    """Return the classes of Lightning's module and callbacks in which the script has defined `hook`."""
-    classes = set(map(type, (trainer.lightning_module, *trainer.callbacks)))
-    packages = LIGHTNING_PACKAGES | {"loscar"}
-    return {cls for cls in classes if getattr(cls, hook).__module__.partition(".")[0] not in packages}
+def has_epoch_hook(trainer: Any) -> bool:
+    """Return whether the script has defined `on_train_epoch_end` in Lightning's module or in a callback."""
+    hooks = (type(owner).on_train_epoch_end for owner in (trainer.lightning_module, *trainer.callbacks))
+    return any(hook.__module__.partition(".")[0] not in LIGHTNING_PACKAGES for hook in hooks)
 
 
 class _TrainerLoop(Loop):
@@ -138,9 +137,6 @@ class TransformersLoop(_TrainerLoop):
         patches.replace(trainer, "training_step", self._training_step)
         if hasattr(trainer, "_get_num_items_in_batch"):
             patches.replace(trainer, "_get_num_items_in_batch", self._count_labels)
-        if counter := getattr(getattr(trainer.model, "num_parameters", None), "__self__", None):
-            # For `total_flos`, the trainer would visit all modules after each micro-batch, even a skipped one.
-            patches.replace(type(counter), "num_parameters", cache(lambda count, *args, **kw: count(*args, **kw)))
 
     def _assign_whole_generations(self, splitter: WorkSplitter) -> None:
         """Ask that the worker which generates samples gets all micro-batches that use them."""
@@ -233,7 +229,7 @@ class LightningLoop(_TrainerLoop):
         trainer = self._trainer
         if self._computed_epoch == trainer.current_epoch:
             return False
-        if self._computed_epoch < 0 or find_script_classes(trainer, "on_train_epoch_end"):
+        if self._computed_epoch < 0 or has_epoch_hook(trainer):
             return True
         results = trainer.fit_loop.epoch_loop._results.values()
         names = tuple(result.meta.name for result in results)  # Lightning may append `_step` or `_epoch`.

@@ -15,8 +15,6 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from loscar._torch.patches import Patches
-
 MAX_GAP_FRACTION = 0.25
 """The mean loss of a training is unknown if more than this fraction of its micro-batches was skipped in a row."""
 
@@ -58,11 +56,10 @@ class _MeanLoss:
 
 
 class TransformersLogs:
-    """Follows the passes of one training, and corrects the trainer's logs after `install`."""
+    """Follows the passes of one training, and corrects the trainer's logs if they pass through `log`."""
 
     def __init__(self, trainer: Any) -> None:
         self._trainer = weakref.proxy(trainer)  # It keeps this object, and `del trainer` should free its memory.
-        self._is_installed = False
         self._training_loss = _MeanLoss()
         self._interval_loss = _MeanLoss()
         self._logged_step = trainer.state.global_step
@@ -71,23 +68,6 @@ class TransformersLogs:
         self._last_scaled_step = 0
         self._counters: set[str] = set()
         self._unknown: set[str] = set()  # Keys that describe the whole training.
-
-    def install(self, patches: Patches, log_filter: object) -> None:
-        """Begin to correct the logs, unless an earlier call has done so.
-
-        Args:
-            patches: Patches that stay open until the trainer has logged its summary.
-            log_filter: A callback that removes the keys which `find_false_keys` returns.
-        """
-        if self._is_installed:
-            return
-        self._is_installed = True
-        handler = self._trainer.callback_handler
-        handler.callbacks = [log_filter, *handler.callbacks]  # The trainer is iterating over the old list.
-        patches.replace(self._trainer, "log", self._log)
-        if hasattr(self._trainer, "_finalize_training"):
-            patches.replace(self._trainer, "_finalize_training", self._finalize)
-        patches.callback(self._unknown.clear)
 
     def on_skipped_pass(self, *, is_earlier_training: bool) -> None:
         """Record a skipped micro-batch. `is_earlier_training` says that it was trained before this process joined."""
@@ -124,7 +104,7 @@ class TransformersLogs:
         yield
         self._counters.update(name for name, value in self._read_integers().items() if value > before.get(name, 0))
 
-    def _log(self, log: Callable[..., None], logs: dict[str, Any], *args: Any, **kwargs: Any) -> None:
+    def log(self, log: Callable[..., None], logs: dict[str, Any], *args: Any, **kwargs: Any) -> None:
         """Correct the trainer's own numbers, before a subclass derives others from them."""
         previous_step, step = self._logged_step, self._trainer._globalstep_last_logged
         if step > previous_step and "loss" in logs:
@@ -148,14 +128,6 @@ class TransformersLogs:
         log(logs, *args, **kwargs)
         logs.update(unknown)  # `train` returns this dictionary, and a missing key could keep a script from saving.
 
-    def _finalize(self, finalize: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
-        output = finalize(*args, **kwargs)
-        return (
-            output._replace(training_loss=output.metrics.get("train_loss", math.nan))
-            if self._last_skipped_step
-            else output
-        )
-
     def find_false_keys(self, logs: dict[str, Any]) -> set[str]:
         """Return the keys that callbacks must not see in a complete log entry, also after the training."""
         if not self._last_skipped_step:
@@ -163,6 +135,8 @@ class TransformersLogs:
         counts = {value for name, value in self._read_integers().items() if name in self._counters}
         keys = {key for key, value in logs.items() if type(value) is int and value in counts}
         keys |= {key for key in logs if key.endswith("num_tokens")}  # TRL turns its counter into a float.
+        if self._trainer.is_in_train or "total_flos" in logs:  # A later evaluation may use the same names.
+            keys |= self._unknown
         if "num_input_tokens_seen" in self._counters:
             keys.add("train_tokens_per_second")
-        return (keys | self._unknown) & logs.keys() - {"step", "epoch"}
+        return keys & logs.keys() - {"step", "epoch"}
