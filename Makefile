@@ -17,6 +17,7 @@ LIBRARIES := .venv-libraries
 PROGRAMS := .venv-programs
 PYTHON310 ?= python3.10
 VENV310 := .venv-python310
+OLDEST := .venv-oldest
 WINE_VENV := .venv-wine
 GENERATED := proto/loscar_proto/_generated
 # With this variable set, every process recompiles PyTorch and takes three times as long to start.
@@ -103,6 +104,12 @@ suite.torch = for version in $(TORCH_VERSIONS); do .venv-torch-$$version/bin/pyt
 	tests/unit/worker/test_private_api.py \
 	$(addprefix tests/integration/test_,attach.py partial_loading.py skipped_passes.py split_work.py) \
 	-W ignore::FutureWarning -W ignore::UserWarning $(ARGS) || exit; done
+
+# Every direct dependency has the lowest version that pyproject.toml and the other dependencies allow.
+needs.oldest := $(OLDEST)/stamp
+suite.oldest = $(OLDEST)/bin/python -m pytest --numprocesses $(JOBS) tests/unit/worker/test_patch_table.py \
+	$(addprefix tests/integration/test_,callbacks.py continuing.py logged_numbers.py peft.py) \
+	tests/e2e/test_trainer_roles.py -W ignore $(ARGS)
 
 needs.wine := $(VENV)/test.stamp $(WINE_VENV)/stamp
 define suite.wine
@@ -231,5 +238,13 @@ $(PROGRAMS)/stamp: pyproject.toml tests/e2e/programs-requirements.txt
 	$(@D)/bin/python -m pip install --quiet --no-compile torch==$* --editable '.[test]'
 	touch $@
 
+# pip cannot select the lowest versions.
+$(OLDEST)/stamp: pyproject.toml
+	$(PYTHON) -m venv --clear $(OLDEST)
+	$(OLDEST)/bin/python -m pip install --quiet uv
+	$(OLDEST)/bin/uv pip install --quiet --python $(OLDEST) --resolution lowest-direct \
+		--editable '.[test,lightning,huggingface,tensorboard,wandb]'
+	touch $@
+
 clean:
-	rm -rf $(VENV) $(PROTO_VENV) $(LIBRARIES) $(PROGRAMS) $(VENV310) $(WINE_VENV) .venv-torch-* .mypy_cache .ruff_cache .pytest_cache .hypothesis dist
+	rm -rf $(VENV) $(PROTO_VENV) $(LIBRARIES) $(PROGRAMS) $(VENV310) $(OLDEST) $(WINE_VENV) .venv-torch-* .mypy_cache .ruff_cache .pytest_cache .hypothesis dist

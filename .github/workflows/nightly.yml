@@ -18,3 +18,29 @@ jobs:
           cache-dependency-path: constraints.txt
       # The container tests kill processes and drop packets, which requires root.
       - run: sudo env "PATH=$PATH" bash .ci/run test-all
+  versions:
+    runs-on: ubuntu-latest
+    timeout-minutes: 90
+    strategy:
+      fail-fast: false
+      matrix:
+        include:
+          - name: Oldest and newest PyTorch
+            make-arguments: test-extra NAME=torch
+          - name: Oldest dependencies
+            make-arguments: test-extra NAME=oldest
+          - name: Oldest Python
+            make-arguments: test-extra NAME=python310
+          - name: Newest Python
+            make-arguments: test test-extra NAME=integrations PYTHON=python3.14
+    name: ${{ matrix.name }}
+    steps:
+      - uses: actions/checkout@v4
+      - uses: actions/setup-python@v5
+        with:
+          # The last version becomes `python3`.
+          python-version: |
+            3.10
+            3.14
+            3.11
+      - run: make ${{ matrix.make-arguments }} TORCH_INDEX_URL=https://download.pytorch.org/whl/cpu
