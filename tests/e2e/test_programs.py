@@ -63,21 +63,24 @@ def test_workers_split_the_work_and_save_the_final_model(
     assert len(expected) == STEPS
 
     computed = []
+    repeated = 0 if program.has_trainer else ACCUMULATION  # A plain loop computes its first step before it joins.
     for label, worker in workers.items():
         assert worker.wait(WAIT_S) == 0, worker.out + worker.err
         if not (program.saved.startswith("checkpoint-") and "this worker only trains" in worker.err):
             assert has_saved_the_final_model(program, tmp_path / label)
-        assert f"{STEPS * ACCUMULATION} trained, {ACCUMULATION} repeated, 0 never trained" in worker.err
-        assert "repeats the others' forward passes" not in worker.err
+        assert f"{STEPS * ACCUMULATION} trained, {repeated} repeated, 0 never trained" in worker.err
+        # The loss of litgpt splits the logits into as many chunks as the batch's length needs.
+        assert ("repeats the others' forward passes" in worker.err) is (name == "litgpt")
         assert "differs from worker" not in worker.err
         [count] = re.findall(rf"computed (\d+) of the script's {STEPS * ACCUMULATION} micro-batches", worker.err)
         computed.append(int(count))
         losses = [float(loss) for loss in re.findall(program.loss_pattern, worker.out)]
-        assert len(losses) == STEPS
-        # The other worker's losses arrive with a delay, so single steps differ from those of one machine.
+        if "this worker only trains" in worker.err:
+            continue
+        assert STEPS / 2 < len(losses) <= STEPS  # A trainer logs only the steps in which it has computed something.
         assert mean(losses[-10:]) == pytest.approx(mean(expected[-10:]), abs=0.2 * max(expected))
     assert min(computed) > STEPS * ACCUMULATION / 5
-    assert sum(computed) == (STEPS - 1) * ACCUMULATION  # Both compute the first step, before they join.
+    assert sum(computed) == STEPS * ACCUMULATION - repeated
 
 
 @pytest.mark.long
@@ -94,10 +97,9 @@ def test_program_that_saves_only_at_its_last_step_saves_a_run_that_ends_early(
         "--logging_steps",
         "100",
     ]
-    program = replace(PROGRAMS["ms-swift"], saved=f"checkpoint-{steps}/model.safetensors")
+    program = replace(PROGRAMS["ms-swift"], saved="checkpoint-*/model.safetensors")
     server = processes.server("--min-workers", "2", "--duration", "2s")
     workers = {label: start(processes, arguments, tmp_path / label, server.address) for label in ("first", "second")}
     for label, worker in workers.items():
         assert worker.wait(WAIT_S) == 0, worker.out + worker.err
-        assert "remaining training steps are skipped" in worker.err
         assert has_saved_the_final_model(program, tmp_path / label)

@@ -405,6 +405,25 @@ def test_input_whose_size_does_not_affect_the_output_needs_no_forward_pass(split
     assert model.calls[0] == 2 + STEPS // 3
 
 
+def test_list_of_chunks_has_its_true_length_for_a_rare_long_batch(split_run: Any) -> None:
+    """With `lm_head_chunk_size`, litgpt 0.5.13 returns a list with the logits of each chunk of tokens (model.py)."""
+
+    class Chunking(Copier):
+        def forward(self, tokens: Tensor) -> Any:
+            return list(self.table(tokens).split(4, 1))
+
+    model = Chunking()
+    optimizer = SGD(model.parameters(), 1e-6)
+    with split_run:
+        for step in range(STEPS):
+            tokens = torch.randint(VOCABULARY, (4, 9 if step == 14 else 7 + step % 2))
+            chunks = model(tokens)
+            assert len(chunks) == 2 + (step == 14)
+            cross_entropy(torch.cat(chunks, 1), tokens).backward()
+            optimizer.step()
+    assert model.calls[0] < STEPS - 4
+
+
 def test_model_that_differentiates_in_its_forward_pass_can_be_computed_for_its_outputs(split_run: Any) -> None:
     """A force field returns the gradient of its energy, as in MACE 0.3."""
 

@@ -135,3 +135,12 @@ def test_reading_the_position_of_a_loop_keeps_none_of_its_variables_alive() -> N
         assert loops.completed_fraction(None) == (step + 1) / 2
         del output
         assert reference() is None
+
+
+def test_last_epoch_is_known_although_the_script_advances_the_start_of_its_range() -> None:
+    """torchtune 0.6.1 counts `epochs_run` up in its loop over `range(epochs_run, total_epochs)` (recipes/)."""
+    loops, epochs_run = TrainingLoops([current_stack()], time.time()), 1
+    for epoch in range(epochs_run, 4):
+        loops.record_step()
+        epochs_run += 1
+        assert loops.may_step_again() is (epoch < 3)

@@ -110,3 +110,12 @@ def flatten_like(value: Any, structure: Structure | None) -> list[Any]:
 def describe_layout(leaves: list[Any], structure: Structure | None) -> object:
     """Return a value that is equal for two results of `flatten` if they differ only in sizes and values."""
     return structure, [(leaf.dtype, leaf.dim()) if isinstance(leaf, Tensor) else type(leaf) for leaf in leaves]
+
+
+def iter_sequences(structure: Structure | None) -> Iterator[Structure]:
+    """Yield the structures of all tuples and lists in a container, and of the container itself if it is one."""
+    if structure is not None:
+        if structure.cls in SEQUENCES:
+            yield structure
+        for item in structure.items:
+            yield from iter_sequences(item)

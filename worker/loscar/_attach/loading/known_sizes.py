@@ -15,7 +15,7 @@ from typing import Any
 from torch.utils import data
 
 from loscar._attach.deferred.deferred_batch import KnownSizes
-from loscar._attach.deferred.safe_types import Structure, flatten, library_name
+from loscar._attach.deferred.safe_types import flatten, iter_sequences, library_name
 
 STACKING_FUNCTIONS = {("torch", "default_collate"), ("timm", "fast_collate"), ("timm", "FastCollateMixup")}
 STACKING_FUNCTIONS |= {("transformers", "default_data_collator"), ("transformers", "DefaultDataCollator")}
@@ -34,14 +34,6 @@ def _list_names(code: CodeType, variables: dict[str, Any]) -> set[str]:
     inner = [f.__code__ for f in helpers if isinstance(f, FunctionType) and library_name(f)[0] != "torch"]
     inner += [constant for constant in code.co_consts if isinstance(constant, CodeType)]
     return names.union(*(_list_names(other, variables) for other in inner))
-
-
-def _lists_samples(structure: Structure | None, batch_size: int) -> bool:
-    """Return whether a sequence in a batch has an item for each sample."""
-    if structure is None:
-        return False
-    is_list = structure.keys is None and len(structure.items) == batch_size
-    return is_list or any(_lists_samples(item, batch_size) for item in structure.items)
 
 
 def find_known_sizes(iterator: Any, batch: object, batch_size: int) -> KnownSizes | None:
@@ -63,7 +55,8 @@ def find_known_sizes(iterator: Any, batch: object, batch_size: int) -> KnownSize
             return None
         tensors, structure = flatten(batch)
         has_rows = all(tensor.shape[:1] == (batch_size,) for tensor in tensors)
-        if not (has_rows and names <= STACKING_NAMES) or _lists_samples(structure, batch_size):
+        lists_samples = any(len(sequence.items) == batch_size for sequence in iter_sequences(structure))
+        if lists_samples or not (has_rows and names <= STACKING_NAMES):
             return KnownSizes.NONE
     # In a random order, samples of unequal shapes would meet in a batch, and could not be stacked.
     sampler: Any = iterator._index_sampler.sampler if type(iterator._index_sampler) is data.BatchSampler else None

@@ -122,18 +122,20 @@ class _TrainingLoop:
         self.node: Any = node
         self.can_break = any(isinstance(inner, ast.Break | ast.Return) for inner in _walk_scope(node))
         self.is_counted = False
+        self._bounds: Any = getattr(node, "iter", None)
         if isinstance(node, ast.For) and isinstance(node.target, ast.Name):
             body = (inner for statement in node.body for inner in ast.walk(statement))
             assigned = {ast.unparse(inner) for inner in body if isinstance(getattr(inner, "ctx", None), ast.Store)}
-            self.is_counted = assigned.isdisjoint([node.target.id, *map(ast.unparse, ast.walk(node.iter))])
+            match node.iter:
+                case ast.Call(ast.Name("range") as name, [start, stop]) if ast.unparse(start) in assigned:
+                    self._bounds = ast.Call(name, [stop], [])  # The script advances the start for its checkpoints.
+            self.is_counted = assigned.isdisjoint([node.target.id, *map(ast.unparse, ast.walk(self._bounds))])
 
     def values(self, frame: FrameType) -> Sequence[object] | None:
         """Return the range or the distinct constants over which the loop in `frame` runs, or None for other loops."""
         with suppress(Exception):
-            values: Any = self.is_counted and _read_value(
-                self.node.iter, ChainMap(_read_locals(frame), frame.f_globals)
-            )
-            is_literal = isinstance(self.node.iter, ast.Tuple | ast.List) and len(set(values)) == len(values)
+            values: Any = self.is_counted and _read_value(self._bounds, ChainMap(_read_locals(frame), frame.f_globals))
+            is_literal = isinstance(self._bounds, ast.Tuple | ast.List) and len(set(values)) == len(values)
             return values if is_literal or isinstance(values, range) else None
         return None
 

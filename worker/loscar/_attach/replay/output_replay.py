@@ -8,7 +8,7 @@ is computed on every machine. The training thread owns these objects.
 from __future__ import annotations
 
 import time
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Hashable
 from contextlib import ExitStack
 from functools import partial
@@ -24,6 +24,7 @@ from loscar._attach.deferred.safe_types import (
     describe_type,
     flatten,
     is_dense_tensor,
+    iter_sequences,
     unflatten,
 )
 from loscar._attach.deferred.stand_in import Call, StandIn, TrackedTensor, as_plain, load_stand_ins
@@ -39,6 +40,9 @@ FIRST_STATE_CHECKS, STATE_CHECK_INTERVAL = 4, 16
 
 FREE_STATE_CHECK_S, MAX_STATE_CHECK_FRACTION = 0.25, 0.005
 """The checks visit every submodule, so they may take only these seconds plus this fraction of the elapsed time."""
+
+MAX_FIXED_ITEMS = 4
+"""A longer tuple in an output counts as a list, and a shorter one as the model's fixed results."""
 
 NO_MODULE_CALL = (
     "the script does not reach the trained weights by calling their module, but through another method, a compiled "
@@ -64,6 +68,7 @@ class _ModelCall:
         self.obstacle = ""
         self.changed_attribute: str | None = None
         self.num_computed = 0
+        self._input_sizes: defaultdict[int, set[int]] = defaultdict(set)  # Of the first tensor, by dimension.
         self._num_rows: int | None = None  # If the output has a row for each row of the input.
 
     def find_reason_to_compute(self, call: Call) -> str:
@@ -74,6 +79,11 @@ class _ModelCall:
             return "the previous pass was not recorded"
         if not self._has_arguments(call):
             return "the model's arguments differ between batches in other things than the values of their tensors"
+        # A list may have an item for each row, token or chunk. Its length is known between sizes that have given it.
+        if any(s.cls is list or len(s.items) > MAX_FIXED_ITEMS for s in iter_sequences(self.recording.structure)):
+            sizes = zip(_first_shape(call), self._input_sizes.values(), strict=False)
+            if not all(min(seen) <= size <= max(seen) for size, seen in sizes):
+                return "the model returns a list, whose length may depend on the size of its input"
         return ""
 
     def _has_arguments(self, call: Call) -> bool:
@@ -100,8 +110,14 @@ class _ModelCall:
             self.obstacle = "the structure of the model's output differs between batches"
         else:
             self.recording.record(Arguments.of(call), output, pass_number)
+            for dimension, size in enumerate(_first_shape(call)):
+                self._input_sizes[dimension].add(size)
             num_rows = first_length(leaves)
             self._num_rows = num_rows if num_rows == first_length(call.leaves) else None
+
+
+def _first_shape(call: Call) -> tuple[int, ...]:
+    return next((leaf.shape for leaf in call.leaves if isinstance(leaf, Tensor)), ())
 
 
 def _identify(leaves: list[Any]) -> list[tuple[int, int]]:
