@@ -56,6 +56,7 @@ class MergeCheck:
 
     def __init__(self, flat_model: FlatModel) -> None:
         self._model = flat_model
+        self._dim_orders = [sorted(range(p.dim()), key=p.stride, reverse=True) for p in flat_model.parameters]
         sizes = [parameter.numel() for parameter in flat_model.parameters]
         self._min_merged_values = min(MIN_MERGED_VALUES, max(sizes))
         largest_first = sorted(range(len(sizes)), key=lambda index: -sizes[index])
@@ -168,5 +169,6 @@ class MergeCheck:
         return self._model.parameters[self._index].numel() // MAX_SAMPLED_VALUES | 1
 
     def _read(self) -> Tensor:
-        parameter = self._model.parameters[self._index].detach()
-        return parameter.as_strided((parameter.numel(),), (1,))[:: self._stride].to(torch.float32, copy=True)
+        """Sample the parameter in the order of its flat storage, even if the optimizer has made it contiguous."""
+        parameter = self._model.parameters[self._index].detach().permute(self._dim_orders[self._index])
+        return parameter.flatten()[:: self._stride].to(torch.float32, copy=True)
