@@ -398,13 +398,6 @@ def test_live_instances_does_not_disturb_a_thread_that_builds_tuples() -> None:
         building.result()
 
 
-def train_identical_models() -> Tensor:
-    models = [nn.Linear(3, 3) for _ in range(3)]
-    optimizers = [SGD(model.parameters(), lr=0.1) for model in models]
-    optimizers[0].step()
-    return models[0].weight
-
-
 def train_master_weights() -> None:
     model = nn.Linear(3, 3)
     SGD([model.weight.detach().clone().requires_grad_()], lr=0.1).step()
@@ -413,7 +406,6 @@ def train_master_weights() -> None:
 @pytest.mark.parametrize(
     ("train", "message"),
     [
-        (train_identical_models, "two optimizers train models that look alike"),
         (train_master_weights, "trains master weights"),
         (int, "no PyTorch optimizer"),
     ],

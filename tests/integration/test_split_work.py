@@ -440,7 +440,8 @@ def plateau(model: nn.Sequential) -> None:
 
 def resumed_from_elsewhere(model: nn.Sequential) -> None:
     optimizer = Adam(model.parameters())
-    optimizer.state[model[0].weight]["step"] = torch.tensor(7.0)
+    moments = {"step": 7, "exp_avg": torch.rand_like(model[0].weight), "exp_avg_sq": torch.rand_like(model[0].weight)}
+    optimizer.load_state_dict(optimizer.state_dict() | {"state": {0: moments}})
     loss_of(model).backward()
     optimizer.step()
 

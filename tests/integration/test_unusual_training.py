@@ -14,7 +14,7 @@ from torch.optim import SGD, Optimizer
 from torch.utils.checkpoint import checkpoint
 
 import loscar
-from loscar._attach.model_discovery import find_model, record_optimizer_order
+from loscar._attach.model_discovery import find_model, watch_optimizers
 from loscar._torch.backward_pass import after_backward
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.patches import Patches
@@ -115,7 +115,7 @@ def test_tensors_outside_modules_follow_the_model_in_the_order_of_their_optimize
     nn.init.zeros_(target.bias)  # Equal constants do not make a tensor a copy of this untrained parameter.
     first, second = torch.zeros(1, requires_grad=True), nn.Parameter(torch.zeros(1))
     with Patches() as patches:
-        record_optimizer_order(patches)
+        watch_optimizers(patches)
         optimizers = [SGD([first]), SGD([second]), SGD(model.parameters())]
     for order in (optimizers, optimizers[::-1]):
         found = find_model(order)
@@ -123,6 +123,22 @@ def test_tensors_outside_modules_follow_the_model_in_the_order_of_their_optimize
     assert names_of(found) == ["weight", "bias", "extra_tensors.0", "extra_tensors.1"]
     with pytest.raises(ConfigError, match="tensors that look alike"):
         find_model([SGD([first]), SGD([second])])
+
+
+def test_models_that_look_alike_need_optimizers_whose_order_is_known() -> None:
+    models = [nn.Linear(3, 3) for _ in range(3)]
+    with pytest.raises(ConfigError, match="tensors that look alike"):
+        find_model([SGD(model.parameters()) for model in models])
+    with Patches() as patches:
+        watch_optimizers(patches)
+        first, second, third = (SGD(model.parameters()) for model in models)
+    assert list(find_model([first, third, second]).children()) == models
+
+
+def test_parallel_wrapper_of_a_trainers_model_joins_but_another_holder_does_not() -> None:
+    wrapper = nn.DataParallel(nn.Linear(3, 3))
+    holder = nn.ModuleList([wrapper])
+    assert find_model([SGD(holder.parameters())], called={id(wrapper.module)}) is wrapper
 
 
 @pytest.mark.slow

@@ -15,7 +15,24 @@ from torch import nn, optim
 from loscar._attach.splitting.step_scaling import WARMUP_UPDATES, OptimizerScaler, scale_running_statistics
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.loop_observer import BackwardLossObserver
+from loscar._torch.patches import Patches
 from loscar_core.data.micro_batches import TICKS_PER_STEP, MicroBatchAssignment, MicroBatchCursor
+
+
+class HiddenMomentum(optim.Optimizer):
+    def __init__(self, params: Any, lr: float) -> None:
+        super().__init__(params, {"lr": lr})
+        self.velocity = 0.0
+
+    def step(self, closure: Any = None) -> Any:
+        [x] = self.param_groups[0]["params"]
+        self.velocity = 0.9 * self.velocity + x.grad
+        x.data -= self.param_groups[0]["lr"] * self.velocity
+
+
+class NeedsArgument(optim.Adam):
+    def __init__(self, params: Any, lr: float, argument: object) -> None:
+        super().__init__(params, lr)
 
 
 def descend(make: Callable[..., optim.Optimizer], stride: float, first_step: int = 0) -> list[dict[str, Any]]:
@@ -41,13 +58,31 @@ def descend(make: Callable[..., optim.Optimizer], stride: float, first_step: int
         (optim.AdamW, 100, {"lr": 2e-4, "betas": (0.9**4, 0.999)}),
         (partial(optim.SGD, momentum=0.5), 4, {"lr": 2e-4 * 15 / 8, "momentum": 1 / 16}),
         (optim.Muon, 4, {"lr": 2e-4, "momentum": 0.95**4}),
-        (partial(optim.RMSprop, momentum=0.5), 4, {"lr": 2e-4, "momentum": 0.5}),
+        (partial(optim.RMSprop, momentum=0.5), 4, {"lr": 2e-4 * 15 / 8, "momentum": 1 / 16}),
+        (optim.RMSprop, 4, {"lr": 2e-4, "momentum": 0}),
+        (optim.NAdam, 4, {"lr": 2e-4, "betas": (0.9**4, 0.999)}),
+        (HiddenMomentum, 4, {"lr": 1e-4}),
+        (partial(NeedsArgument, argument=None), 4, {"lr": 1e-4, "betas": (0.9, 0.999)}),
     ],
 )
 def test_rate_and_momentum_are_scaled_during_the_step(make: Any, stride: int, expected: dict[str, Any]) -> None:
     settings = descend(partial(make, lr=1e-4), stride)[-1]
     for name, value in expected.items():
         assert settings[name] == pytest.approx(value)
+
+
+def test_measuring_an_optimizer_runs_neither_hooks_nor_the_additions_of_a_subclass() -> None:
+    logged, hooked = [], []
+
+    class Logging(optim.Adamax):
+        def step(self, closure: Any = None) -> Any:
+            logged.append(super().step(closure))
+
+    with Patches() as patches:
+        patches.after_step(hooked.append)
+        updates = descend(partial(Logging, lr=1e-4), 4, first_step=100)
+    assert updates[-1]["betas"][0] == pytest.approx(0.9**4)
+    assert len(logged) == len(hooked) == len(updates)
 
 
 @pytest.mark.parametrize("stride", [2, 4])

@@ -27,31 +27,33 @@ from typing_extensions import Self
 
 from loscar._attach.loop_gate import LoopFactory, LoopGate
 from loscar._attach.loops.interception import is_tuning
-from loscar._attach.loops.loop import POSITION_KEY, Loop
+from loscar._attach.loops.loop import Loop
 from loscar._attach.main_worker import record_role
 from loscar._attach.model_discovery import (
     find_model,
     has_stepped,
     is_in_open_session,
     live_instances,
-    record_optimizer_order,
     single_search,
     trainable_parameters,
+    watch_optimizers,
 )
 from loscar._attach.schedule_check import ScheduleCutOffCheck
 from loscar._attach.script_report import no_optimizer_step_error
 from loscar._attach.splitting.batch_fingerprint import BatchFingerprinter
-from loscar._attach.splitting.local_state import find_saved_position
+from loscar._attach.splitting.local_state import POSITION_KEY, find_saved_position
+from loscar._attach.splitting.repeated_cell import record_generators
 from loscar._attach.splitting.work_splitting import DRAIN_TIMEOUT_S
 from loscar._attach.unfreezing import find_followed
 from loscar._join import join, override_arguments
 from loscar._torch.backward_pass import after_backward, is_in_backward
 from loscar._torch.model_metadata import dataset_metadata, tokenizer_metadata
+from loscar._torch.module_calls import set_observing
 from loscar._torch.optimizer_hooks import parameters_of
 from loscar._torch.patch_table import warn_if_untested
 from loscar._torch.patches import Patches
 from loscar._torch.private_api import check_private_api
-from loscar._torch.shadow_weights import unwrap_optimizer
+from loscar._torch.shadow_weights import find_exact_copies, unwrap_optimizer
 from loscar.session import Session
 from loscar_core.errors import ConfigError, LoscarError
 
@@ -110,6 +112,7 @@ class AttachContext:
     ) -> None:
         self.session: Session | None = None
         self.options = dict(options)
+        self._called_ids: set[int] = set()  # Of the outermost modules that the training has called before joining.
         self.global_model_scope = ExitStack()  # Open while a trainer's module holds the global model.
         self.servers = servers
         self.gate: LoopGate | None = None
@@ -153,7 +156,10 @@ class AttachContext:
             attached_blocks[0].close()  # The script's own block takes its place.
         self._patches = Patches()
         self._patches.before_step(self._before_step)
-        record_optimizer_order(self._patches)
+        watch_optimizers(self._patches)
+        set_observing(self._record_call, observing=True)
+        self._patches.callback(set_observing, self._record_call, observing=False)
+        self._rewind_generators = record_generators()
         self.gate = LoopGate()
         attached_blocks.append(self)
         self._patches.callback(attached_blocks.remove, self)
@@ -167,7 +173,10 @@ class AttachContext:
         run_finished = exc_type is RunFinishedExit
         if error is not None and not isinstance(error, LoscarError):  # A refused script must not change the model.
             self.send_remaining_progress()
+        may_run_again = error is not None and self.loop is not None and self.loop.splitter is not None
         self._exit_session(None if run_finished else error)
+        if may_run_again:
+            self._rewind_generators()
         if self.session is None and error is None:
             raise no_optimizer_step_error()
         return run_finished
@@ -219,6 +228,7 @@ class AttachContext:
         self, model: torch.nn.Module, optimizer: Optimizer, metadata: Mapping[str, Any], make_loop: LoopFactory | None
     ) -> None:
         """Join now, unless only the first optimizer step can show the model or the kind of its loop."""
+        self._called_ids.add(id(model))
         trains_model = not set(map(id, model.parameters())).isdisjoint(map(id, parameters_of(optimizer)))
         if make_loop is not None and trains_model and not any(map(is_lazy, model.parameters())):
             self._find_model_and_join(optimizer, metadata, make_loop)
@@ -307,6 +317,11 @@ class AttachContext:
             if session.internals.servers.primary_connection.micro_batches.cursor.assignment.continues_alone:
                 self._continue_alone(session)  # A lagging trainer would stop before it reaches the new parameters.
 
+    def _record_call(self, module: torch.nn.Module, _: object) -> None:
+        self._called_ids.add(id(module))
+        if torch.utils.data.get_worker_info() is not None:  # A loader's spawned process never joins.
+            set_observing(self._record_call, observing=False)
+
     def _before_step(self, optimizer: Optimizer) -> None:
         optimizer = unwrap_optimizer(optimizer)
         if self.session is None:
@@ -391,6 +406,7 @@ class AttachContext:
     def _find_model_and_join(
         self, optimizer: Optimizer, metadata: Mapping[str, Any] | None = None, make_loop: LoopFactory | None = None
     ) -> Session:
+        set_observing(self._record_call, observing=False)
         gc.collect()  # Otherwise discarded models, as from a learning rate search, would join too.
         tokenization = sys.modules.get("transformers.tokenization_utils_base")
         tokenizer_classes = [] if tokenization is None else [tokenization.PreTrainedTokenizerBase]
@@ -403,12 +419,13 @@ class AttachContext:
         self, optimizer: Optimizer, metadata: Mapping[str, Any], make_loop: LoopFactory | None
     ) -> Session:
         """Find the model that `optimizer` and the script's other optimizers train, and join the run with it."""
+        is_repeated = optimizer in _optimizer_groups  # Its weights are from an earlier block, not from a file.
         others = _group_with_live_optimizers(optimizer)
         if any(is_in_open_session(other, optimizer) for other in live_instances(Session)):
             raise ConfigError("this model has joined a run already through an explicit call").with_hint(
                 "use only one of loscar.join, loscar.attach and LoscarCallback"
             )
-        if make_loop is None and (position := find_saved_position(optimizer)):
+        if make_loop is None and not is_repeated and (position := find_saved_position(optimizer)):
             optimizer.param_groups[0].setdefault(POSITION_KEY, position)
         # A GAN's critic may be frozen while the generator takes the first step.
         frozen = [p for other in others if not trainable_parameters(other) for p in parameters_of(other)]
@@ -417,13 +434,15 @@ class AttachContext:
         for p in frozen:
             p.requires_grad_(True)
         try:
-            model = find_model([optimizer, *others])
+            model = find_model([optimizer, *others], self._called_ids)
             if followed := find_followed(model, [optimizer, *others], override_arguments(self.options)):
                 frozen += [p.requires_grad_(True) for p in followed]
-                model = find_model([optimizer, *others])
+                model = find_model([optimizer, *others], self._called_ids)
             is_resumed = has_stepped(optimizer) or POSITION_KEY in optimizer.param_groups[0]
             tensors = [*(p for p in model.parameters() if p.requires_grad), *model.buffers()] if is_resumed else []
             own_checkpoint = [(tensor, tensor.detach().to("cpu", copy=True)) for tensor in tensors]
+            new_optimizers = [] if is_resumed else [optimizer, *others]
+            copies = [pair for owner in new_optimizers for pair in find_exact_copies(owner).items()]
             session = self._join(model, metadata, optimizer=optimizer)
             session.__enter__()
         finally:
@@ -444,6 +463,8 @@ class AttachContext:
                 tensor.data.copy_(values)
             flat_model = session.internals.flat_model
             flat_model.shadow_weights.reset_to_model(flat_model.storages)
+        for copy, parameter in copies:  # A copy from an optimizer's constructor would take the model back.
+            copy.data.copy_(parameter.data)
         return session
 
     def _join(self, model: torch.nn.Module, metadata: Mapping[str, Any], optimizer: Optimizer) -> Session:

@@ -340,8 +340,8 @@ class LoopGate:
         session.internals.step_counter.is_step_skipped = not applies and (splitter is not None or was_idle)
         loop.has_run_model = False
         if applies and splitter is not None and undo is not None:
-            splitter.scale_step(optimizer, undo)
             undo.enter_context(loop.random_numbers)  # Some update rules round stochastically.
+            splitter.scale_step(optimizer, undo)
         return applies
 
     def _after_step(self, optimizer: Optimizer) -> None:

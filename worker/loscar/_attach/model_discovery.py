@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import gc
-from collections.abc import Callable, Iterable, Iterator, Sequence
+import math
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
-from itertools import chain, compress, count, pairwise, starmap
+from itertools import chain, compress, count, starmap
 from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
@@ -15,10 +16,11 @@ from torch import nn
 from torch.optim import Optimizer
 
 from loscar._torch.master_weights import reject_master_weights
-from loscar._torch.module_wrappers import ExtraTensors, ModelWithTensors
+from loscar._torch.module_calls import iter_tensors
+from loscar._torch.module_wrappers import ExtraTensors, ModelWithTensors, iter_wrapped_modules
 from loscar._torch.optimizer_hooks import parameters_of
 from loscar._torch.patches import Patches
-from loscar._torch.shadow_weights import unwrap_optimizer
+from loscar._torch.shadow_weights import find_exact_copies, unwrap_optimizer
 from loscar.session import Session
 from loscar_core.errors import ConfigError
 
@@ -26,17 +28,21 @@ T = TypeVar("T")
 
 _creation_index: WeakKeyDictionary[Optimizer, int] = WeakKeyDictionary()
 _creation_counter = count()
+_initial_states: WeakKeyDictionary[Optimizer, object] = WeakKeyDictionary()  # Until the optimizer's first step.
 _search_result: ContextVar[tuple[tuple[type, ...], Sequence[Any]]] = ContextVar("search_result", default=((), ()))
 
 
-def record_optimizer_order(patches: Patches) -> None:
-    """Record the order in which optimizers are created, which is the same on all machines."""
+def watch_optimizers(patches: Patches) -> None:
+    """Record the order in which optimizers are created, which is the same on all machines, and their steps."""
 
     def on_init(init: Callable[..., None], optimizer: Optimizer, /, *args: Any, **kwargs: Any) -> None:
         init(optimizer, *args, **kwargs)
         _creation_index[optimizer] = next(_creation_counter)
+        _initial_states[optimizer] = optimizer.state
 
     patches.replace(Optimizer, "__init__", on_init)
+    patches.after_step(lambda optimizer: _initial_states.pop(optimizer, None))
+    patches.callback(_initial_states.clear)
 
 
 def subclasses_of(cls: type) -> set[type]:
@@ -92,19 +98,27 @@ def is_in_open_session(session: Session, optimizer: Optimizer) -> bool:
 
 
 def has_stepped(optimizer: Optimizer) -> bool:
-    """Return whether the optimizer's state shows a past step. A state with a step count of 0 does not."""
-    return any(optimizer.state[p].get("step", 1) > 0 for p in parameters_of(optimizer) if p in optimizer.state)
+    """Return whether the optimizer has a state from earlier steps, which it has taken itself or loaded."""
+    # Every load replaces `state`, whereas bitsandbytes does not call PyTorch's hooks for loads.
+    if _initial_states.get(optimizer) is optimizer.state:
+        return False
+    # Accelerate loads a new optimizer's own state, steps may be skipped, and nothing is observed before `attach`.
+    # Without gradients, a state consists of constants and copies of the weights. Quantized tensors cannot be compared.
+    copies = find_exact_copies(optimizer)
+    tensors = (tensor for tensor in iter_tensors(list(optimizer.state.values())) if tensor not in copies)
+    return any(type(t) is not torch.Tensor or (t.flatten() != t.flatten()[:1]).any() for t in tensors)
 
 
 def trainable_parameters(optimizer: Optimizer) -> list[torch.Tensor]:
     return [p for p in parameters_of(optimizer) if p.requires_grad]
 
 
-def find_model(optimizers: Sequence[Optimizer]) -> nn.Module:
+def find_model(optimizers: Sequence[Optimizer], called: Collection[int] = ()) -> nn.Module:
     """Return a module that has all tensors that the optimizers train, including tensors that belong to no module.
 
     Args:
         optimizers: The optimizer that is about to step, followed by the script's other optimizers.
+        called: The IDs of the outermost modules that the training calls.
 
     Raises:
         ConfigError: If an optimizer trains a copy of a model's weights, or if different machines could put the tensors
@@ -116,63 +130,43 @@ def find_model(optimizers: Sequence[Optimizer]) -> nn.Module:
     unowned = [p for key, p in optimized.items() if key not in owned]
     reject_master_weights(unowned, modules, (p for key, p in owned.items() if p.requires_grad and key not in optimized))
 
-    groups = [[p for p in trainable_parameters(optimizer) if id(p) in owned] for optimizer in optimizers]
-    model = _find_owner([group for group in groups if group], modules) if any(groups) else nn.Module()
-    tensors = _order_unowned_tensors(optimizers, set(map(id, unowned)))
+    trained = {key for key, p in optimized.items() if p.requires_grad and key in owned}
+    ids_by_module = [({id(p) for p in m.parameters() if p.requires_grad}, m) for m in modules]
+    if owners := [(ids, module) for ids, module in ids_by_module if trained and trained <= ids]:
+        _, model = max(owners, key=lambda owner: (-len(owner[0]), _rank(owner[1], called)))
+    else:
+        model = nn.ModuleList()
+        for key in map(id, _order_tensors(optimizers, trained, first=optimizers[0])):
+            # Take the largest module that has the next parameter and no parameter outside the remaining ones.
+            if key in trained:
+                owners = [(ids, module) for ids, module in ids_by_module if key in ids and ids <= trained]
+                covered, module = max(owners, key=lambda owner: (len(owner[0]), _rank(owner[1], called)))
+                model.append(module)
+                trained -= covered
+    tensors = _order_tensors(optimizers, set(map(id, unowned)))
     return ModelWithTensors(model, tensors) if tensors else model
 
 
-def _order_unowned_tensors(optimizers: Iterable[Optimizer], unowned_ids: set[int]) -> list[torch.Tensor]:
-    """Return the trained tensors that belong to no module, in an order that is the same on all machines."""
-    groups: dict[tuple[int, str], list[torch.Tensor]] = {}
+def _rank(module: nn.Module, called: Collection[int]) -> tuple[float, int]:
+    """Return a key that is highest for the model among modules with the same trainable parameters.
+
+    A module with `save_pretrained` comes first, so that tensor names match the library's files. Next is the innermost
+    that contains the training's calls, because a moving average may hold the model too. The outermost is the default.
+    """
+    is_called = [any(id(inner) in called for inner in iter_wrapped_modules(part)) for part in module.modules()]
+    if hasattr(module, "save_pretrained"):
+        return math.inf, len(is_called)
+    return sum(is_called), -len(is_called) if any(is_called) else len(is_called)
+
+
+def _order_tensors(optimizers: Iterable[Optimizer], ids: set[int], first: object = None) -> list[torch.Tensor]:
+    """Return the trained tensors with these IDs in the same order on all machines, beginning with those of `first`."""
+    groups: dict[tuple[bool, str, int], list[torch.Tensor]] = {}
     for optimizer in map(unwrap_optimizer, optimizers):
-        if tensors := [p for p in trainable_parameters(optimizer) if id(p) in unowned_ids]:
-            known = groups.setdefault((_creation_index.get(optimizer, -1), str(_shapes(tensors))), tensors)
-            if list(map(id, known)) != list(map(id, tensors)):
-                raise ConfigError("two optimizers train tensors that look alike and belong to no module").with_hint(
+        if tensors := [p for p in trainable_parameters(optimizer) if id(p) in ids]:
+            key = optimizer is not first, str([p.shape for p in tensors]), _creation_index.get(optimizer, -1)
+            if list(map(id, groups.setdefault(key, tensors))) != list(map(id, tensors)):
+                raise ConfigError("two optimizers train tensors that look alike, and no module has both").with_hint(
                     "create the optimizers inside the `attach` block, so that all machines agree on their order"
                 )
     return list({id(p): p for key in sorted(groups) for p in groups[key]}.values())
-
-
-def _find_owner(groups: Iterable[list[torch.Tensor]], all_modules: Iterable[nn.Module]) -> nn.Module:
-    """Return the module that has all the given parameters, or a `ModuleList` if no single module has them all.
-
-    Among modules with the same trainable parameters, one that has `save_pretrained` is preferred, so that tensor names
-    match the library's files. Otherwise the outermost module is chosen.
-
-    Args:
-        groups: The parameters of each optimizer. The first group comes first in a `ModuleList`.
-        all_modules: The modules to choose from.
-
-    Raises:
-        ConfigError: If two later groups have equal shapes, so that machines could put them in different orders.
-    """
-    modules = [({id(p) for p in m.parameters() if p.requires_grad}, m) for m in all_modules]
-    first, *others = {frozenset(map(id, parameters)): parameters for parameters in groups}.values()
-    others.sort(key=_shapes)  # The order must be the same on all machines.
-    remaining = dict.fromkeys(map(id, chain(first, *others)))  # An ordered set.
-
-    candidates = [(len(ids), module) for ids, module in modules if remaining.keys() <= ids]
-    if candidates:
-        min_size = min(size for size, _ in candidates)
-        smallest = (module for size, module in candidates if size == min_size)
-        return max(smallest, key=lambda m: (hasattr(m, "save_pretrained"), sum(1 for _ in m.modules())))
-
-    if any(_shapes(a) == _shapes(b) for a, b in pairwise(others)):
-        raise ConfigError("two optimizers train models that look alike, so machines could confuse them").with_hint(
-            "join with a module that has both by name, such as nn.ModuleDict: loscar.join(…, optimizer=…)"
-        )
-    combined = nn.ModuleList()
-    while remaining:
-        # Take the largest module that has the next parameter and no parameter outside the remaining ones.
-        next_id = next(iter(remaining))
-        owners = [(ids, module) for ids, module in modules if next_id in ids and ids <= remaining.keys()]
-        covered, module = max(owners, key=lambda owner: len(owner[0]))
-        combined.append(module)
-        remaining = {key: None for key in remaining if key not in covered}
-    return combined
-
-
-def _shapes(parameters: list[torch.Tensor]) -> list[list[int]]:
-    return [list(p.shape) for p in parameters]

@@ -3,7 +3,7 @@
 Calls are intercepted through `Module._compiled_call_impl`. A global forward hook would miss keyword arguments, and
 `torch.compile` would trace it. The attribute is reset for the duration of each call, so the compiler does not see it.
 Calls from compiled code are not observed. Setting the attribute is slow, so observers should watch only a few steps.
-Only a worker that has joined a run without split work has observers.
+In a run that splits the work, a worker observes calls only until it joins.
 """
 
 from __future__ import annotations

@@ -22,7 +22,7 @@ from loscar._torch.private_api import disable_dynamo
 STEP_WRAPPER_LOCATION = "wrapper", Optimizer.profile_hook_step.__code__.co_filename
 """Name and file of the PyTorch function that calls an optimizer's `step` and the hooks."""
 
-StepListener = Callable[[Optimizer], None]
+StepListener = Callable[[Optimizer], object]
 
 
 class OptimizerStepHook:

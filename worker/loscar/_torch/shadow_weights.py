@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import threading
 import weakref
-from collections.abc import Hashable, Iterator, Sequence
+from collections.abc import Hashable, Iterable, Iterator, Sequence
+from contextlib import ExitStack
 from typing import Any, NamedTuple
 
 import torch
@@ -48,6 +49,40 @@ def unwrap_optimizer(optimizer: Optimizer) -> Optimizer:
     while isinstance(inner := getattr(optimizer, "optimizer", None), Optimizer):
         optimizer = inner
     return optimizer
+
+
+def is_schedule_free(optimizer: Optimizer) -> bool:
+    """Return whether the optimizer has the methods that switch the model between trained and averaged weights."""
+    return all(callable(getattr(optimizer, name, None)) for name in ("train", "eval"))
+
+
+def averaged_weights(optimizers: Iterable[Any]) -> ExitStack:
+    """Return a context in which the model has the weights that schedule-free optimizers evaluate.
+
+    The final model must be made from those weights, because loading it resets the copies from which they are computed.
+    """
+    undo = ExitStack()
+    for optimizer in optimizers:
+        if is_schedule_free(optimizer):
+            sums = [p.data.sum(dtype=torch.float32).item() for p in parameters_of(optimizer)]
+            optimizer.eval()
+            if sums != [p.data.sum(dtype=torch.float32).item() for p in parameters_of(optimizer)]:
+                undo.callback(optimizer.train)  # The script had not switched the mode itself.
+    return undo
+
+
+def find_exact_copies(optimizer: Optimizer) -> dict[Tensor, Tensor]:
+    """Return the tensors in an optimizer's state that are copies of the current weights, each with its parameter."""
+    by_key: dict[Hashable, dict[Tensor, Tensor]] = {}
+    for p in parameters_of(optimizer):
+        for key, value in optimizer.state.get(p, {}).items():
+            if type(value) in (Tensor, nn.Parameter) and not value.is_sparse and value.shape == p.shape:
+                by_key.setdefault(key, {})[value] = p
+    copies: dict[Tensor, Tensor] = {}
+    for pairs in by_key.values():  # A single parameter proves nothing, because a zero bias equals its new moments.
+        if all(torch.allclose(value.to(p), p) for value, p in pairs.items()) and any(map(Tensor.any, pairs)):
+            copies |= pairs
+    return copies
 
 
 class ShadowWeights:

@@ -16,7 +16,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import quote
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakSet
 
 import numpy as np
 import torch
@@ -26,6 +26,7 @@ from loscar._attach.model_discovery import has_stepped
 from loscar._attach.script_report import OBSOLETE_STATE_FILE, PLAIN_LOOP_FILE, SCRIPT_PENDING_FILE, STATE_DIR_ENV_VAR
 from loscar._attach.splitting.batch_fingerprint import digest_weights
 from loscar._torch.private_api import pytree
+from loscar._torch.shadow_weights import is_schedule_free
 from loscar.session import Session
 from loscar_proto.rpc.address import LAUNCH_DIR
 from loscar_proto.system.atomic_files import open_atomic
@@ -37,6 +38,9 @@ MIN_SAVE_INTERVAL_S, MAX_SAVING_FRACTION = 4.0, 0.005
 
 EXPECTED_PARAMETERS_PER_S = 25e6
 """The speed of saving until it is measured: Adam's two moments at 200 MB/s."""
+
+POSITION_KEY = "loscar_position"
+"""Key in the first parameter group of an optimizer's state dict, which holds the run's `start_id` and the step."""
 
 SCHEDULED_OPTIONS = "lr", "betas", "momentum", "weight_decay"
 """Options that the script controls. Optimizers such as Prodigy keep their own state in the others."""
@@ -80,6 +84,7 @@ def _load_state(optimizer: Optimizer, shapes: object, state: dict[str, Any]) -> 
         raise ValueError("it belongs to other parameters or groups")
     groups, old_state = optimizer.param_groups, optimizer.state
     for group, saved_group in zip(groups, state["param_groups"], strict=True):
+        saved_group.pop(POSITION_KEY, None)  # The script has not resumed from this state.
         saved_group |= {name: group[name] for name in SCHEDULED_OPTIONS if name in group}
     try:
         optimizer.load_state_dict(state)
@@ -107,6 +112,7 @@ class LocalState:
         self._session = session
         self._directory = state_root() / f"state-{session.status.start_id}-{generation}"
         self._indices: WeakKeyDictionary[Optimizer, int] = WeakKeyDictionary()
+        self._updated: WeakSet[Optimizer] = WeakSet()
         self._num_optimizers = 0
         self._has_warned = False
         self._schedule_save(session.layout.num_parameters / EXPECTED_PARAMETERS_PER_S)
@@ -178,7 +184,7 @@ class LocalState:
         next one may still precede `step`, so the last state up to each of the two remains.
         """
         started_s = time.perf_counter()
-        for optimizer in filter(has_stepped, self._indices):
+        for optimizer in self._updated:
             older = [state for state in self._find_states(optimizer) if state.is_own and state.step != step]
             limits = checkpoint_step, step
             needed = {max((state for state in older if state.step <= limit), default=None) for limit in limits}
@@ -192,28 +198,30 @@ class LocalState:
     def restore_optimizer(self, optimizer: Optimizer, step: int, first_step: int) -> None:
         """Load the last state up to `step` before the first update, if it follows the script's own `first_step`."""
         states = [state for state in self._find_states(optimizer) if state.step > first_step]
-        outcome = "keeps the state that the script has loaded" if has_stepped(optimizer) else "starts afresh"
+        outcome = "keeps the state that it has" if has_stepped(optimizer) else "starts afresh"
         usable = [state for state in states if step / 2 <= state.step <= step]
-        if not usable:
-            # A further optimizer may belong to a later stage of the training, and have had no state yet.
-            is_restarted = self.created_at is not None and self._session.status.is_main_worker
-            had_state = any(state.is_own for state in states) or (is_restarted and self._indices[optimizer] == 1)
-            if step > first_step and had_state:
-                log.warning("no saved state is from step %d or shortly before, so the optimizer %s", step, outcome)
-            return
-        saved_step, _, path = usable[-1]
-        try:
-            _load_state(optimizer, *_read(path))
-        except Exception as error:
-            reason = error if isinstance(error, ValueError) else type(error).__name__
-            log.warning("cannot load %s (%s), so the optimizer %s", path, reason, outcome)
-            return
+        # A further optimizer may belong to a later stage of the training, and have had no state yet.
+        is_restarted = self.created_at is not None and self._session.status.is_main_worker
+        had_state = any(state.is_own for state in states) or (is_restarted and self._indices[optimizer] == 1)
+        state_step = first_step
+        if usable:
+            try:
+                _load_state(optimizer, *_read(usable[-1].path))
+                state_step = usable[-1].step
+                log.info("continuing at step %d with the optimizer's state of step %d", step, state_step)
+            except Exception as error:
+                reason = error if isinstance(error, ValueError) else type(error).__name__
+                log.warning("cannot load %s (%s), so the optimizer %s", usable[-1].path, reason, outcome)
+        elif step > first_step and had_state:
+            log.warning("no saved state is from step %d or shortly before, so the optimizer %s", step, outcome)
+        self._updated.add(optimizer)
         model = self._session.internals.flat_model
         model.shadow_weights.match_memory_order(optimizer)
-        if saved_step != step:  # The optimizer's own copy of the weights would take the model back.
+        if state_step != step and has_stepped(optimizer):  # Its own copy of the weights would take the model back.
             model.shadow_weights.find_shadow_weights(model.storages, wait=True)
             model.shadow_weights.reset_to_model(model.storages)
-        log.info("continuing at step %d with the optimizer's state of step %d", step, saved_step)
+        if usable and is_schedule_free(optimizer):
+            optimizer.train()  # type: ignore[attr-defined]  # The script may have been stopped in an evaluation.
 
     def remove(self) -> None:
         """Delete the files of a finished run, or only the large ones if the script may still fail and start again."""

@@ -4,6 +4,7 @@ If the fastest worker takes one in k steps, all learning rates grow by √k, and
 rest. On a worker that takes one in s steps, a moving average with the decay β uses β^s, so that it covers as many of
 the script's steps as on one machine (Malladi et al., arXiv 2205.10287; Busbridge et al., arXiv 2307.13813). Both
 changes bring an optimizer closer to its limit of stability, so they are reduced while its gradients oscillate.
+An optimizer with an unknown kind of momentum gets neither.
 
 Each change lasts for one step, so that schedulers and checkpoints see the script's own values. The training thread owns
 these objects.
@@ -17,10 +18,10 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.optim import SGD, Optimizer
+from torch.optim import Optimizer
 
-from loscar._attach.model_discovery import has_stepped
 from loscar._torch.host_copy import HostCopy, copy_to_host
+from loscar._torch.optimizer_probe import Momentum, map_momenta, measure_momentum, measure_shrinking_steps, read_momenta
 from loscar_core.units import ceil_div
 
 MAX_STEPS_PER_UPDATE = 4.0
@@ -34,16 +35,19 @@ OSCILLATION_COSINE = -0.7
 
 NUM_SAMPLED_TENSORS, NUM_SAMPLED_VALUES = 8, 1024
 
-FIRST_MOMENT_KEYS = frozenset({"exp_avg", "state1"})
-"""Names of Adam's first moment in PyTorch and bitsandbytes. Schedule-free optimizers give `betas` another meaning."""
+MAX_MEASURED_STEPS = 1 << 13
+"""This limits the measurement of shrinking steps to a few seconds."""
 
 
 class OptimizerScaler:
-    """Scales the learning rates and the momentum of an optimizer whose first update is the script's `step`."""
+    """Scales the learning rates and the momentum of an optimizer whose state lacks the run's first `missed_steps`."""
 
-    def __init__(self, optimizer: Optimizer, step: int) -> None:
-        # Without its moments, Adam moves every weight by the full rate, which sets a trained model back.
-        self._warmup_updates = 1 if has_stepped(optimizer) else min(WARMUP_UPDATES, 1 + step // 8)
+    def __init__(self, optimizer: Optimizer, missed_steps: int) -> None:
+        self._missed_steps = missed_steps
+        self._step_lengths: list[float] = []
+        if missed_steps > WARMUP_UPDATES:
+            self._step_lengths = measure_shrinking_steps(optimizer, min(2 * missed_steps, MAX_MEASURED_STEPS))
+        self._momenta: dict[tuple[str, ...], Momentum] = {}
         self._num_updates = 0
         self._strength = 0.0  # The exponent of the scaling, from 0 for the script's own settings to 1.
         self._gradient: Tensor | None = None
@@ -57,7 +61,6 @@ class OptimizerScaler:
             own_stride: That number for this worker (s).
         """
         self._num_updates += 1
-        is_adam = not FIRST_MOMENT_KEYS.isdisjoint(next(iter(optimizer.state.values()), ()))
         if max(fastest_stride, own_stride) > 1:
             self._back_off_if_oscillating(optimizer)
         else:
@@ -65,17 +68,35 @@ class OptimizerScaler:
         # The values are rounded, because `torch.compile` may compile the step for each of them.
         k, s = (round(4 * min(n, MAX_STEPS_PER_UPDATE) ** self._strength) / 4 for n in (fastest_stride, own_stride))
         for group in optimizer.param_groups:
-            factor = k**0.5 * min(1.0, self._num_updates / self._warmup_updates)
-            momentum = group.get("momentum")
-            if s > 1 and is_adam and "betas" in group:
-                _override(group, "betas", (group["betas"][0] ** s, *group["betas"][1:]), undo)
-            elif s > 1 and momentum and isinstance(optimizer, SGD) and momentum < 1:
-                _override(group, "momentum", momentum**s, undo)
-                factor *= (1 - momentum**s) / (1 - momentum)  # SGD sums its gradients instead of averaging them.
-            elif s > 1 and momentum and "Muon" in type(optimizer).__name__:
-                _override(group, "momentum", momentum**s, undo)
+            factor = self._warmup_factor()
+            if max(k, s) > 1 and (momentum := self._find_momentum(optimizer, group)) is not Momentum.UNKNOWN:
+                factor *= k**0.5
+                if momentum is Momentum.SUM:
+                    beta = max(read_momenta(group).values(), default=0.0)
+                    factor *= (1 - beta**s) / (1 - beta)
+                if momentum is not Momentum.NONE:
+                    for name, value in map_momenta(group, lambda beta: beta**s).items():
+                        _override(group, name, value, undo)
             if factor != 1 and group.get("lr") is not None:
                 _override(group, "lr", group["lr"] * factor, undo)
+
+    def _warmup_factor(self) -> float:
+        """Return the factor for the rate with which a new optimizer's steps are no longer than the other workers'."""
+        count, lengths = self._num_updates, self._step_lengths
+        # Without its moments, Adam moves every weight by the full rate, which sets a trained model back.
+        factor = min(1.0, count / min(WARMUP_UPDATES, 1 + self._missed_steps // 8))
+        others_count = min(count + self._missed_steps, len(lengths) - 1)
+        if count < others_count and lengths[count] > lengths[others_count]:
+            # A sum of squared gradients shrinks the steps like 1/√t. Anything faster is a reaction to the noise.
+            factor *= round(max(lengths[others_count] / lengths[count], (count / others_count) ** 0.5), 2)
+        return factor
+
+    def _find_momentum(self, optimizer: Optimizer, group: dict[str, Any]) -> Momentum:
+        # A script may have hundreds of groups, but only switches such as `use_muon` select another rule.
+        key = *read_momenta(group), *(name for name, value in group.items() if value is True)
+        if key not in self._momenta and group["params"]:
+            self._momenta[key] = measure_momentum(optimizer, group)
+        return self._momenta.get(key, Momentum.UNKNOWN)
 
     def _back_off_if_oscillating(self, optimizer: Optimizer) -> None:
         """Raise the scaling slowly and lower it quickly, so that a script that is stable alone stays stable."""

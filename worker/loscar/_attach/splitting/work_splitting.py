@@ -16,6 +16,7 @@ from weakref import WeakKeyDictionary, WeakSet
 
 from torch.optim import Optimizer
 
+from loscar._attach.model_discovery import has_stepped
 from loscar._attach.splitting.batch_fingerprint import DataComparison, MicroBatch
 from loscar._attach.splitting.local_state import LocalState
 from loscar._attach.splitting.pass_timing import PassTimer
@@ -25,6 +26,7 @@ from loscar._sync.critical_section import critical_section
 from loscar._sync.server_group import ServerGroup
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.private_api import NormBase
+from loscar._torch.shadow_weights import averaged_weights
 from loscar.session import Session
 from loscar_core.data.micro_batches import (
     MAX_MICRO_BATCHES_PER_STEP,
@@ -326,7 +328,8 @@ class WorkSplitter:
         """Let the optimizer make up for the steps that this worker omits, until `undo` is closed."""
         if optimizer not in self._scalers:
             self.local_state.restore_optimizer(optimizer, self._step - 1, self._first_step)
-            self._scalers[optimizer] = OptimizerScaler(optimizer, self._cursor.position // TICKS_PER_STEP)
+            missed_steps = 0 if has_stepped(optimizer) else self._stats.script_steps[0] - 1
+            self._scalers[optimizer] = OptimizerScaler(optimizer, missed_steps)
         if not self._policy.scales_optimizer:
             return
         with self._mailbox.condition:
@@ -359,7 +362,9 @@ class WorkSplitter:
             return
         with self._mailbox.condition:
             self._cursor.pass_empty_ticks(self._step * TICKS_PER_STEP)
-        if not self._finish_loop(self._has_run_passed) and self._has_run_passed():
+        with averaged_weights(self._scalers):
+            has_finished = self._finish_loop(self._has_run_passed)
+        if not has_finished and self._has_run_passed():
             log.warning("this script has ended at step %d, and the run continues on the other machines", self._step)
             self.on_interrupt()
             self._session.drain(DRAIN_TIMEOUT_S)
