@@ -154,14 +154,16 @@ class Commands(ExitStack):
         return result
 
 
-def train(script: Sequence[str], fleet: Fleet | None, options: Sequence[str], directory: Path) -> dict[str, Any]:
+def train(
+    script: Sequence[str], fleet: Fleet | None, options: Sequence[str], directory: Path, alone_s: float = ALONE_S
+) -> dict[str, Any]:
     """Run a script on a fleet, or without LOSCAR. Return its loss, and the first machine's share of the batches."""
     with Commands(directory) as commands:
         if fleet is None:
             commands.start("0", [*script, "0"])
         else:
             options = ["--listen", "127.0.0.1:0", "--dashboard", "127.0.0.1:0", *fleet.options, *options]
-            commands.start("0", _bench.loscar(["launch", *options, "--", *script, str(ALONE_S)]))
+            commands.start("0", _bench.loscar(["launch", *options, "--", *script, str(alone_s)]))
             match = commands.wait_until(lambda: re.search(r"loscar://([^/]+)/[^\s']+", commands.read("0/log")))
             url, server = match[0], match[1]
             if fleet.link:
@@ -170,7 +172,7 @@ def train(script: Sequence[str], fleet: Fleet | None, options: Sequence[str], di
                 url = url.replace(server, link[1])
             for index, speed in enumerate(fleet.speeds[1:], start=1):
                 join = ["join", url, "--name", f"machine{index}"]
-                commands.start(str(index), _bench.loscar([*join, "--", *script, str(ALONE_S / speed)]))
+                commands.start(str(index), _bench.loscar([*join, "--", *script, str(alone_s / speed)]))
         machines = [name for name in commands.processes if name != "link"]
         commands.wait_for_progress(machines, 0)
         if fleet is not None and fleet.joins_at:
