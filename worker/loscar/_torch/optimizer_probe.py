@@ -13,6 +13,7 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from copy import deepcopy
 from enum import Enum, auto
+from functools import partial
 from typing import Any
 
 import torch
@@ -41,7 +42,7 @@ class Momentum(Enum):
 
     NONE = auto()
     AVERAGE = auto()  # The speed does not depend on the momentum β.
-    SUM = auto()  # The speed is proportional to 1 / (1 - β).
+    SUM = auto()  # The speed is proportional to the gradient and to 1 / (1 - β).
     UNKNOWN = auto()
 
 
@@ -75,8 +76,8 @@ def measure_momentum(optimizer: Optimizer, group: Group) -> Momentum:
     sizes = torch.tensor([0.1, 1.9] * NUM_SETTLING_STEPS + [-0.1, -1.9] * (NUM_SETTLING_STEPS // 2), device="cpu")
     gradients = sizes[:, None] * _noise(1)
 
-    def measure_speed(beta: float) -> float:
-        return sum(_step_lengths(optimizer, group | map_momenta(group, lambda _: beta), gradients)[-12:])
+    def measure_speed(beta: float, scale: float = 1.0) -> float:
+        return sum(_step_lengths(optimizer, group | map_momenta(group, lambda _: beta), scale * gradients)[-12:])
 
     with suppress(Exception):  # The class may need further arguments, a closure or special parameters.
         if not read_momenta(group):
@@ -84,12 +85,15 @@ def measure_momentum(optimizer: Optimizer, group: Group) -> Momentum:
             if coasting < TOLERANCE * driven:
                 return Momentum.NONE
         else:
-            ratio = measure_speed(0.9) / measure_speed(0.8)
-            if math.isclose(ratio, 1, rel_tol=TOLERANCE):
+            speed = measure_speed(0.9)
+            is_equal = partial(math.isclose, speed, rel_tol=TOLERANCE)
+            speed_with_half_memory = measure_speed(0.8)
+            if is_equal(speed_with_half_memory):
                 return Momentum.AVERAGE
-            if math.isclose(ratio, 2, rel_tol=TOLERANCE):
+            # RMSprop sums normalized gradients, and trains worse with SGD's rule than without any.
+            if is_equal(2 * speed_with_half_memory) and is_equal(2 * measure_speed(0.9, scale=0.5)):
                 return Momentum.SUM
-    log.info("%s has an unknown kind of momentum, so it does not make up for omitted steps", type(optimizer).__name__)
+    log.info("%s does not make up for omitted steps, because no rule suits its momentum", type(optimizer).__name__)
     return Momentum.UNKNOWN
 
 
@@ -133,7 +137,7 @@ def _step_lengths(optimizer: Optimizer, group: Group, gradients: Tensor) -> list
     probe = cls([{**options, "params": [weight]}], **{name: arguments[name] for name in accepted})
     step = inspect.unwrap(cls.step)  # Without PyTorch's hooks.
     path = [weight.flatten().clone()]
-    for gradient in gradients.to(weight, copy=True).unflatten(1, shape):
+    for gradient in gradients.to(weight, copy=True).view(-1, *weight.shape):
         weight.grad = gradient.to_sparse() if example.grad is not None and example.grad.is_sparse else gradient
         step(probe)
         path.append(weight.flatten().clone())
