@@ -141,6 +141,11 @@ def test_parallel_wrapper_of_a_trainers_model_joins_but_another_holder_does_not(
     assert find_model([SGD(holder.parameters())], called={id(wrapper.module)}) is wrapper
 
 
+def test_frozen_backbone_belongs_to_the_model_if_the_training_calls_only_its_head() -> None:
+    model = nn.Sequential(nn.Linear(5, 3).requires_grad_(False), nn.Linear(3, 1))
+    assert find_model([SGD(model[1].parameters())], called={id(model[1])}) is model
+
+
 @pytest.mark.slow
 def test_tensor_outside_modules_receives_the_global_value(processes: Processes) -> None:
     server = processes.server("--min-workers", "1", "--duration", "1h")

@@ -147,7 +147,7 @@ def find_model(optimizers: Sequence[Optimizer], called: Collection[int] = ()) ->
     return ModelWithTensors(model, tensors) if tensors else model
 
 
-def _rank(module: nn.Module, called: Collection[int]) -> tuple[float, int]:
+def _rank(module: nn.Module, called: Collection[int]) -> tuple[float, ...]:
     """Return a key that is highest for the model among modules with the same trainable parameters.
 
     A module with `save_pretrained` comes first, so that tensor names match the library's files. Next is the innermost
@@ -156,7 +156,9 @@ def _rank(module: nn.Module, called: Collection[int]) -> tuple[float, int]:
     is_called = [any(id(inner) in called for inner in iter_wrapped_modules(part)) for part in module.modules()]
     if hasattr(module, "save_pretrained"):
         return math.inf, len(is_called)
-    return sum(is_called), -len(is_called) if any(is_called) else len(is_called)
+    num_shapes = len({p.shape for p in module.parameters() if not nn.parameter.is_lazy(p)})
+    # A frozen backbone belongs to the model even if it runs without gradients. Unlike a copy, it adds shapes.
+    return sum(is_called), num_shapes, -len(is_called) if any(is_called) else len(is_called)
 
 
 def _order_tensors(optimizers: Iterable[Optimizer], ids: set[int], first: object = None) -> list[torch.Tensor]:
