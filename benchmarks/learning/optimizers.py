@@ -3,7 +3,7 @@
 The runs use real processes and default settings, as in `quality.py`. The script has a constant learning rate and no
 gradient accumulation, so each machine omits every second step. The target is a loss at most 5 % higher.
 
-    python benchmarks/learning/optimizers.py      five minutes
+    python benchmarks/learning/optimizers.py      seven minutes
 """
 
 from __future__ import annotations

@@ -90,7 +90,7 @@ def measure_momentum(optimizer: Optimizer, group: Group) -> Momentum:
             speed_with_half_memory = measure_speed(0.8)
             if is_equal(speed_with_half_memory):
                 return Momentum.AVERAGE
-            # RMSprop sums normalized gradients, and trains worse with SGD's rule than without any.
+            # RMSprop sums normalized gradients, and SGD's rule has shown no gain for it.
             if is_equal(2 * speed_with_half_memory) and is_equal(2 * measure_speed(0.9, scale=0.5)):
                 return Momentum.SUM
     log.info("%s does not make up for omitted steps, because no rule suits its momentum", type(optimizer).__name__)
