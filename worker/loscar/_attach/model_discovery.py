@@ -57,10 +57,11 @@ def _search(classes: set[type]) -> list[Any]:
     It is therefore filled, filtered and cleared within one call of `list`, which runs no Python code and so never lets
     another thread run. `gc.get_referrers` is safe too, but slow for the hundreds of subclasses of `nn.Module`.
     """
-    class_ids = set(map(id, classes))
+    identify = object.__hash__  # `id` would run the audit hooks, which are Python code.
+    class_ids = set(map(identify, classes))
     objects: list[Any] = []
     fill = map(objects.extend, starmap(gc.get_objects, [()]))
-    matches = compress(objects, map(class_ids.__contains__, map(id, map(type, objects))))
+    matches = compress(objects, map(class_ids.__contains__, map(identify, map(type, objects))))
     clear = starmap(objects.clear, [()])
     num_frozen = gc.get_freeze_count()  # The search omits frozen objects.
     gc.unfreeze()
