@@ -66,7 +66,6 @@ def rewind_lightning(trainer: Any) -> None:
         progress, rewind_generators = first_attempt
         rewind_generators()
         trainer.fit_loop.load_state_dict(progress)
-        trainer.fit_loop.restarting = False
 
 
 def _recall(owner: object, position: str, settings: object) -> Any:
