@@ -53,6 +53,7 @@ def test_transforms_are_not_observed(
     worker = processes.loscar("join", server.address, "--", sys.executable, "train.py", start_method, cwd=tmp_path)
     assert worker.wait(150) == 0, worker.err
     seen = json.loads(worker.out)
-    assert [batch["is_observed"] for batch in seen] == [False] * 6
+    # The calls before the first step show which module is the model.
+    assert [batch["is_observed"] for batch in seen] == [start_method != "fork"] + [False] * 5
     if start_method in ("spawn", "forkserver"):
         assert not seen[-1]["is_attached"]

@@ -319,8 +319,6 @@ class AttachContext:
 
     def _record_call(self, module: torch.nn.Module, _: object) -> None:
         self._called_ids.add(id(module))
-        if torch.utils.data.get_worker_info() is not None:  # A loader's spawned process never joins.
-            set_observing(self._record_call, observing=False)
 
     def _before_step(self, optimizer: Optimizer) -> None:
         optimizer = unwrap_optimizer(optimizer)

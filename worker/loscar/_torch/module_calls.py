@@ -51,6 +51,8 @@ call_in_forked_children(_forget_observers)  # A loader's process takes no steps,
 def _observe_call(module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
     """Call `module`, and report its inputs unless it is being evaluated. The calls inside it are not intercepted."""
     call: Callable[..., Any] = module._call_impl
+    if not torch.compiler.is_compiling() and torch.utils.data.get_worker_info() is not None:
+        _forget_observers()  # A loader's spawned process has attached like a script, but never joins.
     if torch.compiler.is_compiling() or not (module._parameters or module._modules):  # A transform has neither.
         return call(*args, **kwargs)
     if torch.is_grad_enabled() and not torch._C._is_tracing():
