@@ -38,11 +38,11 @@ from loscar._attach.model_discovery import (
     trainable_parameters,
     watch_optimizers,
 )
+from loscar._attach.random_numbers import record_generators
 from loscar._attach.schedule_check import ScheduleCutOffCheck
 from loscar._attach.script_report import no_optimizer_step_error
 from loscar._attach.splitting.batch_fingerprint import BatchFingerprinter
 from loscar._attach.splitting.local_state import POSITION_KEY, find_saved_position
-from loscar._attach.splitting.repeated_cell import record_generators
 from loscar._attach.splitting.work_splitting import DRAIN_TIMEOUT_S
 from loscar._attach.unfreezing import find_followed
 from loscar._join import join, override_arguments

@@ -80,7 +80,7 @@ class SampleCounter:
         # Activation checkpointing repeats calls during the backward pass.
         if not is_in_backward() and not self._parameter_ids.isdisjoint(map(id, module.parameters())):
             batch = next((tensor for tensor in iter_tensors(inputs) if tensor.dim()), None)
-            if batch is not None and not hasattr(batch, "slot"):  # The shape of a stand-in could load its batch.
+            if batch is not None:
                 self._seen[id(module)] += _count_samples_or_tokens(batch)
 
 

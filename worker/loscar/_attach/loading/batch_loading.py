@@ -34,6 +34,7 @@ from loscar._attach.loading.known_sizes import find_known_sizes
 from loscar._attach.loops.interception import CallSite, call_site
 from loscar._attach.loops.loop import Loop, ScriptHistory
 from loscar._attach.loops.skipping_cost import Obstacle
+from loscar._attach.random_numbers import record_generators
 from loscar._attach.splitting.batch_fingerprint import BatchHasher, SampleSelection, digest_indices
 from loscar._torch.patches import Patches
 from loscar._torch.private_api import ExceptionWrapper, LoaderIterator, MapDatasetFetcher
@@ -62,9 +63,7 @@ def _seed_generators(seed: int, result: object = None) -> object:
 @contextmanager
 def _seeded(seed: int) -> Iterator[None]:
     with ExitStack() as undo:
-        undo.callback(random.setstate, random.getstate())
-        undo.callback(np.random.set_state, np.random.get_state())
-        undo.callback(torch.set_rng_state, torch.get_rng_state())
+        undo.callback(record_generators())
         _seed_generators(seed)
         yield
 

@@ -32,9 +32,9 @@ from loscar._attach.deferred.stand_in import has_stand_ins, load_stand_ins
 from loscar._attach.loops.file_guard import MODEL_WRITERS, FileGuard
 from loscar._attach.loops.interception import CallSite, ModuleInterceptor
 from loscar._attach.loops.loop_end import Line, TrainingLoops
-from loscar._attach.loops.side_effects import OwnRandomNumbers
 from loscar._attach.loops.skipping_cost import SkippingCost
 from loscar._attach.model_discovery import has_stepped, live_instances
+from loscar._attach.random_numbers import OwnRandomNumbers
 from loscar._attach.splitting.batch_fingerprint import MicroBatch, SampleSelection, has_tensors
 from loscar._attach.splitting.local_state import POSITION_KEY, LocalState, state_root
 from loscar._attach.splitting.repeated_cell import has_begun_at, rewind_schedules

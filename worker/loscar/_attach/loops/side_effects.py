@@ -1,4 +1,4 @@
-"""Finds and contains the side effects of code that only some machines run: random numbers and changed attributes.
+"""Finds the attributes that a forward pass changes, which would differ between machines that skip other passes.
 
 The training thread owns these objects.
 """
@@ -10,18 +10,16 @@ import functools
 import inspect
 import math
 import operator
-import random
 import textwrap
 import weakref
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from itertools import islice
 from types import FunctionType, ModuleType
 from typing import Any, NamedTuple
 
 import numpy as np
-import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 from torch.utils.weak import WeakIdKeyDictionary
@@ -36,53 +34,6 @@ _BASE_ATTRIBUTES = frozenset(vars(nn.Module())) | {"_compiled_call_impl"}
 
 _PLAIN_TYPES = frozenset({bool, int, float, str, type(None)})
 _OTHER_METHODS = "on_", "validation_", "test_"
-
-
-class OwnRandomNumbers:
-    """A reentrant context in which PyTorch's global generators have states of this worker's own.
-
-    Otherwise dropout would advance the script's generators by a different amount on each machine, and the machines
-    would shuffle the next epoch differently.
-
-    Args:
-        seed: A number that differs between workers.
-        device: The model's device. If it is a GPU, the generators of the GPUs are included.
-    """
-
-    def __init__(self, seed: int, device: torch.device) -> None:
-        self.generators = [
-            torch.default_generator,
-            *getattr(getattr(torch, device.type, None), "default_generators", ()),
-        ]
-        if device.type == "mps":
-            self.generators.append(torch.mps._get_default_mps_generator())
-        self.states = [torch.Generator(shared.device).manual_seed(seed).get_state() for shared in self.generators]
-        self._depth = 0
-
-    def _swap_if_outermost(self) -> None:
-        if not self._depth:
-            states, self.states = self.states, [generator.get_state() for generator in self.generators]
-            for generator, state in zip(self.generators, states, strict=True):
-                generator.set_state(state)
-
-    def __enter__(self) -> None:
-        self._swap_if_outermost()
-        self._depth += 1
-
-    def __exit__(self, *_: object) -> None:
-        self._depth -= 1
-        self._swap_if_outermost()
-
-
-@contextmanager
-def preserve_python_generators() -> Iterator[None]:
-    """Restore the global generators of Python and NumPy after the block."""
-    python_state, numpy_state = random.getstate(), np.random.get_state()
-    try:
-        yield
-    finally:
-        random.setstate(python_state)
-        np.random.set_state(numpy_state)
 
 
 class _Attribute(NamedTuple):

@@ -24,7 +24,7 @@ import torch
 from torch import Tensor
 from torch.utils import checkpoint
 
-from loscar._attach.deferred.safe_types import flatten, is_dense_tensor, unflatten
+from loscar._attach.deferred.safe_types import describe_type, flatten, is_dense_tensor, unflatten
 from loscar._attach.deferred.stand_in import (
     Call,
     Recorder,
@@ -36,7 +36,7 @@ from loscar._attach.deferred.stand_in import (
     load_stand_ins,
 )
 from loscar._attach.loops.interception import CallSite, call_site
-from loscar._attach.loops.side_effects import OwnRandomNumbers
+from loscar._attach.random_numbers import OwnRandomNumbers
 from loscar._attach.replay.recording import Arguments, Recording, TensorRecord, sizes_depend_on_values
 from loscar._torch.backward_pass import release_saved_tensors
 
@@ -159,10 +159,11 @@ class ModelPass(Recorder):
         if own and (needs_recording or not has_only_metrics) and self._can_replay(call, recording):
             return self.replay(call, recording, partial(_classify, call))
         if own and not has_only_metrics:
-            self.compute(f"the script needs the model's true outputs for `{call.name}`")
+            operand = f" with {describe_type(call.unsafe_leaves[0])}" if call.unsafe_leaves else ""
+            self.compute(f"the script needs the model's true outputs for `{call.name}`{operand}")
         elif own:
             return self._apply_to_metrics(call)
-        load_stand_ins([tensor for tensor in tracked if not tensor.recorder.priority])
+        load_stand_ins([tensor for tensor in tracked if isinstance(tensor, StandIn) and not tensor.recorder.priority])
         return self.track(self._run_and_record(call, recording, site), call)
 
     def _can_replay(self, call: Call, recording: Recording) -> bool:

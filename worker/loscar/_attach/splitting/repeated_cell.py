@@ -6,17 +6,15 @@ The cell's loop begins anew and skips forward, so it needs the batches and learn
 from __future__ import annotations
 
 import logging
-import random
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from copy import deepcopy
 from typing import Any
 from weakref import WeakKeyDictionary
 
-import numpy as np
-import torch
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
+from loscar._attach.random_numbers import record_generators
 from loscar._attach.splitting.local_state import SCHEDULED_OPTIONS
 from loscar._torch.shadow_weights import unwrap_optimizer
 
@@ -24,18 +22,6 @@ log = logging.getLogger("loscar.worker")
 
 _first_attempts: WeakKeyDictionary[object, dict[str, Any]] = WeakKeyDictionary()
 """The settings with which an optimizer, scheduler or trainer has begun, by the position in a run at which it began."""
-
-
-def record_generators() -> Callable[[], object]:
-    """Return a function that gives the global generators of Python, NumPy and PyTorch their current states back."""
-    python_state, numpy_state, torch_state = random.getstate(), np.random.get_state(), torch.get_rng_state()
-
-    def rewind() -> None:
-        random.setstate(python_state)
-        np.random.set_state(numpy_state)
-        torch.set_rng_state(torch_state)
-
-    return rewind
 
 
 def has_begun_at(optimizer: Optimizer, position: str) -> bool:

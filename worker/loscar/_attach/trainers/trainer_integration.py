@@ -6,7 +6,7 @@ import logging
 import os
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from enum import Enum, auto
 from pathlib import Path
 from typing import Any
@@ -16,8 +16,8 @@ from torch.optim import Optimizer
 
 from loscar._attach.attach import AttachContext, attached_blocks, watch_trainings
 from loscar._attach.loop_gate import LoopFactory
-from loscar._attach.loops.side_effects import preserve_python_generators
 from loscar._attach.main_worker import is_main_worker
+from loscar._attach.random_numbers import record_generators
 from loscar._attach.script_report import ATTACH_ENV_VAR, no_optimizer_step_error
 from loscar._attach.splitting.work_splitting import WorkSplitter
 from loscar._attach.trainers.main_files import MainWorkerFiles
@@ -156,7 +156,8 @@ class TrainerIntegration:
         if self._role is Role.EQUAL:
             yield
             return
-        with preserve_python_generators(), self._run.loop.random_numbers if self._run.loop else nullcontext():
+        with self._run.loop.random_numbers if self._run.loop else nullcontext(), ExitStack() as undo:
+            undo.callback(record_generators())
             yield
 
     def _evaluate(self, evaluate: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
