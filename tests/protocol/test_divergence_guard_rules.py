@@ -170,3 +170,18 @@ def test_loss_of_a_single_batch_is_no_standard_for_a_quarantine() -> None:
         checker.on_contribution("b", b"b", replace(chunk, loss=loss))
         checker.check_updates({"a": 1.0, "b": size}, 2, 1.0, is_last=False)
     assert checker.verdict("b") is guard.Verdict.DEFER
+
+
+@pytest.mark.parametrize(("loss", "is_harmful"), [(1.0, False), (50.0, True), (None, True)])
+def test_large_first_step_waits_for_the_loss_of_the_second(loss: float | None, is_harmful: bool) -> None:
+    """A plain loop joins after its first backward pass, so its first update comes without a loss."""
+    checker = DivergenceGuard(3.0, is_idle=lambda _: False)
+    verdicts = []
+    for steps, reported in ((1, None), (2, loss)):
+        chunk = Contribution(1, steps, 0, b"", 0, total_steps=steps, update_steps=steps, loss=reported)
+        checker.on_contribution("a", b"a", replace(chunk, total_steps=steps + 1, loss=1.0))
+        checker.on_contribution("b", b"b", chunk)
+        checker.check_updates({"a": 0.01, "b": 1.0}, 2, 1.0, is_last=False)
+        verdicts.append(checker.verdict("b"))
+    assert verdicts[0] is guard.Verdict.DEFER
+    assert (verdicts[1] is guard.Verdict.DISCARD) is is_harmful

@@ -210,7 +210,11 @@ class DivergenceGuard:
             elif num_workers == 1:  # There is nobody to protect.
                 self._accept(name, is_large=False)
             elif ratio > min_ratio and usual_size and _is_harmful(worker, peer, ratio):
-                self._quarantine(name)
+                # A plain loop joins after its first backward pass, so only its second step has a loss.
+                if worker.latest.loss is None and worker.steps == 1 and not is_last:
+                    worker.set_verdict(Verdict.DEFER)
+                else:
+                    self._quarantine(name)
             elif not self._awaits_evidence(name, is_large=ratio > 1):
                 self._accept(name, is_large=ratio > 1)
             elif is_last and worker.quarantine_steps is not None:
