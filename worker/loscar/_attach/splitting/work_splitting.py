@@ -328,7 +328,7 @@ class WorkSplitter:
         """Let the optimizer make up for the steps that this worker omits, until `undo` is closed."""
         if optimizer not in self._scalers:
             self.local_state.restore_optimizer(optimizer, self._step - 1, self._first_step)
-            missed_steps = 0 if has_stepped(optimizer) else self._stats.script_steps[0] - 1
+            missed_steps = 0 if has_stepped(optimizer) else max(0, self._stats.script_steps[0] - 1)
             self._scalers[optimizer] = OptimizerScaler(optimizer, missed_steps)
         if not self._policy.scales_optimizer:
             return
