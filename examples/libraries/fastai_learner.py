@@ -23,7 +23,7 @@ learner = Learner(
     path=Path(sys.argv[1]),
     cbs=[LoscarCallback()],
 )
-learner.to_bf16().fine_tune(20)
+learner.to_bf16().fine_tune(int(sys.argv[2]) if sys.argv[2:] else 200)
 
 learner.save("model")
 learner.load("model")

@@ -159,10 +159,11 @@ def test_fastai_shares_both_stages_of_fine_tune(processes: Processes, tmp_path: 
     With mixed precision, it passes a callback to `GradScaler.step` in place of an optimizer (callback/fp16.py).
     """
     pytest.importorskip("fastai")
-    script = ["--", sys.executable, str(ROOT / "examples/libraries/fastai_learner.py"), "."]
+    script = ["--", sys.executable, str(ROOT / "examples/libraries/fastai_learner.py"), ".", "20"]
     machines = train_on_two_machines(processes, tmp_path, script)
     for name, machine in zip("ab", machines, strict=True):
         [(computed, total)] = re.findall(r"computed (\d+) of the script's (\d+)", machine.err)
         assert 0 < int(computed) < int(total) == 21 * 16
+        assert "Training loss:" in machine.err  # Without it, the divergence guard may discard the second stage.
         saved = torch.load(tmp_path / name / "models/model.pth", weights_only=False)["model"]
         torch.testing.assert_close(dict(saved), load_file(tmp_path / RUN_MODEL), rtol=0, atol=0)

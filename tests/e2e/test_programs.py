@@ -78,7 +78,8 @@ def test_workers_split_the_work_and_save_the_final_model(
         if "this worker only trains" in worker.err:
             continue
         assert STEPS / 2 < len(losses) <= STEPS  # A trainer logs only the steps in which it has computed something.
-        assert mean(losses[-10:]) == pytest.approx(mean(expected[-10:]), abs=0.2 * max(expected))
+        # A trainer's losses cover only its own micro-batches, so they are noisier than those of one machine.
+        assert mean(losses[-20:]) == pytest.approx(mean(expected[-20:]), abs=0.2 * max(expected))
     assert min(computed) > STEPS * ACCUMULATION / 5
     assert sum(computed) == STEPS * ACCUMULATION - repeated
 

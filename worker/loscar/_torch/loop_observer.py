@@ -96,8 +96,10 @@ class BackwardLossObserver:
         )
         if is_training and len(self._losses) < MAX_PASSES_PER_STEP:
             for output in outputs:
-                if type(output) is Tensor and output.numel() == 1 and output.is_floating_point():
-                    loss = output.detach().reshape(())
+                # The losses of fastai and MONAI are subclasses, but unlike a sharded tensor, they hold their values.
+                is_local = getattr(type(output), "__torch_dispatch__", None) is Tensor.__torch_dispatch__
+                if is_local and output.numel() == 1 and output.is_floating_point():
+                    loss = output.as_subclass(Tensor).detach().reshape(())
                     self._losses.append(loss if self._scale is None else loss / self._scale)
             self._scale = None
         return run(outputs, *args, **kwargs)

@@ -12,7 +12,7 @@ from fastai.optimizer import OptimWrapper
 from loscar._attach.loop_gate import should_compute
 
 
-class _FastaiSteps(torch.optim.Optimizer):
+class FastaiOptimizer(torch.optim.Optimizer):
     """Takes the steps of fastai's optimizer, which runs none of PyTorch's hooks. `lr` is a factor for its rates."""
 
     def __init__(self, learner: Any) -> None:
@@ -50,7 +50,7 @@ class LoscarCallback(Callback):
 
     order = 100  # After clipping, and after the schedules, which must also advance in canceled batches.
     run_valid = False
-    _steps: _FastaiSteps | None = None
+    _steps: FastaiOptimizer | None = None
     _last_loss = torch.zeros(())
 
     def __getstate__(self) -> dict[str, Any]:
@@ -59,7 +59,7 @@ class LoscarCallback(Callback):
     def before_fit(self) -> None:
         self.run = not hasattr(self.learn, "lr_finder")  # That search restores the model, so it is no part of the run.
         if self._steps is None and not isinstance(self.opt, OptimWrapper):
-            self._steps = _FastaiSteps(self.learn)
+            self._steps = FastaiOptimizer(self.learn)
 
     def before_batch(self) -> None:
         if should_compute(self.xb):

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import copy
 import json
 import logging
 import math
 import sys
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
@@ -134,7 +133,7 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
         return output
 
     def _call_callbacks(
-        self, handler: Any, _: object, event: str, args: Any, state: Any, control: Any, **kwargs: Any
+        self, handler: Any, call_event: Any, event: str, args: Any, state: Any, control: Any, **kwargs: Any
     ) -> Any:
         """Call the callbacks one by one, so that none of them evaluates, saves or stops against the worker's role."""
         callbacks = handler.callbacks
@@ -142,15 +141,16 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
             callbacks = sorted(callbacks, key=lambda callback: callback is not self)
         if event == "on_evaluate" and self._ignores_results(state.global_step):  # A script may evaluate at any step.
             callbacks = [callback for callback in callbacks if callback not in self._stoppers]
-        single = copy.copy(handler)
         for callback in callbacks:
             if self._role is Role.TRAINS_ONLY and type(callback).__name__ == "JITCheckpointCallback":
                 continue  # It saves regardless of `should_save`.
-            single.callbacks = [callback]
+            # SetFit replaces the method to pass its own model and arguments, which only its callbacks expect.
+            dispatch = partial(type(handler).call_event, handler) if callback is self else call_event
             # MLflow draws the name of its run from Python's generator.
             is_main_only = event in ("on_log", "on_save") or (event == "on_train_begin" and _is_tracker(callback))
             with self._own_random_numbers() if is_main_only else nullcontext():
-                control = type(handler).call_event(single, event, args, state, control, **kwargs)
+                handler.callbacks = _select_once(handler, handler.callbacks, callback)
+                control = dispatch(event, args, state, control, **kwargs)
             if self._role is Role.TRAINS_ONLY:
                 control.should_evaluate = control.should_save = False
         is_last_result = event == "on_save" or (event == "on_evaluate" and not control.should_save)
@@ -281,6 +281,12 @@ class _LogFilter(TrainerCallback):
 
 class _AutomaticCallback(LoscarCallback):
     is_automatic = True
+
+
+def _select_once(handler: Any, callbacks: list[Any], callback: object) -> Iterator[object]:
+    """Yield only `callback`, but give the handler its list back first, because that callback may cause other events."""
+    handler.callbacks = callbacks
+    yield callback
 
 
 def _find_trainer() -> Trainer:
