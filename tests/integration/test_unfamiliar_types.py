@@ -357,3 +357,14 @@ def test_language_model_is_replayed_and_its_cache_is_true(check: Any) -> None:
         return next(passes) == RARE_SAMPLE // BATCH_SIZE and output.past_key_values.get_seq_length()
 
     check(Case(train, lambda: transformers.GPT2LMHeadModel(config).eval(), collate))
+
+
+def test_worker_without_further_batches_reports_the_cost_and_its_sample_order(
+    processes: Processes, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    batches: list[Any] = []
+    monkeypatch.setattr(WorkSplitter, "begin_pass", lambda _, batch: batches.append(batch) or float(batch.step < 5))
+    with loscar.attach(processes.server("--min-workers", "1", "--split-work").address):
+        CASES["own class"].run(interval=1)
+    assert caplog.text.count("repeats the others' forward passes") == 1
+    assert [batch.samples.indices[0] for batch in batches] == list(range(BATCH_SIZE, STEPS * BATCH_SIZE, BATCH_SIZE))

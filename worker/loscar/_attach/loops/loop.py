@@ -291,9 +291,11 @@ class Loop:
 
     def _decide(self, data: object, num_samples: int) -> None:
         """Begin the next pass of the current step, and set `_weight`. `MicroBatch` describes the arguments."""
-        inputs, samples = data, None
+        inputs, samples = data, self._history.loaded_samples
         if has_tensors(self._history.loaded_batch):  # The model's inputs may contain noise, or an encoder's results.
-            data, samples = self._history.loaded_batch, self._history.loaded_samples
+            data = self._history.loaded_batch
+        elif has_tensors(inputs):
+            samples = None  # Equal indices would make other inputs count as augmentation.
         data = None if has_stand_ins(data) else data
         batch = MicroBatch(self._step, self._index, self._per_step, data, num_samples, samples, self._learning_rate)
         self._index += 1
@@ -306,13 +308,14 @@ class Loop:
         if self._weight:
             self._num_computed += 1
             load_stand_ins(inputs)
-            num_computed = self.num_passes - self.num_skipped
-            if splitter is not None and self.num_skipped >= MIN_SKIPPED_PASSES and num_computed >= MIN_COMPUTED_PASSES:
-                self.skipping_cost.report_once(splitter.timer)
         else:
             self.num_skipped += 1
             if self.num_skipped == 1 and self._splitter is not None:
                 log.info("%s (docs/guides/split-work.md#logged-numbers)", self.log_note)
+        is_timed = self.num_skipped >= MIN_SKIPPED_PASSES and self.num_passes - self.num_skipped >= MIN_COMPUTED_PASSES
+        # A worker that repeats the forward passes may fall behind, and get no further batch.
+        if splitter is not None and is_timed and (self._weight or self.skipping_cost.forward):
+            self.skipping_cost.report_once(splitter.timer)
         self._restore_files()
 
     def on_backward(self, call: BackwardCall) -> None:

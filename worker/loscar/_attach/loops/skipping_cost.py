@@ -50,7 +50,7 @@ class SkippingCost:
             return
         self._has_reported = True
         remedies = {obstacle.remedy or self.remedy: None for obstacle in obstacles.values() if obstacle}
-        edits = ", and ".join(filter(None, remedies))
+        edits = ". Also ".join(filter(None, remedies))
         log.log(
             logging.WARNING if is_slow or self.forward else logging.INFO,
             "every machine %s. Skipping a micro-batch therefore takes %.3g s, and computing one %.3g s%s",

@@ -142,12 +142,12 @@ class ReplayedLoop(ScriptLoop):
 
     def _end_forward_pass(self, losses: object) -> None:
         replay, weight = self._replay, self._pass_weight()
-        if not weight:
-            self._skipped.append(replay.open_pass)
-        elif self._skipped:
+        if self._skipped:
             reasons = Counter(replay.obstacle if done is None else done.reason_to_compute for done in self._skipped)
             is_usual = 2 * reasons.pop("", 0) < len(self._skipped)
             self.skipping_cost.forward = Obstacle(reasons.most_common(1)[0][0]) if is_usual else None
+        if not weight:
+            self._skipped.append(replay.open_pass)
         if self.splitter is not None and replay.open_pass is None and self.num_passes <= NUM_DISCOVERY_PASSES:
             self.splitter.ignore_pass_duration()  # The time would lack the forward pass, if the next one is replayed.
         num_computed = self.num_passes - self.num_skipped
