@@ -197,12 +197,12 @@ def message(cls: type) -> st.SearchStrategy[Any]:
         special = {"slot": st.integers(0, (1 << 31) - 1), "heartbeat_s": interval, "lease_s": interval}
         special |= {"elapsed_s": TIMES | st.just(-1.0), "term": st.integers(1, 1 << 40)}
     if cls is MicroBatchReport:
-        special = dict.fromkeys(("per_step", "position", "frontier"), st.integers(1, 1 << 12))
+        special = dict.fromkeys(("per_step", "position", "frontier", "steps_per_group"), st.integers(1, 1 << 12))
         special |= dict.fromkeys(("compute_s", "skip_s", "lookahead_s"), st.floats(0, MAX_LOOKAHEAD_S))
     if cls is MicroBatchAssignment:
         special = {"largest_share": st.floats(0.01, 1), "loss": st.none() | TIMES, "cells_per_step": st.integers(1, 9)}
     if cls is StepFingerprint:
-        special = {"digest": U32}
+        special = {"digest": U32, "first_sample": U32}
     if cls is ScriptSetting:
         special = {"name": LINES, "value": LINES}
     built = st.fixed_dictionaries(fields_of(cls, special)).map(lambda values: cls(**values))
