@@ -64,6 +64,9 @@ MIN_COMPLETED_FRACTION = 0.95
 HUNG_LOOP_S = 3600.0
 """A loop that stands still for this long is not evaluating anymore, so the run goes on as if it had left."""
 
+RECONNECT_WINDOW_S = 30.0
+"""The workers return to a restarted server within this time of each other, because their backoff is shorter."""
+
 MAX_COMPARED_STEPS = 1024
 FORGET_WORKER_AFTER_S = 600.0
 
@@ -283,8 +286,8 @@ class MicroBatchScheduler:
         self._heartbeat_s = heartbeat_s
         self._last_report = MicroBatchReport(per_step=script.per_step if script else 1)
         self._frontier = 0  # This server has made or adopted no assignment from this tick on.
-        self._reserved: list[TickRange] = []
-        self._reserved_until_s = 0.0
+        self._inherited_frontier = 0  # A previous server has assigned the ticks before this one.
+        self._inherited_s = -math.inf
         self._recent: deque[tuple[bytes, int]] = deque(maxlen=SHARE_WINDOW)  # The worker and size of each assignment.
 
     @property
@@ -471,6 +474,8 @@ class MicroBatchScheduler:
             self.loop_ended_s = now
         for other in self.workers.values():
             other.held = subtract_ranges(other.held, self.ledger.done)
+        if now < self._inherited_s + RECONNECT_WINDOW_S:
+            return  # A loop that has not returned yet may be further behind.
         positions = (w.report.position for w in self.workers.values() if w.has_trained and w.disconnected_s is None)
         self.ledger = replace(self.ledger, position=max(self.ledger.position, min(positions, default=0)))
 
@@ -506,9 +511,8 @@ class MicroBatchScheduler:
         worker.held = merge_ranges([*worker.held, *subtract_ranges(report.held, taken)])
         if report.frontier > self._frontier:
             # A previous server has assigned the ticks in between, and their workers have probably not returned yet.
-            self._reserved = [(0, report.frontier)]
-            self._reserved_until_s = now + 2 * self._heartbeat_s
-            self._frontier = report.frontier
+            self._frontier = self._inherited_frontier = report.frontier
+            self._inherited_s = now
 
     def assign(self, incarnation: bytes, now: float) -> MicroBatchAssignment:
         """Extend the schedule as far as a worker has asked in the report just recorded, and return its assignment."""
@@ -546,7 +550,13 @@ class MicroBatchScheduler:
         group_ticks = requester.report.steps_per_group * TICKS_PER_STEP
         earliest = max(self.ledger.position, min(candidate.worker.report.position for candidate in candidates))
         unavailable = [*self.ledger.done, *(ticks for worker in self.workers.values() for ticks in worker.held)]
-        unavailable += self._reserved if now < self._reserved_until_s else []
+        if now < self._inherited_s + 2 * self._heartbeat_s:
+            # A tick that no worker has claimed may belong to one that is about to return. But its assignment may also
+            # have been lost with the previous server, so the requester waits there instead of skipping it.
+            undecided = max(earliest, requester.report.position, requester.report.frontier)
+            if unclaimed := subtract_ranges([(0, self._inherited_frontier)], [(0, undecided), *unavailable]):
+                return unclaimed[0][0]
+            unavailable.append((0, self._inherited_frontier))
         horizon_s = now + requester.report.lookahead_s
         for gap_start, gap_stop in subtract_ranges([(earliest, MAX_TICK)], unavailable):
             start = gap_start

@@ -306,3 +306,22 @@ def test_each_group_of_steps_goes_to_one_worker() -> None:
     for worker in workers:
         assert set(Counter(step // 4 for step, _ in worker.trained).values()) == {4 * worker.per_step}
     assert sum(len(worker.trained) for worker in workers) == 3 * STEPS
+
+
+@pytest.mark.parametrize("delay_s", [0, 10])
+def test_restarted_server_assigns_the_ticks_whose_assignment_never_arrived(delay_s: int) -> None:
+    """The old server gave step 10 to `behind` in reply to `ahead`, which has therefore skipped it."""
+
+    def report(step: int) -> MicroBatchReport:
+        tick = step * TICKS_PER_STEP
+        return MicroBatchReport(per_step=1, position=tick, frontier=tick, compute_s=1.0, lookahead_s=2.0)
+
+    scheduler = MicroBatchScheduler(HEARTBEAT_S)
+    scheduler.record(b"a", "ahead", report(11), 0.0, own_steps=5)
+    scheduler.assign(b"a", 0.0)
+    for now in range(delay_s, delay_s + 6):
+        scheduler.record(b"b", "behind", report(10), now, own_steps=5)
+        assignment = scheduler.assign(b"b", now)
+        if assignment.frontier > 10 * TICKS_PER_STEP:  # Its loop goes on.
+            break
+    assert assignment.held[0][0] == 10 * TICKS_PER_STEP
