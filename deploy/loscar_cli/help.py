@@ -10,6 +10,7 @@ from difflib import get_close_matches
 from typing import Any, NoReturn
 
 from loscar_cli.commands import COMMAND_GROUPS, Command
+from loscar_cli.environment import name_variables, read_environment
 from loscar_cli.options import read_config_file, to_arguments
 from loscar_core.redaction import redact_command
 
@@ -82,6 +83,10 @@ class CommandParser(_Parser):
             **kwargs,
         )
         self._main_options = command.main_options
+        self._reads_environment = command.reads_environment
+        self._from_environment: dict[str, Any] = {}
+        if command.reads_environment:
+            self.epilog = f"Options can also be variables, such as LOSCAR_RUN_NAME for --run-name.\n\n{self.epilog}"
         self.add_argument("-h", "--help", action="help", help="show the main options")
         self.add_argument(
             "--help-all", action=_HelpAll, dest="help", nargs=0, default=argparse.SUPPRESS, help="show all options"
@@ -99,8 +104,14 @@ class CommandParser(_Parser):
         formatter.add_text(self.epilog)
         return formatter.format_help()
 
+    def error(self, message: str) -> NoReturn:
+        super().error(name_variables(message, self._from_environment))
+
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
-        """Parse `args`, with defaults from the file of `--config`. The words after `--` are the training command."""
+        """Parse `args`, with defaults from the environment and then from the file of `--config`.
+
+        In the result, `command` holds the words after `--`, and `from_environment` the options that variables set.
+        """
         positionals = {action.dest for action in self._actions if not action.option_strings}
         command = []
         if "command" in positionals and "--" in args:
@@ -108,7 +119,12 @@ class CommandParser(_Parser):
             separator = args.index("--")
             command = args[separator + 1 :]
             args = args[:separator]
-        settings = read_config_file(args)
+        if self._reads_environment:
+            # The server of `launch` or `run` gets all of its options from that command, which reads no variables.
+            self._from_environment = {} if "--exit-with-parent" in args else read_environment(self, args)
+            self.set_defaults(from_environment=frozenset(self._from_environment))
+        in_file = read_config_file([*to_arguments(self._from_environment), *args])
+        settings = {name.replace("-", "_"): value for name, value in in_file.items()} | self._from_environment
         if "server" in positionals and "server" in settings:
             self.set_defaults(server=str(settings.pop("server")))
         parsed, unknown = super().parse_known_args([*to_arguments(settings), *args], namespace)

@@ -20,6 +20,7 @@ from typing import Any
 
 from loscar_cli import log_format
 from loscar_cli.commands import COMMAND_GROUPS, LAB_COMMANDS, UNIX_COMMANDS
+from loscar_cli.environment import name_variables, warn_about_misspellings
 from loscar_cli.help import CommandParser, MainParser
 from loscar_cli.interrupts import exit_on_interrupt
 from loscar_cli.stdio import best_effort_stream, discard_stdout, prepare_streams
@@ -85,11 +86,14 @@ def main(arguments: Sequence[str] | None = None) -> int:
         # slow imports. Use os._exit, because an import may swallow SystemExit.
         signal.signal(signal.SIGTERM, lambda number, _: os._exit(128 + number))
     argv = list(sys.argv[1:] if arguments is None else arguments) or ["--help"]
+    args = Namespace()
     try:
         with exit_on_interrupt():
             args = build_parser(argv[0]).parse_args(argv)
         default_format = log_format.default_format(runs_command=hasattr(args, "command"))
         log_format.configure(args.log_level, getattr(args, "log_format", "text") or default_format)
+        if hasattr(args, "from_environment") and not args.exit_with_parent:
+            warn_about_misspellings(vars(args))
         if argv[0] in UNIX_COMMANDS:
             require_unix(f"`loscar {argv[0]}`")
         if args.exit_with_parent:
@@ -102,6 +106,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except LoscarError as error:
         if error.hint == ConfigError.hint:  # The error has no advice of its own.
             error.with_hint(f"correct this setting; `loscar {argv[0]} --help-all` describes the options")
+        if isinstance(error, ConfigError):
+            error.args = (name_variables(str(error), getattr(args, "from_environment", ())),)
         log_format.report_error(error)
         return error.exit_code
     except KeyboardInterrupt:

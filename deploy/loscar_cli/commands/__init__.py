@@ -19,12 +19,14 @@ class Command(NamedTuple):
         main_options: Options that `--help` shows. The others appear only in `--help-all`.
         examples: Complete command lines.
         arguments: Text that follows the command's name in the usage line.
+        reads_environment: Whether variables can set the options, as `loscar_cli.environment` describes.
     """
 
     summary: str
     main_options: tuple[str, ...]
     examples: tuple[str, ...]
     arguments: str = "[OPTIONS]"
+    reads_environment: bool = False
 
 
 COMMAND_GROUPS = {
@@ -43,6 +45,7 @@ COMMAND_GROUPS = {
                 "loscar join loscar://... --task digits",
             ),
             arguments="[JOIN_URL] [OPTIONS] (-- COMMAND | --task NAME)",
+            reads_environment=True,
         ),
         "status": Command(
             "show progress, workers and throughput",
@@ -80,6 +83,7 @@ COMMAND_GROUPS = {
                 "--dashboard",
             ),
             examples=("loscar server --listen 0.0.0.0:50051 --min-workers 2 --split-work",),
+            reads_environment=True,
         ),
         "plan": Command(
             "estimate bandwidth and memory",

@@ -18,6 +18,9 @@ SESSION_OPTIONS = ("slot", "local_steps", "sync_interval", "overlap_steps", "met
 NETWORK_OPTIONS = ("connect_timeout", "server_timeout", "max_bandwidth")
 """The options that become arguments of `loscar.join` and of `NetworkOptions`."""
 
+SHARED_VARIABLES = frozenset({"data_dir", "seed", "output"})
+"""Options of tasks whose variables the library or the server reads too, so they may be set beside a command."""
+
 
 def add_arguments(parser: ArgumentParser) -> None:
     options.add_server_address(parser)
@@ -44,7 +47,12 @@ def _read_command(args: Namespace) -> list[str]:
                 "add `-- python train.py` to run your training script, or `--task digits` to train the demo"
             )
         return task_command(TaskOptions(**options.read_dataclass_options(TaskOptions, args)))
-    if misplaced := options.explicit_options(TaskOptions, args):
+    given = options.explicit_options(TaskOptions, args).keys()
+    if unused := (given & args.from_environment) - SHARED_VARIABLES:
+        raise ConfigError(f"{options.to_flag(min(unused))} is for tasks, not for a training command").with_hint(
+            "remove the variable, and put all of the script's arguments into the command"
+        )
+    if misplaced := given - args.from_environment:
         raise ConfigError(f"{options.to_flag(min(misplaced))} is a script's argument, but precedes `--`").with_hint(
             "put it at the end of the command if your script accepts it, and otherwise remove it"
         )

@@ -22,7 +22,16 @@ from loscar_proto.system.log_rotation import append_to_series
 
 RUNS_DIR = Path("runs")
 # "server" may be a join URL, which contains a secret.
-OPTIONS_EXCLUDED_FROM_CONFIG = {"handler", "exit_with_parent", "log_level", "json", "config", "output", "server"}
+OPTIONS_EXCLUDED_FROM_CONFIG = {
+    "handler",
+    "from_environment",
+    "exit_with_parent",
+    "log_level",
+    "json",
+    "config",
+    "output",
+    "server",
+}
 
 
 class RunDirectory:
