@@ -22,11 +22,8 @@ WINE_VENV := .venv-wine
 GENERATED := proto/loscar_proto/_generated
 # With this variable set, every process recompiles PyTorch and takes three times as long to start.
 unexport PYTHONDONTWRITEBYTECODE
-# Use Compose v2 if available, and otherwise docker-compose 1.29.
-COMPOSE = $(shell docker compose version >/dev/null 2>&1 && echo docker compose || echo docker-compose)
-up down: export COMPOSE_PROJECT_NAME ?= loscar
 
-.PHONY: run test test-all test-extra lint bench docs proto up down up-kubernetes release clean
+.PHONY: run test test-all test-extra lint bench docs proto images up down up-swarm down-swarm up-kubernetes release clean
 
 run: $(VENV)/worker.stamp
 	$(BIN)/loscar run $(ARGS)
@@ -66,7 +63,7 @@ needs.scripts := $(VENV)/dev.stamp
 suite.scripts = $(BIN)/python tests/harness/generated_scripts --jobs $(JOBS) $(ARGS)
 
 needs.deployment := $(VENV)/test.stamp
-suite.deployment = $(BIN)/python -m pytest tests/deployment/compose/test_make_up.py -m ci $(ARGS)
+suite.deployment = $(BIN)/python -m pytest tests/deployment/compose -m ci $(ARGS)
 
 needs.compose := $(VENV)/test.stamp
 suite.compose = $(BIN)/python -m pytest tests/deployment/compose $(ARGS)
@@ -152,17 +149,13 @@ release: test-all
 	LOSCAR_DIST=$(CURDIR)/dist $(BIN)/python -m pytest -m long tests/deployment/test_packaging.py $(ARGS)
 
 # Train in containers: make up LOSCAR_PROJECT=DIR LOSCAR_COMMAND="python train.py". See docs/guides/docker-compose.md.
-up:
-	@deploy/up.sh $(ARGS)
-
-# This removes the containers of any of the Compose files, and needs none of their settings.
-down:
-	LOSCAR_PROJECT= $(COMPOSE) -f deploy/compose.yaml down --remove-orphans $(ARGS)
+images up down up-swarm down-swarm:
+	@PYTHONPATH=deploy $(PYTHON) -m loscar_deploy $@ $(ARGS)
 
 OVERLAY ?= cpu
 NAMESPACE ?= loscar
 up-kubernetes:
-	@deploy/kubernetes/up.sh $(OVERLAY) $(NAMESPACE)
+	@PYTHONPATH=deploy $(PYTHON) -m loscar_deploy $@ '$(OVERLAY)' '$(NAMESPACE)'
 
 # Build the documentation in site/. Warnings are errors.
 docs: $(VENV)/docs.stamp

@@ -2,11 +2,9 @@
 # http://127.0.0.1:3000 on this host. See docs/reference/metrics.md for the metrics.
 
 x-monitoring: &monitoring
-  restart: ${LOSCAR_RESTART:-on-failure}
+  restart: on-failure
   logging:
-    driver: ${LOSCAR_LOG_DRIVER:-local}
-  networks:
-    - run
+    driver: local
   security_opt:
     - no-new-privileges:true
   cap_drop:
@@ -30,11 +28,11 @@ services:
 
   prometheus:
     <<: *monitoring
-    image: ${LOSCAR_PROMETHEUS_IMAGE:-prom/prometheus:v2.53.5}
+    image: prom/prometheus:v2.53.5
     command:
       - --config.file=/etc/prometheus/prometheus.yml
       - --storage.tsdb.path=/prometheus
-      - --storage.tsdb.retention.time=${LOSCAR_METRICS_RETENTION:-15d}
+      - --storage.tsdb.retention.time=15d
     ports:
       - "${LOSCAR_PROMETHEUS_PORT:-127.0.0.1:9090}:9090"
     volumes:
@@ -44,7 +42,7 @@ services:
 
   grafana:
     <<: *monitoring
-    image: ${LOSCAR_GRAFANA_IMAGE:-grafana/grafana:11.6.4}
+    image: grafana/grafana:11.6.4
     depends_on:
       - prometheus
     environment:

@@ -1,126 +1,103 @@
-# A server and the workers of a task on Docker Swarm; see docs/guides/clusters.md. `docker stack deploy` does not build
-# images, so they must be in a registry that the nodes can reach. Every ${…} variable is read from that command's
-# environment.
+# A run on Docker Swarm; start it with `make up-swarm`, and see docs/guides/clusters.md. That command builds the images,
+# writes the join URL, and sets MAIN_NODE to the manager that has the project. The server and the main worker run there.
+# Every other node runs a worker, which downloads the project. All of their connections use TLS and the run's token.
 version: "3.8"
 
 x-contained: &contained
+  user: ${LOSCAR_USER}
+  working_dir: /project
   read_only: true
   cap_drop:
     - ALL
   logging:
-    driver: ${LOSCAR_LOG_DRIVER:-local}
+    driver: local
   stop_grace_period: 30s
   networks:
-    - run
-  secrets:
-    - {source: token, uid: "10001", gid: "10001", mode: 0400}
+    - nodes
   # Health checks are disabled, because Swarm replaces unhealthy containers. That would interrupt a server that is only
   # busy, and kill a worker that could keep training without its server.
   healthcheck:
     disable: true
 
-x-policy: &policy
-  # Restart containers that fail, with a limit, because an invalid option fails every time. A clean exit is final.
-  condition: on-failure
-  delay: 5s
-  max_attempts: ${LOSCAR_RESTARTS:-5}
-  window: 10m
+x-deploy: &deploy
+  # After an error that would recur, a container idles instead of exiting. A clean exit is final.
+  restart_policy: {condition: on-failure, delay: 5s}
+  # The message must have no hyphen, after which `docker stack` would read a default value.
+  placement: {constraints: ["node.id == ${MAIN_NODE:?see docs/guides/clusters.md}"]}
+  resources: {limits: {cpus: "${LOSCAR_CPUS:-0}", memory: "${LOSCAR_MEMORY:-0}"}}
+  # Resolve to the container's own address, because a virtual IP drops idle connections.
+  endpoint_mode: dnsrr
 
 x-worker: &worker
   <<: *contained
   image: ${LOSCAR_WORKER_IMAGE:-loscar-worker}
-  command: >-
-    join
-    --run-name ${LOSCAR_RUN_NAME:-loscar}
-    --task ${LOSCAR_TASK:-digits}
-    --partition ${LOSCAR_PARTITION:-iid}
-    --seed ${LOSCAR_SEED:-0}
-    --threads ${LOSCAR_THREADS:-1}
-    --device ${LOSCAR_DEVICE:-auto}
-    --connect-timeout ${LOSCAR_CONNECT_TIMEOUT:-1m}
-    ${LOSCAR_WORKER_ARGS:-}
+  env_file: options/worker.env
   environment:
-    LOSCAR_SERVERS: server:50051
-    LOSCAR_COMMAND: "${LOSCAR_COMMAND:-}" # It is rejected, because the nodes share no project directory.
-    LOSCAR_LINK: "${LOSCAR_LINK:-}"
-    LOSCAR_LOG_FORMAT: ${LOSCAR_LOG_FORMAT:-auto}
-    LOSCAR_SECURITY: --insecure --token-file /run/secrets/token
-    LOSCAR_NUM_PARTITIONS: "${LOSCAR_NUM_PARTITIONS:-}"
-    LOSCAR_MODEL_DIR: /var/lib/loscar/models/${LOSCAR_RUN_NAME:-loscar}
-  volumes:
-    - ${LOSCAR_DATA:-data}:/var/lib/loscar/data
-    - models:/var/lib/loscar/models
-    - {type: tmpfs, target: /tmp}
+    LOSCAR_JOIN: "@/run/secrets/join-url"
+    LOSCAR_MAIN_WORKER: worker-1
+    LOSCAR_CPUS: "${LOSCAR_CPUS:-0}"
+    # A node whose default runtime is NVIDIA's gives the worker its GPUs.
+    NVIDIA_VISIBLE_DEVICES: all
+  secrets:
+    - join-url
 
 services:
   server:
     <<: *contained
     image: ${LOSCAR_SERVER_IMAGE:-loscar-server}
-    command: >-
-      server
-      --listen 0.0.0.0:50051
-      --run-name ${LOSCAR_RUN_NAME:-loscar}
-      --density ${LOSCAR_DENSITY:-auto}
-      --sync-interval ${LOSCAR_SYNC_INTERVAL:-auto}
-      --rounds ${LOSCAR_ROUNDS:-200}
-      --seed ${LOSCAR_SEED:-0}
-      --linger ${LOSCAR_LINGER:-30s}
-      --checkpoint-dir /var/lib/loscar/checkpoints/${LOSCAR_RUN_NAME:-loscar}
-      --checkpoint-every ${LOSCAR_CHECKPOINT_EVERY:-30s}
-      --resume
-      ${LOSCAR_SERVER_ARGS:-}
+    command: server --project /project --project-port 50052 --idle-after-failure
+    env_file: options/server.env
     environment:
-      LOSCAR_LOG_FORMAT: ${LOSCAR_LOG_FORMAT:-auto}
-      # No port is published, so only containers on this encrypted overlay network can reach the server.
-      LOSCAR_SECURITY: --insecure --token-file /run/secrets/token
+      LOSCAR_ADVERTISE: server
+      LOSCAR_MAIN_WORKER: worker-1
+      # A swarm publishes a port on all of a node's addresses, so the dashboard uses TLS as well as the token.
+      LOSCAR_DASHBOARD: 0.0.0.0:8080
+    ports:
+      - {target: 8080, published: "${LOSCAR_DASHBOARD_PORT:-8080}", mode: host}
     volumes:
-      - checkpoints:/var/lib/loscar/checkpoints
+      - {type: bind, source: "${LOSCAR_PROJECT}", target: /project}
       - {type: tmpfs, target: /tmp}
     deploy:
-      # Pin the server to the node that has the checkpoint volume.
-      placement:
-        constraints:
-          - node.role == manager
-      restart_policy: *policy
+      <<: *deploy
+      labels:
+        loscar.project: ${LOSCAR_PROJECT}
       resources: {limits: {memory: "${LOSCAR_MEMORY:-0}"}}
-      # Resolve to the container's own address, because a virtual IP drops idle connections.
-      endpoint_mode: dnsrr
 
-  # The host name is the worker's name, so a restarted task has the same name on any node.
+  main:
+    <<: *worker
+    command: join --project /project --idle-after-failure
+    hostname: worker-1
+    volumes:
+      - {type: bind, source: "${LOSCAR_PROJECT}", target: /project}
+      - ${LOSCAR_DATA:-data}:/var/lib/loscar/data
+      - {type: tmpfs, target: /tmp}
+      # DataLoader processes pass their batches through shared memory, for which the default of 64 MB is too small.
+      - {type: tmpfs, target: /dev/shm}
+    deploy: *deploy
+
   worker:
     <<: *worker
-    hostname: "worker-{{.Task.Slot}}"
+    command: join --project /project --project-port 50052 --idle-after-failure
+    # The host name is the worker's name. Nodes may have equal host names, but their IDs differ.
+    hostname: '{{printf "%.40s-%.4s" .Node.Hostname .Node.ID}}'
+    volumes:
+      - projects:/project
+      - ${LOSCAR_DATA:-data}:/var/lib/loscar/data
+      - {type: tmpfs, target: /tmp}
+      - {type: tmpfs, target: /dev/shm}
     deploy:
-      replicas: ${LOSCAR_WORKERS:-1}
-      restart_policy: *policy
-      resources: {limits: {cpus: "${LOSCAR_CPUS:-1}", memory: "${LOSCAR_MEMORY:-0}"}}
-
-  worker-slow:
-    <<: *worker
-    hostname: "worker-slow-{{.Task.Slot}}"
-    deploy:
-      restart_policy: *policy
-      resources: {limits: {cpus: "${LOSCAR_CPUS_SLOW:-0.5}", memory: "${LOSCAR_MEMORY:-0}"}}
-
-  worker-slower:
-    <<: *worker
-    hostname: "worker-slower-{{.Task.Slot}}"
-    deploy:
-      restart_policy: *policy
-      resources: {limits: {cpus: "${LOSCAR_CPUS_SLOWER:-0.25}", memory: "${LOSCAR_MEMORY:-0}"}}
+      <<: *deploy
+      mode: global
+      placement: {constraints: ["node.id != ${MAIN_NODE}"]}
 
 networks:
-  run:
-    driver: overlay
-    driver_opts:
-      encrypted: ""
+  # The default name may be taken by a Compose deployment on the manager.
+  nodes:
 
 volumes:
-  checkpoints:
   data:
-  models:
+  projects:
 
 secrets:
-  token:
-    external: true
-    name: ${LOSCAR_TOKEN_SECRET:-loscar-token}
+  join-url:
+    file: ${LOSCAR_PROJECT}/.loscar/join-url

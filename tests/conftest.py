@@ -46,6 +46,11 @@ settings.load_profile("reproducible")
 # Tests that call make must not inherit the variables of `make test ARGS=…`.
 for _name in ("MAKEFLAGS", "ARGS"):
     os.environ.pop(_name, None)
+# A developer's settings for `make up` would become options of the tests' servers and workers.
+for _file in Path(__file__).parents[1].glob("deploy/options/*.env"):
+    for _name in _file.read_text().split():
+        if _name.startswith("LOSCAR_"):
+            os.environ.pop(_name, None)
 # Use text logs even on a pipe: tests match them, and people read them after a failure.
 os.environ["LOSCAR_LOG_FORMAT"] = "text"
 # Give child processes tests/harness/start/sitecustomize.py. Keep the existing path, which may provide the emulated GPU.

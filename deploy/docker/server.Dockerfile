@@ -33,15 +33,13 @@ RUN useradd --uid 10001 --user-group --no-create-home --home-dir /tmp --shell /u
 COPY --from=dependencies /opt/loscar /opt/loscar
 COPY --from=project /wheels /wheels
 COPY --from=project /build/deploy/docker/entry.sh /opt/loscar/bin/loscar-entry
-COPY --from=project /build/deploy/docker/health.sh /opt/loscar/bin/loscar-health
-COPY --from=project /build/deploy/docker/select_run.py /opt/loscar/bin/
 RUN PYTHONDONTWRITEBYTECODE=1 python3 -m pip --python /opt/loscar/bin/python install --disable-pip-version-check \
         --no-cache-dir --no-index --no-deps /wheels/*.whl
 ENV PATH=/opt/loscar/bin:$PATH PYTHONUNBUFFERED=1 PYTHONDONTWRITEBYTECODE=1
 USER 10001:10001
 WORKDIR /var/lib/loscar
 EXPOSE 50051
-HEALTHCHECK --interval=30s --timeout=20s --start-period=30s --retries=3 CMD ["loscar-health", "server"]
+HEALTHCHECK --interval=30s --timeout=20s --start-period=30s --retries=3 CMD ["loscar-entry", "health"]
 ARG REVISION
 LABEL org.opencontainers.image.title="LOSCAR server" org.opencontainers.image.version=0.1.0 \
     org.opencontainers.image.revision=$REVISION org.opencontainers.image.licenses=Apache-2.0

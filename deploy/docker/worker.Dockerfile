@@ -33,15 +33,12 @@ RUN python3 -m pip wheel --no-deps --wheel-dir /wheels .
 FROM ${BASE_IMAGE}
 # A new volume inherits the owner of the directory on which it is mounted.
 RUN useradd --uid 10001 --user-group --no-create-home --home-dir /tmp --shell /usr/sbin/nologin loscar \
-    && cd /var/lib && install -d -o loscar -g loscar loscar loscar/models /project \
-    && install -d -m 1777 loscar/data
+    && cd /var/lib && install -d -o loscar -g loscar loscar \
+    && install -d -m 1777 loscar/data /project
 # The dependencies have their own layer, so that a code change does not rebuild them.
 COPY --from=dependencies /opt/loscar /opt/loscar
 COPY --from=project /wheels /wheels
 COPY --from=project /build/deploy/docker/entry.sh /opt/loscar/bin/loscar-entry
-COPY --from=project /build/deploy/docker/health.sh /opt/loscar/bin/loscar-health
-COPY --from=project /build/deploy/docker/name.py /opt/loscar/bin/loscar-name
-COPY --from=project /build/deploy/docker/requirements.py /opt/loscar/bin/
 RUN PYTHONDONTWRITEBYTECODE=1 python3 -m pip --python /opt/loscar/bin/python install --disable-pip-version-check \
         --no-cache-dir --no-index --no-deps /wheels/*.whl
 ENV PATH=/opt/loscar/bin:$PATH PYTHONUNBUFFERED=1 PYTHONDONTWRITEBYTECODE=1 LOSCAR_DATA_DIR=/var/lib/loscar/data
@@ -50,7 +47,7 @@ ARG TORCH_INDEX_URL=https://download.pytorch.org/whl/cpu
 ENV TORCH_INDEX_URL=$TORCH_INDEX_URL
 USER 10001:10001
 WORKDIR /var/lib/loscar
-HEALTHCHECK --interval=60s --timeout=30s --start-period=120s --retries=3 CMD ["loscar-health", "worker"]
+HEALTHCHECK --interval=60s --timeout=30s --start-period=120s --retries=3 CMD ["loscar-entry", "health"]
 ARG REVISION
 LABEL org.opencontainers.image.title="LOSCAR worker" org.opencontainers.image.version=0.1.0 \
     org.opencontainers.image.revision=$REVISION org.opencontainers.image.licenses=Apache-2.0

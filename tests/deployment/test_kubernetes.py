@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import functools
 import json
 import os
@@ -17,16 +16,15 @@ from pathlib import Path
 from typing import Any
 
 import grpc
-import psutil
 import pytest
 import yaml
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from paths import HARNESS, ROOT
-from processes import DEADLINE_S, Process, Processes, descendants, wait_until
+from processes import DEADLINE_S, Process, Processes
 
-from loscar_cli import options
-from loscar_cli.main import build_parser
+from loscar_cli.container.settings import parse_container_arguments
 from loscar_core import errors
+from loscar_deploy.kubernetes import render_overlay
 
 MANIFESTS = ROOT / "deploy" / "kubernetes"
 DOCKER = ROOT / "deploy" / "docker"
@@ -139,8 +137,8 @@ def test_spot_overlay_runs_the_same_workers_in_a_stateful_set(overlay: str) -> N
     assert (spot["replicas"], spot["podManagementPolicy"]) == (job["parallelism"], "Parallel")
     assert selects(spot["selector"]["matchLabels"], spot["template"])
     [job_worker], [spot_worker] = (spec["template"]["spec"]["containers"] for spec in (job, spot))
-    assert spot_worker | {"env": None} == job_worker | {"env": None}
-    assert {"name": "LOSCAR_IDLE_WHEN_FINISHED", "value": "yes"} in spot_worker["env"]
+    assert spot_worker | {"env": None, "args": None} == job_worker | {"env": None, "args": None}
+    assert spot_worker["args"] == [*job_worker["args"], "--idle-after-success", "--idle-after-failure"]
 
 
 # --- Consistency between documents ---
@@ -171,7 +169,7 @@ def test_selectors_and_ports_match_their_pods(manifests: dict[tuple[str, str], D
     out = manifests["NetworkPolicy", "loscar-worker"]["spec"]["egress"][0]
     assert selects(out["to"][0]["podSelector"]["matchLabels"], server["template"])
     assert server["serviceName"] == manifests["Service", "loscar-server"]["metadata"]["name"]
-    host, _, port = manifests["ConfigMap", "loscar-options"]["data"]["LOSCAR_SERVERS"].partition(":")
+    host, _, port = environment_of(worker["spec"]["containers"][0], manifests)["LOSCAR_JOIN"].partition(":")
     assert host == f"loscar-server-0.{server['serviceName']}"
     [container] = server["template"]["spec"]["containers"]
     ports = {item["name"]: item["containerPort"] for item in container["ports"]}
@@ -238,7 +236,7 @@ def test_token_comes_from_an_external_secret(manifests: dict[tuple[str, str], Do
         secrets = [volume["secret"] for volume in pod["spec"]["volumes"] if "secret" in volume]
         assert [secret["secretName"] for secret in secrets] == ["loscar-token"]
         assert secrets[0]["defaultMode"] == 0o440
-    assert "LOSCAR_TOKEN" not in json.dumps(list(manifests.values()))
+    assert '"LOSCAR_TOKEN"' not in json.dumps(list(manifests.values()))
 
 
 @pytest.mark.parametrize("overlay", ["cpu", "gpu"])
@@ -278,15 +276,12 @@ def environment_of(container: Document, manifests: dict[tuple[str, str], Documen
     environment: dict[str, str] = {}
     for source in container["envFrom"]:
         environment |= config_maps[source["configMapRef"]["name"]]
-    for variable in container["env"]:
+    for variable in container.get("env", ()):
         if "value" in variable:
             environment[variable["name"]] = re.sub(r"\$\((\w+)\)", lambda name: environment[name[1]], variable["value"])
-        elif "fieldRef" in variable["valueFrom"]:
+        else:
             assert variable["valueFrom"]["fieldRef"]["fieldPath"].endswith("-index']")
             environment[variable["name"]] = "0"
-        else:
-            key = variable["valueFrom"]["configMapKeyRef"]
-            environment[variable["name"]] = config_maps[key["name"]][key["key"]]
     return environment
 
 
@@ -300,65 +295,18 @@ def command_of(container: Document, environment: dict[str, str]) -> list[str]:
     return [re.sub(r"\$\((\w+)\)", lambda name: environment[name[1]], word) for word in (*command, *container["args"])]
 
 
-def programs(directory: Path, line: str) -> str:
-    """Return a PATH with the images' entry point and with a fake `loscar` that runs the shell command `line`."""
-    directory.mkdir()
-    shutil.copy(DOCKER / "entry.sh", directory / "loscar-entry")
-    (directory / "loscar").write_text(f"#!/bin/sh\n{line}\n", encoding="utf-8")
-    for program in directory.iterdir():
-        program.chmod(0o755)
-    return f"{directory}:{os.environ['PATH']}"
-
-
-def test_command_lines_are_accepted(manifests: dict[tuple[str, str], Document], tmp_path: Path) -> None:
-    path = programs(tmp_path / "bin", 'for word in "$@" $LOSCAR_JOIN; do printf "%s\\0" "$word"; done')
-    for pod in pods(manifests):
-        [container] = pod["spec"]["containers"]
-        environment = environment_of(container, manifests) | {"LOSCAR_NUM_PARTITIONS": "8"}
-        environment.pop("LOSCAR_IDLE_WHEN_FINISHED", None)
-        result = subprocess.run(
-            command_of(container, environment),
-            env={**environment, "PATH": path, "LOSCAR_PROJECT_DIR": str(tmp_path)},
-            capture_output=True,
-            text=True,
-            timeout=30,
-            check=True,
-        )
-        words = result.stdout.replace(str(tmp_path), "/project").split("\0")[:-1]
-        args = build_parser().parse_args(words)
-        assert words[0] == ("server" if container["name"] == "server" else "join")
-        assert args.token_file == Path("/etc/loscar/token")
-        if words[0] == "server":
-            options.read_run_config(args)
-            options.read_server_limits(args)
-            options.parse_seconds("--linger", args.linger)
-            assert args.resume, "without --resume, replacing the pod would lose the run"
-        else:
-            assert args.server == environment["LOSCAR_SERVERS"]
-            assert (args.slot, args.num_partitions) == ("0", "8")
-        mounts = [Path(mount["mountPath"]) for mount in container["volumeMounts"]]
-        assert any(args.token_file.is_relative_to(mount) for mount in mounts)
-        for file in filter(
-            None, (getattr(args, name, None) for name in ("checkpoint_dir", "checkpoint", "save_model"))
-        ):
-            [inside] = (file.relative_to(mount) for mount in mounts if file.is_relative_to(mount))
-            assert environment["LOSCAR_RUN_NAME"] in inside.parts, "another run would overwrite the file"
-
-
-def test_entry_point_idles_only_after_a_finished_run(tmp_path: Path, processes: Processes) -> None:
-    environment = {"PATH": programs(tmp_path / "bin", 'exit "$STATUS"'), "LOSCAR_IDLE_WHEN_FINISHED": "yes"}
-    command = [str(tmp_path / "bin" / "loscar-entry"), "join"]
-    assert processes._start(Process, command, None, environment | {"STATUS": "3"}).wait() == 3
-    finished = processes._start(Process, command, None, environment | {"STATUS": "0"})
-
-    def is_idle() -> bool:
-        with contextlib.suppress(psutil.NoSuchProcess):
-            return any(child.name() == "sleep" for child in descendants(finished.pid))
-        return False
-
-    wait_until(is_idle, "the entry point idles")
-    finished.signal(signal.SIGTERM)
-    assert finished.wait() == 0
+@pytest.mark.parametrize("overlay", OVERLAYS)
+def test_make_target_passes_settings_unchanged_and_lets_workers_wait_for_the_project(overlay: str) -> None:
+    if shutil.which("kubectl") is None:
+        pytest.skip("no kubectl on this machine")
+    command = '"python" train.py --note=\'é # $HOME\'\necho "done"'
+    documents = list(yaml.safe_load_all(render_overlay(overlay, {"COMMAND": command})))
+    (settings,) = (document["data"] for document in documents if document["kind"] == "ConfigMap")
+    assert settings["LOSCAR_COMMAND"] == command
+    for pod in filter(None, map(pod_of, documents)):
+        role, *arguments = pod["spec"]["containers"][0]["args"]
+        container, _ = parse_container_arguments(arguments)
+        assert (container.await_upload, container.idle_after_failure) == (role == "join", True)
 
 
 class Node:
@@ -369,7 +317,6 @@ class Node:
         self._directory = directory
         self._processes = processes
         self._manifests = rendered(MANIFESTS / "overlays" / "cpu")
-        self._path = programs(directory / "bin", f'exec {sys.executable} -m loscar_cli "$@"')
         for name in ("project", "checkpoints", "data", "etc"):
             (directory / name).mkdir()
         (directory / "etc" / "token").write_text("a long random text\n", encoding="utf-8")
@@ -390,8 +337,9 @@ class Node:
             return text
 
         words = [localize(word) for word in command_of(container, environment)]
-        local_environment = {name: localize(value) for name, value in environment.items()} | {"PATH": self._path}
-        words[0] = shutil.which(words[0], path=self._path) or words[0]
+        local_environment = {name: localize(value) for name, value in environment.items()}
+        local_environment |= {"PATH": f"{Path(sys.executable).parent}:{os.defpath}", "TMPDIR": str(self._directory)}
+        words[0] = str(DOCKER / "entry.sh")
         return self._processes._start(Process, words, HARNESS, local_environment)
 
 
@@ -403,7 +351,11 @@ def test_containers_train_pass_their_probes_and_drain(tmp_path: Path, processes:
         address = f"127.0.0.1:{probe.getsockname()[1]}"
     node = Node(tmp_path / "node", processes)
     listening = {
-        "LOSCAR_ARGS": f"--listen {address} --dashboard 127.0.0.1:0 --start-delay 0s --linger 0s --rounds 1000000"
+        "LOSCAR_LISTEN": address,
+        "LOSCAR_DASHBOARD": "127.0.0.1:0",
+        "LOSCAR_START_DELAY": "0s",
+        "LOSCAR_LINGER": "0s",
+        "LOSCAR_ROUNDS": "1000000",
     }
     server = node.start("StatefulSet", "loscar-server", **listening)
     server.wait_for_output("listening on")
@@ -419,11 +371,11 @@ def test_containers_train_pass_their_probes_and_drain(tmp_path: Path, processes:
         assert reply.status == health_pb2.HealthCheckResponse.SERVING
 
     changes = {
-        "LOSCAR_SERVERS": address,
+        "LOSCAR_JOIN": address,
         "LOSCAR_TASK": "tiny_task:Tiny",
         "PYTHONPATH": str(HARNESS),
         "LOSCAR_NAME": "loscar-worker-0",
-        "LOSCAR_ARGS": "--step-time 5ms",
+        "LOSCAR_STEP_TIME": "5ms",
     }
     worker = node.start("Job", "loscar-worker", **changes)
     worker.wait_for_output("joined run")

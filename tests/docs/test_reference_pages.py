@@ -7,6 +7,9 @@ import re
 
 from doc_pages import ROOT
 
+from loscar_cli.environment import to_variable
+from loscar_cli.main import build_parser
+
 REFERENCE = ROOT / "docs" / "reference"
 VARIABLE = re.compile(r"\bLOSCAR_[A-Z_]*[A-Z]\b")
 
@@ -19,7 +22,10 @@ def test_environment_page_lists_exactly_the_variables_in_use() -> None:
             if path.is_file() and path.suffix not in (".pyc", ".md") and path.name != ".env":
                 used.update(VARIABLE.findall(path.read_text(encoding="utf-8", errors="ignore")))
     first_cells = re.findall(r"^\|[^|]*", (REFERENCE / "environment.md").read_text(encoding="utf-8"), re.MULTILINE)
-    assert set(VARIABLE.findall(" ".join(first_cells))) == used
+    documented = set(VARIABLE.findall(" ".join(first_cells)))
+    options = {to_variable(name) for role in ("server", "join") for name in vars(build_parser(role).parse_args([role]))}
+    assert documented == (used - options) | {"LOSCAR_COMMAND", "LOSCAR_BASE_IMAGE"}
+    assert len(documented) <= 25, "make the new setting an option of a command"
 
 
 def test_api_page_lists_every_exported_name() -> None:

@@ -7,17 +7,26 @@ from pathlib import Path
 
 COMMAND = "python train.py --note 'two words'"
 
-SCRIPT = """
-import os, sys, time
+NUM_BATCHES = 600
+
+SCRIPT = f"""
+import fcntl, os, sys, time
 import torch
 from widths import HIDDEN
 
 assert sys.argv[1:] == ["--note", "two words"]
-os.mkdir("out")  # This fails if the workers share their directory.
+os.makedirs("out", exist_ok=True)
+computed = open("out/batches", "a", buffering=1)
+fcntl.flock(computed, fcntl.LOCK_EX | fcntl.LOCK_NB)  # This fails if the workers share their directory.
+
+def on_gradient(_):
+    print(batch, file=computed)
+    time.sleep(0.7 if os.path.exists(os.getcwd().partition("/.loscar/")[0] + "/slow") else 0.02)
+
 model = torch.nn.Sequential(torch.nn.Linear(8, HIDDEN), torch.nn.Tanh(), torch.nn.Linear(HIDDEN, 1))
-model[0].weight.register_hook(lambda _: time.sleep(0.5 if os.path.exists("/project/slow") else 0.02))
+model[0].weight.register_hook(on_gradient)
 optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
-for x in torch.utils.data.DataLoader(torch.randn(9600, 8), batch_size=16):
+for batch, x in enumerate(torch.utils.data.DataLoader(torch.randn(16 * {NUM_BATCHES}, 8), batch_size=16)):
     assert not (os.getcwd() == "/project" and os.path.exists("fail")), "the main script crashes"
     (model(x)[:, 0] - x.sum(dim=1)).square().mean().backward()
     optimizer.step()
@@ -26,9 +35,14 @@ torch.save(model.state_dict(), "out/model.pt")
 """
 
 
-def write_project(directory: Path) -> Path:
-    """Create and return the project. Its requirement is a local wheel, so that it needs no package index."""
+def write_project(directory: Path, *, is_slow: bool = False) -> Path:
+    """Create and return the project. Its requirement is a local wheel, so that it needs no package index.
+
+    With `is_slow`, the script trains for minutes, unless the test deletes the project's file `slow`.
+    """
     directory.mkdir(parents=True)
+    if is_slow:
+        (directory / "slow").touch()
     (directory / "train.py").write_text(SCRIPT)
     (directory / "requirements.txt").write_text("torch\n./widths-1-py3-none-any.whl\n")
     with zipfile.ZipFile(directory / "widths-1-py3-none-any.whl", "w") as wheel:

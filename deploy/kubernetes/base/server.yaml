@@ -65,23 +65,14 @@ spec:
           imagePullPolicy: IfNotPresent
           args:
             - server
+            - --project=/project
+            - --idle-after-failure
             - --checkpoint-dir
             - /var/lib/loscar/checkpoints/$(LOSCAR_RUN_NAME)
           workingDir: /project
           envFrom:
             - configMapRef:
                 name: loscar-options
-          env:
-            # Use the token without TLS, which kubelet probes do not support. The network policy restricts this port.
-            - name: LOSCAR_SECURITY
-              value: --token-file /etc/loscar/token --insecure
-            - name: LOSCAR_IDLE_WHEN_FAILED
-              value: "yes"
-            - name: LOSCAR_ARGS
-              valueFrom:
-                configMapKeyRef:
-                  name: loscar-options
-                  key: LOSCAR_SERVER_ARGS
           ports:
             - name: grpc
               containerPort: 50051

@@ -80,23 +80,17 @@ spec:
           imagePullPolicy: IfNotPresent
           args:
             - join
-            - --slot
-            - $(WORKER_INDEX)
+            - --project=/project
           envFrom:
             - configMapRef:
                 name: loscar-options
           env:
-            - name: WORKER_INDEX
+            - name: LOSCAR_SLOT
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.annotations['batch.kubernetes.io/job-completion-index']
-            - name: LOSCAR_SECURITY
-              value: --token-file /etc/loscar/token --insecure
-            - name: LOSCAR_ARGS
-              valueFrom:
-                configMapKeyRef:
-                  name: loscar-options
-                  key: LOSCAR_WORKER_ARGS
+            - name: LOSCAR_JOIN
+              value: loscar-server-0.loscar-server:50051
           # No probes: a worker that has lost its server keeps training, and must not be killed for that.
           resources:
             requests:

@@ -42,8 +42,10 @@ def allocate_file_backed(size: int, directory: Path | str) -> NDArray[np.float32
 
 def _temporary_directory() -> str:
     """Return a temporary directory that is probably on a disk. /tmp is often in memory, especially in containers."""
-    configured = os.environ.get("TMPDIR") or os.environ.get("LOSCAR_MODEL_DIR")
-    return configured or (tempfile.gettempdir() if sys.platform == "win32" else "/var/tmp")
+    default = tempfile.gettempdir() if sys.platform == "win32" else "/var/tmp"
+    if not os.access(default, os.W_OK):  # A container's root file system may be read-only.
+        default = os.path.expanduser("~")
+    return os.environ.get("TMPDIR") or default
 
 
 def allocate_in_temp_file(size: int) -> NDArray[np.float32] | None:

@@ -12,6 +12,7 @@ import re
 import secrets
 import shutil
 import subprocess
+import sys
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -34,7 +35,7 @@ class Installation:
 
     def __init__(self, directory: Path) -> None:
         self.namespace = f"loscar-test-{secrets.token_hex(4)}"
-        self._directory = shutil.copytree(ROOT / "deploy" / "kubernetes", directory / "kubernetes")
+        self._directory = shutil.copytree(ROOT / "deploy", directory / "deploy") / "kubernetes"
         for file in ("base/priority.yaml", "base/server.yaml"):
             self.edit(file, "loscar-server-first", self.namespace)
         self.edit("base/server.yaml", 'cpu: "1"', "cpu: 50m")
@@ -46,7 +47,7 @@ class Installation:
             fields = re.sub(r":([\w.-]+)$", r'\n    newTag: "\1"', f"newName: {image}")
             self.edit("overlays/cpu/kustomization.yaml", rf"newName: loscar-{role}\n.*", fields)
         self.set_workers(2)
-        self.set_options(ROUNDS="1000000", SYNC_INTERVAL="1s", WORKER_ARGS="--step-time 100ms")
+        self.set_options(ROUNDS="1000000", SYNC_INTERVAL="1s", STEP_TIME="100ms")
 
     def edit(self, file: str, pattern: str, replacement: str) -> None:
         path = self._directory / file
@@ -56,7 +57,8 @@ class Installation:
 
     def set_options(self, **options: str) -> None:
         for name, value in options.items():
-            self.edit("base/options.env", f"LOSCAR_{name}=.*", f"LOSCAR_{name}={value}")
+            self.edit("base/options.env", rf"LOSCAR_{name}=.*\n|\Z", "")
+            self.edit("base/options.env", r"\Z", f"LOSCAR_{name}={value}\n")
 
     def set_workers(self, count: int) -> None:
         self.edit("overlays/cpu/workers.yaml", r"(completions|parallelism): \d+", rf"\1: {count}")
@@ -72,10 +74,16 @@ class Installation:
 
     def up(self, **settings: str) -> subprocess.CompletedProcess[str]:
         """Run the script of `make up-kubernetes`."""
-        shutil.copy(ROOT / "deploy/settings.sh", self._directory.parent)
         environment = {name: value for name, value in os.environ.items() if not name.startswith("LOSCAR_")}
-        command = [self._directory / "up.sh", "cpu", self.namespace]
-        return subprocess.run(command, env=environment | settings, capture_output=True, text=True, timeout=DEADLINE_S)
+        command = [sys.executable, "-m", "loscar_deploy", "up-kubernetes", "cpu", self.namespace]
+        return subprocess.run(
+            command,
+            cwd=self._directory.parent,
+            env=environment | settings,
+            capture_output=True,
+            text=True,
+            timeout=DEADLINE_S,
+        )
 
     def delete_workers(self) -> None:
         self.kubectl("delete", "job,statefulset", "--selector", WORKERS, "--cascade=foreground")
@@ -213,14 +221,27 @@ def test_spot_workers_survive_evictions_and_scaling_and_idle_at_the_end(installa
 
 
 def test_script_is_uploaded_and_its_output_is_downloaded(installation: Installation, tmp_path: Path) -> None:
-    installation.set_options(ROUNDS="", SYNC_INTERVAL="", WORKER_ARGS="")
+    installation.set_options(ROUNDS="", SYNC_INTERVAL="", STEP_TIME="")
     project = write_project(tmp_path / "project")
     failed = installation.up(LOSCAR_PROJECT=str(project), LOSCAR_COMMAND="python trian.py")
-    assert (failed.returncode, "can't open file" in failed.stderr) == (2, True), failed.stdout + failed.stderr
+    assert (failed.returncode, "can't open file" in failed.stdout + failed.stderr) == (2, True), (
+        failed.stdout + failed.stderr
+    )
     result = installation.up(
-        LOSCAR_PROJECT=str(project), LOSCAR_COMMAND=COMMAND, LOSCAR_LINK="200ms", LOSCAR_WORKERS="2"
+        LOSCAR_PROJECT=str(project), LOSCAR_COMMAND=COMMAND, LOSCAR_LINK="200ms", LOSCAR_MIN_WORKERS="2"
     )
     assert result.returncode == 0, result.stdout + result.stderr
     assert result.stdout.count("% of the batches") == 2
     assert (project / "out/model.pt").exists()
     assert len(list(project.glob(".loscar/*/report.html"))) == 1
+
+
+def test_run_goes_on_after_the_script_of_another_worker_has_failed(installation: Installation, tmp_path: Path) -> None:
+    installation.set_options(ROUNDS="", SYNC_INTERVAL="", STEP_TIME="")
+    script = write_project(tmp_path / "project") / "train.py"
+    failure = "    assert batch < 50 or os.getcwd() == '/project'\n"
+    script.write_text(script.read_text().replace("    optimizer.step()", f"{failure}    optimizer.step()"))
+    result = installation.up(LOSCAR_PROJECT=str(script.parent), LOSCAR_COMMAND=COMMAND, LOSCAR_MIN_WORKERS="2")
+    assert result.returncode == 0, result.stdout + result.stderr
+    assert "loscar-worker-1 has failed, and the other workers train on" in result.stderr
+    assert (script.parent / "out/model.pt").exists()

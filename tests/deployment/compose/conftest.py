@@ -18,10 +18,10 @@ from stack import Stack
 HERE = Path(__file__).parent
 TIME_BUDGET_VARIABLE = "LOSCAR_TEST_MINUTES"
 """Environment variable with the time budget. Tests that would start after it is used up are skipped."""
-DEFAULT_MINUTES = "10"
+DEFAULT_MINUTES = "60"
 STARTED = [time.monotonic()]
 """Start of the time budget. It is reset once the engine is running and the images are built."""
-PRIORITY_MODULES = ("test_stack", "test_swarm", "test_three_machines")
+PRIORITY_MODULES = ("test_stack", "test_several_hosts")
 """Modules that run first, so that the time budget does not skip them."""
 
 

@@ -34,8 +34,6 @@ DEADLINE_S = 300.0
 BUILD_TIMEOUT_S = 900.0
 NAME_PREFIX = "loscartest"
 """Prefix of the names of the tests' containers, networks and volumes. The creator's process ID follows it."""
-OWNER_LABEL_TEMPLATE = f'{{{{index .Spec.Labels "{NAME_PREFIX}"}}}}'
-"""Template that reads the label of a swarm node created by these tests. The label's value comes from `new_name`."""
 PID_FILES = ("/var/run/docker.pid", "dockerd"), ("/var/run/docker/containerd/containerd.pid", "containerd")
 """PID file and process name of each daemon of the engine."""
 ENVIRONMENT_FAILURES = (
@@ -210,9 +208,7 @@ def process_name(pid: int) -> str | None:
 
 
 def remove_orphans() -> None:
-    """Remove the swarm, containers, networks, volumes and packet rules that killed test processes left behind."""
-    if is_orphaned(call("docker", "node", "inspect", "self", "--format", OWNER_LABEL_TEMPLATE, check=False).stdout):
-        call("docker", "swarm", "leave", "--force", check=False)
+    """Remove the containers, networks, volumes and packet rules that killed test processes left behind."""
     for kind, name, remove in (
         ("container", "{{.Names}}", ("rm", "-f", "-v")),
         ("network", "{{.Name}}", ("rm",)),

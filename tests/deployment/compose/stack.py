@@ -11,10 +11,10 @@ import subprocess
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from ipaddress import ip_network
 from typing import Any
 
 from engine import COMMAND_TIMEOUT_S, DEADLINE_S, ROOT, SERVER_IMAGE, WORKER_IMAGE, Engine, call, new_name, wait_until
+from processes import Process, free_port, kill_tree
 
 STATUS_TIMEOUT_S = 5.0
 
@@ -43,8 +43,15 @@ def kill_process(container: str) -> None:
 
 
 def name_of(container: str) -> str:
-    """Return the container's name, which is also the name of its worker."""
-    return str(inspect(container)["Name"]).removeprefix("/")
+    """Return the name of the worker in a container."""
+    labels = inspect(container)["Config"]["Labels"]
+    return f"{labels['com.docker.compose.service']}-{labels['com.docker.compose.container-number']}"
+
+
+def output_of(process: Process, status: int = 0) -> str:
+    """Wait until a process has exited with `status`, and return all of its output."""
+    assert process.wait(DEADLINE_S) == status, process.out + process.err
+    return process.out + process.err
 
 
 def address_of(container: str) -> str:
@@ -52,20 +59,12 @@ def address_of(container: str) -> str:
     return str(network["IPAddress"])
 
 
-def docker_gateway() -> str:
-    """Return an address of this machine that the containers of all networks can reach."""
-    bridge = json.loads(call("docker", "network", "inspect", "bridge", "-f", "{{json (index .IPAM.Config 0)}}").stdout)
-    # On its first start, an engine reports no gateway and uses the first address of the subnet.
-    return bridge.get("Gateway") or str(ip_network(bridge["Subnet"])[1])
-
-
 class StatusStream:
     """Runs `loscar status --watch` in a server's container, which avoids starting a process for every poll."""
 
-    def __init__(self, container: str, options: str = "") -> None:
-        line = f"exec loscar status --watch --json ${{LOSCAR_PROBE:-}} {options}"
+    def __init__(self, docker: Sequence[str], container: str) -> None:
         self._process = subprocess.Popen(
-            ("docker", "exec", container, "sh", "-c", line),
+            (*docker, "exec", container, "loscar", "status", "--watch", "--json"),
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.DEVNULL,
@@ -95,8 +94,7 @@ class StatusStream:
         return status
 
     def close(self) -> None:
-        self._process.kill()
-        self._process.wait()
+        kill_tree(self._process)
         self._reader.join()
         assert self._process.stdout is not None
         self._process.stdout.close()
@@ -105,8 +103,8 @@ class StatusStream:
 class Deployment:
     """Base class of deployments whose server status can be polled."""
 
-    probe = ""
-    """Options that `loscar status` needs to connect to the server."""
+    docker: Sequence[str] = ("docker",)
+    """The command that reaches the server's engine."""
 
     def __init__(self) -> None:
         self._watches: dict[str, StatusStream] = {}
@@ -132,7 +130,7 @@ class Deployment:
         if watch is None or watch.ended:
             if watch is not None:
                 watch.close()
-            watch = self._watches[container] = StatusStream(container, self.probe)
+            watch = self._watches[container] = StatusStream(self.docker, container)
         return watch.next()
 
     def wait_for_status(
@@ -175,6 +173,7 @@ class Stack(Deployment):
 
     def __post_init__(self) -> None:
         super().__init__()
+        self.settings.setdefault("LOSCAR_DASHBOARD_PORT", str(free_port()))
 
     def compose(self, *arguments: str, check: bool = True) -> subprocess.CompletedProcess[str]:
         files = ["compose.yaml", *(f"compose.{name}.yaml" for name in self.overlays)]
@@ -222,7 +221,7 @@ class Stack(Deployment):
         return call("docker", "exec", container, *command, check=False)
 
     def end_run(self, service: str = "server") -> None:
-        result = self.execute(self.container(service), "sh", "-c", "loscar stop $LOSCAR_PROBE")
+        result = self.execute(self.container(service), "loscar", "stop")
         assert result.returncode == 0, result.stderr
 
     def wait_until_healthy(self, service: str) -> None:

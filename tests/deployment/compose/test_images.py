@@ -91,11 +91,11 @@ def test_images_have_a_non_root_user_and_a_health_check() -> None:
             3, "checkpoints in /mnt/checkpoints: Read-only file system", id="read-only checkpoint volume",
         ),
         pytest.param(
-            WORKER_IMAGE, ("-e", "LOSCAR_MODEL_DIR=/srv"), "join --task digits",
+            WORKER_IMAGE, ("-e", "LOSCAR_SAVE_MODEL=/srv/model"), "join --task digits",
             3, "/srv", id="read-only model directory",
         ),
         pytest.param(
-            WORKER_IMAGE, ("-e", "LOSCAR_SERVERS=127.0.0.1:9"), "join --task digits --connect-timeout 2s",
+            WORKER_IMAGE, ("-e", "LOSCAR_JOIN=127.0.0.1:9"), "join --task digits --connect-timeout 2s",
             4, "no server at 127.0.0.1:9 within 2 s", id="no server",
         ),
         pytest.param(

@@ -17,7 +17,7 @@ import torch
 from engine import DEADLINE_S, ROOT, SERVER_IMAGE, WORKER_IMAGE, Engine, call
 from processes import Process, Processes
 from safetensors.torch import load_file
-from stack import Stack, address_of, inspect
+from stack import Stack, address_of, inspect, output_of
 from user_project import COMMAND, write_project
 
 pytestmark = pytest.mark.timeout(1500, method="signal")
@@ -52,19 +52,19 @@ def host(engine: Engine, processes: Processes, tmp_path: Path) -> Iterator[Host]
     created.stack.close()
 
 
-def output_of(process: Process, status: int = 0) -> str:
-    assert process.wait(DEADLINE_S) == status, process.out + process.err
-    return process.out + process.err
-
-
 @pytest.mark.ci
-def test_script_trains_with_delay_unequal_cpus_and_an_added_worker(host: Host) -> None:
-    settings = {"LINK": "200ms", "WORKER_ARGS": "--metrics 0.0.0.0:9501"}
+def test_script_trains_with_delay_unequal_cpus_an_added_worker_and_a_killed_server(host: Host) -> None:
+    settings = {"LINK": "200ms", "METRICS": "0.0.0.0:9501"}
     (host.project / "slow").touch()
-    up = host.make_up("--scale worker-slower=0", **settings)
+    (dashboard,) = re.findall("Dashboard: .*", output_of(host.make_up("--detach --scale worker-slower=0", **settings)))
+    call("docker", "kill", host.stack.container("server"))  # The workers are still starting.
+    up = host.make_up(**settings)
     up.wait_for_output("joined run run-1", DEADLINE_S)
-    assert "other settings" in output_of(host.make_up("--detach"), status=2)
-    output_of(host.make_up("--detach --scale worker=2 --scale worker-slower=0", **settings))
+    assert f"Restarting server.\n{dashboard}\n" in up.out
+    assert "other settings is in progress (LOSCAR_LINK, LOSCAR_METRICS)" in output_of(
+        host.make_up("--detach"), status=2
+    )
+    output_of(host.make_up("--detach --scale worker=2", **settings))
     status = host.stack.wait_for_status(lambda s: sum(m["steps"] > 3 for m in s["members"]) == 3, "three workers train")
     assert all(member["rtt_s"] > 0.19 for member in status["members"])
 
@@ -98,10 +98,11 @@ def test_script_trains_with_delay_unequal_cpus_and_an_added_worker(host: Host) -
         ({"COMMAND": "pyton train.py"}, "pyton: no such program"),
         ({"COMMAND": "kill -9 $$$$; true"}, "has failed with exit code 137"),
         ({"COMMAND": "python trian.py | cat"}, "has failed with exit code 2"),
-        ({"WORKERS": "4"}, "would wait for LOSCAR_WORKERS=4 of 1 workers"),
-        ({"DENSITY": "7"}, "--density must be in (0, 1], got 7"),
+        ({"MIN_WORKERS": "4"}, "would wait for LOSCAR_MIN_WORKERS=4 of 1 workers"),
+        ({"DENSITY": "7"}, "--density must be in (0, 1], got 7 (set by LOSCAR_DENSITY)"),
+        ({"CPUS": "4096"}, "LOSCAR_CPUS must be a number of cores up to"),
         ({"LINK": "rtt=fast"}, "rtt must be a duration"),
-        ({"PARTITION": "by-label"}, "remove LOSCAR_PARTITION"),
+        ({"PARTITION": "by-label"}, "not for a training command (set by LOSCAR_PARTITION)"),
     ],
 )
 def test_wrong_setting_is_an_error_without_a_restart_loop(settings: dict[str, str], message: str, host: Host) -> None:
@@ -132,7 +133,7 @@ def test_first_worker_is_the_main_worker_and_gets_the_model_after_its_crash(host
     (host.project / "slow").touch()
     up = host.make_up(arguments, **settings)
     up.wait_for_output("\nstep ", DEADLINE_S)
-    assert re.search(r"worker[-_]1$", host.stack.wait_for_status(bool, "a status")["main_worker"])
+    assert host.stack.wait_for_status(bool, "a status")["main_worker"] == "worker-1"
     (host.project / "fail").touch()
     up.wait_for_output("the other workers train on", DEADLINE_S)
     (host.project / "slow").unlink()
@@ -159,3 +160,42 @@ def test_run_that_has_finished_after_ctrl_c_is_shown_instead_of_repeated(host: H
     output = output_of(host.make_up(ONE_WORKER))
     assert "Finished in" in output
     assert "run-1/report.html" in output
+
+
+@pytest.mark.parametrize("damage", ["kill", "rm --force", "pause"])
+def test_same_command_repairs_each_container_and_keeps_the_dashboard(damage: str, host: Host) -> None:
+    (host.project / "slow").touch()
+    (dashboard,) = re.findall("Dashboard: .*", output_of(host.make_up("--detach --scale worker-slower=0")))
+    host.stack.wait_for_rounds(rounds=2)
+    for service in ("server", "worker", "worker-slow"):
+        victim = host.stack.container(service)
+        others = {other: inspect(other)["State"]["Pid"] for other in host.stack.containers() if other != victim}
+        call("docker", *damage.split(), victim)
+        assert dashboard in output_of(host.make_up("--detach"))
+        goal = host.stack.wait_for_rounds(rounds=2)["round"]
+        host.stack.wait_for_status(
+            lambda s, goal=goal: sum(m["merged_round"] > goal for m in s["members"]) == 2, "both workers train"
+        )
+        assert {other: inspect(other)["State"]["Pid"] for other in others} == others
+    up = host.make_up()
+    up.wait_for_output("The run is in progress")
+    (host.project / "slow").unlink()
+    assert "run-1/report.html" in output_of(up)
+    final = load_file(host.project / ".loscar/run-1/model.safetensors")
+    torch.testing.assert_close(dict(torch.load(host.project / "out/model.pt")), final, rtol=0, atol=0)
+
+
+def test_same_command_restarts_only_the_worker_whose_script_has_failed(host: Host) -> None:
+    script = host.project / "train.py"
+    failure = "    assert os.getcwd() == '/project' or not os.path.exists('/project/fail-others')\n"
+    script.write_text(script.read_text().replace("    optimizer.step()", f"{failure}    optimizer.step()"))
+    (host.project / "slow").touch()
+    up = host.make_up("--scale worker-slower=0")
+    up.wait_for_output("\nstep ", DEADLINE_S)
+    (host.project / "fail-others").touch()
+    up.wait_for_output("worker-slow-1 has failed, and the other workers train on", DEADLINE_S)
+    (host.project / "fail-others").unlink()
+    assert "Restarting worker-slow-1." in output_of(host.make_up("--detach"))
+    host.stack.wait_for_status(lambda s: len(s["members"]) == 2, "the worker returns")
+    (host.project / "slow").unlink()
+    assert output_of(up).count("worker-1 joined run") == 1

@@ -35,19 +35,21 @@ def test_sharded_run_survives_a_killed_shard(stacks: Callable[..., Stack]) -> No
     """One of them is killed and comes back, while the other one's rounds go on."""
     stack = stacks(
         *SHARDED,
-        LOSCAR_WORKERS="2",
+        LOSCAR_MIN_WORKERS="2",
         LOSCAR_LOG_FORMAT="json",
         LOSCAR_ROUNDS="100000",
         LOSCAR_LINGER="1s",
         LOSCAR_LINK="rtt=20ms,rate=20mbit",
         LOSCAR_LINK_SLOW="rtt=60ms,rate=10mbit",
-        LOSCAR_SERVER_ARGS="--worker-timeout 6s --start-delay 1s --recovery-timeout 5s",
+        LOSCAR_WORKER_TIMEOUT="6s",
+        LOSCAR_START_DELAY="1s",
+        LOSCAR_RECOVERY_TIMEOUT="5s",
     )
     stack.up("server", "shard", "worker", "worker-slow")
     for service in ("server", "shard"):
         stack.wait_for_rounds(service)
         stack.wait_for_status(lambda s: len(s["members"]) == 2, "both workers are members", service)
-        assert stack.execute(stack.container(service), "loscar-health", "server").returncode == 0
+        assert stack.execute(stack.container(service), "loscar-entry", "health").returncode == 0
         assert metric_values(stack, service, "loscar_server_round")[0] > 0
     fetch = 'loscar fetch "$(cat .loscar/join-url);$(sed s/server:/shard:/ .loscar/join-url)" --output /tmp/m --json'
     result = stack.execute(stack.container("worker"), "sh", "-c", fetch)
@@ -61,9 +63,9 @@ def test_sharded_run_survives_a_killed_shard(stacks: Callable[..., Stack]) -> No
     assert back["run_id"] == before["run_id"]
     stack.wait_for_rounds("shard")
     workers = [stack.container(service) for service in ("worker", "worker-slow")]
-    assert "link listening on 127.0.0.1:50061, to server:50051" in stack.logs(workers[0])
+    assert all(f", to {name}:50051" in stack.logs(workers[0]) for name in ("server", "shard"))
     assert [steps > 0 for steps in metric_values(stack, "worker", "loscar_worker_steps_total")] == [True]
-    assert stack.execute(workers[0], "loscar-health", "worker").returncode == 0
+    assert stack.execute(workers[0], "loscar-entry", "health").returncode == 0
     stack.end_run()
     assert [stack.wait_for_exit(c) for c in (stack.container("server"), stack.container("shard"), *workers)] == [
         0,
@@ -74,7 +76,7 @@ def test_sharded_run_survives_a_killed_shard(stacks: Callable[..., Stack]) -> No
 
 
 def test_second_server_on_the_same_volume_is_rejected(stacks: Callable[..., Stack]) -> None:
-    stack = stacks()
+    stack = stacks(LOSCAR_DASHBOARD_PORT="18080-18099")
     stack.up("server")
     stack.wait_for_status(lambda _: True, "the server replies")
     (first,) = stack.containers("server")
@@ -82,4 +84,4 @@ def test_second_server_on_the_same_volume_is_rejected(stacks: Callable[..., Stac
     (second,) = set(stack.containers("server")) - {first}
     wait_until(lambda: "has failed with exit code 3" in stack.logs(second), "the second server fails")
     assert "another server uses this directory" in stack.logs(second)
-    assert stack.execute(first, "loscar-health", "server").returncode == 0
+    assert stack.execute(first, "loscar-entry", "health").returncode == 0

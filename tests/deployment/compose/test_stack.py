@@ -34,7 +34,8 @@ def stack(stacks: Callable[..., Stack]) -> Stack:
         LOSCAR_LINGER="30s",
         LOSCAR_LOG_FORMAT="auto",
         LOSCAR_CHECKPOINT_EVERY="5s",
-        LOSCAR_SERVER_ARGS="--worker-timeout 6s --start-delay 1s",
+        LOSCAR_WORKER_TIMEOUT="6s",
+        LOSCAR_START_DELAY="1s",
         # The limits add up to less than two cores, so that they alone determine the workers' speeds.
         LOSCAR_CPUS="0.6",
         LOSCAR_CPUS_SLOW="0.3",
@@ -75,15 +76,12 @@ def test_containers_are_confined_and_healthy(stack: Stack) -> None:
         assert stack.execute(container, "id", "-u").stdout.strip() == "10001"
         assert stack.execute(container, "touch", "/opt/loscar/x").returncode != 0
         role = service.partition("-")[0]
-        assert stack.execute(container, "loscar-health", role).returncode == 0
+        assert stack.execute(container, "loscar-entry", "health").returncode == 0
         # A container has no terminal, so every log line is JSON and names its source.
         lines = [json.loads(line) for line in stack.logs(container).splitlines()]
         assert {line["role"] for line in lines} == {role}
         assert {line["worker"] for line in lines} == {None if role == "server" else name_of(container)}
         assert {line["run"] for line in lines} - {None} == {"loscar"}
-    worker = stack.container("worker")
-    result = stack.execute(worker, "sh", "-c", "LOSCAR_NAME=somebody-else loscar-health worker")
-    assert result.returncode == 1, "a worker that is not a member was reported as healthy"
     stack.wait_until_healthy("server")
 
 
@@ -314,4 +312,4 @@ def test_ending_the_run_leaves_the_model_in_the_volume(stack: Stack) -> None:
     # Starting the stack again does not restart the finished run.
     stack.up()
     assert [stack.wait_for_exit(container) for container in (server, *workers)] == [0, 0, 0, 0]
-    assert all("is left unchanged" in stack.logs(worker) for worker in workers)
+    assert all("Run loscar has finished" in stack.logs(worker) for worker in workers)

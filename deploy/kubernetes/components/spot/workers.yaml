@@ -17,12 +17,9 @@ spec:
       containers:
         - name: worker
           env:
-            - name: WORKER_INDEX
+            - name: LOSCAR_SLOT
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.labels['apps.kubernetes.io/pod-index']
-            # A StatefulSet would restart a worker that exits at the end of the run.
-            - name: LOSCAR_IDLE_WHEN_FINISHED
-              value: "yes"
-            - name: LOSCAR_IDLE_WHEN_FAILED
-              value: "yes"
+          # A StatefulSet would restart a worker that exits, even at the end of the run.
+          args: [join, --project=/project, --idle-after-success, --idle-after-failure]

@@ -1,14 +1,12 @@
-#!/usr/bin/env python3
-"""Prints the name of the worker in this container: LOSCAR_NAME if it is set, and otherwise the host name.
+"""Names the worker in a container.
 
-The default host name is the container ID, which changes whenever the container is recreated. In that case, the script
-asks the container engine's DNS server for the container name, such as loscar_worker_1, which survives `down` and `up`.
+The default host name is the container ID, which changes whenever the container is recreated. The engine's DNS server
+knows the container's name, which does not. The system's resolver cannot be used, because it finds the ID in /etc/hosts.
 """
 
 from __future__ import annotations
 
 import contextlib
-import os
 import re
 import socket
 import struct
@@ -40,13 +38,15 @@ def container_name(address: str, dns_server: tuple[str, int] = ENGINE_DNS_SERVER
     return name
 
 
-def main() -> None:
-    name = os.environ.get("LOSCAR_NAME") or socket.gethostname()
+def find_worker_name() -> str:
+    """Return the host name if one was chosen, and otherwise the container's name, such as worker-1 under Compose."""
+    name = socket.gethostname()
     if re.fullmatch("[0-9a-f]{12}", name):
         with contextlib.suppress(OSError, ValueError):  # The network may have no DNS server.
-            name = container_name(socket.gethostbyname(name))
-    print(name)
+            name = shorten_container_name(container_name(socket.gethostbyname(name)))
+    return name
 
 
-if __name__ == "__main__":
-    main()
+def shorten_container_name(name: str) -> str:
+    """Remove the Compose project from a name: loscar_worker_1 (Compose 1) and loscar-worker-1 become worker-1."""
+    return re.sub(r".*[-_](worker.*)[-_](\d+)$", r"\1-\2", name)

@@ -1,0 +1,192 @@
+"""Several hosts on this machine, each with its own container engine, network stack, processes and home directory.
+
+Every packet between them passes through `Network`, which delays it, and drops it while a host is cut off.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import select
+import shutil
+import socket
+import struct
+import subprocess
+import threading
+import time
+from collections import deque
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import psutil
+from engine import BUILD_TIMEOUT_S, ROOT, call, wait_until
+from processes import Process, Processes
+from stack import Deployment
+
+SUBNET = "10.78.0"
+ROUND_TRIP_S = 0.1
+HOME = "/mnt"
+"""Every host has its home directory at this path, so no host finds another's files by their name."""
+
+TUNSETIFF, IFF_TUN, IFF_NO_PI = 0x400454CA, 0x0001, 0x1000
+
+BOOT = f"""
+set -e
+hostname "$1"
+mount -t tmpfs tmpfs /run
+mount --bind "$2" {HOME}
+ip link set lo up
+echo ready
+cat; true
+"""
+"""A host's first process. It ends when the test process closes its input, and the kernel then ends all others."""
+
+
+class Network:
+    """Routes IPv4 packets between TUN devices. Unlike netem, these exist in every kernel that runs containers.
+
+    Attributes:
+        cut_off: The addresses whose packets are dropped.
+        secrets: Texts that no packet may contain.
+        leaked: The secrets that a packet has contained.
+    """
+
+    def __init__(self) -> None:
+        self.cut_off: set[str] = set()
+        self.secrets: list[bytes] = []
+        self.leaked: set[bytes] = set()
+        self._devices: dict[str, int] = {}
+        self._is_closed = False
+        self._thread = threading.Thread(target=self._route, daemon=True)
+        self._thread.start()
+
+    def add_device(self, address: str) -> str:
+        """Create the device that receives the packets for `address`, and return its name."""
+        device = os.open("/dev/net/tun", os.O_RDWR)
+        reply = fcntl.ioctl(device, TUNSETIFF, struct.pack("16sH22x", b"loscar%d", IFF_TUN | IFF_NO_PI))
+        self._devices[address] = device
+        return reply[:16].rstrip(b"\0").decode()
+
+    def _route(self) -> None:
+        in_flight: deque[tuple[float, bytes]] = deque()
+        while not self._is_closed:
+            timeout_s = max(0, in_flight[0][0] - time.monotonic()) if in_flight else 0.1
+            for device in select.select(list(self._devices.values()), [], [], timeout_s)[0]:
+                in_flight.append((time.monotonic() + ROUND_TRIP_S / 2, os.read(device, 65536)))
+            while in_flight and in_flight[0][0] <= time.monotonic():
+                packet = in_flight.popleft()[1]
+                source, destination = socket.inet_ntoa(packet[12:16]), socket.inet_ntoa(packet[16:20])
+                self.leaked.update(secret for secret in self.secrets if secret in packet)
+                if destination in self._devices and self.cut_off.isdisjoint((source, destination)):
+                    with suppress(OSError):  # The device may not be up yet.
+                        os.write(self._devices[destination], packet)
+
+    def close(self) -> None:
+        self._is_closed = True
+        self._thread.join()
+        for device in self._devices.values():
+            os.close(device)
+
+
+class Host(Deployment):
+    """A machine with a running engine. Its status is that of the server on this engine.
+
+    Attributes:
+        home: The test process's path of the directory that the host sees at `HOME`.
+    """
+
+    def __init__(self, name: str, number: int, directory: Path, network: Network) -> None:
+        super().__init__()
+        self.name = name
+        self.address = f"{SUBNET}.{number}"
+        self.home = directory / "home"
+        self.home.mkdir(parents=True)
+        self._directory = directory
+        namespaces = ("--net", "--uts", "--mount", "--pid")
+        command = ("unshare", *namespaces, "--fork", "--mount-proc", "bash", "-c", BOOT, "boot", name, str(self.home))
+        self._init = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
+        assert self._init.stdout.readline() == b"ready\n"
+        pid = str(psutil.Process(self._init.pid).children()[0].pid)
+        self._enter = ("nsenter", "--target", pid, *namespaces, "env", "-u", "DOCKER_HOST", f"HOME={HOME}")
+        self.docker = (*self._enter, "docker")
+        call("ip", "link", "set", network.add_device(self.address), "netns", pid, "name", "eth0")
+        self.run(f"ip address add {self.address}/24 dev eth0 && ip link set eth0 up txqueuelen 10000")
+        self.start_engine()
+
+    def run(self, script: str) -> str:
+        """Run shell commands, and return their standard output."""
+        return call(*self._enter, "bash", "-ec", script).stdout
+
+    def start(self, processes: Processes, script: str, **environment: str) -> Process:
+        """Start shell commands in the clone, as a user would type them."""
+        cleared = {name: "" for name in os.environ if name.startswith(("LOSCAR_", "COMPOSE_"))}
+        return processes.start(*self._enter, "bash", "-ec", f"cd ~/loscar\n{script}", **(cleared | environment))
+
+    def start_engine(self) -> None:
+        options = f"--data-root {self._directory}/engine --insecure-registry {SUBNET}.0/24"
+        self.run(f"setsid dockerd {options} >>{self._directory}/engine.log 2>&1 </dev/null &")
+        wait_until(lambda: call(*self.docker, "info", check=False).returncode == 0, f"{self.name}'s engine starts")
+
+    def restart_engine(self) -> None:
+        """Restart the engine as an upgrade or `systemctl restart docker` does."""
+        self.run("pid=$(cat /run/docker.pid); kill $pid; tail --pid $pid -f /dev/null")
+        self.start_engine()
+
+    def load_image(self, image: str) -> None:
+        """Copy an image from this machine's engine, unless the host has it."""
+        if not self.run(f"docker images --quiet {image}"):
+            call("bash", "-c", f'docker save {image} | "$@" load', "load", *self.docker, timeout_s=BUILD_TIMEOUT_S)
+
+    def reset(self) -> None:
+        """Leave only the images, and a clone with the files that a deployment needs."""
+        self.stop_watching()
+        self._watches.clear()
+        self.run("docker swarm leave --force || true; docker ps -aq | xargs -r docker rm -f || true")
+        self.run(f"docker volume ls -q | xargs -r docker volume rm -f; find {HOME} -mindepth 1 -delete")
+        shutil.copytree(ROOT / "deploy", self.home / "loscar/deploy", ignore=shutil.ignore_patterns(".env", "join-url"))
+        shutil.copy(ROOT / "Makefile", self.home / "loscar")
+
+    def running(self, service: str) -> str | None:
+        listed = call(*self.docker, "ps", "--quiet", "--filter", f"name=loscar[-_]{service}", check=False)
+        return next(iter(listed.stdout.split()), None)
+
+    def logs(self) -> str:
+        return self.run("docker ps -a; docker ps -aq | xargs -rn1 docker logs 2>&1 || true")
+
+    def close(self) -> None:
+        self.stop_watching()
+        self._init.communicate()
+        shutil.rmtree(self._directory / "engine", ignore_errors=True)
+
+
+class Hosts:
+    """Starts each host when a test first asks for it."""
+
+    def __init__(self, directory: Path) -> None:
+        self.network = Network()
+        self.started: dict[str, Host] = {}
+        self._directory = directory
+
+    def get(self, name: str, *images: str) -> Host:
+        """Return the host with this name, which has at least `images`."""
+        if name not in self.started:
+            self.started[name] = Host(name, len(self.started) + 1, self._directory / name, self.network)
+            self.started[name].reset()
+        for image in images:
+            self.started[name].load_image(image)
+        return self.started[name]
+
+    @contextmanager
+    def cut_off(self, host: Host) -> Iterator[None]:
+        """Drop all packets to and from a host during the block."""
+        self.network.cut_off.add(host.address)
+        try:
+            yield
+        finally:
+            self.network.cut_off.clear()
+
+    def close(self) -> None:
+        self.network.close()
+        for host in self.started.values():
+            host.close()
