@@ -102,3 +102,21 @@ def test_impossible_join_is_explained(processes: Processes, options: tuple[str, 
     worker = processes.loscar("join", server.address, *command(loop))
     assert worker.wait() == ConfigError.exit_code
     assert message in worker.err
+
+
+WRONG_TYPES = """
+import functools, loscar, pytest
+
+wrong = {"metadata": [["a"]], "network": [{"token": "a"}], "extra_buffers": [None, "mean", ["a", 1]], "on_round": [1]}
+for call in (functools.partial(join, None, model), attach):
+    for name, values in wrong.items():
+        for value in values:
+            with pytest.raises(loscar.ConfigError, match=f"{name} must be"):
+                call(**{name: value})
+"""
+
+
+def test_argument_of_a_wrong_type_is_named_before_it_is_merged_with_the_options(processes: Processes) -> None:
+    server = processes.server("--min-workers", "1")
+    worker = processes.loscar("join", server.address, *command(WRONG_TYPES + JOINING))
+    assert worker.wait() == 0, worker.err

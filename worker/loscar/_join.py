@@ -7,7 +7,7 @@ import logging
 import os
 import socket
 import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import wraps
@@ -109,9 +109,11 @@ def override_arguments(arguments: dict[str, Any]) -> dict[str, Any]:
 def _interceptable(function: Callable[P, Session]) -> Callable[P, Session]:
     @wraps(function)
     def call(*args: P.args, **kwargs: P.kwargs) -> Session:
+        arguments = signature(function).bind(*args, **kwargs).arguments
+        check_join_arguments(arguments)
         if _interceptor is None:
             return function(*args, **kwargs)
-        return _interceptor(function, signature(function).bind(*args, **kwargs).arguments)
+        return _interceptor(function, arguments)
 
     return call
 
@@ -149,6 +151,28 @@ def _check_types(**arguments: tuple[object, Any]) -> None:
     for name, (value, expected) in arguments.items():
         if not isinstance(value, expected):
             raise ConfigError(f"{name} must be of type {getattr(expected, '__name__', expected)}, got {value!r}")
+
+
+def check_join_arguments(arguments: Mapping[str, Any]) -> None:
+    """Raise ConfigError if one of these arguments of `join` has a wrong type.
+
+    Call this before merging them with other settings, which would hide the mistake or fail with a bare TypeError.
+    """
+    types = {
+        "model": nn.Module,
+        "name": str | None,
+        "slot": Integral | None,
+        "extra_buffers": Iterable,
+        "network": NetworkOptions | None,
+        "on_round": Callable | None,
+        "project": Callable | None,
+        "metadata": Mapping | None,
+    }
+    _check_types(**{name: (value, types[name]) for name, value in arguments.items() if name in types})
+    buffers = arguments.get("extra_buffers", ())
+    names = buffers if isinstance(buffers, Collection) else ()  # Checking an iterator would exhaust it.
+    if isinstance(buffers, str) or not all(isinstance(name, str) for name in names):
+        raise ConfigError(f"extra_buffers must be a list of names, got {buffers!r}")
 
 
 def _make_connection_options(
@@ -287,14 +311,6 @@ def join(
     """
     install_default_handler()
     check_private_api()
-    _check_types(
-        model=(model, nn.Module),
-        name=(name, str | None),
-        slot=(slot, Integral | None),
-        network=(network, NetworkOptions | None),
-        project=(project, Callable | None),
-        metadata=(metadata, Mapping | None),
-    )
     if slot is not None and not 0 <= slot < MAX_SLOTS:
         raise ConfigError(f"slot must be in [0, {MAX_SLOTS}), got {slot}")
     if not isinstance(run_name, str | None):

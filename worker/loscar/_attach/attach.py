@@ -45,7 +45,7 @@ from loscar._attach.splitting.batch_fingerprint import BatchFingerprinter
 from loscar._attach.splitting.local_state import POSITION_KEY, find_saved_position
 from loscar._attach.splitting.work_splitting import DRAIN_TIMEOUT_S
 from loscar._attach.unfreezing import find_followed
-from loscar._join import join, override_arguments
+from loscar._join import check_join_arguments, join, override_arguments
 from loscar._torch.backward_pass import after_backward, is_in_backward
 from loscar._torch.model_metadata import dataset_metadata, tokenizer_metadata
 from loscar._torch.module_calls import set_observing
@@ -110,6 +110,7 @@ class AttachContext:
         options: dict[str, Any],
         spans_process: bool = False,
     ) -> None:
+        check_join_arguments(options)
         self.session: Session | None = None
         self.options = dict(options)
         self._called_ids: set[int] = set()  # Of the outermost modules that the training has called before joining.
@@ -543,8 +544,8 @@ def attach(
             be passed to `loscar.lr_scheduler` in place of a session.
 
     Raises:
-        ConfigError: At the first step, if the optimizer trains a copy of the weights. On exit, if no optimizer has
-            taken a step.
+        ConfigError: If an option has a wrong type. At the first step, if the optimizer trains a copy of the weights.
+            On exit, if no optimizer has taken a step.
         LoscarError: At any step, for the same reasons as in `loscar.join` and `Session.step`.
 
     Example:
