@@ -275,10 +275,10 @@ def add_timeout_options(parser: ArgumentParser) -> None:
     add_dataclass_options(parser.add_argument_group("timeouts"), ServerLimits, *TIMEOUT_OPTIONS)
 
 
-def add_task_options(parser: ArgumentParser) -> None:
-    """Declare the options that select the task of emulated workers."""
+def add_task_options(parser: ArgumentParser, *exclude: str) -> None:
+    """Declare the options that select the task of emulated workers, except those named in `exclude`."""
     group = parser.add_argument_group("built-in tasks")
-    add_dataclass_options(group, TaskOptions, *TASK_OPTIONS, "download")
+    add_dataclass_options(group, TaskOptions, *TASK_OPTIONS, "download", exclude=exclude)
     group.add_argument("--batch-size", metavar="N[,N…]", help="batch size for all or for each worker (default: task's)")
 
 

@@ -85,7 +85,7 @@ SCENARIOS = {
         Step(
             "loscar compare --simulate --method paper,overwrite,local-sgd --slowdown 1,1,1,2 --local-steps 8,8,8,4 "
             "--overlap-steps 10,10,10,5",
-            more="--duration 2s --task spirals:Spirals",
+            more="--duration 2s --lr 0.1 --seeds 1 --task spirals:Spirals",
         ),
         Step(
             "loscar loadtest --workers 8,16,32,64 --params 1M --link 200ms --limit 1s",

@@ -129,6 +129,8 @@ COMMAND_GROUPS = {
                 "--link",
                 "--duration",
                 "--target-loss",
+                "--lr",
+                "--seeds",
                 "--simulate",
                 "--output",
             ),

@@ -1,4 +1,8 @@
-"""`loscar compare`: trains a task with several methods on emulated machines, and on the fastest of them alone."""
+"""`loscar compare`: trains a task with several methods on emulated machines, and on the fastest of them alone.
+
+A shared learning rate would favor the methods that amplify their updates, so each method gets its own. The search for
+these rates is always simulated, because starting the processes of a real run takes longer than a short run itself.
+"""
 
 from __future__ import annotations
 
@@ -6,8 +10,10 @@ import logging
 import re
 import time
 from argparse import ArgumentParser, Namespace
-from dataclasses import asdict
+from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
+from typing import Any
 
 from loscar_cli import options
 from loscar_cli.extras import require_torch
@@ -16,10 +22,11 @@ from loscar_cli.strict_json import print_json
 from loscar_core.errors import ConfigError, DivergedError, InterruptedRunError
 from loscar_core.options import iter_options
 from loscar_core.protocol.config import RunConfig
-from loscar_lab.commands.run import prepare_run
+from loscar_lab.commands.run import prepare_run, read_run_plan
 from loscar_lab.commands.simulate import simulation_plan
-from loscar_lab.comparison import BASELINE, RunResult, draw_comparison, find_common_loss, format_comparison
+from loscar_lab.comparison import BASELINE, RunResult, Trial, draw_comparison, format_comparison, make_row
 from loscar_lab.emulated_machines import read_machines
+from loscar_lab.lr_search import LrSearch, initial_grid
 from loscar_lab.output import can_draw_charts
 from loscar_proto.system import require_unix
 from loscar_proto.system.atomic_files import write_json
@@ -30,19 +37,39 @@ log = logging.getLogger("loscar")
 PRESETS = {"overwrite": {"method": "paper", "merge": "overwrite"}}
 """The baseline of arXiv 2605.20866, which lacks the delay correction."""
 
+DEFAULT_DURATION = "5s"
+"""Length of a run. It is shorter than that of `loscar run`, because a comparison has about a hundred runs."""
+
+MAX_SEEDS = 1000
+
+TIMING_LR = "1e-9"
+"""Learning rate of the run that only measures step times, and must not diverge."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Comparison:
+    """The compared loss, each method's best trial for that loss, and each method's search. The baseline is last."""
+
+    level: float
+    best: list[Trial]
+    searches: dict[str, LrSearch]
+
 
 def add_arguments(parser: ArgumentParser) -> None:
     text = "methods to compare: any --method of `loscar run`, or overwrite (paper with --merge overwrite)"
     parser.add_argument(
         "--method", metavar="NAME[,…]", default="loscar,paper,overwrite,local-sgd,dppf,mixvr", help=text
     )
-    text = "simulate under a virtual clock instead of real processes"
+    text = "learning rates to try for each method (default: the task's, doubled or halved while that helps)"
+    parser.add_argument("--lr", metavar="RATE[,…]", help=text)
+    parser.add_argument("--seeds", metavar="N", default="3", help="number of seeds, which count up from --seed")
+    text = "simulate all runs under a virtual clock, not only those that tune the learning rates"
     parser.add_argument("--simulate", action="store_true", help=text)
     text = "directory for the chart, the results and the runs (default: a new one under runs/)"
     parser.add_argument("--output", metavar="DIR", type=Path, help=text)
     options.add_json_option(parser, "print the results as JSON")
     options.add_emulated_worker_options(parser, eval_every="1")
-    options.add_task_options(parser)
+    options.add_task_options(parser, "lr")
     options.add_run_config(parser, "method", "merge", *options.SERVER_ONLY_OPTIONS)
 
 
@@ -51,44 +78,61 @@ def run(args: Namespace) -> int:
         require_unix("`loscar compare` without --simulate")
     require_torch()
 
+    if args.rounds is None and args.duration is None and args.max_steps is None:
+        args.duration = DEFAULT_DURATION
     output = args.output or RUNS_DIR / time.strftime("%Y%m%d-%H%M%S-compare")
+    if (output / "comparison.json").exists():
+        raise ConfigError(f"--output {output} already contains a comparison: choose another directory")
     names = re.split(r",(?!\s*[\w-]+=)", args.method.replace(" ", ""))  # Commas also separate a method's options.
-    plans = {name: _method_options(name, args, output) for name in names}
-    runs = [_train(name, plan, simulate=args.simulate) for name, plan in plans.items()]
-    finished = [run for run in runs if run.curve]
-    if not finished:
-        raise DivergedError("training has diverged with every method")
-    alone_args = fastest_machine_options(plans[finished[0].method], finished[0], output / BASELINE)
-    runs.append(_train(BASELINE, alone_args, simulate=args.simulate))
+    plans = {name: _method_options(name, args) for name in names}
+    first_seed = options.parse_int("--seed", args.seed)
+    seeds = range(first_seed, first_seed + options.parse_int("--seeds", args.seeds, 1, MAX_SEEDS))
+    grid = _read_grid(args)
+    grids = dict.fromkeys([*plans, BASELINE], grid)
 
-    level = find_common_loss(runs) if (target := options.read_target_loss(args)) is None else target
-    rows = [
-        asdict(run) | {"seconds": run.seconds_to(level), "speedup": run.speedup_over(runs[-1], level)} for run in runs
-    ]
-    result = {"compared_loss": level, "runs": rows}
-    write_json(output / "comparison.json", result)
-    if can_draw_charts():
-        title = f"{args.task}, {args.workers} {'simulated ' if args.simulate else ''}workers, link: {args.link}"
-        draw_comparison(runs, title, output / "comparison.png")
-    if args.json:
-        print_json(result)
+    compare = partial(_compare, seeds=seeds, target=options.read_target_loss(args))
+    if args.simulate or len(grid) == 1:
+        final = tuning = compare(plans, grids, output, may_extend=args.lr is None)
     else:
-        print(format_comparison(runs, level))
-        print("Chart and reports:" if can_draw_charts() else "Reports:", output)
-    if diverged := [run.method for run in runs if not run.curve]:
-        raise DivergedError(f"training has diverged with {', '.join(diverged)}")
+        speeds = _measure_speeds(plans[names[0]], output / "timing")
+        simulated = {name: _replace(plan, simulate=True, **speeds) for name, plan in plans.items()}
+        tuning = compare(simulated, grids, output / "tuning", may_extend=args.lr is None)
+        final = compare(plans, {trial.method: [trial.lr] for trial in tuning.best}, output, may_extend=False)
+
+    _report(final, tuning, seeds, args, output)
+    if diverged := [trial.method for trial in final.best if trial.has_diverged]:
+        raise DivergedError(f"training has diverged with {', '.join(diverged)}").with_hint("give lower rates with --lr")
     return 0
 
 
-def _method_options(name: str, args: Namespace, output: Path) -> Namespace:
-    """Return the validated options of `loscar simulate` or `loscar run` that train with one method."""
+# --- Options ---
+
+
+def _replace(args: Namespace, **changes: Any) -> Namespace:
+    return Namespace(**vars(args) | changes)
+
+
+def _read_grid(args: Namespace) -> list[float]:
+    """Return the learning rates that each method tries first. Raises ConfigError if `--lr` is invalid."""
+    from loscar.tasks import load_task
+
+    if args.lr is None:
+        return initial_grid(load_task(args.task, args.data_dir, args.download).lr)
+    grid = sorted({options.parse_float("--lr", text) for text in args.lr.split(",")})
+    if grid[0] <= 0:
+        raise ConfigError(f"--lr must be greater than 0, got {args.lr!r}")
+    return grid
+
+
+def _method_options(name: str, args: Namespace) -> Namespace:
+    """Return the validated options that all runs of one method share."""
     preset = PRESETS.get(name, {"method": name})
     try:
         method = load_method(preset["method"])
     except ConfigError as error:
         raise error.with_hint(f"correct --method, which here also accepts {' and '.join(PRESETS)}") from None
     given = options.explicit_options(RunConfig, args)
-    values = vars(args) | preset | given | {"method": preset["method"], "json": True}
+    values = vars(args) | preset | given | {"method": preset["method"], "json": True, "lr": None}
     for option, field, _ in iter_options(RunConfig):
         if option in given and field.name in method.fixed:
             log.warning("%s does not apply to %s, which defines this setting", options.to_flag(option), name)
@@ -100,26 +144,23 @@ def _method_options(name: str, args: Namespace, output: Path) -> Namespace:
         except ConfigError:
             log.warning("--selection %s does not apply to %s, which keeps its own", given["selection"], name)
             values["selection"] = None
-    values |= {"churn": "0", "keep_models": False} if values.pop("simulate") else {"dashboard": None, "report_to": None}
-    plan = Namespace(**values | {"output": output / re.sub(r"[^\w.=-]", "_", name)})
-    options.read_run_config(read_machines(plan).server_args)
+    plan = Namespace(**values)
+    read_run_plan(plan)
     return plan
 
 
-def fastest_machine_options(fleet_args: Namespace, fleet: RunResult, output: Path) -> Namespace:
+def fastest_machine_options(fleet_args: Namespace, fleet: RunResult) -> Namespace:
     """Return the options of a run in which the fleet's fastest machine trains on all data, as without LOSCAR."""
     machines = read_machines(fleet_args)
     fastest = machines.slowdown.index(min(machines.slowdown))
     seconds = fleet.curve[-1].elapsed_s
     values = vars(fleet_args) | {name: None for name, _, _ in iter_options(RunConfig)}
     values |= {
-        "output": output,
         "workers": "1",
         "slowdown": str(machines.slowdown[fastest]),
         "device": machines.devices[fastest],
         "batch_size": None if machines.batch_sizes is None else str(machines.batch_sizes[fastest]),
         "partition": "iid",
-        "seed": fleet_args.seed,
         "duration": fleet_args.duration or f"{seconds}s",  # A number of rounds means nothing to one machine.
         # With these settings a round only copies the worker's model to the server, where it is evaluated.
         "link": "none",
@@ -134,20 +175,126 @@ def fastest_machine_options(fleet_args: Namespace, fleet: RunResult, output: Pat
     return Namespace(**values)
 
 
-def _train(name: str, args: Namespace, *, simulate: bool) -> RunResult:
-    from loscar_cli.run_dir.report import write_report
+# --- Training ---
+
+
+def _measure_speeds(plan: Namespace, output: Path) -> dict[str, str]:
+    """Run real workers once, and return the options that give simulated workers the same step times."""
+    log.info("measuring the workers' step times, to tune the learning rates in a simulation")
+    step_s = _execute(_replace(plan, lr=TIMING_LR, target_loss=None, output=output))["step_seconds_median"]
+    if not all(step_s):
+        raise ConfigError("a worker took too few steps to measure its speed").with_hint("raise --duration")
+    return {"step_time": f"{min(step_s)}s", "slowdown": ",".join(str(seconds / min(step_s)) for seconds in step_s)}
+
+
+def _compare(
+    plans: dict[str, Namespace],
+    grids: dict[str, list[float]],
+    output: Path,
+    *,
+    seeds: range,
+    target: float | None,
+    may_extend: bool,
+) -> _Comparison:
+    """Find the rate with which each method, and the baseline, first reaches the compared loss.
+
+    That loss is `target`, or else the lowest that each method reaches with all seeds at one of its rates.
+
+    Raises:
+        DivergedError: If every method diverges at every rate.
+    """
+    searches: dict[str, LrSearch] = {}
+
+    def tune(name: str, plan: Namespace) -> Trial:
+        log.info("%s %s (%d of %d)", "simulating" if plan.simulate else "training", name, len(searches) + 1, len(grids))
+        searches[name] = LrSearch(partial(_train, name, plan, seeds, output), grids[name], may_extend=may_extend)
+        return searches[name].find_best(target)
+
+    trials = [tune(name, plan) for name, plan in plans.items()]
+    reference = next((trial.method for trial in trials if not trial.has_diverged), None)
+    if reference is None:
+        raise DivergedError("training has diverged with every method").with_hint("give lower rates with --lr")
+    # A target ends the fastest runs early, which must not shorten the baseline's time.
+    fleet_runs = [run for trial in searches[reference].trials.values() for run in trial.runs if run.curve]
+    longest = max(fleet_runs, key=lambda run: run.curve[-1].elapsed_s)
+    trials.append(tune(BASELINE, fastest_machine_options(plans[reference], longest)))
+
+    level = max(trial.lowest_loss for trial in trials if not trial.has_diverged) if target is None else target
+    return _Comparison(level, [search.find_best(level) for search in searches.values()], searches)
+
+
+def _train(name: str, plan: Namespace, seeds: range, output: Path, lr: float) -> Trial:
+    """Train one method with one rate and each seed. A divergence disqualifies the rate, and skips the later seeds."""
     from loscar_cli.run_dir.saved_model import check_final_loss
+
+    runs = []
+    for seed in seeds:
+        directory = output / re.sub(r"[^\w.=-]", "_", name) / f"lr-{lr}-seed-{seed}"
+        label = f"{name}, lr {lr:g}, seed {seed}"
+        try:
+            summary = _execute(_replace(plan, lr=str(lr), seed=str(seed), output=directory))
+            check_final_loss(summary, plan.task, plan.data_dir)
+        except DivergedError as error:
+            log.info("%s: %s", label, error)
+            runs.append(RunResult(seed, str(directory)))
+            break
+        runs.append(RunResult.from_summary(name, directory, summary))
+        log.info("%s: test loss %.4f after %.1f s", label, summary["loss"], runs[-1].curve[-1].elapsed_s)
+    return Trial(name, lr, runs)
+
+
+def _execute(plan: Namespace) -> dict[str, Any]:
+    """Perform one run as `loscar simulate` or `loscar run` would, and return its summary."""
     from loscar_lab.demo.local import execute_run
     from loscar_lab.simulator.simulator import execute
 
-    log.info("training: %s", name)
-    try:
-        summary = execute(simulation_plan(args), args) if simulate else execute_run(prepare_run(args))
-        if summary["stopped"] == "interrupted":
-            raise InterruptedRunError(f"interrupted while training with {name}")
-        write_report(args.output)
-        check_final_loss(summary, args.task, args.data_dir)
-    except DivergedError as error:
-        log.error("%s: %s", name, error)
-        return RunResult(name)
-    return RunResult.from_summary(name, args.output, summary)
+    # The run's config.toml must have only the options of the command that repeats it.
+    values = {name: value for name, value in vars(plan).items() if name not in ("simulate", "seeds")}
+    if plan.simulate:
+        args = Namespace(**values, churn="0", keep_models=False)
+        summary = execute(simulation_plan(args), args)
+    else:
+        summary = execute_run(prepare_run(Namespace(**values, dashboard=None, report_to=None)))
+    if summary["stopped"] == "interrupted":
+        raise InterruptedRunError(f"interrupted during the run {plan.output}")
+    return summary
+
+
+# --- Results ---
+
+
+def _report(final: _Comparison, tuning: _Comparison, seeds: range, args: Namespace, output: Path) -> None:
+    """Write the JSON file, the chart and the reports of the `final` runs, and print the results."""
+    from loscar_cli.run_dir.report import write_report
+
+    rows = []
+    for trial in final.best:
+        search = tuning.searches[trial.method]
+        row = make_row(trial, final.best[-1], final.level)
+        row["lr_at_edge"] = search.is_at_edge(trial.lr)
+        row["grid"] = [search.trials[lr].summarize(tuning.level) for lr in sorted(search.trials)]
+        rows.append(row)
+        for finished in (run for run in trial.runs if run.curve):
+            write_report(Path(finished.directory))
+    result = {"simulated": args.simulate, "compared_loss": final.level, "tuning_loss": tuning.level, "runs": rows}
+    write_json(output / "comparison.json", result)
+    has_chart = can_draw_charts()
+    if has_chart:
+        title = f"{args.task}, {args.workers} {'simulated ' if args.simulate else ''}workers, link: {args.link}\n"
+        title += f"mean and range of {len(seeds)} seeds" if len(seeds) > 1 else f"seed {seeds[0]}"
+        draw_comparison(final.best, final.level, title, output / "comparison.png")
+    if args.json:
+        print_json(result)
+        return
+    print(format_comparison(rows, final.level), end="\n\n")
+    if len(seeds) > 1:
+        print(f"Mean±standard deviation (range) of {len(seeds)} seeds.")
+    if len(rows[0]["grid"]) == 1:
+        print("All methods share one learning rate, which may favor some. Omit --lr to tune it for each.")
+    if tuning is not final:
+        print(f"The learning rates were tuned in a simulation, for the time to loss {tuning.level:.3g}.")
+    if not args.simulate:
+        print("The times are those of the global model, which sparse rounds delay. --simulate tests the workers' mean.")
+    if at_edge := [row["method"] for row in rows if row["lr_at_edge"]]:
+        print(f"The best rate is at the edge of the grid for {', '.join(at_edge)}. Try further rates with --lr.")
+    print("Chart and reports:" if has_chart else "Reports:", output)

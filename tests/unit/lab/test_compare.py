@@ -1,8 +1,9 @@
-"""Tests of `loscar compare`: the speedup of loss curves, and simulated and real runs of all methods."""
+"""Tests of `loscar compare`: speedups over several seeds, the search for learning rates, and complete runs."""
 
 from __future__ import annotations
 
 import json
+import math
 from pathlib import Path
 
 import numpy as np
@@ -18,51 +19,127 @@ from loscar_cli.run_dir.reader import LossPoint, read_loss_curve, read_summary
 from loscar_core.errors import DivergedError
 from loscar_core.methods import parse_method
 from loscar_lab.commands.compare import fastest_machine_options
-from loscar_lab.comparison import RunResult, find_common_loss, format_comparison
+from loscar_lab.comparison import RunResult, Trial, format_comparison, make_row
+from loscar_lab.lr_search import MAX_GRID_SIZE, LrSearch, initial_grid
 from loscar_lab.simulator import simulator
 from loscar_lab.trainer import Trainer
 
 TINY = ["--task", "tiny_task:Tiny", "--workers", "2", "--slowdown", "2,1"]
+UNTUNED = ["--lr", "0.1", "--seeds", "1"]
+ONLY_RUN = "lr-0.1-seed-0"
 
 
-def make_run(*losses: float) -> RunResult:
-    """Return a run that has one of `losses` after each second."""
-    curve = [LossPoint(float(second), loss) for second, loss in enumerate(losses, start=1)]
-    return RunResult("method", losses[-1], curve=curve)
+def make_trial(*losses_by_seed: list[float], lr: float = 0.1) -> Trial:
+    """Return a trial whose runs have one loss after each second. A run without losses has diverged."""
+    runs = []
+    for seed, losses in enumerate(losses_by_seed):
+        curve = [LossPoint(float(second), loss) for second, loss in enumerate(losses, start=1)]
+        runs.append(RunResult(seed, "", losses[-1] if losses else None, curve=curve))
+    return Trial("method", lr, runs)
 
 
 @pytest.mark.parametrize(
     ("level", "seconds", "speedup"), [(2.0, 2.0, 2.0), (3.0, 1.5, 2.0), (9.0, 1.0, 1.0), (1.0, 3.0, None)]
 )
 def test_runs_are_compared_by_their_time_to_a_loss(level: float, seconds: float, speedup: float | None) -> None:
-    fleet, alone = make_run(4, 2, 1), make_run(5, 4, 3, 2, 2.5)
-    assert find_common_loss([fleet, RunResult("diverged"), alone]) == 2.0
-    assert (fleet.seconds_to(level), fleet.speedup_over(alone, level)) == (seconds, speedup)
-    assert ("not reached" in format_comparison([fleet, alone], level)) == (speedup is None)
+    row = make_row(make_trial([4, 2, 1]), make_trial([5, 4, 3, 2, 2.5]), level)
+    assert (row["seconds"], row["speedup"]) == (seconds, speedup)
+
+
+@pytest.mark.parametrize(
+    ("last_seed", "level", "cells"),
+    [
+        ([5, 4, 3], 3, "2.0000±1.0000 – 2.00±1.00 s 1.50× (1.00–3.00)"),
+        ([5, 4, 3], 2, "only 2 of 3 seeds –"),
+        ([5, 4, 3], 0, "not reached –"),
+        ([], 3, "diverged – – –"),
+    ],
+)
+def test_table_shows_the_spread_and_never_averages_only_some_seeds(
+    last_seed: list[float], level: float, cells: str
+) -> None:
+    row = make_row(make_trial([3, 2, 1], [4, 3, 2], last_seed), make_trial(*[[5.0, 4, 3, 0]] * 3), level)
+    assert cells in " ".join(format_comparison([row], level).split())
+
+
+@pytest.mark.parametrize("optimum", [0.125, 1, 2, 4, 32])
+def test_search_extends_the_grid_until_the_best_rate_is_inside(optimum: float) -> None:
+    def train(lr: float) -> Trial:
+        """Improve with the rate, but diverge with one seed above the optimum."""
+        return make_trial([1 / lr], [] if lr > optimum else [1 / lr], lr=lr)
+
+    search = LrSearch(train, initial_grid(1), may_extend=True)
+    assert search.find_best(None).lr == optimum
+    assert not search.is_at_edge(optimum)
+
+
+def test_search_without_an_optimum_ends_at_the_edge() -> None:
+    search = LrSearch(lambda lr: make_trial([1 / lr], lr=lr), initial_grid(1), may_extend=True)
+    assert search.is_at_edge(search.find_best(None).lr)
+    assert len(search.trials) == MAX_GRID_SIZE
+
+
+@pytest.mark.parametrize(("level", "best_lr"), [(3, 2), (2, 1), (0, 1)])
+def test_search_prefers_the_fastest_rate_at_which_all_seeds_arrive(level: float, best_lr: float) -> None:
+    curves: dict[float, list[list[float]]] = {1: [[5, 4, 1], [5, 4, 1]], 2: [[2, 2, 2], [3, 3, 3]]}
+    search = LrSearch(lambda lr: make_trial(*curves[lr], lr=lr), [1, 2], may_extend=False)
+    assert search.find_best(level).lr == best_lr
+
+
+def test_method_and_baseline_each_get_their_best_rate_over_three_seeds(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    command = ["compare", "--simulate", *TINY, "--method", "loscar", "--duration", "0.5s", "--output", str(tmp_path)]
+    assert main(command) == 0
+    table = capsys.readouterr().out.splitlines()[1:3]
+    for row, line in zip(json.loads((tmp_path / "comparison.json").read_text())["runs"], table, strict=True):
+        assert line.split()[:2] == [row["method"], str(row["lr"])]
+        assert row["grid"][0]["lr"] < row["lr"] < row["grid"][-1]["lr"]
+        assert row["seconds"] == min(trial["seconds"] or math.inf for trial in row["grid"])
+        assert [run["seed"] for run in row["seeds"]] == [0, 1, 2]
+        assert len({run["loss"] for run in row["seeds"]}) == 3
+    assert main(command) == 3
+    assert "already contains a comparison" in capsys.readouterr().err
+
+
+def test_given_rates_and_seeds_are_kept_and_a_diverging_rate_is_skipped(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    flags = ["--method", "paper", "--lr", "1e9,0.1", "--seed", "7", "--seeds", "2", "--rounds", "2"]
+    assert main(["compare", "--simulate", *TINY, *flags, "--output", str(tmp_path)]) == 0
+    assert "at the edge of the grid for paper, alone" in capsys.readouterr().out
+    for row in json.loads((tmp_path / "comparison.json").read_text())["runs"]:
+        assert [(trial["lr"], trial["diverged"]) for trial in row["grid"]] == [(0.1, False), (1e9, True)]
+        assert [run["seed"] for run in row["seeds"]] == [7, 8]
 
 
 def test_every_method_trains_with_its_defaults(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    flags = ["--workers", "2", "--duration", "2s", "--link", "20ms", "--eval-every", "5"]
+    flags = [*UNTUNED, "--workers", "2", "--duration", "2s", "--link", "20ms", "--eval-every", "5"]
     assert main(["compare", "--simulate", *flags, "--output", str(tmp_path)]) == 0
-    _, *rows, _ = (line.split() for line in capsys.readouterr().out.splitlines())
-    losses = {name: float(loss) for name, loss, *_ in rows}
+    table, notes = capsys.readouterr().out.split("\n\n")
+    assert "All methods share one learning rate" in notes
+    _, *rows = (line.split() for line in table.splitlines())
+    losses = {name: float(loss) for name, _, loss, *_ in rows}
     assert list(losses) == ["loscar", "paper", "overwrite", "local-sgd", "dppf", "mixvr", "alone"]
     assert max(losses.values()) < 1.2  # The untrained model has 2.3.
     assert losses["paper"] < losses["overwrite"]
     assert (tmp_path / "comparison.png").read_bytes().startswith(b"\x89PNG")
-    assert "Method: dppf" in (tmp_path / "dppf/report.html").read_text()
-    assert "Method: paper, selection: random, merge: overwrite" in (tmp_path / "overwrite/report.html").read_text()
+    assert "Method: dppf" in (tmp_path / "dppf" / ONLY_RUN / "report.html").read_text()
+    assert (
+        "Method: paper, selection: random, merge: overwrite"
+        in (tmp_path / "overwrite" / ONLY_RUN / "report.html").read_text()
+    )
 
 
 @pytest.mark.parametrize("mode", [["--simulate"], pytest.param([], marks=pytest.mark.slow)], ids=["simulated", "real"])
 def test_each_worker_takes_its_own_step_counts(mode: list[str], tmp_path: Path, processes: Processes) -> None:
     flags = ["--method", "paper,local-sgd", "--local-steps", "3,6", "--overlap-steps", "1,2", "--rounds", "10"]
     process = processes.loscar(
-        "compare", *mode, *TINY, *flags, "--output", "out", cwd=tmp_path, PYTHONPATH=str(HARNESS)
+        "compare", *mode, *TINY, *UNTUNED, *flags, "--output", "out", cwd=tmp_path, PYTHONPATH=str(HARNESS)
     )
     assert process.wait(100) == 0, process.err
     assert "--overlap-steps does not apply to local-sgd" in process.err
-    steps = [(read_summary(tmp_path / "out" / name) or {})["steps"] for name in ("paper", "local-sgd")]
+    steps = [(read_summary(tmp_path / "out" / name / ONLY_RUN) or {})["steps"] for name in ("paper", "local-sgd")]
     assert steps == [[40, 80], [30, 60]]
 
 
@@ -70,11 +147,11 @@ def test_top_k_applies_where_it_can_and_every_output_names_it(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     flags = [*TINY, "--selection", "topk", "--rounds", "3"]
-    assert main(["compare", "--simulate", "--method", "paper,dppf", *flags, "--output", str(tmp_path)]) == 0
+    assert main(["compare", "--simulate", "--method", "paper,dppf", *UNTUNED, *flags, "--output", str(tmp_path)]) == 0
     _, paper, dppf, *_ = (line.split() for line in capsys.readouterr().out.splitlines())
     assert (paper[-2:], dppf[-2:]) == (["topk", "delay-corrected"], ["all", "dppf"])
     line = "Method: paper, selection: topk, merge: delay-corrected."
-    assert line in (tmp_path / "paper/report.html").read_text()
+    assert line in (tmp_path / "paper" / ONLY_RUN / "report.html").read_text()
     assert main(["simulate", "--method", "paper", *flags]) == 0
     assert line in capsys.readouterr().out
 
@@ -82,10 +159,10 @@ def test_top_k_applies_where_it_can_and_every_output_names_it(
 def test_diverged_method_is_reported_and_fails_the_command(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     unstable, flags = "mixvr:schedule=theory,budget=8", ["--workers", "1", "--duration", "1s", "--link", "none"]
     assert main(["simulate", "--method", unstable, *flags]) == DivergedError.exit_code
-    flags += ["--simulate", "--output", str(tmp_path)]
+    flags += ["--simulate", *UNTUNED, "--output", str(tmp_path)]
     assert main(["compare", "--method", f"{unstable},paper", *flags]) == DivergedError.exit_code
     _, first, second, *_ = (line.split() for line in capsys.readouterr().out.splitlines())
-    assert (first[:2], second[0]) == ([unstable, "diverged"], "paper")
+    assert (first[:3], second[0]) == ([unstable, "0.1", "diverged"], "paper")
 
 
 @pytest.mark.parametrize(
@@ -94,6 +171,9 @@ def test_diverged_method_is_reported_and_fails_the_command(tmp_path: Path, capsy
         ("--method paper,dpf", "got 'dpf'"),
         ("--local-steps 8,8,4", "one for each of the 4 workers"),
         ("--selection best", "--selection must be one of"),
+        ("--lr 0.1,", "--lr must be a number, got ''"),
+        ("--lr 0.1,0", "--lr must be greater than 0"),
+        ("--seeds 0", "--seeds must be at least 1"),
     ],
 )
 def test_bad_option_is_rejected_before_any_method_trains(
@@ -106,17 +186,17 @@ def test_bad_option_is_rejected_before_any_method_trains(
 
 def test_baseline_has_the_settings_of_the_fastest_machine() -> None:
     flags = ["--workers", "3", "--slowdown", "4,2,3", "--device", "cpu,cuda,cpu", "--batch-size", "8,16,32"]
-    fleet_args = build_parser("compare").parse_args(["compare", *flags, "--rounds", "7", "--seed", "5"])
-    args = fastest_machine_options(fleet_args, make_run(4, 3, 2), Path("alone"))
-    assert (args.workers, args.slowdown, args.device, args.batch_size, args.seed) == ("1", "2.0", "cuda", "16", "5")
+    fleet_args = build_parser("compare").parse_args(["compare", *flags, "--rounds", "7"])
+    args = fastest_machine_options(fleet_args, make_trial([4, 3, 2]).runs[0])
+    assert (args.workers, args.slowdown, args.device, args.batch_size) == ("1", "2.0", "cuda", "16")
     assert (args.rounds, args.duration, args.sync_interval) == (None, "3.0s", "1.0s")
 
 
 def test_baseline_is_plain_training_whatever_the_fleet_uses(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    flags = ["--method", "dppf", "--partition", "by-label", "--step-time", "50ms", "--duration", "2s"]
+    flags = [*UNTUNED, "--method", "dppf", "--partition", "by-label", "--step-time", "50ms", "--duration", "2s"]
     assert main(["compare", "--simulate", *TINY, *flags, "--output", str(tmp_path), "--json"]) == 0
     result = {run["method"]: run for run in json.loads(capsys.readouterr().out)["runs"]}
-    fleet, alone = read_summary(tmp_path / "dppf"), read_summary(tmp_path / "alone")
+    fleet, alone = read_summary(tmp_path / "dppf" / ONLY_RUN), read_summary(tmp_path / "alone" / ONLY_RUN)
     assert fleet is not None
     assert alone is not None
     assert (fleet["method"], fleet["workers"], result["dppf"]["loss"]) == ("dppf", 2, fleet["loss"])
@@ -131,12 +211,12 @@ def test_baseline_is_plain_training_whatever_the_fleet_uses(tmp_path: Path, caps
     trainer = Trainer(task, model, parse_method("loscar"), batches)
     for _ in range(alone["steps"][0]):
         trainer.step()
-    saved = load_file(tmp_path / "alone" / "model.safetensors")
+    saved = load_file(tmp_path / "alone" / ONLY_RUN / "model.safetensors")
     for name, parameter in model.named_parameters():
         np.testing.assert_allclose(saved[name], parameter.detach().numpy(), atol=1e-5)
 
     for name in ("dppf", "alone"):
-        again = ["--config", str(tmp_path / name / "config.toml"), "--json"]
+        again = ["--config", str(tmp_path / name / ONLY_RUN / "config.toml"), "--json"]
         assert main(["simulate", *again]) == 0
         assert json.loads(capsys.readouterr().out)["loss"] == result[name]["loss"]
 
@@ -146,18 +226,34 @@ def test_interrupted_run_ends_the_comparison(
 ) -> None:
     monkeypatch.setattr(simulator, "execute", lambda *_: {"stopped": "interrupted"})
     assert main(["compare", "--simulate", *TINY, "--output", str(tmp_path)]) == 130
-    assert "interrupted while training with loscar" in capsys.readouterr().err
+    assert f"interrupted during the run {tmp_path / 'loscar' / ONLY_RUN}" in capsys.readouterr().err
 
 
 @pytest.mark.slow
 def test_real_runs_stop_when_the_global_model_reaches_the_target(tmp_path: Path, processes: Processes) -> None:
     flags = ["--duration", "1m", "--target-loss", "0.6", "--link", "none", "--output", str(tmp_path / "out")]
-    process = processes.loscar("compare", "--method", "loscar", *TINY, *flags, PYTHONPATH=str(HARNESS))
+    process = processes.loscar("compare", "--method", "loscar", *TINY, *UNTUNED, *flags, PYTHONPATH=str(HARNESS))
     assert process.wait() == 0, process.err
     assert "time to loss 0.6" in process.out
     for name, workers in (("loscar", 2), ("alone", 1)):
-        summary = read_summary(tmp_path / "out" / name)
+        summary = read_summary(tmp_path / "out" / name / ONLY_RUN)
         assert summary is not None
         assert (summary["workers"], summary["stopped"]) == (workers, "the target loss is reached")
-        reached = next(point for point in read_loss_curve(tmp_path / "out" / name) if point.loss <= 0.6)
+        reached = next(point for point in read_loss_curve(tmp_path / "out" / name / ONLY_RUN) if point.loss <= 0.6)
         assert summary["seconds_to_target"] == reached.elapsed_s
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+def test_real_runs_use_the_rates_of_a_simulation_with_their_step_times(tmp_path: Path, processes: Processes) -> None:
+    flags = ["--method", "paper", "--lr", "1e-6,0.1", "--seeds", "1", "--duration", "2s", "--json", "--output", "out"]
+    process = processes.loscar("compare", *TINY, *flags, cwd=tmp_path, PYTHONPATH=str(HARNESS))
+    assert process.wait(280) == 0, process.err
+    assert [(row["lr"], len(row["grid"])) for row in json.loads(process.out)["runs"]] == [(0.1, 2), (0.1, 2)]
+    timing, simulated, real = (
+        read_summary(tmp_path / "out" / path) or {}
+        for path in ("timing", f"tuning/paper/{ONLY_RUN}", f"paper/{ONLY_RUN}")
+    )
+    assert simulated["step_seconds_median"] == pytest.approx(timing["step_seconds_median"])
+    assert "virtual_seconds" in simulated
+    assert "wall_seconds" in real
