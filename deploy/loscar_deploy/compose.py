@@ -138,8 +138,6 @@ class ComposeDeployment(DockerDeployment):
                 self.record.scale = {service: counts[service] for service in self._services}
                 self.choose_min_workers(sum(count for name, count in counts.items() if name.startswith("worker")))
             self.choose_run(*self._run_command("server"))
-            # The workers wait quietly for this file, which the server writes again once it listens.
-            (self.project / ".loscar/join-url").unlink()
         self._compose_up("--detach")
 
     def repair(self, containers: Sequence[Container]) -> None:

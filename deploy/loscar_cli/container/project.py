@@ -26,11 +26,10 @@ UNCOPIED_NAMES = frozenset({LAUNCH_DIR.name, ".git", ".venv", "venv"})
 POLL_INTERVAL_S = 0.2
 
 
-def wait_for_file(path: Path) -> Path:
-    """Return `path` once another container has created it."""
+def wait_for_file(path: Path) -> None:
+    """Wait until another container has created `path`."""
     while not path.exists():
         time.sleep(POLL_INTERVAL_S)
-    return path
 
 
 class Project:
@@ -38,6 +37,7 @@ class Project:
 
     Attributes:
         home: The containers' home directory, so that caches outlast them.
+        listening_marker: Exists once the server listens and has written `join_url_file`.
         file_list: Names the files that the other workers copy. The main worker writes it before its script starts.
         environment_file: Names the virtual environment with the requirements. It is empty if there are none.
         done_marker: Exists once the worker that runs in `root` has finished.
@@ -49,6 +49,7 @@ class Project:
         self.state_dir = root / LAUNCH_DIR
         self.home = self.state_dir / "home"
         self.join_url_file = self.state_dir / JoinUrlIssuer.URL_FILE
+        self.listening_marker = self.state_dir / JoinUrlIssuer.LOCAL_URL_FILE
         self.run_dir = self.state_dir / (run_name or DEFAULT_RUN_NAME)
         self.file_list = self.run_dir / "files"
         self.environment_file = self.run_dir / "environment"
@@ -70,7 +71,7 @@ class Project:
     def forget_containers(self) -> None:
         """Delete the markers of earlier containers, before all containers start again."""
         shutil.rmtree(self.crashes_dir, ignore_errors=True)
-        for path in (self.file_list, self.environment_file, self.done_marker):
+        for path in (self.listening_marker, self.file_list, self.environment_file, self.done_marker):
             path.unlink(missing_ok=True)
 
     def share(self, environment: Path | None) -> None:

@@ -212,7 +212,8 @@ class WorkerContainer:
         for server in parse_servers(None):
             url = server
             if project is not None and shares_credentials:
-                url = _read_join_url(f"@{wait_for_file(project.join_url_file)}")
+                wait_for_file(project.listening_marker)
+                url = _read_join_url(f"@{project.join_url_file}")
             address = self._start_link(link, server.split(",")[0]) if link else server
             targets.append(f"{SCHEME}{address}/{url.fingerprint}.{url.token}" if isinstance(url, JoinUrl) else address)
         os.environ["LOSCAR_JOIN"] = ";".join(targets)

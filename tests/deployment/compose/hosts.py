@@ -94,6 +94,7 @@ class Host(Deployment):
 
     Attributes:
         home: The test process's path of the directory that the host sees at `HOME`.
+        root: The test process's path of the host's root directory.
     """
 
     def __init__(self, name: str, number: int, directory: Path, network: Network) -> None:
@@ -108,6 +109,7 @@ class Host(Deployment):
         self._init = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         assert self._init.stdout.readline() == b"ready\n"
         pid = str(psutil.Process(self._init.pid).children()[0].pid)
+        self.root = Path(f"/proc/{pid}/root")
         self._enter = ("nsenter", "--target", pid, *namespaces, "env", "-u", "DOCKER_HOST", f"HOME={HOME}")
         self.docker = (*self._enter, "docker")
         call("ip", "link", "set", network.add_device(self.address), "netns", pid, "name", "eth0")
@@ -124,7 +126,8 @@ class Host(Deployment):
         return processes.start(*self._enter, "bash", "-ec", f"cd ~/loscar\n{script}", **(cleared | environment))
 
     def start_engine(self) -> None:
-        options = f"--data-root {self._directory}/engine --insecure-registry {SUBNET}.0/24"
+        # The images are in memory, where they load much faster and vanish with the host. Three hosts take 6 GB.
+        options = f"--data-root /run/engine --insecure-registry {SUBNET}.0/24"
         self.run(f"setsid dockerd {options} >>{self._directory}/engine.log 2>&1 </dev/null &")
         wait_until(lambda: call(*self.docker, "info", check=False).returncode == 0, f"{self.name}'s engine starts")
 
@@ -157,7 +160,6 @@ class Host(Deployment):
     def close(self) -> None:
         self.stop_watching()
         self._init.communicate()
-        shutil.rmtree(self._directory / "engine", ignore_errors=True)
 
 
 class Hosts:

@@ -108,17 +108,20 @@ def assert_one_model(run_dir: Path, projects: Sequence[Path]) -> None:
         torch.testing.assert_close(dict(torch.load(project / "out/model.pt")), final, rtol=0, atol=0)
 
 
-def assert_true_summary(output: str, projects: dict[str, Path]) -> None:
+def assert_true_summary(output: str, run_dir: Path, projects: dict[str, Path]) -> None:
     """Compare the printed summary with the batches whose gradients the scripts have computed, by worker."""
     computed = {name: (project / "out/batches").read_text().split() for name, project in projects.items()}
     counts = Counter(batch for batches in computed.values() for batch in batches)
-    counts["0"] = 1  # A script joins at its first optimizer step, and only the main worker's step counts.
     (account,) = set(re.findall(r"micro-batches: (.*)", output))
     print(account, {name: len(batches) for name, batches in computed.items()})
     stated = {label: int(count) for count, label in re.findall(r"(\d+) (trained|repeated|never trained)", account)}
     if "unknown how many samples were trained twice" not in account:
         assert stated.pop("repeated") == counts.total() - len(counts)
-    assert stated == {"trained": len(counts), "never trained": NUM_BATCHES - len(counts)}
+    # The server scales down the update of a worker that returns, and counts that share as missing too.
+    status = json.loads((run_dir / "metrics.jsonl").read_text().splitlines()[-1])
+    num_dropped = sum(map(int, re.findall(r"(\d+) of its steps arrived late", str(status["lost_progress"]))))
+    num_trained = len(counts) - num_dropped
+    assert stated == {"trained": num_trained, "never trained": NUM_BATCHES - num_trained}
     for name, batches in computed.items():
         (percent,) = re.findall(rf"{name}\b.*?(\d+)% of the batches", output)
         assert int(percent) == pytest.approx(100 * len(batches) / counts.total(), abs=1)
@@ -143,8 +146,9 @@ def test_guide_trains_on_two_engines_across_a_restart_of_the_servers(hosts: Host
     for project in projects.values():
         (project / "slow").unlink()
     outputs = [output_of(worker) for worker in workers]
+    wait_until((hub.home / HUB_STATE / "run-1/report.html").exists, "the server writes its report")
     assert_one_model(hub.home / HUB_STATE / "run-1", list(projects.values()))
-    assert_true_summary(outputs[0], projects)
+    assert_true_summary(outputs[0], hub.home / HUB_STATE / "run-1", projects)
     assert not hosts.network.leaked
     for host in (hub, gpu):
         assert token not in host.logs() + host.run("docker inspect $(docker ps -aq)")
@@ -168,7 +172,7 @@ def test_guide_trains_on_three_engines_across_outages(cut: str, hosts: Hosts, pr
     for project in projects.values():
         (project / "slow").unlink()
     for output in [output_of(process) for process in (*workers, server)]:
-        assert_true_summary(output, projects)
+        assert_true_summary(output, hub.home / HUB_STATE / "run-1", projects)
     assert f"{HUB_STATE}/run-1/report.html" in server.out
     assert_one_model(hub.home / HUB_STATE / "run-1", list(projects.values()))
     assert not hosts.network.leaked
@@ -191,7 +195,8 @@ def up_swarm(processes: Processes, manager: Host, settings: str = "") -> Process
 
 
 def downloaded_project(node: Host) -> Path:
-    (project,) = Path(json.loads(node.run("docker volume inspect loscar_projects"))[0]["Mountpoint"]).iterdir()
+    volume = node.run("docker volume inspect --format '{{.Mountpoint}}' loscar_projects").strip()
+    (project,) = Path(f"{node.root}{volume}").iterdir()
     return project
 
 
@@ -209,7 +214,7 @@ def test_swarm_trains_a_script_on_three_nodes_and_then_its_next_version(hosts: H
         wait_until(lambda: not any(node.running("worker") for node in nodes), "all workers end")
         projects = {"worker-1": project} | {node.name: downloaded_project(node) for node in nodes}
         assert_one_model(project / ".loscar" / run_name, list(projects.values()))
-        assert_true_summary(output, projects)
+        assert_true_summary(output, project / ".loscar" / run_name, projects)
         assert len(torch.load(project / "out/model.pt")["0.bias"]) == width
         shutil.rmtree(project / "out")
         script = project / "train.py"
