@@ -3,3 +3,8 @@
 It runs from a clone, with the host's Python 3.9 or newer and without an installation. It therefore imports only the
 standard library. `loscar_cli.container` is its counterpart inside the containers.
 """
+
+import sys
+
+if sys.version_info < (3, 9):  # noqa: UP036
+    sys.exit("loscar: a deployment needs Python 3.9 or newer on this host. Name one with: make PYTHON=python3.9 ...")

@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 import torch
-from engine import DEADLINE_S, ROOT, SERVER_IMAGE, WORKER_IMAGE, Engine, call, wait_until
+from engine import BUILD_TIMEOUT_S, DEADLINE_S, ROOT, SERVER_IMAGE, WORKER_IMAGE, Engine, call, wait_until
 from hosts import ROUND_TRIP_S, Host, Hosts
 from processes import Process, Processes
 from safetensors.torch import load_file
@@ -267,5 +267,6 @@ def test_swarm_node_without_the_image_gets_it_from_a_registry(hosts: Hosts, proc
     configuration = "{version: 0.1, storage: {filesystem: {rootdirectory: /mnt/registry}}, http: {addr: ':5000'}}"
     (hub.home / "registry.yaml").write_text(configuration)
     hub.start(processes, "docker-registry serve ~/registry.yaml").wait_for_output("listening on")
-    output = output_of(up_swarm(processes, hub, f"LOSCAR_WORKER_IMAGE=mine LOSCAR_REGISTRY={hub.address}:5000/me"))
-    assert output.count("% of the batches") == 2
+    up = up_swarm(processes, hub, f"LOSCAR_WORKER_IMAGE=mine LOSCAR_REGISTRY={hub.address}:5000/me")
+    up.wait_for_output("Deploying", BUILD_TIMEOUT_S)  # The push compresses all of PyTorch.
+    assert output_of(up).count("% of the batches") == 2
