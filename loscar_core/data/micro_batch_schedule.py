@@ -35,7 +35,13 @@ from loscar_core.data.micro_batches import (
     Uncertainty,
     first_tick,
 )
-from loscar_core.data.ranges import MAX_REPORTED_RANGES, merge_ranges, subtract_ranges, total_length
+from loscar_core.data.ranges import (
+    MAX_REPORTED_RANGES,
+    merge_ranges,
+    subtract_merged_ranges,
+    subtract_ranges,
+    total_length,
+)
 
 MIN_COMPUTE_COST_FRACTION = 0.1
 """Lower bound of the extra time for computing a micro-batch instead of skipping it, as a fraction of the total."""
@@ -473,7 +479,7 @@ class MicroBatchScheduler:
             self.ended_worker = self._find_ended_worker(now)
             self.loop_ended_s = now
         for other in self.workers.values():
-            other.held = subtract_ranges(other.held, self.ledger.done)
+            other.held = subtract_merged_ranges(other.held, self.ledger.done)
         if now < self._inherited_s + RECONNECT_WINDOW_S:
             return  # A loop that has not returned yet may be further behind.
         positions = (w.report.position for w in self.workers.values() if w.has_trained and w.disconnected_s is None)
@@ -491,7 +497,7 @@ class MicroBatchScheduler:
         """Add the report's micro-batches to the ledger. A worker repeats them until a reply has reached it."""
         ledger = self.ledger.union(report.ledger)
         trained = [ticks for ticks in report.trained if ticks not in already_counted]
-        num_new = len(subtract_ranges([(start, start + 1) for start, _ in trained], ledger.done))
+        num_new = len(subtract_merged_ranges([(start, start + 1) for start, _ in trained], ledger.done))
         done = merge_ranges([*ledger.done, *trained])
         gaps = [(before[1], after[0]) for before, after in pairwise(done)]
         num_old = sum(stop <= ledger.position for _, stop in gaps)

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from operator import itemgetter
 from typing import TypeVar
 
 Bound = TypeVar("Bound", int, float)
@@ -32,11 +33,15 @@ def merge_ranges(ranges: Iterable[tuple[Bound, Bound]]) -> list[tuple[Bound, Bou
 
 def subtract_ranges(ranges: Iterable[Range], excluded: Iterable[Range]) -> list[Range]:
     """Return `ranges` in their original order, without the numbers in `excluded`."""
-    gaps = merge_ranges((start, stop) for start, stop in excluded if start < stop)
-    gap_ends = [stop for _, stop in gaps]
+    return subtract_merged_ranges(ranges, merge_ranges((start, stop) for start, stop in excluded if start < stop))
+
+
+def subtract_merged_ranges(ranges: Iterable[Range], gaps: Sequence[Range]) -> list[Range]:
+    """Return `ranges` without `gaps`, which is a result of `merge_ranges`. The time hardly depends on its length."""
     remaining = []
+    get_stop = itemgetter(1)
     for first, stop in ranges:
-        start, index = first, bisect_right(gap_ends, first)
+        start, index = first, bisect_right(gaps, first, key=get_stop)
         while index < len(gaps) and gaps[index][0] < stop:
             remaining.append((start, gaps[index][0]))
             start, index = gaps[index][1], index + 1
