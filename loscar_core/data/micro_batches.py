@@ -34,6 +34,18 @@ MAX_TICK = 1 << 62
 STRIDE_WINDOW = 16
 """Number of recent and of upcoming assignments from which a worker estimates its share of the work."""
 
+MIN_LOOKAHEAD_S = 0.2
+MAX_REGULAR_LOOKAHEAD_S = 30.0
+"""Bounds of how far ahead a worker knows its micro-batches. A long time hides outages, but a failure affects more."""
+
+LOOKAHEAD_RUN_FRACTION = 0.02
+"""The lookahead grows with the run's time, so that a failure or a change of speed affects little of a run.
+
+A late joiner uses the same time. With a shorter lookahead than the others, it would get its work in bursts.
+"""
+
+REQUEST_INTERVAL_S = 0.025
+"""Seconds between the requests of a loop that waits for micro-batches."""
 
 NUM_COMPARED_PAUSES = 4
 MIN_STEPS_TO_UNKNOWN_PAUSE = 16
@@ -281,6 +293,31 @@ class PauseForecast:
         return position + (distance if is_regular else max(distance, MIN_STEPS_TO_UNKNOWN_PAUSE * TICKS_PER_STEP))
 
 
+class Lookahead:
+    """Chooses for how many seconds a loop wants to know its micro-batches in advance."""
+
+    def __init__(self) -> None:
+        self._min_s = MIN_LOOKAHEAD_S
+
+    def on_late_reply(self, reply_s: float) -> None:
+        """Record that the loop has had to wait for a reply that took `reply_s` seconds."""
+        self._min_s = min(max(self._min_s, 4 * reply_s), MAX_REGULAR_LOOKAHEAD_S)
+
+    def choose_s(
+        self, elapsed_s: float, rtt_s: float, compute_s: float, num_computed: int, prefetch_s: float = 0.0
+    ) -> float:
+        """Return the lookahead after `num_computed` micro-batches of `compute_s` seconds each.
+
+        Args:
+            elapsed_s: Seconds since the start of the run.
+            prefetch_s: Seconds by which the script's loader is ahead of its loop.
+        """
+        regular_s = LOOKAHEAD_RUN_FRACTION * elapsed_s
+        network_s = max(self._min_s, 4 * rtt_s)
+        slow_start_s = num_computed * compute_s  # The first estimates of the speeds are rough.
+        return max(min(max(regular_s, network_s + prefetch_s), slow_start_s, MAX_REGULAR_LOOKAHEAD_S), 2 * compute_s)
+
+
 class MicroBatchCursor:
     """A worker's side of the assignment. It is not thread-safe.
 
@@ -314,6 +351,11 @@ class MicroBatchCursor:
         end = (step + 1) * TICKS_PER_STEP
         ranges = takewhile(lambda ticks: ticks[0] < end <= self.assignment.frontier, self.upcoming)
         return sum(min(stop, end) - start for start, stop in ranges) / TICKS_PER_STEP
+
+    def needs_more(self, per_step: int, compute_s: float, lookahead_s: float) -> bool:
+        """Return whether the upcoming micro-batches of `compute_s` seconds each fill less than half the lookahead."""
+        queued = total_length(self.upcoming) * per_step / TICKS_PER_STEP
+        return 2 * queued * compute_s < lookahead_s and 2 * queued < MAX_HELD_MICRO_BATCHES
 
     def make_report(self, per_step: int) -> MicroBatchReport:
         """Return a report with the loop's position and its work, to which the caller adds the remaining fields."""

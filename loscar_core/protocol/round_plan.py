@@ -35,6 +35,9 @@ HISTORY_ROUNDS = 256
 MAX_COPY_FRACTION_PER_STEP = 1 / 6
 """Maximum fraction of a large model that a worker prefetches between two steps, for the rounds of the next step."""
 
+MIN_ROUNDS_PER_STEP_TO_PREFETCH = 0.15
+"""Minimum rate of rounds at which copies are made for future rounds. At lower rates most copies would go unused."""
+
 MIN_SWEEPS_FOR_INT4_FINAL = 8
 """Number of sweeps after which so little unsent progress remains, relative to the total, that int4 can end the run."""
 

@@ -17,7 +17,7 @@ from loscar._attach.script_report import SCRIPT_PENDING_FILE, STATE_DIR_ENV_VAR
 from loscar_cli import options
 from loscar_cli.commands import silence_grpc_log
 from loscar_cli.extras import require_torch
-from loscar_cli.launch.local_server import LocalServer, find_free_port
+from loscar_cli.launch.local_server import LocalServer, find_free_port, make_launch_settings
 from loscar_cli.launch.run_history import VACANCY_FILE, Invocation, RunHistory, SelectedRun, advise_restart
 from loscar_cli.log_format import announce
 from loscar_cli.run_dir.writer import RunDirectory
@@ -32,7 +32,6 @@ from loscar_proto.rpc.address import (
     LAUNCH_DIR,
     check_port_free,
     format_address,
-    is_loopback,
     parse_address,
     parse_server,
 )
@@ -137,20 +136,12 @@ def _make_server_settings(args: Namespace, run_name: str, history: RunHistory) -
     dashboard_host, dashboard_port = parse_address(args.dashboard or "127.0.0.1:0", "--dashboard")
     dashboard_port = dashboard_port or find_free_port(dashboard_host, 0 if args.dashboard else DASHBOARD_PORT)
     run_dir = args.output.absolute() / run_name
+    main_worker = options.reject_empty("--name", args.name) or socket.gethostname().partition(".")[0]
     return {
-        "min_workers": 1,
-        "main_worker": options.reject_empty("--name", args.name) or socket.gethostname().partition(".")[0],
-        **({"advertise": host} if is_loopback(host) else {}),  # Otherwise the server would issue no join URL.
+        **make_launch_settings(host, run_dir, main_worker, split_work=not args.no_split_work),
         **given,
         "listen": format_address(host, history.port),
         "dashboard": format_address(dashboard_host, dashboard_port),
-        "split_work": not args.no_split_work,
-        "run_name": run_name,
-        "credentials_dir": str(run_dir.parent),
-        "output": str(run_dir),
-        "checkpoint_dir": str(run_dir / "checkpoints"),
-        "resume": True,
-        "linger": "1000h",  # This process ends the server, once the scripts have saved their results.
         "log_level": "debug" if args.log_level == "debug" else "info",
     }
 

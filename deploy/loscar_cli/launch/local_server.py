@@ -13,7 +13,7 @@ from typing import Any
 
 from loscar_cli.launch.processes import ChildProcess, start_child
 from loscar_core.errors import PortInUseError
-from loscar_proto.rpc.address import check_port_free
+from loscar_proto.rpc.address import check_port_free, is_loopback
 from loscar_proto.system.log_rotation import rotate_if_large
 
 log = logging.getLogger("loscar")
@@ -31,6 +31,27 @@ def find_free_port(host: str, preferred: int = 0) -> int:
             return preferred
     with socket.create_server(("", 0)) as probe:
         return int(probe.getsockname()[1])
+
+
+def make_launch_settings(host: str, run_dir: Path, main_worker: str, *, split_work: bool) -> dict[str, Any]:
+    """Return the server options of `loscar launch`, apart from its ports and the user's options.
+
+    Args:
+        host: The host on which the server listens.
+        run_dir: Absolute path of the run's directory, which has the run's name. Its parent receives the join URL.
+    """
+    return {
+        **({"advertise": host} if is_loopback(host) else {}),  # Otherwise the server would issue no join URL.
+        "min_workers": 1,
+        "main_worker": main_worker,
+        "split_work": split_work,
+        "run_name": run_dir.name,
+        "credentials_dir": str(run_dir.parent),
+        "output": str(run_dir),
+        "checkpoint_dir": str(run_dir / "checkpoints"),
+        "resume": True,
+        "linger": "1000h",  # The parent process ends the server, once the scripts have saved their results.
+    }
 
 
 class LocalServer:

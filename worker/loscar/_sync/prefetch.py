@@ -16,13 +16,16 @@ from math import ceil
 from loscar._sync.thread_mailbox import LocalValues, PendingRound, StagedValues
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.indexing import PreparedSelection
-from loscar_core.protocol.round_plan import MAX_COPY_FRACTION_PER_STEP, RoundKind, RoundPlan, is_lone_sweep_round
+from loscar_core.protocol.round_plan import (
+    MAX_COPY_FRACTION_PER_STEP,
+    MIN_ROUNDS_PER_STEP_TO_PREFETCH,
+    RoundKind,
+    RoundPlan,
+    is_lone_sweep_round,
+)
 from loscar_core.selection.selectors import Indexer, rounds_to_cover_model
 from loscar_core.worker.effects import AggregateUpdate, ContributionsResolved, ModelUpdate, RoundOpened
 from loscar_core.worker.state_machine import WorkerStateMachine
-
-MIN_ROUNDS_PER_STEP_TO_PREFETCH = 0.15
-"""Minimum rate of rounds at which copies are made for future rounds. At lower rates most copies would go unused."""
 
 INITIAL_CAPTURE_TIMEOUT_S = 1.0
 """How long a round waits for the current step to end while the duration of a step is still unknown."""

@@ -10,22 +10,10 @@ from collections.abc import Callable, Sized
 from loscar._attach.splitting.pass_timing import PassTimer
 from loscar._sync.server_group import ServerGroup
 from loscar.session import Session
-from loscar_core.data.micro_batches import MAX_HELD_MICRO_BATCHES, TICKS_PER_STEP
-from loscar_core.data.ranges import total_length
+from loscar_core.data.micro_batches import REQUEST_INTERVAL_S, Lookahead
 
 log = logging.getLogger("loscar.worker")
 
-MIN_LOOKAHEAD_S = 0.2
-MAX_REGULAR_LOOKAHEAD_S = 30.0
-"""Bounds of how far ahead a worker knows its micro-batches. A long time hides outages, but a failure affects more."""
-
-LOOKAHEAD_RUN_FRACTION = 0.02
-"""The lookahead grows with the run's time, so that a failure or a change of speed affects little of a run.
-
-A late joiner uses the same time. With a shorter lookahead than the others, it would get its work in bursts.
-"""
-
-REQUEST_INTERVAL_S = 0.025
 OUTAGE_WARNING_S = 5.0
 
 
@@ -45,7 +33,7 @@ class WorkRequester:
         self._connection = servers.primary_connection
         self._mailbox = self._connection.micro_batches
         self._timer = timer
-        self._min_lookahead_s = MIN_LOOKAHEAD_S
+        self._lookahead = Lookahead()
 
     @property
     def is_run_ending(self) -> bool:
@@ -57,13 +45,12 @@ class WorkRequester:
         """Seconds for which the loop wants to know its micro-batches in advance, or 0 if it wants no more."""
         if self._sync.stats.draining or self.is_interrupted:
             return 0.0
-        regular_s = LOOKAHEAD_RUN_FRACTION * self._sync.stats.elapsed_s
-        network_s = max(self._min_lookahead_s, 4 * (self._connection.rtt_s or 0.0))
         compute_s = self._timer.computed.mean_s
-        slow_start_s = self._timer.computed.count * compute_s  # The first estimates of the speeds are rough.
         # A loader must know its batches early. The margin allows for twice this worker's usual share of them.
         prefetch_s = 2 * self.prefetch_distance * compute_s * min(1.0, 2 / self._mailbox.cursor.stride)
-        return max(min(max(regular_s, network_s + prefetch_s), slow_start_s, MAX_REGULAR_LOOKAHEAD_S), 2 * compute_s)
+        return self._lookahead.choose_s(
+            self._sync.stats.elapsed_s, self._connection.rtt_s or 0.0, compute_s, self._timer.computed.count, prefetch_s
+        )
 
     def ask(self, step: int, index: int, per_step: int) -> bool:
         """Return whether a micro-batch is this worker's. This waits only if the server has not said so yet."""
@@ -72,9 +59,8 @@ class WorkRequester:
             reply_s = self._wait_until(lambda: cursor.is_own(step, index, per_step) is not None)
             if (is_own := cursor.is_own(step, index, per_step)) is None:
                 return False
-            self._min_lookahead_s = min(max(self._min_lookahead_s, 4 * reply_s), MAX_REGULAR_LOOKAHEAD_S)
-        queued = total_length(cursor.upcoming) * per_step / TICKS_PER_STEP
-        if 2 * queued * self._timer.computed.mean_s < self.lookahead_s and 2 * queued < MAX_HELD_MICRO_BATCHES:
+            self._lookahead.on_late_reply(reply_s)
+        if cursor.needs_more(per_step, self._timer.computed.mean_s, self.lookahead_s):
             self._request_more()
         return is_own
 
