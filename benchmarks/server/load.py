@@ -2,7 +2,7 @@
 
 The comparison of shards fixes the size of the rounds, because a server with a full link would otherwise reduce it.
 
-    python benchmarks/server/load.py      about 5 minutes
+    python benchmarks/server/load.py      about 10 minutes
 """
 
 from __future__ import annotations
@@ -17,10 +17,12 @@ from benchmarks import _bench
 from loscar_core.errors import LimitMissedError
 
 THIN_SERVER_LINK = (
-    "--server-link rate=20mbit --params 250k --density 0.25 --wire-dtype int8 --workers 4,8,16,32 --warm-up 2s"
+    "--server-link rate=20mbit --params 250k --density 0.25 --wire-dtype int8 --workers 4,8,16,32 --warm-up 2s "
+    "--step-time 500ms --rounds 15"
 )
 CASES = {
-    "default settings": "--workers 16,32,64,128",
+    "default settings": "--workers 4,8,16,32",
+    "steps of 1 s": "--workers 8,16,32,64 --step-time 1s",
     "one server at 20 Mbit/s": THIN_SERVER_LINK,
     "two shards at 20 Mbit/s": f"{THIN_SERVER_LINK} --shards 2",
 }
@@ -54,7 +56,7 @@ def main() -> int:
         for name, result in results.items()
         for stage in result["stages"]
     ]
-    _, one_server, two_shards = (result["max_workers"] for result in results.values())
+    *_, one_server, two_shards = (result["max_workers"] for result in results.values())
     target = _bench.Target("workers_with_two_shards", two_shards, "at least", one_server + 1)
     return _bench.finish("load", arguments, {"cases": results}, HEADINGS, rows, [target])
 

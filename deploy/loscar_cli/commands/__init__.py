@@ -149,7 +149,7 @@ COMMAND_GROUPS = {
         ),
         "loadtest": Command(
             "measure how many workers a server can handle",
-            main_options=("--workers", "--params", "--link", "--limit", "--shards", "--output"),
+            main_options=("--workers", "--params", "--step-time", "--link", "--limit", "--shards", "--output"),
             examples=("loscar loadtest --link 200ms --limit 500ms",),
             arguments="[JOIN_URL] [OPTIONS]",
         ),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 import time
 from argparse import ArgumentParser, Namespace
@@ -14,15 +15,18 @@ from loscar_cli.commands import silence_grpc_log
 from loscar_cli.run_dir.writer import RUNS_DIR
 from loscar_cli.strict_json import print_json
 from loscar_core.errors import ConfigError, LimitMissedError
+from loscar_core.options import iter_options
 from loscar_core.protocol.config import RunConfig
 from loscar_lab.loadtest.options import LoadTestOptions
 from loscar_lab.output import can_draw_charts
 from loscar_proto.system.atomic_files import check_writable, explain_write_error, write_json
 
 if TYPE_CHECKING:
-    from loscar_lab.loadtest.stage import Stage
+    from loscar_lab.loadtest.runner import LoadTest
 
-SERVER_OPTIONS = ("method", "density", "selection", "wire_dtype", "sync_interval")
+SERVER_OPTIONS = tuple(
+    name for name, _, _ in iter_options(RunConfig) if name not in (*options.LENGTH_OPTIONS, "shard", "final_round")
+)
 SERVER_STATE_NOTE = (
     "The server now holds a synthetic model, also in its checkpoints. It accepts further load tests, but rejects real "
     "workers.\nBefore you train, end its run with `loscar stop`, and start a run with a new name and directory."
@@ -36,7 +40,9 @@ def add_arguments(parser: ArgumentParser) -> None:
     text = "directory for loadtest.json and loadtest.png (default: a new one under runs/)"
     parser.add_argument("--output", metavar="DIR", type=Path, help=text)
     options.add_json_option(parser)
-    options.add_dataclass_options(parser.add_argument_group("server without JOIN_URL"), RunConfig, *SERVER_OPTIONS)
+    group = parser.add_argument_group("server without JOIN_URL")
+    group.add_argument("--no-split-work", action="store_true", help="test the server of `launch --no-split-work`")
+    options.add_dataclass_options(group, RunConfig, *SERVER_OPTIONS)
     options.add_client_security(parser)
 
 
@@ -58,8 +64,8 @@ def run(args: Namespace) -> int:
     options.read_run_config(Namespace(**{name: getattr(args, name) for name in SERVER_OPTIONS}))
     settings = {name: text for name, text in options.explicit_options(RunConfig, args).items() if name != "rounds"}
     servers = () if args.server is None else parse_servers(args.server)
-    if servers and (settings or plan.shards > 1):
-        flag = options.to_flag(min(settings, default="shards"))
+    if servers and (settings or args.no_split_work or plan.shards > 1):
+        flag = options.to_flag(min(settings, default="no_split_work" if args.no_split_work else "shards"))
         raise ConfigError(f"{flag} cannot change a running server: start that server with the setting instead")
     for server in servers:
         if not isinstance(server, JoinUrl):
@@ -72,11 +78,12 @@ def run(args: Namespace) -> int:
     tune_malloc_for_training()
     raise_connection_limit()
     test = LoadTest(plan, options.read_client_security(args))
+    os.environ.pop("LOSCAR_TOKEN", None)  # A server that this test starts issues a join URL with its own token.
     try:
-        event_loops.run(test.run(servers, settings))
+        event_loops.run(test.run(servers, settings | {"split_work": not args.no_split_work}))
     finally:  # The stages that precede an error or Ctrl+C are still worth reporting.
         if test.stages:
-            _report(test.stages, plan, output, as_json=args.json)
+            _report(test, plan, output, as_json=args.json)
         if servers and any(worker.run.welcome for worker in test.workers):
             print(SERVER_STATE_NOTE, file=sys.stderr)
     if not test.stages[-1].meets(plan.limit_s):
@@ -84,19 +91,21 @@ def run(args: Namespace) -> int:
     return 0
 
 
-def _report(stages: list[Stage], plan: LoadTestOptions, output: Path, *, as_json: bool) -> None:
+def _report(test: LoadTest, plan: LoadTestOptions, output: Path, *, as_json: bool) -> None:
     from loscar_lab.loadtest.report import draw_stages, find_capacity, format_stages
 
+    stages, server = test.stages, test.server_settings
     result = {
         "options": asdict(plan) | {"server_link": str(plan.server_link)},
+        "server": server,
         "max_workers": None if plan.limit_s is None else find_capacity(stages, plan.limit_s),
         "stages": [asdict(stage) for stage in stages],
     }
     if as_json:
         print_json(result)
     else:
-        print(format_stages(stages, plan.limit_s), f"Results: {output}", sep="\n", flush=True)
+        print(format_stages(stages, plan, server), f"Results: {output}", sep="\n", flush=True)
     output.mkdir(exist_ok=True)
     write_json(output / "loadtest.json", result)
     if can_draw_charts():
-        draw_stages(stages, plan, output / "loadtest.png")
+        draw_stages(stages, plan, server, output / "loadtest.png")

@@ -5,10 +5,12 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from loscar_cli.options import parse_int
-from loscar_core.options import option
+from loscar_core.options import check_bounds, option
 from loscar_lab.netem.link_spec import LinkSpec
 
 MAX_WORKERS = 1024
+DEFAULT_ROUNDS = 30
+DEFAULT_STAGE_S = 60.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,10 +26,24 @@ class LoadTestOptions:
         LinkSpec(), "emulated link of each server, which all workers share", "SPEC", parse=LinkSpec.parse
     )
     num_parameters: int = option(1_000_000, "number of parameters of the model", "N", name="params", minimum=1)
-    step_time_s: float = option(0.1, "duration of a worker's optimizer step", "TIME", exclusive_minimum=0)
-    warm_up_s: float = option(8.0, "time in each stage for the server to tune its rounds", "TIME", minimum=0)
-    rounds: int = option(30, "rounds to measure in each stage", "N", minimum=1)
+    step_time_s: float = option(0.1, "duration of a worker's optimizer step", "TIME", minimum=1e-4, maximum=600)
+    start_step: int = option(
+        1000, "steps that each worker has taken before; a new run averages more often", "N", minimum=0, maximum=10**9
+    )
+    sync_overhead_s: float | None = option(
+        None, "training time that a worker loses per round (default: estimated for this CPU)", "TIME", minimum=0
+    )
+    warm_up_s: float = option(10.0, "time for which the rounds must keep their size before a stage", "TIME", minimum=0)
+    rounds: int | None = option(
+        None,
+        f"rounds to measure in each stage (default: {DEFAULT_ROUNDS}, or those of {DEFAULT_STAGE_S:g} s if fewer)",
+        "N",
+        minimum=1,
+    )
     shards: int = option(1, "number of servers to start, each for a range of the model", "N", minimum=1, maximum=64)
+
+    def __post_init__(self) -> None:
+        check_bounds(self)
 
     @property
     def stages(self) -> list[int]:

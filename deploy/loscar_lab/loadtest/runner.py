@@ -4,26 +4,34 @@ from __future__ import annotations
 
 import asyncio
 import ipaddress
+import itertools
 import logging
+import math
 import os
 import socket
 import tempfile
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AsyncExitStack
+from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
 from loscar._sync.connection import ConnectionOptions
+from loscar_cli.launch.local_server import make_launch_settings
 from loscar_cli.launch.processes import start_child
-from loscar_core.errors import ConfigError, LimitMissedError, RunMismatchError
+from loscar_core.compression.packed import load_kernels
+from loscar_core.errors import ConfigError, ConnectError, LimitMissedError, RunMismatchError
 from loscar_core.protocol.messages import LeaveReason
 from loscar_core.protocol.model_layout import Layout, TensorSpec
+from loscar_core.protocol.model_size_policy import MemoryPolicy
 from loscar_core.protocol.shard import Shard
+from loscar_core.server.aggregation.autotune import SLOW_TUNING_INTERVAL_ROUNDS
 from loscar_core.server.status import RunStatus
-from loscar_lab.loadtest.options import LoadTestOptions
+from loscar_lab.loadtest.options import DEFAULT_ROUNDS, DEFAULT_STAGE_S, LoadTestOptions
 from loscar_lab.loadtest.stage import Counters, Stage, measure_stage
 from loscar_lab.loadtest.synthetic_worker import SCRIPT_NAME, SyntheticWorker
 from loscar_lab.netem.link_spec import LinkSpec
@@ -43,6 +51,11 @@ JOIN_INTERVAL_S = 0.01
 SERVER_TIMEOUT_S = 20.0
 STALL_TIMEOUT_S = 120.0
 """Time without progress after which a stage stops waiting for its workers."""
+MIN_WARM_UP_STEPS = 4
+"""Shortest warm-up period, because the server tunes its rounds only after it has timed some steps."""
+MAX_WARM_UPS = 4
+"""Number of warm-up periods after which a stage is measured although its rounds still change."""
+OVERLOAD_HINT = "the server or its link is overloaded or down; try fewer workers or a longer --step-time"
 FRESH_SERVER_HINT = "test a server with a new --run-name and --checkpoint-dir, and without a limit on the run's length"
 
 
@@ -70,13 +83,16 @@ class LoadTest:
 
     Attributes:
         stages: The results so far. They remain valid if `run` fails.
+        server_settings: The run settings of the first server by option name, and `tls`.
         workers: One synthetic worker per server for each worker that has been added.
     """
 
     def __init__(self, options: LoadTestOptions, security: ClientSecurity) -> None:
         self.stages: list[Stage] = []
+        self.server_settings: dict[str, Any] = {}
         self.workers: list[SyntheticWorker] = []
         self._options = options
+        self._main_worker = "load-0"
         self._security = security
         self._children = AsyncExitStack()
         self._clients: list[AdminClient] = []
@@ -94,6 +110,8 @@ class LoadTest:
         Raises:
             LoscarError: If a server holds a real run, rejects a worker, ends its run, or fails.
         """
+        if MemoryPolicy.for_model(self._options.num_parameters).compiles_codecs:
+            load_kernels()  # A real worker would, so the measured cost of a round depends on them.
         async with AsyncExitStack() as stack:
             directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="loscar-load-")))
             stack.push_async_callback(self._children.aclose)
@@ -101,6 +119,10 @@ class LoadTest:
             for index, server in enumerate(servers):
                 self._clients.append(await stack.enter_async_context(AdminClient(server, self._security)))
                 self._check_server(server, Shard(index, len(servers)), await self._clients[-1].status())
+            has_tls = isinstance(servers[0], JoinUrl) or self._security.ca is not None
+            status = await self._clients[0].status()
+            self.server_settings = status.config | {"tls": has_tls}
+            self._main_worker = status.reserved_name or self._main_worker  # A run waits for its main worker.
             targets = await self._start_links(servers, directory)
             stack.push_async_callback(self._remove_workers)
             for count in self._options.stages:
@@ -108,23 +130,27 @@ class LoadTest:
                 for index in range(len(self.workers) // len(servers), count):
                     self._add_worker(index, [addresses[index] for addresses in targets])
                     await asyncio.sleep(JOIN_INTERVAL_S)
-                self.stages.append(await self._measure(count))
+                try:
+                    self.stages.append(await self._measure(count))
+                except ConnectError as error:  # The server has answered before, so the usual hints would mislead.
+                    missed = LimitMissedError(f"with {count} workers, the server stopped answering: {error}")
+                    raise missed.with_hint(OVERLOAD_HINT) from None
                 if not self.stages[-1].meets(self._options.limit_s):
                     break
 
     async def _start_server(self, index: int, settings: Mapping[str, Any], directory: Path) -> str:
+        run_dir = directory / str(index) / "loadtest"
         settings = {
+            **make_launch_settings("127.0.0.1", run_dir, self._main_worker, split_work=True),
             **settings,
             "listen": "127.0.0.1:0",
             "json": True,
-            "split_work": True,  # This selects the training policy of `loscar launch`.
-            "run_name": "loadtest",
             "shard": str(Shard(index, self._options.shards)),
             "min_workers": self._options.stages[0],
         }
-        log_file = directory / str(index) / "server.log"
+        log_file = run_dir.parent / "server.log"
         child = await start_child(self._children, "loscar_cli server", settings, log_file, read_stdout=True)
-        return str((await child.read_announcement())["listening"])
+        return JoinUrl.parse((await child.read_announcement())["join"])
 
     def _check_server(self, server: str, shard: Shard, status: RunStatus) -> None:
         is_unused = status.phase == "waiting" and not status.num_parameters
@@ -159,13 +185,14 @@ class LoadTest:
         return targets
 
     def _add_worker(self, index: int, addresses: Sequence[str]) -> None:
+        name = f"load-{index}" if index else self._main_worker
         for shard_index, address in enumerate(addresses):
             shard = Shard(shard_index, len(addresses))
             model = self._model[slice(*shard.coordinate_range(self._model.size))]
             options = ConnectionOptions(address, self._security, SERVER_TIMEOUT_S, SERVER_TIMEOUT_S)
             layout = shard.slice_layout(self._layout)
-            self.workers.append(SyntheticWorker(index, shard, layout, model, self._options.step_time_s, options))
-            self._tasks.append(asyncio.create_task(self.workers[-1].connection.run(lambda _: None)))
+            self.workers.append(SyntheticWorker(name, index, shard, layout, model, self._options, options))
+            self._tasks.append(asyncio.create_task(self.workers[-1].train()))
 
     async def _remove_workers(self) -> None:
         for worker in self.workers:
@@ -174,15 +201,45 @@ class LoadTest:
 
     async def _measure(self, count: int) -> Stage:
         await self._wait_for(lambda: sum(not worker.samples for worker in self.workers))
-        await asyncio.wait(self._tasks, timeout=self._options.warm_up_s, return_when=asyncio.FIRST_COMPLETED)
+        if self._options.warm_up_s:
+            await self._warm_up()
         start = await self._read_counters()
-        for worker in self.workers:
-            worker.samples.clear()
-        await self._wait_for(lambda: self._options.rounds - max(len(worker.samples) for worker in self.workers))
+        rounds = self._options.rounds
+        await self._sample_rounds(rounds or DEFAULT_ROUNDS, max_s=math.inf if rounds else DEFAULT_STAGE_S)
         await self._wait_for(lambda: sum(not worker.samples for worker in self.workers))
         if not any(worker.samples for worker in self.workers):
-            raise LimitMissedError(f"with {count} workers, no round was completed within {STALL_TIMEOUT_S:g} s")
+            text = f"with {count} workers, no round was completed within {STALL_TIMEOUT_S:g} s"
+            raise LimitMissedError(text).with_hint(OVERLOAD_HINT)
         return measure_stage(self._options, self.workers, start, await self._read_counters())
+
+    async def _warm_up(self) -> None:
+        """Wait until the server has stopped changing the size of its rounds and its choice of stragglers."""
+        period_s = max(self._options.warm_up_s, MIN_WARM_UP_STEPS * self._options.step_time_s)
+        deadline_s = time.monotonic() + MAX_WARM_UPS * period_s
+        while (left_s := deadline_s - time.monotonic()) > 0:
+            await self._sample_rounds(SLOW_TUNING_INTERVAL_ROUNDS + 1, min_s=period_s, max_s=left_s)
+            plans = ({replace(sample.plan, round=1) for sample in worker.samples} for worker in self.workers)
+            if all(len(distinct) <= 1 for distinct in plans):
+                return
+
+    async def _sample_rounds(self, num_rounds: int, *, min_s: float = 0.0, max_s: float) -> None:
+        """Replace the workers' samples by those of `num_rounds` rounds, or of `min_s` to `max_s` seconds.
+
+        The period ends with a commit, so that the rates refer to whole rounds.
+        """
+
+        def count_missing(wanted: int) -> int:
+            return wanted - max(len(worker.samples) for worker in self.workers)
+
+        for worker in self.workers:
+            worker.samples.clear()
+        started_s = time.monotonic()
+        for wanted in itertools.count(1):
+            await self._wait_for(partial(count_missing, wanted))
+            has_stalled = count_missing(wanted) > 0
+            elapsed_s = time.monotonic() - started_s
+            if has_stalled or elapsed_s >= (min_s if wanted >= num_rounds else max_s):
+                return
 
     async def _wait_for(self, count_remaining: Callable[[], int]) -> None:
         """Wait until a count has fallen to 0, or has stood still for `STALL_TIMEOUT_S`. Raise any worker's error."""
@@ -203,4 +260,6 @@ class LoadTest:
             "reconnects": sum(worker.connection.reconnects for worker in self.workers),
             "rejections": sum(sum(status.rejection_counts.values()) for status in statuses),
         }
-        return Counters(time.perf_counter(), statuses, [read_usage(pid) for pid in self._generator_pids], errors)
+        generators = [read_usage(pid) for pid in self._generator_pids]
+        idle_s = sum(worker.loop.idle_s for worker in self.workers)
+        return Counters(time.perf_counter(), statuses, generators, errors, idle_s)

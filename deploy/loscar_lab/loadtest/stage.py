@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
-from statistics import fmean, mode
+from statistics import fmean
 from typing import NamedTuple
 
 import numpy as np
@@ -19,12 +20,13 @@ PERCENTILES = (50, 95, 99)
 
 
 class Counters(NamedTuple):
-    """The cumulative counters at one moment: of each server, of the generator's processes, and of the errors."""
+    """The cumulative counters at one moment: of each server, of the generator's processes, and of all workers."""
 
     time_s: float
     servers: Sequence[RunStatus]
     generators: Sequence[ProcessUsage]
     errors: dict[str, int]
+    idle_s: float = 0.0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -40,13 +42,16 @@ class Stage:
     seconds: float
     round_s: dict[str, float]
     coordinates: int
-    wire_dtype: str
+    wire_dtypes: dict[str, int]
+    bytes_per_contribution: float
+    payload_bytes_per_contribution: float
     bytes_in_per_s: float
     bytes_out_per_s: float
     server_cpu: float
     server_cpu_s_per_contribution: float
     server_memory_bytes: int
     generator_cpu: float
+    idle_fraction: float
     errors: dict[str, int]
     busy_s: dict[str, float]
     bottleneck: str
@@ -83,6 +88,7 @@ def measure_stage(
     busy_s["link"] = max(emulated_s, float(times.mean()) - sum(busy_s.values()))
 
     server_cpu_s = [after.cpu_s - before.cpu_s for before, after in servers]
+    bytes_in = sum(after.bytes_in - before.bytes_in for before, after in servers)
     errors = {kind: count - start.errors[kind] for kind, count in end.errors.items()}
     return Stage(
         method=end.servers[0].method,
@@ -94,13 +100,16 @@ def measure_stage(
         seconds=seconds,
         round_s={f"p{percentile}": float(np.percentile(times, percentile)) for percentile in PERCENTILES},
         coordinates=round(len(servers) * fmean(sample.plan.count for sample in samples)),
-        wire_dtype=mode(sample.plan.wire_dtype.value for sample in samples),
-        bytes_in_per_s=sum(after.bytes_in - before.bytes_in for before, after in servers) / seconds,
+        wire_dtypes=dict(Counter(sample.plan.wire_dtype.value for sample in samples).most_common()),
+        bytes_per_contribution=len(servers) * bytes_in / len(samples),
+        payload_bytes_per_contribution=len(servers) * fmean(sample.bytes_up for sample in samples),
+        bytes_in_per_s=bytes_in / seconds,
         bytes_out_per_s=sum(after.bytes_out - before.bytes_out for before, after in servers) / seconds,
         server_cpu=max(server_cpu_s) / seconds,
         server_cpu_s_per_contribution=sum(server_cpu_s) / len(samples),
         server_memory_bytes=max(status.memory_bytes for status in end.servers),
         generator_cpu=max(after.cpu_s - before.cpu_s for before, after in generators) / seconds,
+        idle_fraction=(end.idle_s - start.idle_s) / (num_workers * seconds),
         errors={**errors, "stalled_workers": len({worker.index for worker in workers if not worker.samples})},
         busy_s=busy_s,
         bottleneck=max(busy_s, key=busy_s.__getitem__),

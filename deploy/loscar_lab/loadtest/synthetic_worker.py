@@ -1,12 +1,13 @@
 """A worker that causes the traffic of a real worker, but has no model, so that hundreds fit into one process.
 
-It uses a real worker's connection, follows the server's round plans, and reports a steady rate of steps, so the server
-tunes and aggregates as in a real run. It sends Gaussian noise, and discards the aggregates and the model's download.
+It uses a real worker's connection, follows the server's round plans, and contributes when a real worker would, so the
+server tunes and aggregates as in a real run. It sends Gaussian noise, and discards aggregates and the model's download.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import time
 from functools import lru_cache
@@ -17,15 +18,20 @@ import numpy as np
 from loscar._sync.connection import Connection, ConnectionOptions
 from loscar_core.compression.dtypes import WireDtype, encode
 from loscar_core.compression.index_coding import encode_indices
+from loscar_core.data.micro_batches import REQUEST_INTERVAL_S
 from loscar_core.protocol import messages as m
 from loscar_core.protocol.blocks import count_values
+from loscar_core.protocol.config import DEFAULT_SYNC_INTERVAL_S
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.model_layout import Layout
-from loscar_core.protocol.round_plan import RoundKind, RoundPlan
+from loscar_core.protocol.round_plan import MIN_ROUNDS_PER_STEP_TO_PREFETCH, RoundKind, RoundPlan
 from loscar_core.protocol.shard import Shard
 from loscar_core.protocol.term_history import Position
 from loscar_core.worker.effects import RunEnded, WorkerEffect
 from loscar_core.worker.state_machine import WorkerStateMachine
+from loscar_lab.loadtest.options import LoadTestOptions
+from loscar_lab.loadtest.round_cost import RoundCost, measure_round_cost
+from loscar_lab.loadtest.synthetic_loop import SyntheticLoop
 
 SCRIPT_NAME = "loscar loadtest"
 """The script that synthetic workers report, by which a later load test recognizes their run."""
@@ -56,7 +62,6 @@ class SyntheticWorker(WorkerStateMachine):
 
     Args:
         initial_model: The shard's initial parameters, flat float32. All workers share the array and never change it.
-        step_s: Duration of the optimizer steps that the worker reports.
 
     Attributes:
         samples: The rounds to which the worker has contributed since the list was last cleared.
@@ -64,24 +69,54 @@ class SyntheticWorker(WorkerStateMachine):
     """
 
     def __init__(
-        self, index: int, shard: Shard, layout: Layout, initial_model: Floats, step_s: float, options: ConnectionOptions
+        self,
+        name: str,
+        index: int,
+        shard: Shard,
+        layout: Layout,
+        initial_model: Floats,
+        options: LoadTestOptions,
+        connection_options: ConnectionOptions,
     ) -> None:
-        super().__init__(f"load-{index}", os.urandom(16), layout, initial_model, np.empty(0, np.float32), shard=shard)
+        super().__init__(name, os.urandom(16), layout, initial_model, np.empty(0, np.float32), shard=shard)
         self.index = index
-        self.connection = Connection(self, options, self._make_report)
+        self.connection = Connection(self, connection_options, self._make_report)
+        self.loop = SyntheticLoop(self.connection, options.step_time_s, options.start_step)
         self.samples: list[RoundSample] = []
         self.num_missed = 0
-        self._step_s = step_s
-        self._started_s = time.perf_counter()
+        self.builder.unsent_steps.on_included(layout.num_parameters, options.start_step)
+        self._options = options
         self._position = Position()
         self._values_to_download = 0
+        self._round_task: asyncio.Task[None] | None = None
+        self._cost = RoundCost()
+        self._captured_s = time.perf_counter()
+        self._overhead_s = 0.0
+        self._num_sent = 0
         self._sent_s: float | None = None
         self._round_bytes_up = self._round_bytes_down = 0
         self._is_included = True
 
+    async def train(self) -> None:
+        """Take part in the run until the worker leaves or the run ends. Raises the connection's LoscarError."""
+        running = asyncio.create_task(self.connection.run(lambda _: None))
+        while not running.done():
+            if self._num_sent and self.run.require_config().split_work and self.shard.index == 0:
+                self.loop.request_work()
+            self.loop.advance()
+            await asyncio.wait([running], timeout=max(REQUEST_INTERVAL_S, self.loop.step_end_s - time.perf_counter()))
+        running.result()
+
     def _make_report(self) -> m.WorkerReport:
-        elapsed_s = time.perf_counter() - self._started_s
-        return m.WorkerReport(int(elapsed_s / self._step_s), elapsed_s=elapsed_s, work=m.WorkReport(script=SCRIPT_NAME))
+        self.loop.advance()
+        return m.WorkerReport(
+            self.loop.steps,
+            idle_s=self.loop.idle_s,
+            elapsed_s=self.loop.elapsed_s,
+            sent=self._num_sent,
+            overhead_s=self._overhead_s,
+            work=m.WorkReport(script=SCRIPT_NAME),
+        )
 
     def make_heartbeat(self, timestamp_ns: int, report: m.WorkerReport) -> m.Heartbeat:
         return m.Heartbeat(timestamp_ns, self._position.round, report)
@@ -102,6 +137,8 @@ class SyntheticWorker(WorkerStateMachine):
             case m.SnapshotChunk():
                 self._values_to_download -= message.decoded_values.size
                 self._enter_rounds_if_ready()
+            case m.LogMessage() if message.is_informational or self.index > 0:
+                pass  # The server sends its warnings to all workers.
             case _:
                 return super().on_message(message)
         return []
@@ -131,24 +168,54 @@ class SyntheticWorker(WorkerStateMachine):
         self._sent_s = None
         self._round_bytes_up = self._round_bytes_down = 0
         self._is_included = True
-        local_steps = self.run.require_config().local_steps
-        pause_s = pause_ms / 1000 if local_steps is None else local_steps * self._step_s
-        asyncio.get_running_loop().call_later(pause_s, self._contribute, plan)
+        if self._round_task is not None:
+            self._round_task.cancel()
+        self._round_task = asyncio.create_task(self._contribute_when_due(plan, pause_ms / 1000))
         return []
+
+    async def _contribute_when_due(self, plan: RoundPlan, pause_s: float) -> None:
+        """Let the time pass in which a real worker decodes the last aggregate, trains, and encodes its update."""
+        await asyncio.sleep(self._cost.decode_s + pause_s)
+        self._cost = measure_round_cost(plan.selection, plan.count, plan.wire_dtype, self.layout.num_parameters)
+        now = time.perf_counter()
+        steps_per_round = (now - self._captured_s) / self.loop.step_s
+        is_frequent = steps_per_round * MIN_ROUNDS_PER_STEP_TO_PREFETCH <= 1
+        prefetches = is_frequent and plan.selection.is_cyclic and not self.run.require_config().has_fixed_sync_schedule
+        captured_s = now if prefetches else self._find_capture_s(now) + self._cost.copy_s
+        await asyncio.sleep(captured_s - now + self._cost.encode_s)
+        self._captured_s = captured_s
+        if (overhead_s := self._options.sync_overhead_s) is None:
+            script_steps = steps_per_round * self.connection.micro_batches.cursor.stride
+            overhead_s = self._cost.estimate_overhead_s(script_steps, prefetches=prefetches)
+        self._overhead_s += overhead_s
+        self._contribute(plan)
+
+    def _find_capture_s(self, now: float) -> float:
+        """Return the end of the step after which the training thread would copy the model, as in `SyncSchedule`."""
+        config, step_s = self.run.require_config(), self.loop.step_s
+        if config.overlap_steps is None:
+            self.loop.advance()
+            return max(now, self.loop.step_end_s) + (config.local_steps or 0) * step_s
+        merged_s = max(now, self._captured_s + config.overlap_steps * step_s)
+        if config.local_steps is None:
+            return merged_s + math.ceil((config.sync_interval_s or DEFAULT_SYNC_INTERVAL_S) / step_s) * step_s
+        return merged_s + config.local_steps * step_s
 
     def _contribute(self, plan: RoundPlan | None) -> None:
         if plan is None or plan is not self.plan or self._sent_s is not None or self._values_to_download > 0:
             return
         self._sent_s = time.perf_counter()
         seed, size = self.run.require_config().seed, self.layout.num_parameters
-        steps = 1 + int((self._sent_s - self._started_s) / self._step_s)
+        self._num_sent += 1
+        self.loop.advance()
+        steps = self.loop.steps
         update_steps = self.builder.unsent_steps.steps_in(plan.count, steps)
         self.builder.unsent_steps.on_included(plan.count, steps)
         variant = self.index if plan.is_top_k else self.index % NUM_NOISE_VARIANTS
         for bucket in plan.buckets(seed, size):
             # The server insists on exactly k values in all buckets together.
             count = plan.count * bucket.stop // size - plan.count * bucket.start // size if plan.is_top_k else 0
-            is_empty = plan.is_top_k and not count
+            is_empty = not (count if plan.is_top_k else update_steps)
             values, indices = (b"", b"") if is_empty else _encode_noise(variant, plan.wire_dtype, bucket.size, count)
             self._round_bytes_up += len(values) + len(indices)
             message = m.Contribution(

@@ -11,17 +11,19 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from processes import Process, Processes, status_of
+from processes import Process, Processes, status_of, wait_until
 from torch import nn
 
 import loscar
+from benchmarks.server.load_fidelity import Case, compare
 from loscar_cli.main import build_parser
-from loscar_core.compression.dtypes import WireDtype
+from loscar_core.compression.dtypes import WireDtype, payload_size
 from loscar_core.errors import ConfigError, LimitMissedError, RunMismatchError
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.status import RunStatus
 from loscar_lab.loadtest.options import LoadTestOptions
+from loscar_lab.loadtest.report import format_stages
 from loscar_lab.loadtest.runner import check_private_address
 from loscar_lab.loadtest.stage import Counters, Stage, measure_stage
 from loscar_lab.loadtest.synthetic_worker import RoundSample
@@ -33,7 +35,20 @@ Start = Callable[..., Process]
 @pytest.fixture
 def loadtest(processes: Processes, tmp_path: Path) -> Start:
     """Return a function that starts a short load test, whose results go to `tmp_path`."""
-    small = "--workers", "2,3", "--params", "40k", "--warm-up", "0", "--rounds", "5", "--output", str(tmp_path)
+    small = (
+        "--workers",
+        "2,3",
+        "--params",
+        "40k",
+        "--warm-up",
+        "0",
+        "--step-time",
+        "20ms",
+        "--rounds",
+        "5",
+        "--output",
+        str(tmp_path),
+    )
     return lambda *flags: processes.loscar("loadtest", *small, *flags)
 
 
@@ -53,21 +68,54 @@ def test_deployed_server_is_measured_with_its_own_settings(
         assert "rejects real workers" in process.err
         assert [stage["workers"] for stage in stages] == [2, 3]
         for stage in stages:
-            assert (stage["coordinates"], stage["wire_dtype"]) == (20_000, "float32")
+            assert (stage["coordinates"], *stage["wire_dtypes"]) == (20_000, "float32")
             rounds = stage["bytes_in_per_s"] * stage["seconds"] / (stage["workers"] * 4 * 20_000)
             assert rounds == pytest.approx(stage["rounds"], abs=1.1)
             assert stage["server_memory_bytes"] > 10e6
-    assert json.loads((tmp_path / "loadtest.json").read_text())["max_workers"] == 3
+    result = json.loads((tmp_path / "loadtest.json").read_text())
+    assert result["max_workers"] == 3
+    assert result["server"].items() >= {"density": 0.5, "split_work": False, "tls": True}.items()
     assert server.err.count("left: the load test has ended") == 6
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("flags", ["", "--selection topk", "--no-split-work"])
+def test_rounds_and_bytes_match_those_of_launch(flags: str) -> None:
+    # With steps this long, sleeping sets the pace, and other processes on the machine do not.
+    real, synthetic = compare(Case(100_000, 2.0, "none;200ms", flags, rounds=12))
+    assert synthetic[:3] == pytest.approx(real[:3], rel=0.25), (real, synthetic)
+
+
+def test_server_that_splits_work_assigns_micro_batches_and_learns_the_overhead(
+    loadtest: Start, processes: Processes
+) -> None:
+    server = processes.server("--min-workers", "1", "--split-work", "--main-worker", "first")
+    for _ in range(2):  # The second test continues the script of the first.
+        step = status_of(server.address).step
+        process = loadtest(server.address, "--workers", "2", "--rounds", "100000")
+        wait_until(lambda step=step: status_of(server.address).step > step + 20, "the workers train micro-batches")
+        status = status_of(server.address)
+        main = next(member for member in status.members if member.name == "first")
+        assert main.steps >= LoadTestOptions().start_step
+        assert main.overhead_s > 0
+        process.signal(signal.SIGINT)
+        process.wait()
+
+
+def test_rounds_without_a_new_step_are_empty(loadtest: Start) -> None:
+    (stage,) = stages_of(
+        loadtest("--workers", "2", "--step-time", "10m", "--sync-interval", "10ms", "--rounds", "20", "--json")
+    )
+    assert stage["payload_bytes_per_contribution"] < 0.5 * payload_size(WireDtype.INT4, stage["coordinates"])
+
+
 def test_missed_limit_shows_the_measurement_and_fails(loadtest: Start, tmp_path: Path) -> None:
-    process = loadtest("--link", "none;100ms", "--limit", "50ms")
+    process = loadtest("--link", "none;100ms", "--limit", "50ms", "--density", "0.25")
     assert process.wait() == LimitMissedError.exit_code, process.err
     _, row, blank, *_ = process.out.splitlines()
     assert (row.split()[0], blank) == ("2", "")
     assert "Method: loscar, selection: range, merge: delay-corrected." in process.out
-    assert "10,000 int" in row, "the server tunes the rounds as in a real run"
+    assert "Server: split work, TLS, --density 0.25." in process.out
     assert (tmp_path / "loadtest.png").read_bytes().startswith(b"\x89PNG")
 
 
@@ -75,14 +123,15 @@ def test_shards_receive_top_k_indices_and_values(loadtest: Start) -> None:
     flags = "--selection", "topk", "--wire-dtype", "float32", "--shards", "2", "--server-link", "rate=1gbit"
     *_, stage = stages_of(loadtest(*flags, "--rounds", "10", "--json"))
     assert (stage["workers"], stage["coordinates"], stage["errors"]["rejections"]) == (3, 2000, 0)
-    assert stage["bytes_out_per_s"] > 2 * stage["bytes_in_per_s"], "an aggregate covers the indices of all workers"
+    bytes_down = stage["bytes_per_contribution"] * stage["bytes_out_per_s"] / stage["bytes_in_per_s"]
+    assert bytes_down > 2 * stage["payload_bytes_per_contribution"], "an aggregate covers the indices of all workers"
 
 
 def test_paper_with_top_k_sends_exactly_k_values_in_several_buckets(loadtest: Start) -> None:
     flags = "--method", "paper", "--selection", "topk", "--params", "4500001", "--density", "0.001"
     process = loadtest(*flags, "--workers", "2", "--json")
     (stage,) = stages_of(process)
-    assert (stage["wire_dtype"], stage["errors"]["rejections"]) == ("float32", 0)
+    assert (*stage["wire_dtypes"], stage["errors"]["rejections"]) == ("float32", 0)
     assert (stage["method"], stage["selection"], stage["merge"]) == ("paper", "topk", "delay-corrected")
 
 
@@ -132,7 +181,8 @@ def test_server_of_many_workers_loads_numba_only_for_packed_values(
 def measure(server: RunStatus, generator_s: float, link: str = "none", num_stalled: int = 0) -> Stage:
     """Return the result of ten rounds of one second and one megabyte each."""
     plan = RoundPlan(1, RoundKind.TRAIN, SelectionKind.RANGE, 1000, WireDtype.INT8)
-    workers: list[Any] = [SimpleNamespace(index=0, samples=10 * [RoundSample(plan, 1.0, 10**6, 10**6)])]
+    plans = 6 * [plan] + 4 * [replace(plan, wire_dtype=WireDtype.INT4)]
+    workers: list[Any] = [SimpleNamespace(index=0, samples=[RoundSample(plan, 1.0, 10**6, 10**6) for plan in plans])]
     workers += num_stalled * [SimpleNamespace(index=1, samples=[])]
     start = Counters(0.0, [RunStatus()], [ProcessUsage(0, 0, 0)], {"missed_rounds": 0})
     end = Counters(10.0, [server], [ProcessUsage(generator_s, 0, 0)], {"missed_rounds": 0})
@@ -155,6 +205,12 @@ def test_bottleneck_is_the_largest_part_of_a_round(
     assert measure(server, generator_s, link).bottleneck == bottleneck
 
 
+def test_table_shows_the_measured_bytes_and_every_wire_dtype() -> None:
+    stage = measure(RunStatus(round=10, bytes_in=2_790_000), 1)
+    table = format_stages([stage], LoadTestOptions(), {"split_work": True, "tls": True})
+    assert table.splitlines()[1].split()[2:7] == ["1.00", "279.0", "kB", "int8+int4", "0.28/0.00"]
+
+
 def test_stalled_workers_and_missed_rounds_miss_any_limit() -> None:
     assert measure(RunStatus(), 1).meets(2.0)
     assert not measure(RunStatus(), 1, num_stalled=1).meets(2.0)
@@ -171,6 +227,9 @@ def test_stalled_workers_and_missed_rounds_miss_any_limit() -> None:
         ("--limit 0", "--limit must be greater than 0, got '0'"),
         ("127.0.0.1:1 --density 0.001", "--density cannot change a running server"),
         ("127.0.0.1:1 --shards 2", "--shards cannot change a running server"),
+        ("127.0.0.1:1 --no-split-work", "--no-split-work cannot change a running server"),
+        ("--step-time 0", "step time must be"),
+        ("--start-step=-1", "--start-step must be"),
         ("8.8.8.8:50051", "8.8.8.8, a public address: a load test needs its join URL"),
         ("nowhere", "expected HOST:PORT"),
         ("--selection best", "--selection must be one of"),

@@ -1,0 +1,111 @@
+"""A training loop whose steps only take time. In a run that splits work, it asks the server for its micro-batches.
+
+A step has one micro-batch, and skipping it takes no time. The steps are counted when the loop is read, because a timer
+for each step of hundreds of workers would overload the load generator.
+"""
+
+from __future__ import annotations
+
+import random
+import time
+from dataclasses import replace
+from functools import lru_cache
+
+from loscar._sync.connection import Connection
+from loscar_core.data.micro_batches import (
+    MAX_REPORTED_STEPS,
+    TICKS_PER_STEP,
+    Lookahead,
+    MicroBatchReport,
+    StepFingerprint,
+)
+
+BATCH_HASH = 0xFFFF_FFFF
+
+TOTAL_STEPS = 10**10
+"""Length of the script. In a short run, the server would dismiss the workers with slow links."""
+
+
+@lru_cache(maxsize=16 * MAX_REPORTED_STEPS)
+def _make_fingerprint(step: int) -> StepFingerprint:
+    """Return the fingerprint of a step with the fields that a script with a data loader reports."""
+    return StepFingerprint(step, 0, 1, 32, BATCH_HASH, dataset_size=50_000, learning_rate=1e-3, first_sample=BATCH_HASH)
+
+
+class SyntheticLoop:
+    """The steps of one synthetic worker, which has taken `start_step` steps of `step_s` seconds already.
+
+    Attributes:
+        steps: Number of steps that the worker has completed.
+        idle_s: Seconds for which the loop has waited for micro-batches.
+        step_end_s: The `time.perf_counter()` at which the current step ends, or up to which the loop has waited.
+    """
+
+    def __init__(self, connection: Connection, step_s: float, start_step: int) -> None:
+        self.steps = start_step
+        self.step_s = step_s
+        self.idle_s = 0.0
+        self.step_end_s = time.perf_counter() + random.uniform(0, step_s)  # Real workers do not step in unison.
+        self._is_waiting = False
+        self._connection = connection
+        self._mailbox = connection.micro_batches
+        self._lookahead = Lookahead()
+        self._reported_step = 0
+
+    @property
+    def elapsed_s(self) -> float:
+        """Seconds of all completed steps and waits."""
+        return self.steps * self.step_s + self.idle_s
+
+    @property
+    def _lookahead_s(self) -> float:
+        return self._lookahead.choose_s(self.elapsed_s, self._connection.rtt_s or 0.0, self.step_s, self.steps)
+
+    def advance(self) -> None:
+        """Take the steps that have ended by now."""
+        now = time.perf_counter()
+        if self._is_waiting:
+            if self._mailbox.cursor.upcoming:
+                self._lookahead.on_late_reply(self._connection.rtt_s or 0.0)
+            self.idle_s += now - self.step_end_s
+            self.step_end_s = now
+        while self.step_end_s <= now:
+            if not self._is_waiting:
+                self.steps += 1
+                self._mailbox.cursor.on_update(applies=True)
+            self._is_waiting = self._mailbox.follows_micro_batches and not self._try_begin_micro_batch()
+            if self._is_waiting:
+                return
+            self.step_end_s += self.step_s
+
+    def request_work(self) -> None:
+        """Ask for micro-batches if few are left. From the first call on, the loop takes only the assigned steps."""
+        mailbox = self._mailbox
+        self.advance()
+        mailbox.follows_micro_batches = True
+        mailbox.make_micro_batch_report = self._make_report
+        if not mailbox.awaits_micro_batches and mailbox.cursor.needs_more(1, self.step_s, self._lookahead_s):
+            mailbox.awaits_micro_batches = True
+            self._connection.send_heartbeat()
+
+    def _try_begin_micro_batch(self) -> bool:
+        """Skip forward to the next assigned micro-batch, and return whether there is one."""
+        cursor = self._mailbox.cursor
+        frontier = max(cursor.position, cursor.assignment.frontier)
+        if cursor.upcoming and cursor.upcoming[0][0] <= frontier:
+            cursor.begin(cursor.upcoming[0][0] // TICKS_PER_STEP, 0, 1, is_own=True)
+            return True
+        cursor.position = frontier
+        return False
+
+    def _make_report(self) -> MicroBatchReport:
+        step = self._mailbox.cursor.position // TICKS_PER_STEP
+        ended = range(self._reported_step, step)[-MAX_REPORTED_STEPS:]
+        self._reported_step = step
+        return replace(
+            self._mailbox.cursor.make_report(per_step=1),
+            total_steps=TOTAL_STEPS,
+            compute_s=self.step_s,
+            lookahead_s=self._lookahead_s,
+            steps=tuple(map(_make_fingerprint, ended)),
+        )
