@@ -86,7 +86,7 @@ def draw_stages(stages: Sequence[Stage], options: LoadTestOptions, server: Mappi
     """Save a chart of the round times and their parts as `path`, with the settings of the `server` in its title."""
     workers = [str(stage.workers) for stage in stages]
     title = "\n".join(textwrap.fill(line, TITLE_WIDTH) for line in describe_setup(stages[-1], options, server))
-    with open_chart(path, title, num_panels=2) as (rounds, parts):
+    with open_chart(path, f"Load test\n{title}", num_panels=2) as (rounds, parts):
         for name in stages[0].round_s:
             rounds.plot(workers, [1e3 * stage.round_s[name] for stage in stages], "o-", label=name)
         if options.limit_s is not None:

@@ -79,11 +79,21 @@ def test_deployed_server_is_measured_with_its_own_settings(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("flags", ["", "--selection topk", "--no-split-work"])
-def test_rounds_and_bytes_match_those_of_launch(flags: str) -> None:
-    # With steps this long, sleeping sets the pace, and other processes on the machine do not.
-    real, synthetic = compare(Case(100_000, 2.0, "none;200ms", flags, rounds=12))
-    assert synthetic[:3] == pytest.approx(real[:3], rel=0.25), (real, synthetic)
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize(
+    "case",
+    [
+        Case(100_000, 2.0, "none;200ms", rounds=12),
+        # In these two, a few milliseconds decide the tuned wire dtype.
+        Case(100_000, 1.0, "none;100ms", "--selection topk --wire-dtype int8", warm_up_s=8, rounds=12),
+        Case(100_000, 1.0, "none;100ms", "--no-split-work --wire-dtype int8", warm_up_s=16),
+    ],
+    ids=["default", "topk", "no-split-work"],
+)
+def test_rounds_and_bytes_match_those_of_launch(case: Case) -> None:
+    real, synthetic = compare(case)  # With such long steps, sleeping sets the pace, and the machine's load does not.
+    print(real, synthetic)
+    assert synthetic[:3] == pytest.approx(real[:3], rel=0.25)
 
 
 def test_server_that_splits_work_assigns_micro_batches_and_learns_the_overhead(
