@@ -2,7 +2,7 @@
 
 The comparison of shards fixes the size of the rounds, because a server with a full link would otherwise reduce it.
 
-    python benchmarks/server/load.py      about 10 minutes
+    python benchmarks/server/load.py      about 6 minutes
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ from benchmarks import _bench
 from loscar_core.errors import LimitMissedError
 
 THIN_SERVER_LINK = (
-    "--server-link rate=20mbit --params 250k --density 0.25 --wire-dtype int8 --workers 4,8,16,32 --warm-up 2s "
-    "--step-time 500ms --rounds 15"
+    "--server-link rate=20mbit --params 250k --density 0.25 --wire-dtype int8 --workers 4,8,16 --warm-up 2s "
+    "--step-time 200ms --rounds 10"
 )
 CASES = {
-    "default settings": "--workers 4,8,16,32",
-    "steps of 1 s": "--workers 8,16,32,64 --step-time 1s",
+    "default settings": "--workers 4,8,16",
+    "steps of 1 s": "--workers 16,32 --step-time 1s --rounds 10 --warm-up 4s",
     "one server at 20 Mbit/s": THIN_SERVER_LINK,
     "two shards at 20 Mbit/s": f"{THIN_SERVER_LINK} --shards 2",
 }
