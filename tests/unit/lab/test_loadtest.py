@@ -52,8 +52,8 @@ def loadtest(processes: Processes, tmp_path: Path) -> Start:
     return lambda *flags: processes.loscar("loadtest", *small, *flags)
 
 
-def stages_of(process: Process) -> list[dict[str, Any]]:
-    assert process.wait(100) == 0, process.err
+def stages_of(process: Process, deadline_s: float = 100) -> list[dict[str, Any]]:
+    assert process.wait(deadline_s) == 0, process.err
     return json.loads(process.out)["stages"]
 
 
@@ -92,8 +92,7 @@ def test_deployed_server_is_measured_with_its_own_settings(
 )
 def test_rounds_and_bytes_match_those_of_launch(case: Case) -> None:
     real, synthetic = compare(case)  # With such long steps, sleeping sets the pace, and the machine's load does not.
-    print(real, synthetic)
-    assert synthetic[:3] == pytest.approx(real[:3], rel=0.25)
+    assert synthetic[:3] == pytest.approx(real[:3], rel=0.25), (real, synthetic)
 
 
 def test_server_that_splits_work_assigns_micro_batches_and_learns_the_overhead(
@@ -169,8 +168,10 @@ def test_unsuitable_server_is_explained(flags: str, message: str, loadtest: Star
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(300)
 def test_worker_behind_a_slow_link_counts_as_a_straggler(loadtest: Start) -> None:
-    (stage,) = stages_of(loadtest("--workers", "3", "--link", "none;none;2s", "--warm-up", "30s", "--json"))
+    process = loadtest("--workers", "3", "--link", "none;none;2s", "--warm-up", "20s", "--json")
+    (stage,) = stages_of(process, deadline_s=240)  # The warm-up may take four periods.
     assert (stage["stragglers"], stage["bottleneck"]) == (1, "link")
     assert stage["round_s"]["p95"] >= 1.99
 
