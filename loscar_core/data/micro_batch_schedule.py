@@ -14,10 +14,12 @@ another loop can still take. While the main worker evaluates, the others train o
 from __future__ import annotations
 
 import math
+from bisect import bisect_left
 from collections import Counter, deque
 from collections.abc import Iterable
 from dataclasses import dataclass, field, replace
-from itertools import pairwise
+from functools import cache
+from itertools import chain, pairwise, takewhile
 from typing import NamedTuple
 
 from loscar_core.data.micro_batches import (
@@ -37,6 +39,7 @@ from loscar_core.data.micro_batches import (
 )
 from loscar_core.data.ranges import (
     MAX_REPORTED_RANGES,
+    find_gaps,
     merge_ranges,
     subtract_merged_ranges,
     subtract_ranges,
@@ -216,26 +219,36 @@ class ScheduledWorker:
         return ticks * self.report.per_step / TICKS_PER_STEP
 
 
-@dataclass(slots=True)
 class _Candidate:
-    """A worker during one extension of the schedule, and the number of its micro-batches that it has not begun."""
+    """A worker during one extension of the schedule. Every tick compares all candidates, so they cache their values.
 
-    incarnation: bytes
-    worker: ScheduledWorker
-    num_queued: float
+    Attributes:
+        num_queued: Number of its micro-batches that it has not begun.
+        has_room: Whether it may receive more of them.
+    """
 
-    @property
-    def has_room(self) -> bool:
+    def __init__(self, incarnation: bytes, worker: ScheduledWorker) -> None:
+        report = worker.report
+        self.incarnation = incarnation
+        self.worker = worker
+        self.position = report.position
+        self.num_queued = 0.0
+        self._skip_s_per_tick = worker.count_micro_batches(1) * report.skip_s
+        self._extra_s = max(report.compute_s - report.skip_s, MIN_COMPUTE_COST_FRACTION * report.compute_s)
+        begun = takewhile(lambda ticks: ticks[0] < report.position, worker.held)
+        begun_ticks = sum(min(stop, report.position) - start for start, stop in begun)
+        self.enqueue(worker.count_micro_batches(total_length(worker.held) - begun_ticks))
+
+    def enqueue(self, num_micro_batches: float) -> None:
         report = self.worker.report
+        self.num_queued += num_micro_batches
         is_short = self.num_queued * report.compute_s < MAX_HELD_LOOKAHEADS * report.lookahead_s
-        return is_short and self.num_queued < MAX_HELD_MICRO_BATCHES
+        self.has_room = is_short and self.num_queued < MAX_HELD_MICRO_BATCHES
+        self._free_s = self.worker.reported_s + self.num_queued * self._extra_s
 
     def start_time_s(self, tick: int) -> float:
         """Return the time at which the worker's loop would reach `tick`."""
-        report = self.worker.report
-        extra_s = max(report.compute_s - report.skip_s, MIN_COMPUTE_COST_FRACTION * report.compute_s)
-        distance = self.worker.count_micro_batches(tick - report.position)
-        return self.worker.reported_s + distance * report.skip_s + self.num_queued * extra_s
+        return self._free_s + (tick - self.position) * self._skip_s_per_tick
 
     def would_be_overtaken(self, tick: int, horizon_s: float) -> bool:
         """Return whether `tick` lies beyond this loop's next evaluation, which it does not reach by `horizon_s`."""
@@ -455,7 +468,10 @@ class MicroBatchScheduler:
                 self.add_uncertainty(Uncertainty.RESTART)
         already_counted = set(worker.report.trained)
         worker.num_trained += len(set(report.trained) - already_counted)
+        done_before = self.ledger.done
         self._count(report, already_counted)
+        # No two workers hold the same tick, so the others are affected only by ticks that this one did not hold.
+        affects_others = subtract_ranges(subtract_merged_ranges(self.ledger.done, done_before), worker.held)
         if report.position != worker.report.position:
             worker.advanced_s = now
         worker.report = self._last_report = report
@@ -478,7 +494,8 @@ class MicroBatchScheduler:
         if not self.loop_end:
             self.ended_worker = self._find_ended_worker(now)
             self.loop_ended_s = now
-        for other in self.workers.values():
+        affected = self.workers.values() if affects_others else [worker]
+        for other in affected:
             other.held = subtract_merged_ranges(other.held, self.ledger.done)
         if now < self._inherited_s + RECONNECT_WINDOW_S:
             return  # A loop that has not returned yet may be further behind.
@@ -546,7 +563,7 @@ class MicroBatchScheduler:
     def _assign_free_ticks(self, requester: ScheduledWorker, now: float) -> int:
         """Assign the ticks that a loop reaches within the requester's lookahead, and return its next free tick."""
         candidates = [
-            _Candidate(key, w, w.count_micro_batches(total_length(subtract_ranges(w.held, [(0, w.report.position)]))))
+            _Candidate(key, w)
             for key, w in self.workers.items()
             if w.disconnected_s is None and w.report.lookahead_s and not self._is_silent(w, now)
         ]
@@ -555,7 +572,7 @@ class MicroBatchScheduler:
         cells_per_step = self.cells_per_step
         group_ticks = requester.report.steps_per_group * TICKS_PER_STEP
         earliest = max(self.ledger.position, min(candidate.worker.report.position for candidate in candidates))
-        unavailable = [*self.ledger.done, *(ticks for worker in self.workers.values() for ticks in worker.held)]
+        unavailable = list(chain(self.ledger.done, *(worker.held for worker in self.workers.values())))
         if now < self._inherited_s + 2 * self._heartbeat_s:
             # A tick that no worker has claimed may belong to one that is about to return. But its assignment may also
             # have been lost with the previous server, so the requester waits there instead of skipping it.
@@ -564,19 +581,31 @@ class MicroBatchScheduler:
                 return unclaimed[0][0]
             unavailable.append((0, self._inherited_frontier))
         horizon_s = now + requester.report.lookahead_s
-        for gap_start, gap_stop in subtract_ranges([(earliest, MAX_TICK)], unavailable):
+        furthest = max(candidate.position for candidate in candidates)
+        # With more cells left than this, not even the slowest worker would finish its cell late.
+        step_times_s = [time_s for c in candidates if (time_s := c.worker.compute_s_for(TICKS_PER_STEP))]
+        num_critical_cells = (
+            SLOW_PASS_FACTOR * max(step_times_s, default=0) * sum(1 / time_s for time_s in step_times_s)
+        )
+
+        @cache
+        def find_able(tick: int) -> list[_Candidate]:
+            able = [candidate for candidate in candidates if candidate.position <= tick]
+            able = [candidate for candidate in able if not candidate.worker.is_excluded] or able
+            return [candidate for candidate in able if candidate.incarnation in punctual] or able
+
+        for gap_start, gap_stop in find_gaps(unavailable, earliest, MAX_TICK):
             start = gap_start
             while start < gap_stop:
                 stop = min(gap_stop, _next_boundary(start, cells_per_step))
                 if group_ticks > TICKS_PER_STEP:
                     stop = min(gap_stop, (start // group_ticks + 1) * group_ticks)
-                able = [candidate for candidate in candidates if candidate.worker.report.position <= start]
-                able = [candidate for candidate in able if not candidate.worker.is_excluded] or able
-                able = [candidate for candidate in able if candidate.incarnation in punctual] or able
-                able = self._without_late_finishers(able, start, stop)
+                able = find_able(min(start, furthest))
+                if 0 < self.expected_steps * TICKS_PER_STEP - start < num_critical_cells * (stop - start):
+                    able = self._without_late_finishers(able, start, stop)
                 if main is not None and main.would_be_overtaken(start, horizon_s):
                     able = [main]
-                chosen = _choose(able, start, stop, horizon_s)
+                chosen = _choose(_prefer_fitting(able, start, stop, cells_per_step), start, horizon_s)
                 if chosen is None and start == requester.report.position:
                     # Its loop waits at these ticks, so its queue of later ones would never get shorter.
                     chosen = next((candidate for candidate in able if candidate.worker is requester), None)
@@ -601,8 +630,9 @@ class MicroBatchScheduler:
 
     def _grant(self, candidate: _Candidate, start: int, stop: int) -> None:
         worker = candidate.worker
-        worker.held = merge_ranges([*worker.held, (start, stop)])
-        candidate.num_queued += max(1.0, round(worker.count_micro_batches(stop - start)))
+        first_affected = max(0, bisect_left(worker.held, (start, stop)) - 1)
+        worker.held[first_affected:] = merge_ranges([*worker.held[first_affected:], (start, stop)])
+        candidate.enqueue(max(1.0, round(worker.count_micro_batches(stop - start))))
         self._recent.append((candidate.incarnation, stop - start))
 
     def on_leave(self, incarnation: bytes, now: float, num_unsent: int = 0, *, may_return: bool) -> None:
@@ -643,10 +673,20 @@ class MicroBatchScheduler:
         return bool(free or subtract_ranges(worker.held, [(self.loop_end, MAX_TICK)]))
 
 
-def _choose(able: list[_Candidate], start: int, stop: int, horizon_s: float) -> _Candidate | None:
-    """Return the worker that can begin the ticks [start, stop) first, or None if none can by `horizon_s`."""
+def _prefer_fitting(able: list[_Candidate], start: int, stop: int, common_cells_per_step: int) -> list[_Candidate]:
+    """Return the workers for which the ticks [start, stop) are whole micro-batches, or all if there are none."""
+
+    def fits(cells_per_step: int) -> bool:
+        return all(_next_boundary(tick - 1, cells_per_step) == tick for tick in (start, stop))
+
+    if fits(common_cells_per_step):
+        return able
     # If loops with larger micro-batches have joined, the rest of a cell suits only a loop with the smaller ones.
-    fitting = [c for c in able if all(_next_boundary(t - 1, c.worker.cells_per_step) == t for t in (start, stop))]
-    available = (candidate for candidate in fitting or able if candidate.has_room)
+    return [candidate for candidate in able if fits(candidate.worker.cells_per_step)] or able
+
+
+def _choose(able: list[_Candidate], start: int, horizon_s: float) -> _Candidate | None:
+    """Return the worker that can begin at the tick `start` first, or None if none can by `horizon_s`."""
+    available = [candidate for candidate in able if candidate.has_room]
     first = min(available, key=lambda candidate: (candidate.start_time_s(start), candidate.num_queued), default=None)
     return first if first is not None and first.start_time_s(start) <= horizon_s else None

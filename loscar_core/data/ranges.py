@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
-from operator import itemgetter
+from itertools import compress
+from operator import itemgetter, lt
 from typing import TypeVar
 
 Bound = TypeVar("Bound", int, float)
@@ -29,6 +30,15 @@ def merge_ranges(ranges: Iterable[tuple[Bound, Bound]]) -> list[tuple[Bound, Bou
         else:
             merged.append((start, stop))
     return merged
+
+
+def find_gaps(ranges: Sequence[Range], start: int, stop: int) -> list[Range]:
+    """Return the parts of [start, stop) outside of `ranges`, faster than `subtract_ranges` if there are thousands."""
+    # There is a gap wherever as many ranges have ended as have begun.
+    gap_starts = [start, *sorted(map(itemgetter(1), ranges))]
+    gap_stops = [*sorted(map(itemgetter(0), ranges)), stop]
+    gaps = compress(zip(gap_starts, gap_stops, strict=True), map(lt, gap_starts, gap_stops))
+    return subtract_ranges(gaps, [(0, start), (stop, gap_starts[-1])])
 
 
 def subtract_ranges(ranges: Iterable[Range], excluded: Iterable[Range]) -> list[Range]:

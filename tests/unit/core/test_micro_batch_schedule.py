@@ -21,7 +21,7 @@ from loscar_core.data.micro_batches import (
     MicroBatchReport,
     PauseForecast,
 )
-from loscar_core.data.ranges import total_length
+from loscar_core.data.ranges import find_gaps, subtract_ranges, total_length
 from loscar_core.errors import MalformedMessageError
 
 STEPS = 400
@@ -325,3 +325,10 @@ def test_restarted_server_assigns_the_ticks_whose_assignment_never_arrived(delay
         if assignment.frontier > 10 * TICKS_PER_STEP:  # Its loop goes on.
             break
     assert assignment.held[0][0] == 10 * TICKS_PER_STEP
+
+
+def test_gaps_between_overlapping_ranges_equal_their_subtraction() -> None:
+    generator = random.Random(0)
+    for _ in range(2000):
+        whole, *ranges = (tuple(sorted(generator.sample(range(20), 2))) for _ in range(generator.randint(1, 6)))
+        assert find_gaps(ranges, *whole) == subtract_ranges([whole], ranges)
