@@ -237,7 +237,9 @@ class MemberStats:
     def count_micro_batches(self, steps: int) -> float:
         """Return the usual number of micro-batches in so many of the worker's own steps."""
         report = self.report
-        return steps * (report.work.batches / report.steps if report.work and report.steps else 1)
+        if not (report.work and report.steps):
+            return steps
+        return steps * max(1, report.work.batches / report.steps)  # The batch before the join has not been counted.
 
     def record_latency(self, seconds: float) -> None:
         self._latencies_s.append(seconds)

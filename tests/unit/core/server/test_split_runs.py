@@ -38,7 +38,7 @@ from loscar_core.protocol.messages import (
 )
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.effects import LogLine
-from loscar_core.server.membership.member import CallerIdentity
+from loscar_core.server.membership.member import CallerIdentity, MemberStats
 from loscar_core.server.phases.base import ServerPhase
 from loscar_core.server.phases.training import Training
 from loscar_core.server.state_machine import ServerStateMachine
@@ -528,3 +528,8 @@ def test_another_script_changes_neither_the_validation_loss_nor_the_duration_of_
     server.send(2, Heartbeat(0, 0, WorkerReport(elapsed_s=100.0)))
     assert build_status(server.machine, server.now).validation_loss == 1
     assert server.machine.accountant.account.outage_s == 0
+
+
+def test_each_dropped_step_counts_as_a_micro_batch_although_the_first_was_not_metered() -> None:
+    stats = MemberStats(report=WorkerReport(steps=7, work=WorkReport(batches=6)))
+    assert stats.count_micro_batches(5) == 5
