@@ -21,8 +21,8 @@ THIN_SERVER_LINK = (
     "--step-time 200ms --rounds 10"
 )
 CASES = {
-    "default settings": "--workers 4,8,16",
-    "steps of 1 s": "--workers 16,32 --step-time 1s --rounds 10 --warm-up 4s",
+    "default settings": "--workers 8,16,32,64",
+    "steps of 1 s": "--workers 32,64,128 --step-time 1s --rounds 10 --warm-up 4s",
     "one server at 20 Mbit/s": THIN_SERVER_LINK,
     "two shards at 20 Mbit/s": f"{THIN_SERVER_LINK} --shards 2",
 }
