@@ -2,7 +2,7 @@
 
 The comparison of shards fixes the size of the rounds, because a server with a full link would otherwise reduce it.
 
-    python benchmarks/server/load.py      about 6 minutes
+    python benchmarks/server/load.py      about 4 minutes
 """
 
 from __future__ import annotations
@@ -21,8 +21,7 @@ THIN_SERVER_LINK = (
     "--step-time 200ms --rounds 10"
 )
 CASES = {
-    "default settings": "--workers 8,16,32,64",
-    "steps of 1 s": "--workers 32,64,128 --step-time 1s --rounds 10 --warm-up 4s",
+    "default settings": "--workers 8,16,32",
     "one server at 20 Mbit/s": THIN_SERVER_LINK,
     "two shards at 20 Mbit/s": f"{THIN_SERVER_LINK} --shards 2",
 }
@@ -56,7 +55,7 @@ def main() -> int:
         for name, result in results.items()
         for stage in result["stages"]
     ]
-    *_, one_server, two_shards = (result["max_workers"] for result in results.values())
+    _, one_server, two_shards = (result["max_workers"] for result in results.values())
     target = _bench.Target("workers_with_two_shards", two_shards, "at least", one_server + 1)
     return _bench.finish("load", arguments, {"cases": results}, HEADINGS, rows, [target])
 

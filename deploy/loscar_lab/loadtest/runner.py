@@ -51,6 +51,8 @@ JOIN_INTERVAL_S = 0.01
 SERVER_TIMEOUT_S = 20.0
 STALL_TIMEOUT_S = 120.0
 """Time without progress after which a stage stops waiting for its workers."""
+OVERLOAD_LIMITS, MIN_OVERLOAD_S = 10, 15.0
+"""A stage is given up once most workers have waited for one round for this multiple of `--limit`, and this long."""
 MIN_WARM_UP_STEPS = 4
 """Shortest warm-up period, because the server tunes its rounds only after it has timed some steps."""
 MAX_WARM_UPS = 4
@@ -249,9 +251,19 @@ class LoadTest:
                 for task in filter(asyncio.Task.done, self._tasks):
                     task.result()
                     raise RunMismatchError("the server's run ended during the load test").with_hint(FRESH_SERVER_HINT)
+                self._check_overload()
                 if time.monotonic() > deadline_s:
                     return
                 await asyncio.sleep(POLL_INTERVAL_S)
+
+    def _check_overload(self) -> None:
+        """Raise LimitMissedError if a round takes so long that measuring the stage would take many minutes."""
+        limit_s = self._options.limit_s
+        timeout_s = STALL_TIMEOUT_S if limit_s is None else max(OVERLOAD_LIMITS * limit_s, MIN_OVERLOAD_S)
+        waits_s = [wait_s for worker in self.workers if (wait_s := worker.waiting_s) is not None]
+        if 2 * sum(wait_s > timeout_s for wait_s in waits_s) > len(waits_s):
+            text = f"with {len(self.workers) // len(self._clients)} workers, a round took more than {timeout_s:g} s"
+            raise LimitMissedError(text).with_hint(OVERLOAD_HINT)
 
     async def _read_counters(self) -> Counters:
         statuses = await asyncio.gather(*(client.status() for client in self._clients))

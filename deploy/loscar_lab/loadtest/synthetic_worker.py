@@ -97,6 +97,13 @@ class SyntheticWorker(WorkerStateMachine):
         self._round_bytes_up = self._round_bytes_down = 0
         self._is_included = True
 
+    @property
+    def waiting_s(self) -> float | None:
+        """Seconds for which the worker has waited for the commit of its contribution; None before its first one."""
+        if not self._num_sent:
+            return None
+        return 0.0 if self._sent_s is None else time.perf_counter() - self._sent_s
+
     async def train(self) -> None:
         """Take part in the run until the worker leaves or the run ends. Raises the connection's LoscarError."""
         running = asyncio.create_task(self.connection.run(lambda _: None))

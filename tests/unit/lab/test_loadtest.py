@@ -128,6 +128,14 @@ def test_missed_limit_shows_the_measurement_and_fails(loadtest: Start, tmp_path:
     assert (tmp_path / "loadtest.png").read_bytes().startswith(b"\x89PNG")
 
 
+@pytest.mark.slow
+def test_stage_whose_rounds_are_far_beyond_the_limit_is_given_up(loadtest: Start) -> None:
+    flags = "--server-link", "rate=200kbit", "--selection", "all", "--wire-dtype", "float32", "--no-split-work"
+    process = loadtest(*flags, "--limit", "100ms", "--rounds", "1000")
+    assert process.wait(100) == LimitMissedError.exit_code, process.err
+    assert "with 2 workers, a round took more than 15 s" in process.err
+
+
 def test_shards_receive_top_k_indices_and_values(loadtest: Start) -> None:
     flags = "--selection", "topk", "--wire-dtype", "float32", "--shards", "2", "--server-link", "rate=1gbit"
     *_, stage = stages_of(loadtest(*flags, "--rounds", "10", "--json"))
