@@ -17,7 +17,7 @@ DEFAULT_STAGE_S = 60.0
 class LoadTestOptions:
     """The options of a load test. Their help texts describe the fields."""
 
-    workers: str = option("4,8,16,32,64,128", "number of synthetic workers in each stage", "N[,N…]")
+    workers: str = option("4,8,16,32", "number of synthetic workers in each stage", "N[,N…]")
     limit_s: float | None = option(
         None, "stop and fail at the first stage whose p95 round time is longer", "TIME", exclusive_minimum=0
     )
