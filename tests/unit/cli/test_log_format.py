@@ -138,8 +138,8 @@ def test_default_format_is_json_when_piped_and_invalid_format_is_rejected(proces
     assert piped.wait() == ConfigError.exit_code
     assert json.loads(piped.err.splitlines()[-1])["exit_code"] == ConfigError.exit_code
     wrong = processes.loscar("join", *NO_SERVER_FLAGS, cwd=HARNESS, LOSCAR_LOG_FORMAT="yaml")
-    assert wrong.wait() == ConfigError.exit_code
-    assert "LOSCAR_LOG_FORMAT=yaml" in wrong.err
+    assert wrong.wait() == 2, "the variable must be rejected like the option that it sets"
+    assert "got 'yaml' (set by LOSCAR_LOG_FORMAT)" in wrong.err
 
 
 def test_text_format_prints_error_and_hint(processes: Processes) -> None:
