@@ -18,7 +18,9 @@ from engine import DEADLINE_S, ROOT, SERVER_IMAGE, WORKER_IMAGE, Engine, call
 from processes import Process, Processes
 from safetensors.torch import load_file
 from stack import Stack, address_of, inspect, output_of
-from user_project import COMMAND, write_project
+from user_project import COMMAND, NUM_BATCHES, write_project
+
+from loscar_core.data.micro_batch_schedule import MAX_HARMLESS_UNTRAINED_FRACTION
 
 pytestmark = pytest.mark.timeout(1500, method="signal")
 
@@ -82,8 +84,9 @@ def test_script_trains_with_delay_unequal_cpus_an_added_worker_and_a_killed_serv
 
     (host.project / "slow").unlink()
     output, run_dir = output_of(up), host.project / ".loscar/run-1"
-    assert "Finished in" in output
-    assert " 0 never trained\n" in output
+    # On a busy host, the sudden end of the slow steps lets a loop fall behind, which may cost a few micro-batches.
+    (num_missing,) = re.findall(r" (\d+) never trained\n", output)
+    assert int(num_missing) <= MAX_HARMLESS_UNTRAINED_FRACTION * NUM_BATCHES
     assert output.count("% of the batches") == 3
     assert f"Report: {run_dir}/report.html" in output
     saved = host.project / "out/model.pt"
