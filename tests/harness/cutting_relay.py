@@ -22,6 +22,7 @@ async def cutting_relay(
         max_cuts: Number of connections after which the limits no longer apply.
     """
     handlers: set[asyncio.Task[object] | None] = set()
+    writers: list[asyncio.StreamWriter] = []
 
     async def forward(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, remaining: float) -> None:
         with contextlib.suppress(ConnectionError):
@@ -36,6 +37,7 @@ async def cutting_relay(
         is_limited = len(handlers) <= max_cuts
         with contextlib.closing(client_writer), contextlib.suppress(ConnectionError, asyncio.CancelledError):
             server_reader, server_writer = await asyncio.open_connection("127.0.0.1", port)
+            writers.extend((client_writer, server_writer))
             tasks = [
                 asyncio.create_task(forward(client_reader, server_writer, up if is_limited else math.inf)),
                 asyncio.create_task(forward(server_reader, client_writer, down if is_limited else math.inf)),
@@ -56,3 +58,7 @@ async def cutting_relay(
         for task in running:
             task.cancel()
         await asyncio.gather(*running, return_exceptions=True)
+        for writer in writers:
+            if writer.transport.get_write_buffer_size():  # `close` keeps the socket open until the peer reads this.
+                writer.transport.abort()
+        await asyncio.gather(*(writer.wait_closed() for writer in writers), return_exceptions=True)
