@@ -100,7 +100,7 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
     if any(item.get_closest_marker(name) for name in ("slow", "long", "cold_start")):
         os.environ.pop("FAST_START", None)
     else:
-        os.environ["FAST_START"] = "1"
+        os.environ["FAST_START"] = "join"
 
 
 @pytest.fixture

@@ -1,6 +1,8 @@
-"""Nine ordinary training scripts for `quality.py`. They do not call LOSCAR, and take only two small models from it.
+"""Ordinary training scripts for `quality.py`. They do not call LOSCAR, and take only two small models from it.
 
-    python _scripts.py NAME DATA_DIR SEED SECONDS
+    python _scripts.py NAME DATA_DIR SEED RATE LENGTH SECONDS
+
+RATE multiplies the learning rate. LENGTH multiplies the number of steps, and the schedule follows it.
 
 A script sleeps in its forward passes, so that its whole training would take SECONDS. It appends the completed fraction
 of its loop to the file `progress`, waits at the fraction in `limit`, and writes `result.json`.
@@ -13,7 +15,7 @@ import math
 import sys
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -40,6 +42,10 @@ def linear(progress: float) -> float:
 
 def warm_cosine(progress: float) -> float:
     return min(1.0, 0.05 + 20 * progress) * (0.5 + 0.5 * math.cos(math.pi * progress))
+
+
+def step_decay(progress: float) -> float:
+    return 0.2 ** ((progress >= 0.6) + (progress >= 0.85))
 
 
 def cross_entropy(output: Any, targets: Tensor) -> Tensor:
@@ -106,7 +112,7 @@ def classifier(data: Path) -> Recipe:
     sizes = {"hidden_size": 64, "intermediate_size": 128, "num_hidden_layers": 2, "num_attention_heads": 2}
     config = BertConfig(vocab_size=VOCABULARY, num_labels=NUM_SECTIONS, max_position_embeddings=32, **sizes)
     model = BertForSequenceClassification(config)
-    optimizer = optim.AdamW(model.parameters(), 5e-4, weight_decay=0.0, fused=True)
+    optimizer = optim.AdamW(model.parameters(), 1e-3, weight_decay=0.0, fused=True)
     draw = _text(data / "tokens.pt", 32, predicts_section=True)
     return Recipe(model, [optimizer], draw, 400, 16, linear, max_grad_norm=1.0)
 
@@ -119,7 +125,7 @@ def cnn(data: Path) -> Recipe:
 
 
 def gpt(data: Path) -> Recipe:
-    """GPT from scratch, high rate, cosine decay, 800 steps"""
+    """GPT from scratch, cosine decay, 800 steps"""
     model = Gpt(128, context=32, width=64, layers=2, heads=2)
     optimizer = optim.AdamW(model.parameters(), 5e-3, betas=(0.9, 0.99), weight_decay=0.1, fused=True)
     draw = _text(data / "characters.pt", 32)
@@ -131,20 +137,20 @@ def finetune(data: Path) -> Recipe:
     from transformers import GPTNeoXForCausalLM
 
     model = GPTNeoXForCausalLM.from_pretrained(data / "pythia").train()
-    optimizer = optim.AdamW(model.parameters(), 2e-4, fused=True)
+    optimizer = optim.AdamW(model.parameters(), 5e-5, fused=True)
     draw = _text(data / "tokens.pt", 32)
     return Recipe(model, [optimizer], draw, 200, 2, linear, max_grad_norm=1.0, validation_size=200)
 
 
 def mlp(data: Path) -> Recipe:
-    """MLP on MNIST, low constant rate, 3,000 steps"""
+    """MLP on MNIST, constant rate, 3,000 steps"""
     model = nn.Sequential(nn.Flatten(), nn.Linear(196, 128), nn.ReLU(), nn.Linear(128, 10))
-    optimizer = optim.Adam(model.parameters(), 1e-4, fused=True)
+    optimizer = optim.Adam(model.parameters(), 1.6e-3, fused=True)
     return Recipe(model, [optimizer], _images(data / "mnist.pt"), 3000, 32, constant, validation_size=10_000)
 
 
 def quickstart(_: Path) -> Recipe:
-    """The quickstart at a quarter of its width, high constant rate, accumulation, 400 steps"""
+    """The quickstart at a quarter of its width, constant rate, accumulation of 2, 400 steps"""
 
     def draw(_: str, count: int, generator: torch.Generator) -> Batch:
         numbers = torch.randint(100, (count, 16), generator=generator)
@@ -152,7 +158,7 @@ def quickstart(_: Path) -> Recipe:
 
     layers = [nn.TransformerEncoderLayer(32, 4, 64, dropout=0.0, batch_first=True) for _ in range(2)]
     model = nn.Sequential(nn.Embedding(100, 32), *layers, nn.Linear(32, 16))
-    optimizer = optim.AdamW(model.parameters(), 4e-3, fused=True)
+    optimizer = optim.AdamW(model.parameters(), 8e-3, fused=True)
     return Recipe(model, [optimizer], draw, 400, 24, constant, accumulation=2, validation_size=1000)
 
 
@@ -177,7 +183,7 @@ def denoiser(data: Path) -> Recipe:
         return torch.cat([images + levels * torch.randn(images.shape, generator=generator), levels], 1), images
 
     model = nn.Sequential(nn.Linear(197, 256), nn.SiLU(), nn.Linear(256, 256), nn.SiLU(), nn.Linear(256, 196))
-    optimizer = optim.AdamW(model.parameters(), 1e-3, fused=True)
+    optimizer = optim.AdamW(model.parameters(), 2e-3, fused=True)
     return Recipe(model, [optimizer], draw, 1500, 32, constant, functional.mse_loss, ema_decay=0.99)
 
 
@@ -186,12 +192,70 @@ def muon(data: Path) -> Recipe:
     model = Gpt(128, context=32, width=64, layers=2, heads=2)
     matrices = [p for p in model.blocks.parameters() if p.ndim == 2]
     others = [p for p in model.parameters() if not any(p is matrix for matrix in matrices)]
-    optimizers = [optim.Muon(matrices, 0.01), optim.AdamW(others, 3e-3, fused=True)]
+    optimizers = [optim.Muon(matrices, 0.04), optim.AdamW(others, 0.012, fused=True)]
     return Recipe(model, optimizers, _text(data / "characters.pt", 32), 500, 8, linear, validation_size=1000)
 
 
-SCRIPTS = {f.__name__: f for f in (classifier, cnn, gpt, finetune, mlp, quickstart, lora, denoiser, muon)}
-HELD_OUT = ("lora", "denoiser", "muon")
+def short_finetune(data: Path) -> Recipe:
+    """All weights of Pythia-14M, accumulation of 4, 64 steps"""
+    return replace(finetune(data), steps=64, accumulation=4)
+
+
+def short_lora(data: Path) -> Recipe:
+    """Pythia-14M with LoRA, accumulation of 2, 100 steps"""
+    return replace(lora(data), steps=100, accumulation=2)
+
+
+class CharLstm(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.embedding = nn.Embedding(128, 32)
+        self.lstm = nn.LSTM(32, 96, batch_first=True)
+        self.head = nn.Linear(96, 128)
+
+    def forward(self, characters: Tensor) -> Any:
+        return self.head(self.lstm(self.embedding(characters))[0])
+
+
+def lstm(data: Path) -> Recipe:
+    """LSTM language model with Adam, linear decay, 800 steps"""
+    model = CharLstm()
+    optimizer = optim.Adam(model.parameters(), 1e-2)
+    draw = _text(data / "characters.pt", 24)
+    return Recipe(model, [optimizer], draw, 800, 8, linear, max_grad_norm=1.0, validation_size=1000)
+
+
+class VisionTransformer(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.patches = nn.Conv2d(3, 48, 4, stride=4)
+        self.positions = nn.Parameter(0.02 * torch.randn(16, 48))
+        layers = [nn.TransformerEncoderLayer(48, 3, 96, 0.0, batch_first=True, norm_first=True) for _ in range(2)]
+        self.encoder = nn.Sequential(*layers, nn.LayerNorm(48))
+        self.head = nn.Linear(48, 10)
+
+    def forward(self, images: Tensor) -> Any:
+        return self.head(self.encoder(self.patches(images).flatten(2).mT + self.positions).mean(1))
+
+
+def vit(data: Path) -> Recipe:
+    """Vision transformer with AdamW, cosine decay, 600 steps"""
+    model = VisionTransformer()
+    optimizer = optim.AdamW(model.parameters(), 2e-3, weight_decay=0.05, fused=True)
+    return Recipe(model, [optimizer], _images(data / "cifar10.pt"), 600, 16, warm_cosine, validation_size=4000)
+
+
+def lenet(data: Path) -> Recipe:
+    """LeNet with dropout and Nesterov's SGD, step decay, 1,000 steps"""
+    features = [nn.Conv2d(1, 8, 3), nn.ReLU(), nn.Conv2d(8, 16, 3, stride=2), nn.ReLU(), nn.Flatten()]
+    model = nn.Sequential(*features, nn.Linear(400, 64), nn.ReLU(), nn.Dropout(0.2), nn.Linear(64, 10))
+    optimizer = optim.SGD(model.parameters(), 0.03, momentum=0.9, nesterov=True, weight_decay=1e-4)
+    return Recipe(model, [optimizer], _images(data / "mnist.pt"), 1000, 16, step_decay, validation_size=10_000)
+
+
+_TUNING_SCRIPTS = classifier, cnn, gpt, finetune, mlp, quickstart, lora, denoiser, muon, short_finetune, short_lora
+SCRIPTS = {script.__name__: script for script in (*_TUNING_SCRIPTS, lstm, vit, lenet)}
+HELD_OUT = ("lstm", "vit", "lenet")
 """Never choose a rule or a constant by the results of these scripts."""
 
 
@@ -265,20 +329,26 @@ def train_in_loop(recipe: Recipe, seed: int) -> float:
             optimizer.zero_grad()
         if average is not None:
             average.update_parameters(model)
-        if step % (recipe.steps // 100) == 0:
+        if step % max(1, recipe.steps // 100) == 0:
             report_progress(step / recipe.steps)
     return recipe.validate(model if average is None else average)
 
 
-def main(name: str, data: Path, seed: int, duration_s: float) -> None:
+def main(name: str, data: Path, seed: int, rate: float, length: float, duration_s: float) -> None:
     torch.manual_seed(seed)
     recipe = SCRIPTS[name](data)
+    recipe.steps = round(recipe.steps * length)
+    recipe.ema_decay **= 1 / length  # A shorter run would otherwise average over its untrained weights.
+    for optimizer in recipe.optimizers:
+        for group in optimizer.param_groups:
+            group["lr"] *= rate
     total_passes = recipe.steps * recipe.accumulation
     machine = Machine(recipe.model, duration_s / total_passes)
     loss = train_with_trainer(recipe, seed) if name == "classifier" else train_in_loop(recipe, seed)
     result = {"loss": loss, "share": machine.num_passes / total_passes, "seconds": time.monotonic() - machine.started_s}
+    result |= {"steps": recipe.steps, "accumulation": recipe.accumulation}
     Path("result.json").write_text(json.dumps(result))
 
 
 if __name__ == "__main__":
-    main(sys.argv[1], Path(sys.argv[2]), int(sys.argv[3]), float(sys.argv[4]))
+    main(sys.argv[1], Path(sys.argv[2]), int(sys.argv[3]), *map(float, sys.argv[4:]))

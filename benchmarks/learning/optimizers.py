@@ -17,16 +17,16 @@ from pathlib import Path
 from benchmarks import _bench
 from benchmarks.learning import _optimizer_script
 from benchmarks.learning._optimizer_script import OPTIMIZERS
-from benchmarks.learning.quality import FLEETS, train
+from benchmarks.learning._runs import FLEETS, train
 
-ALONE_S = 20.0
+RUN_S = 10.0
 MAX_EXCESS = 0.05
 
 
 def measure_loss(optimizer: str, fleet: str, seed: int, options: list[str]) -> float:
     script = [sys.executable, _optimizer_script.__file__, optimizer, str(seed)]
     with tempfile.TemporaryDirectory() as directory:
-        result = train(script, FLEETS.get(fleet), options, Path(directory), ALONE_S)
+        result = train(script, FLEETS.get(fleet), options, Path(directory), RUN_S)
     print(optimizer, fleet, seed, result, file=sys.stderr)
     return float(result["loss"])
 

@@ -1,82 +1,57 @@
-"""Compare the validation loss of nine scripts under `loscar launch` and `loscar join` with their loss alone.
+"""Measure the speedup to an equal loss of several machines, against each script alone at its best learning rate.
 
-All runs use real processes and default settings. Machines are emulated by sleeping, so that each script would take
-40 s on the fastest machine, and they begin to train together unless the fleet says otherwise. Three scripts are held
-out from all tuning. A difference within the range of one machine's seeds counts as equal.
+If one machine needs the fraction f of a script's steps, with a complete schedule, to end as low as k machines, their
+speedup to an equal loss is k f. It excludes all overhead. The benchmark runs each script alone at 1, ½, ¼ and ⅛ of its
+steps, and interpolates in log f. A lower loss than the script's counts as k, and so does a difference within the range
+of one machine's seeds.
 
-Targets: two equal machines end no higher on average, and no script more than 2 % higher. Unequal and four machines end
-no higher on average, and no script more than 5 %. The limit is 5 % behind a slow link, and 3 % after a late join.
+The first seed selects each script's rate from a grid with factors of two. Three scripts also run at a tenth of that
+rate, and three others are held out from all tuning. Machines are emulated by sleeping.
 
 Each run saves its result in `--runs`, and is not repeated while that file exists. The benchmark downloads CIFAR-10,
 MNIST, tiny Shakespeare and Pythia-14M.
 
-Simultaneous runs slow each other down, so first measure the fleet whose speedups are reported:
-
-    python benchmarks/learning/quality.py --fleets two --jobs 1 --output runs/two.json      30 minutes
-    python benchmarks/learning/quality.py      two more hours on two cores
+    python benchmarks/learning/quality.py                                  an hour on two cores
+    python benchmarks/learning/quality.py --fleets unequal delay join50    other fleets, with a result of their own
 """
 
 from __future__ import annotations
 
+import argparse
 import json
 import math
 import os
-import re
 import shlex
 import shutil
 import statistics
-import subprocess
 import sys
-import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import torch
 from torch.nn import functional
 
 from benchmarks import _bench
 from benchmarks.learning import _scripts
+from benchmarks.learning._runs import FLEETS, train
 from benchmarks.learning._scripts import HELD_OUT, SCRIPTS, VOCABULARY
 from loscar.tasks import load_task
 from loscar.tasks.charlm import CharLm
 from loscar.tasks.download import resolve_data_dir
 from loscar.tasks.registry import download_task
 
-ALONE_S = 40.0
-TIMEOUT_S = 600.0
 PRETRAINED = "EleutherAI/pythia-14m"
+LENGTHS = 1.0, 0.5, 0.25, 0.125
+LOW_RATE_SCRIPTS = "cnn", "gpt", "finetune"
+MAX_RATE_FACTOR = 64
 
-
-@dataclass(frozen=True)
-class Fleet:
-    """The machines of a run. The first runs `launch`, and the others join at the fraction `joins_at` of its loop."""
-
-    label: str
-    max_excess: float | None
-    speeds: tuple[float, ...] = (1, 1)
-    link: str = ""
-    joins_at: float = 0.0
-    options: tuple[str, ...] = ()
-
-
-FLEETS = {
-    "two": Fleet("Two", 0.02),
-    "unequal": Fleet("Speeds 1, ½, ¼", 0.05, speeds=(1, 0.5, 0.25)),
-    "four": Fleet("Four", 0.05, speeds=(1, 1, 1, 1)),
-    "delay": Fleet("200 ms", 0.05, link="rtt=200ms"),
-    "bandwidth": Fleet("5 Mbit/s", 0.05, link="rtt=50ms,rate=5mbit"),
-    "join50": Fleet("Joins at 50%", 0.03, joins_at=0.5),
-    "join80": Fleet("Joins at 80%", 0.03, joins_at=0.8),
-    "topk": Fleet("Two, with top-k", None, options=("--selection", "topk")),
-    "one": Fleet("One, with the outer step", None, speeds=(1,), options=("--no-split-work",)),
-}
-
-Results = Mapping[tuple[str, str], Sequence[Mapping[str, Any]]]
-"""The result of each seed, by script and fleet."""
+TARGETS = {"two": (1.95, 1.8), "four": (3.6, 3.0), "eight": (5.5, 3.5), "topk": (1.7, None)}
+"""The geometric mean of the speedups, and the worst speedup, that each of the default fleets should reach."""
 
 
 def prepare_data(data_dir: Path | None) -> Path:
@@ -112,153 +87,139 @@ def prepare_data(data_dir: Path | None) -> Path:
     return directory
 
 
-class Commands(ExitStack):
-    """The commands of one run, each with a directory and a log. Leaving the context ends them."""
-
-    def __init__(self, directory: Path) -> None:
-        super().__init__()
-        self.processes: dict[str, subprocess.Popen[bytes]] = {}
-        self._directory = directory
-        self._deadline_s = time.monotonic() + TIMEOUT_S
-
-    def start(self, name: str, command: Sequence[str]) -> None:
-        home = self._directory / name
-        home.mkdir(parents=True)
-        self.allow([name], 0)
-        with (home / "log").open("wb") as log:
-            environment = os.environ | {"OMP_NUM_THREADS": "1"}
-            process = subprocess.Popen(command, cwd=home, env=environment, stdout=log, stderr=log)
-        self.processes[name] = self.enter_context(process)
-        self.callback(process.terminate)
-
-    def allow(self, names: Sequence[str], fraction: float = math.inf) -> None:
-        """Let the scripts train up to this fraction of their loops."""
-        for name in names:
-            (self._directory / name / "limit").write_text(str(fraction))
-
-    def wait_for_progress(self, names: Sequence[str], fraction: float) -> None:
-        def read_progress(name: str) -> float:
-            return float(self.read(f"{name}/progress").rpartition("\n")[2] or -1)
-
-        self.wait_until(lambda: min(map(read_progress, names)) >= fraction)
-
-    def read(self, file: str) -> str:
-        path = self._directory / file
-        return path.read_text(encoding="utf-8") if path.exists() else ""
-
-    def wait_until(self, condition: Callable[[], Any]) -> Any:
-        while not (result := condition()):
-            if any(process.poll() for process in self.processes.values()) or time.monotonic() > self._deadline_s:
-                sys.exit(f"a run has failed; see the logs in {self._directory}")
-            time.sleep(0.05)
-        return result
+def find_best_rate(measure_loss: Callable[[float], float]) -> float:
+    """Return a factor for a script's rate at which the loss is lower than at half and at twice that factor."""
+    rate = 1.0
+    while 1 / MAX_RATE_FACTOR < rate < MAX_RATE_FACTOR:
+        best = min(rate, rate / 2, rate * 2, key=lambda factor: np.nan_to_num(measure_loss(factor), nan=math.inf))
+        if best == rate:
+            break
+        rate = best
+    return rate
 
 
-def train(
-    script: Sequence[str], fleet: Fleet | None, options: Sequence[str], directory: Path, alone_s: float = ALONE_S
-) -> dict[str, Any]:
-    """Run a script on a fleet, or without LOSCAR. Return its loss, and the first machine's share of the batches."""
-    with Commands(directory) as commands:
-        if fleet is None:
-            commands.start("0", [*script, "0"])
-        else:
-            options = ["--listen", "127.0.0.1:0", "--dashboard", "127.0.0.1:0", *fleet.options, *options]
-            commands.start("0", _bench.loscar(["launch", *options, "--", *script, str(alone_s)]))
-            match = commands.wait_until(lambda: re.search(r"loscar://([^/]+)/[^\s']+", commands.read("0/log")))
-            url, server = match[0], match[1]
-            if fleet.link:
-                commands.start("link", _bench.loscar(["link", fleet.link, "--to", server]))
-                link = commands.wait_until(lambda: re.search(r"listening on ([\d.]+:\d+)", commands.read("link/log")))
-                url = url.replace(server, link[1])
-            for index, speed in enumerate(fleet.speeds[1:], start=1):
-                join = ["join", url, "--name", f"machine{index}"]
-                commands.start(str(index), _bench.loscar([*join, "--", *script, str(alone_s / speed)]))
-        machines = [name for name in commands.processes if name != "link"]
-        commands.wait_for_progress(machines, 0)
-        if fleet is not None and fleet.joins_at:
-            # The first machine waits while the second skips forward, which could take the rest of so short a run.
-            for name in machines:
-                commands.allow([name], fleet.joins_at)
-                commands.wait_for_progress([name], fleet.joins_at)
-        commands.allow(machines)
-        commands.wait_until(lambda: all(commands.processes[name].poll() == 0 for name in machines))
-        return dict(json.loads(commands.read("0/result.json")))
+def equivalent_length(loss: float, losses_alone: Sequence[float]) -> float:
+    """Return the fraction of its steps with which a script alone reaches `loss`, given its losses at `LENGTHS`.
+
+    The last interval is extended to a sixteenth of the steps, which is also the result for a run that has diverged.
+    """
+    curve = np.minimum.accumulate(losses_alone[::-1])[::-1]  # A longer run is not needed if a shorter one ends lower.
+    losses = [*curve, 2 * curve[-1] - curve[-2]]
+    exponents = np.log2([*LENGTHS, LENGTHS[-1] / 2])
+    return float(2 ** np.interp(np.nan_to_num(loss, nan=math.inf), losses, exponents))
 
 
-def compare(results: Results, script: str, fleet: str) -> tuple[float, bool]:
-    """Return the relative difference of the mean losses, and whether it exceeds the range of one machine's seeds."""
-    alone, together = ([run["loss"] for run in results[script, name]] for name in ("alone", fleet))
-    difference = statistics.fmean(together) - statistics.fmean(alone)
-    return difference / statistics.fmean(alone), not difference <= max(alone) - min(alone)
+@dataclass(frozen=True)
+class Case:
+    """The results of one script at one learning rate.
+
+    Attributes:
+        rate: Factor for the rate that the script states.
+        alone: For each of `LENGTHS`, the loss of each seed on one machine.
+        runs: For each fleet, the result of each seed.
+    """
+
+    script: str
+    rate: float
+    is_low_rate: bool
+    alone: list[list[float]]
+    runs: dict[str, list[dict[str, Any]]]
+
+    @property
+    def label(self) -> str:
+        description = str(SCRIPTS[self.script].__doc__)
+        if self.is_low_rate:
+            return f"{description.partition(',')[0]}, a tenth of the rate"
+        return f"{description} (held out)" if self.script in HELD_OUT else description
+
+    def mean_loss(self, fleet: str) -> float:
+        return statistics.fmean(run["loss"] for run in self.runs[fleet])
+
+    def speedup(self, fleet: str, *, allows_spread: bool = True) -> float:
+        """Return the fleet's speedup to an equal loss."""
+        curve = [statistics.fmean(losses) for losses in self.alone]
+        loss = self.mean_loss(fleet)
+        if allows_spread and loss - curve[0] <= np.ptp(self.alone[0]):
+            return FLEETS[fleet].ideal_speedup
+        return FLEETS[fleet].ideal_speedup * equivalent_length(loss, curve)
+
+    def describe(self, fleet: str) -> str:
+        return f"{self.speedup(fleet):.2f} ({self.mean_loss(fleet) / statistics.fmean(self.alone[0]) - 1:+.1%})"
 
 
-def summarize(results: Results, script: str, fleet: str) -> dict[str, Any]:
-    """Return the change of the loss, and the time from the first pass to the end of the validation."""
-    seconds = statistics.fmean(run["seconds"] for run in results[script, fleet])
-    label, change = str(SCRIPTS[script].__doc__).partition(",")[0], compare(results, script, fleet)[0]
-    return {"label": label, "seconds": seconds, "speedup": ALONE_S / seconds, "loss_change": change}
+def report(cases: Sequence[Case], arguments: argparse.Namespace) -> int:
+    """Write the tables and check the targets. Return the exit status."""
+    fleets = arguments.fleets
+    speedups = {fleet: [case.speedup(fleet) for case in cases] for fleet in fleets}
+    means = {fleet: statistics.geometric_mean(speedups[fleet]) for fleet in fleets}
+    strict = [statistics.geometric_mean(case.speedup(fleet, allows_spread=False) for case in cases) for fleet in fleets]
+    summary = {
+        "**Geometric mean**": means.values(),
+        "**Worst script**": map(min, speedups.values()),
+        "Geometric mean without the allowance for seeds": strict,
+        "Ideal": (FLEETS[fleet].ideal_speedup for fleet in fleets),
+    }
+    rows = [[case.label, *map(case.describe, fleets)] for case in cases]
+    rows += [[label, *(f"{value:.2f}" for value in values)] for label, values in summary.items()]
 
+    targets = []
+    for fleet in fleets:
+        measured = {"mean": means[fleet], "worst": min(speedups[fleet])}
+        for (kind, value), threshold in zip(measured.items(), TARGETS.get(fleet, ()), strict=False):
+            if threshold is not None:
+                targets.append(_bench.Target(f"{fleet}_{kind}", round(value, 3), "at least", threshold))
 
-def make_table(results: Results, scripts: Sequence[str], fleets: Sequence[str]) -> list[list[str]]:
-    rows = []
-    for label, is_held_out in (("Mean of the scripts above", False), ("Mean of the held-out scripts", True)):
-        group = [script for script in scripts if (script in HELD_OUT) == is_held_out]
-        for script in group:
-            alone = _bench.spread([run["loss"] for run in results[script, "alone"]], digits=4)
-            rows.append(
-                [str(SCRIPTS[script].__doc__), alone, *(f"{compare(results, script, f)[0]:+.1%}" for f in fleets)]
-            )
-        if group:
-            means = (statistics.fmean(compare(results, script, fleet)[0] for script in group) for fleet in fleets)
-            rows.append([f"**{label}**", "", *(f"{mean:+.1%}" for mean in means)])
-    shares = (statistics.fmean(run["share"] for script in scripts for run in results[script, f]) for f in fleets)
-    return [*rows, ["Batches of the first machine", "100%", *(f"{share:.0%}" for share in shares)]]
-
-
-def make_targets(results: Results, scripts: Sequence[str], name: str) -> list[_bench.Target]:
-    fleet, comparisons = FLEETS[name], [compare(results, script, name) for script in scripts]
-    if fleet.max_excess is None:
-        return []
-    worst = max((excess for excess, is_higher in comparisons if is_higher), default=0.0)
-    targets = [_bench.Target(f"{name}_worst", round(worst, 4), "at most", fleet.max_excess)]
-    if not fleet.link and not fleet.joins_at:
-        mean = statistics.fmean(excess for excess, _ in comparisons)
-        targets.append(_bench.Target(f"{name}_mean", round(mean, 4), "at most", 0.0))
-    return targets
+    alone = {
+        "headings": ["Script", "Factor on its rate", "All steps", "½", "¼", "⅛"],
+        "rows": [[case.label, f"{case.rate:g}", *(_bench.spread(x, digits=4) for x in case.alone)] for case in cases],
+    }
+    record = {
+        "seeds": _bench.parse_seeds(arguments),
+        "speedups": speedups,
+        "cases": [asdict(case) for case in cases],
+        "tables": {"alone": alone},
+    }
+    name = "quality" if fleets == list(TARGETS) else "_".join(["quality", *fleets])
+    return _bench.finish(name, arguments, record, ["Script", *(FLEETS[f].label for f in fleets)], rows, targets)
 
 
 def main() -> int:
     parser = _bench.parser(__doc__, seeds="0,1,2")
     parser.add_argument("--scripts", nargs="+", choices=SCRIPTS, default=list(SCRIPTS))
-    parser.add_argument("--fleets", nargs="+", choices=FLEETS, default=list(FLEETS))
+    parser.add_argument("--fleets", nargs="*", choices=FLEETS, default=list(TARGETS))
     parser.add_argument("--launch-options", type=shlex.split, default=[], help="for example '--outer-step off'")
     parser.add_argument("--data-dir", type=Path, help="directory of the datasets")
     parser.add_argument("--runs", type=Path, default=Path("runs", f"quality-{_bench.commit()}"), help="%(default)s")
     parser.add_argument("--jobs", type=int, default=os.cpu_count(), help="simultaneous runs (default %(default)s)")
     arguments = parser.parse_args()
-    scripts, fleets, seeds = arguments.scripts, arguments.fleets, _bench.parse_seeds(arguments)
-    data = prepare_data(arguments.data_dir)
+    seeds = _bench.parse_seeds(arguments)
+    data = prepare_data(arguments.data_dir).absolute()
 
-    def measure(script: str, fleet: str, seed: int) -> Any:
-        directory = arguments.runs / "".join([f"{script}-{fleet}-{seed}", *arguments.launch_options])
+    def measure(script: str, rate: float, fleet: str, seed: int, length: float = 1.0) -> Any:
+        options = arguments.launch_options if fleet in FLEETS else []
+        directory = arguments.runs / "".join([f"{script}-{rate:g}-{fleet}-{length:g}-{seed}", *options])
         saved = directory / "result.json"
         if not saved.exists():
             shutil.rmtree(directory, ignore_errors=True)
-            command = [sys.executable, _scripts.__file__, script, str(data), str(seed)]
-            saved.write_text(json.dumps(train(command, FLEETS.get(fleet), arguments.launch_options, directory)))
+            command = [sys.executable, _scripts.__file__, script, *map(str, (data, seed, rate, length))]
+            saved.write_text(json.dumps(train(command, FLEETS.get(fleet), options, directory)))
             print(directory.name, saved.read_text(), file=sys.stderr)
         return json.loads(saved.read_text())
 
-    cases = [(script, fleet) for fleet in ("alone", *fleets) for script in scripts]
+    def tune(script: str) -> float:
+        return find_best_rate(lambda rate: measure(script, rate, "alone", seeds[0])["loss"])
+
+    def measure_case(script: str, *, is_low_rate: bool) -> Case:
+        rate = best_rates[script] / (10 if is_low_rate else 1)
+        alone = [[measure(script, rate, "alone", seed, length)["loss"] for seed in seeds] for length in LENGTHS]
+        runs = {fleet: [measure(script, rate, fleet, seed) for seed in seeds] for fleet in arguments.fleets}
+        return Case(script, rate, is_low_rate, alone, runs)
+
     with ThreadPoolExecutor(arguments.jobs) as pool:
-        futures = {(case, seed): pool.submit(measure, *case, seed) for seed in seeds for case in cases}
-    results = {case: [futures[case, seed].result() for seed in seeds] for case in cases}
-    targets = [target for fleet in fleets for target in make_targets(results, scripts, fleet)]
-    headings = ["Script", "Loss alone", *(FLEETS[fleet].label for fleet in fleets)]
-    losses = {" ".join(case): [round(run["loss"], 5) for run in runs] for case, runs in results.items()}
-    record = {"seeds": seeds, "losses": losses, "cases": {s: summarize(results, s, fleets[0]) for s in scripts}}
-    name = "quality" if fleets == list(FLEETS) else "_".join(["quality", *fleets])
-    return _bench.finish(name, arguments, record, headings, make_table(results, scripts, fleets), targets)
+        best_rates = dict(zip(arguments.scripts, pool.map(tune, arguments.scripts), strict=True))
+        tuned = pool.map(partial(measure_case, is_low_rate=False), best_rates)
+        low = pool.map(partial(measure_case, is_low_rate=True), [s for s in best_rates if s in LOW_RATE_SCRIPTS])
+        return report([*tuned, *low], arguments)
 
 
 if __name__ == "__main__":

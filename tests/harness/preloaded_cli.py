@@ -5,7 +5,7 @@ socket runs one command: the client sends a JSON line, and the server replies wi
 exit code.
 
 The variable PRELOAD in a command's environment lists further modules to import. Each list has its own fork server.
-With that variable, `python SCRIPT` is forked too.
+With that variable, `python SCRIPT` is forked too. FAST_START lists the commands that fork their training script.
 """
 
 from __future__ import annotations
@@ -126,7 +126,7 @@ def run_command(request: dict[str, Any]) -> NoReturn:
     from loscar_cli.entry import main
 
     runs_python = "--task" in sys.argv or ("--", sys.executable) in pairwise(sys.argv)
-    if "FAST_START" in os.environ and sys.argv[1:2] == ["join"] and runs_python:
+    if runs_python and sys.argv[1] in os.environ.get("FAST_START", "").split():
         from preloaded_script import fork_first_worker
 
         fork_first_worker()

@@ -1,0 +1,135 @@
+"""Runs a script of `_scripts.py` alone, or on a fleet of machines under `loscar launch` and `loscar join`.
+
+The commands are real processes with default settings. They start through the fork server of the tests, because
+importing PyTorch and Transformers on eight machines would take many times as long as the training.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import os
+import re
+import signal
+import sys
+import time
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from benchmarks import _bench
+
+HARNESS = _bench.ROOT / "tests" / "harness"
+sys.path.append(str(HARNESS))
+
+from preloaded_cli import ForkedCommand  # noqa: E402
+
+RUN_S = 20.0
+"""Duration of a run if all of its machines trained from the start, without overhead."""
+
+TIMEOUT_S = 600.0
+PRELOADED = "peft transformers.trainer transformers.models.gpt_neox.modeling_gpt_neox torch._dynamo"
+
+
+@dataclass(frozen=True)
+class Fleet:
+    """The machines of a run. The first runs `launch`, and the others join at the fraction `joins_at` of its loop."""
+
+    label: str
+    speeds: tuple[float, ...] = (1, 1)
+    link: str = ""
+    joins_at: float = 0.0
+    options: tuple[str, ...] = ()
+
+    @property
+    def ideal_speedup(self) -> float:
+        return 1 / (self.joins_at + (1 - self.joins_at) / sum(self.speeds))
+
+
+FLEETS = {
+    "two": Fleet("Two"),
+    "four": Fleet("Four", speeds=(1,) * 4),
+    "eight": Fleet("Eight", speeds=(1,) * 8),
+    "topk": Fleet("Two, top-k", options=("--selection", "topk")),
+    "unequal": Fleet("Speeds 1, ½, ¼", speeds=(1, 0.5, 0.25)),
+    "delay": Fleet("200 ms", link="rtt=200ms"),
+    "bandwidth": Fleet("5 Mbit/s", link="rtt=50ms,rate=5mbit"),
+    "join50": Fleet("Joins at 50%", joins_at=0.5),
+    "join80": Fleet("Joins at 80%", joins_at=0.8),
+}
+
+
+class Commands(ExitStack):
+    """The commands of one run, each with a directory and a log. Leaving the context ends them."""
+
+    def __init__(self, directory: Path) -> None:
+        super().__init__()
+        self.processes: dict[str, ForkedCommand] = {}
+        self._directory = directory.absolute()
+        os.environ["PYTHONPATH"] = os.pathsep.join(map(str, (HARNESS / "start", _bench.ROOT)))
+        self._deadline_s = time.monotonic() + TIMEOUT_S
+
+    def start(self, name: str, command: Sequence[str]) -> None:
+        home = self._directory / name
+        home.mkdir(parents=True)
+        self.allow([name], 0)
+        environment = os.environ | {"OMP_NUM_THREADS": "1", "PRELOAD": PRELOADED, "FAST_START": "launch join"}
+        process = self.processes[name] = ForkedCommand(command[1:], home / "log", home / "log", home, environment)
+        self.callback(process.wait)
+        self.callback(process.send_signal, signal.SIGTERM)
+
+    def allow(self, names: Sequence[str], fraction: float = math.inf) -> None:
+        """Let the scripts train up to this fraction of their loops."""
+        for name in names:
+            (self._directory / name / "limit").write_text(str(fraction))
+
+    def wait_for_progress(self, names: Sequence[str], fraction: float) -> None:
+        def read_progress(name: str) -> float:
+            return float(self.read(f"{name}/progress").rpartition("\n")[2] or -1)
+
+        self.wait_until(lambda: min(map(read_progress, names)) >= fraction)
+
+    def read(self, file: str) -> str:
+        path = self._directory / file
+        return path.read_text(encoding="utf-8") if path.exists() else ""
+
+    def wait_until(self, condition: Callable[[], Any]) -> Any:
+        while not (result := condition()):
+            if any(process.poll() for process in self.processes.values()) or time.monotonic() > self._deadline_s:
+                sys.exit(f"a run has failed; see the logs in {self._directory}")
+            time.sleep(0.05)
+        return result
+
+
+def train(
+    script: Sequence[str], fleet: Fleet | None, options: Sequence[str], directory: Path, run_s: float = RUN_S
+) -> dict[str, Any]:
+    """Run a script on a fleet, or without LOSCAR. Return its loss, and the first machine's share of the batches."""
+    with Commands(directory) as commands:
+        if fleet is None:
+            commands.start("0", [*script, "0"])
+        else:
+            alone_s = run_s * sum(fleet.speeds)
+            options = ["--listen", "127.0.0.1:0", "--dashboard", "127.0.0.1:0", *fleet.options, *options]
+            commands.start("0", _bench.loscar(["launch", *options, "--", *script, str(alone_s)]))
+            match = commands.wait_until(lambda: re.search(r"loscar://([^/]+)/[^\s']+", commands.read("0/log")))
+            url, server = match[0], match[1]
+            if fleet.link:
+                commands.start("link", _bench.loscar(["link", fleet.link, "--to", server]))
+                link = commands.wait_until(lambda: re.search(r"listening on ([\d.]+:\d+)", commands.read("link/log")))
+                url = url.replace(server, link[1])
+            for index, speed in enumerate(fleet.speeds[1:], start=1):
+                join = ["join", url, "--name", f"machine{index}"]
+                commands.start(str(index), _bench.loscar([*join, "--", *script, str(alone_s / speed)]))
+        machines = [name for name in commands.processes if name != "link"]
+        commands.wait_for_progress(machines, 0)
+        if fleet is not None and fleet.joins_at:
+            # The first machine waits while the second skips forward, which could take the rest of so short a run.
+            for name in machines:
+                commands.allow([name], fleet.joins_at)
+                commands.wait_for_progress([name], fleet.joins_at)
+        commands.allow(machines)
+        commands.wait_until(lambda: all(commands.processes[name].poll() == 0 for name in machines))
+        return dict(json.loads(commands.read("0/result.json")))
