@@ -33,7 +33,7 @@ from loscar._sync.step_counter import StepCounter
 from loscar._sync.thread_mailbox import MailboxVersions, wait_for_change
 from loscar._sync.wait_log import WaitLogger
 from loscar._torch.flat_model import FlatModel
-from loscar._torch.loop_observer import BackwardLossObserver, EditObserver, find_enlargement
+from loscar._torch.loop_observer import BackwardLossObserver, ConstraintObserver, EditObserver, find_enlargement
 from loscar._torch.merge_check import MergeCheck
 from loscar._torch.patches import Patches
 from loscar._torch.shadow_weights import unwrap_optimizer
@@ -186,6 +186,7 @@ class Session:
         patches.after_step(self._step_counter.on_optimizer_step)
         if self.internals.servers is not None:
             EditObserver(model, self._on_edit).watch(patches)
+            ConstraintObserver(model, lambda: self._step_counter.is_step_skipped).watch(patches)
         model.project = project
         if optimizer is not None:
             model.shadow_weights.match_memory_order(unwrap_optimizer(optimizer))  # It may be about to take a step.

@@ -29,10 +29,11 @@ MAX_PASSES_PER_STEP = 4096
 MIN_STEPS_BETWEEN_EDITS = 32
 """More frequent edits are a part of the loop's steps, such as clamping."""
 
-PROBE_INTERVAL_STEPS, NUM_CONSTRAINED_PROBES = 13, 3
-"""A loop has a constraint if it changes sampled values in this many probes in a row. Few epochs have a prime length."""
+PROBE_INTERVAL_STEPS = 13
+"""One in this many optimizer steps is probed for an edit. A prime number lets each of several optimizers have turns."""
 
-MAX_PROBED_VALUES = 1 << 16
+NUM_CONSTRAINED_PROBES = 3
+"""A loop has a constraint after this many edits with at most `PROBE_INTERVAL_STEPS` steps between them."""
 
 MAX_EDIT_FACTOR = 3.0
 """If each of n workers multiplies a weight by m in turn, the global model's grows by (1 + (m - 1) / n)ⁿ. That is near m
@@ -126,8 +127,7 @@ def find_enlargement(before: Tensor, after: Tensor) -> float | None:
 class EditObserver:
     """Notices when the loop writes to parameters between two optimizer steps.
 
-    It reports a rare edit, and warns once about constant edits, which the final average does not respect. The latter
-    need sampled values, because writes through `.data` leave the parameters' version counters alone.
+    It reports only rare edits. `ConstraintObserver` looks for constant ones.
 
     Args:
         on_edit: Called before an optimizer step, after an edit. Its argument has the indices of the parameters that
@@ -135,12 +135,8 @@ class EditObserver:
     """
 
     def __init__(self, model: FlatModel, on_edit: Callable[[list[int]], None]) -> None:
-        self._model = model
         self._parameters = model.parameters
         self._trains_model = model.shadow_weights.trains_model
-        self._probe: tuple[list[int], Tensor] | None = None  # The versions and samples after a step.
-        self._has_changed: HostCopy | None = None  # It is read at the next probe, so that a GPU need not wait.
-        self._num_changed_probes = 0
         self._on_edit = on_edit
         self._versions: list[int] | None = None
         self._steps = 0
@@ -154,34 +150,10 @@ class EditObserver:
         if self._trains_model(optimizer):
             self._steps += 1
             self._versions = [parameter._version for parameter in self._parameters]
-            is_undecided = self._model.project is None and self._num_changed_probes < NUM_CONSTRAINED_PROBES
-            if is_undecided and self._steps % PROBE_INTERVAL_STEPS == 0:
-                self._probe = self._model.versions, self._sample()
-
-    def _sample(self) -> Tensor:
-        self._model.reattach_parameters()
-        storages = self._model.storages
-        samples = (storage[:: storage.numel() // MAX_PROBED_VALUES | 1] for storage in storages)
-        return torch.cat([sample.to(storages[0].device, torch.float32) for sample in samples])
-
-    def _end_probe(self) -> None:
-        probe, self._probe = self._probe, None
-        if probe is None or probe[0] != self._model.versions:  # A merge has changed the values.
-            return
-        was_changed = self._has_changed is not None and self._has_changed.values()[0] > 0
-        self._num_changed_probes = self._num_changed_probes + 1 if was_changed else 0
-        self._has_changed = copy_to_host((self._sample() - probe[1]).abs().sum().reshape(1))
-        if self._num_changed_probes == NUM_CONSTRAINED_PROBES:
-            log.warning(
-                "the training loop edits its weights after each step, and the final average may violate that "
-                "constraint. Apply it once more before saving. Masks that differ between machines, as in AdaLoRA, "
-                "also undo each other's training"
-            )
 
     def _before_step(self, optimizer: Optimizer) -> None:
         if self._versions is None or not self._trains_model(optimizer):
             return
-        self._end_probe()
         versions = [parameter._version for parameter in self._parameters]
         if versions == self._versions:
             return
@@ -193,3 +165,63 @@ class EditObserver:
                 self._edited_at[index] = self._steps
         if edited:
             self._on_edit([index for index, num_writes in edited.items() if num_writes == 1])
+
+
+class ConstraintObserver:
+    """Warns once if the loop keeps changing its weights between steps, because it cannot do so after the final average.
+
+    A probe compares checksums of all values, since writes through `.data` leave the version counters alone, and a clamp
+    may affect a single weight. The first steps and those after an edit are all probed, so that a short run suffices.
+
+    Args:
+        is_step_skipped: Returns whether the latest step has left the model alone, and with it the constraint intact.
+    """
+
+    def __init__(self, model: FlatModel, is_step_skipped: Callable[[], bool]) -> None:
+        self._model = model
+        self._is_step_skipped = is_step_skipped
+        self._probe: tuple[list[int], Tensor] | None = None  # The versions and checksums after a step.
+        self._has_changed: HostCopy | None = None
+        self._steps_since_edit = 0
+        self._num_edits = 0
+
+    def watch(self, patches: Patches) -> None:
+        patches.before_step(self._end_probe)
+        patches.after_step(self._begin_probe)
+
+    def _begin_probe(self, optimizer: Optimizer) -> None:
+        is_decided = self._model.project is not None or self._num_edits == NUM_CONSTRAINED_PROBES
+        if is_decided or self._is_step_skipped() or not self._model.shadow_weights.trains_model(optimizer):
+            return
+        if self._has_changed is not None:
+            if not self._has_changed.is_ready:  # A GPU may need until the next step.
+                return
+            if self._has_changed.values().any():
+                self._count_edit()
+            self._has_changed = None
+        self._steps_since_edit += 1
+        if self._steps_since_edit < PROBE_INTERVAL_STEPS or self._steps_since_edit % PROBE_INTERVAL_STEPS == 0:
+            self._probe = self._model.versions, self._compute_checksums()
+
+    def _end_probe(self, optimizer: Optimizer) -> None:
+        if self._probe is None or not self._model.shadow_weights.trains_model(optimizer):
+            return
+        (versions, checksums), self._probe = self._probe, None
+        if versions == self._model.versions:  # Otherwise a merge has changed the values.
+            self._has_changed = copy_to_host((self._compute_checksums() != checksums).float())
+
+    def _compute_checksums(self) -> Tensor:
+        self._model.reattach_parameters()
+        # Unlike a sum of floats, a sum of integers rounds no change away. A wider result would copy the model first.
+        sums = [storage.view(torch.int16).sum(dtype=torch.int16) for storage in self._model.storages]
+        return torch.stack([checksum.to(sums[0].device) for checksum in sums])
+
+    def _count_edit(self) -> None:
+        self._num_edits = self._num_edits + 1 if self._steps_since_edit <= PROBE_INTERVAL_STEPS else 1
+        self._steps_since_edit = 0
+        if self._num_edits == NUM_CONSTRAINED_PROBES:
+            log.warning(
+                "the training loop edits its weights after each step, and the final average may violate that "
+                "constraint. After the loop, call model.eval() and apply the constraint once more before saving. Masks "
+                "that differ between machines, as in AdaLoRA, also undo each other's training"
+            )
