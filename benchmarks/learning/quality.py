@@ -11,7 +11,7 @@ rate, and three others are held out from all tuning. Machines are emulated by sl
 Each run saves its result in `--runs`, and is not repeated while that file exists. The benchmark downloads CIFAR-10,
 MNIST, tiny Shakespeare and Pythia-14M.
 
-    python benchmarks/learning/quality.py                                  an hour on two cores
+    python benchmarks/learning/quality.py                                  45 minutes per seed on two cores
     python benchmarks/learning/quality.py --fleets unequal delay join50    other fleets, with a result of their own
 """
 
@@ -47,6 +47,9 @@ from loscar.tasks.registry import download_task
 
 PRETRAINED = "EleutherAI/pythia-14m"
 LENGTHS = 1.0, 0.5, 0.25, 0.125
+SEEDS_ALONE = 0, 1, 2
+"""The runs alone always have these seeds, because they are cheap and measure the spread."""
+
 LOW_RATE_SCRIPTS = "cnn", "gpt", "finetune"
 MAX_RATE_FACTOR = 64
 
@@ -186,7 +189,7 @@ def report(cases: Sequence[Case], arguments: argparse.Namespace) -> int:
 def main() -> int:
     parser = _bench.parser(__doc__, seeds="0,1,2")
     parser.add_argument("--scripts", nargs="+", choices=SCRIPTS, default=list(SCRIPTS))
-    parser.add_argument("--fleets", nargs="*", choices=FLEETS, default=list(TARGETS))
+    parser.add_argument("--fleets", nargs="+", choices=FLEETS, default=list(TARGETS))
     parser.add_argument("--launch-options", type=shlex.split, default=[], help="for example '--outer-step off'")
     parser.add_argument("--data-dir", type=Path, help="directory of the datasets")
     parser.add_argument("--runs", type=Path, default=Path("runs", f"quality-{_bench.commit()}"), help="%(default)s")
@@ -207,11 +210,11 @@ def main() -> int:
         return json.loads(saved.read_text())
 
     def tune(script: str) -> float:
-        return find_best_rate(lambda rate: measure(script, rate, "alone", seeds[0])["loss"])
+        return find_best_rate(lambda rate: measure(script, rate, "alone", SEEDS_ALONE[0])["loss"])
 
     def measure_case(script: str, *, is_low_rate: bool) -> Case:
         rate = best_rates[script] / (10 if is_low_rate else 1)
-        alone = [[measure(script, rate, "alone", seed, length)["loss"] for seed in seeds] for length in LENGTHS]
+        alone = [[measure(script, rate, "alone", seed, length)["loss"] for seed in SEEDS_ALONE] for length in LENGTHS]
         runs = {fleet: [measure(script, rate, fleet, seed) for seed in seeds] for fleet in arguments.fleets}
         return Case(script, rate, is_low_rate, alone, runs)
 

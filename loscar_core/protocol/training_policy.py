@@ -6,6 +6,7 @@ therefore derive one `TrainingPolicy` from the shared `RunConfig`, in real runs,
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from functools import lru_cache
 from itertools import takewhile
@@ -18,8 +19,8 @@ from loscar_core.selection.selectors import SelectionKind
 MIN_TOTAL_SPEED_SPLIT_WORK = 1.1
 """Below this sum of relative speeds, a script counts as training alone, and stays as its author has tuned it."""
 
-MAX_FLEET_GAIN = 4.0
-"""The mean of k workers has less noise, so the outer step may lengthen it k times as much, up to this factor."""
+MAX_SCALED_WORKERS = 8.0
+"""The training rule makes up for at most this many workers, because still longer steps would be unstable."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -40,7 +41,6 @@ class TrainingPolicy:
         outer_step_limited_by: The setting that rules out the whitening or the whole outer step, as it is written on the
             command line; None if the run has both parts.
         min_outer_step_speed: Sum of the workers' relative speeds below which a round has no outer step.
-        max_fleet_gain: Largest factor by which that sum raises the gain of the whitening.
         reason_without_stragglers: Why a slow worker cannot get asynchronous rounds; None if it can.
         widest_tuned_dtype: The widest wire dtype that the auto-tuner chooses.
         stretches_sweeps: Whether the auto-tuner saves CPU time by averaging less often as training goes on.
@@ -61,7 +61,6 @@ class TrainingPolicy:
     whitens: bool
     outer_step_limited_by: str | None
     min_outer_step_speed: float
-    max_fleet_gain: float
     reason_without_stragglers: str | None
     widest_tuned_dtype: WireDtype
     stretches_sweeps: bool
@@ -100,8 +99,6 @@ class TrainingPolicy:
             whitens=limited_by is None,
             outer_step_limited_by=limited_by,
             min_outer_step_speed=MIN_TOTAL_SPEED_SPLIT_WORK if splits_work else 0.0,
-            # Workers that scale their optimizers have lengthened their steps already.
-            max_fleet_gain=1.0 if scales_optimizer else MAX_FLEET_GAIN,
             reason_without_stragglers=_find_reason_without_stragglers(config, method),
             # With error feedback, more than eight bits do not improve the model, and their CPU time delays a script.
             widest_tuned_dtype=WireDtype.INT8 if splits_work else WireDtype.FLOAT32,
@@ -112,6 +109,26 @@ class TrainingPolicy:
             and merge == MergeKind.DELAY_CORRECTED.value
             and config.shard.count == 1,
         )
+
+    def learning_rate_factor(self, num_workers: float, stride: float) -> float:
+        """Return the factor for the learning rates of workers that split a script's work.
+
+        A higher rate also lengthens the steps in steep directions, whereas the whitening lengthens only those in flat
+        ones. A run that whitens therefore leaves most of the scaling to the server. Other runs follow the square root
+        rule (Malladi et al., arXiv 2205.10287).
+
+        Args:
+            num_workers: Inverse of the fastest worker's share of the micro-batches, at least 1.
+            stride: Number of the script's steps for each update of that worker, from 1 to `num_workers`.
+
+        Example:
+            >>> policy = TrainingPolicy.for_run(RunConfig(split_work=True))
+            >>> round(policy.learning_rate_factor(num_workers=4, stride=4), 2)
+            1.41
+        """
+        if self.whitens:
+            return math.pow(min(num_workers, MAX_SCALED_WORKERS), 1 / 4)
+        return math.sqrt(min(stride, MAX_SCALED_WORKERS))
 
     @property
     def warning(self) -> str | None:

@@ -69,7 +69,8 @@ MIN_SWEEP_STEPS_SPLIT_WORK = 3.4
 """That duration if the workers split a script's work.
 
 Such a run has a fixed number of steps, so all CPU time for averaging delays its end. Its steps are also shorter, and
-its server usually shares a machine with a worker.
+its server usually shares a machine with a worker. If an update stands for more than two of the script's steps, the
+duration shrinks in proportion, so that the run does not get fewer averages with every further worker.
 """
 
 SWEEP_FRACTION_OF_STEPS, MAX_GROWN_SWEEP_STEPS, MAX_GROWN_SWEEP_S = 1 / 32, 11.6, 8.0
@@ -233,6 +234,7 @@ class AutoTuner:
         pause_s: Seconds from the opening of a round until the workers contribute.
         sweep_length: Number of rounds that cover the model once; 1 if the configuration fixes the density.
         min_sweep_s: Duration to which the tuned pauses stretch a faster sweep; 0 if the pause has not been tuned.
+        stride: Number of a script's steps for each step of the fastest worker. The owner keeps it current.
     """
 
     def __init__(
@@ -252,6 +254,7 @@ class AutoTuner:
         self.pause_s = 0.0 if config.has_fixed_sync_schedule else config.sync_interval_s or MIN_ROUND_INTERVAL_S
         self.sweep_length = 1
         self.min_sweep_s = 0.0
+        self.stride = 1.0
         self.count = num_parameters if fixed_count is None else fixed_count
         if self._tunes_density and last_plan is not None:
             self._set_sweep_length(num_parameters / last_plan.count)
@@ -309,7 +312,8 @@ class AutoTuner:
         min_sweep_s = min_steps * (step_s or 0.0)
         if self._training_policy.stretches_sweeps and step_s:
             grown = min(SWEEP_FRACTION_OF_STEPS * max(speed.steps for speed in speeds), MAX_GROWN_SWEEP_STEPS)
-            min_sweep_s = max(min_sweep_s, MIN_SWEEP_STEPS_SPLIT_WORK * step_s, min(grown * step_s, MAX_GROWN_SWEEP_S))
+            initial = MIN_SWEEP_STEPS_SPLIT_WORK * min(1.0, 2 / self.stride)
+            min_sweep_s = max(min_sweep_s, initial * step_s, min(grown * step_s, MAX_GROWN_SWEEP_S))
         if self._tunes_density:
             self._tune_density(per_byte_s, max(fixed_s, min_interval_s), rtt_s, min_sweep_s)
         if self._tunes_pause:

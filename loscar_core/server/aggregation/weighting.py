@@ -7,13 +7,12 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import replace
 
 from loscar_core.protocol.buckets import Bucket
 from loscar_core.protocol.config import Aggregation, RunConfig
 from loscar_core.protocol.model_layout import Layout
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
-from loscar_core.protocol.training_policy import TrainingPolicy
+from loscar_core.protocol.training_policy import MAX_SCALED_WORKERS, TrainingPolicy
 from loscar_core.server.aggregation.divergence_guard import DivergenceGuard, Verdict
 from loscar_core.server.aggregation.outer_step import MatrixIndex, MatrixSpan, OuterStep
 from loscar_core.server.aggregation.step_tracker import WorkerStepTracker
@@ -22,8 +21,8 @@ from loscar_core.server.aggregation.update_rule import UPDATE_NORM_EXPONENT, Buc
 MIN_RELATIVE_WORKER_SPEED = 0.01
 """Lowest relative speed of a worker that sends an update. It bounds the effect of another worker's false step count."""
 
-MOMENTUM_WARMUP_STEPS = 256
-"""Steps of a script over which the outer momentum fades in, if the fastest worker takes all of them."""
+MAX_FLEET_GAIN = 4.0
+"""Largest total speed for which the outer step makes up, if the workers train at their own pace."""
 
 
 class ContributionWeighting:
@@ -31,6 +30,9 @@ class ContributionWeighting:
 
     Args:
         divergence_factor: How many times larger than usual an update must be to need a trial.
+
+    Attributes:
+        cells_per_step: Number of workers that can share one step of a script whose work is split.
     """
 
     def __init__(self, config: RunConfig, divergence_factor: float, layout: Layout) -> None:
@@ -42,7 +44,7 @@ class ContributionWeighting:
         self._num_parameters = layout.num_parameters
         self._seed = config.seed
         self._outer_sweeps = 0.0
-        self._momentum_strength = 1.0
+        self.cells_per_step = 1
         self._matrices = MatrixIndex(layout) if self._policy.whitens else None
 
     def on_round_opened(self, plan: RoundPlan, names: Sequence[str]) -> None:
@@ -53,14 +55,6 @@ class ContributionWeighting:
     def on_step_size(self, name: str, size: float) -> None:
         """Record a number that is proportional to the samples in one step of the named worker."""
         self.work.work_per_step[name] = size
-
-    def on_script_progress(self, step: float, stride: float) -> None:
-        """Record the step of a script whose work is split, and that its fastest worker takes one in `stride` steps.
-
-        Where the momentum replaces no omitted steps, it acts like a higher learning rate. That harms a short
-        fine-tuning, so this part fades in.
-        """
-        self._momentum_strength = min(1.0, stride - 1 + step / MOMENTUM_WARMUP_STEPS)
 
     def work_fractions(self, workers: Sequence[str]) -> dict[str, float]:
         """Return each worker's fraction of the recent work, leaving out workers whose updates are being discarded."""
@@ -139,15 +133,20 @@ class ContributionWeighting:
             assert isinstance(selected, slice)
             matrices = self._matrices.within(selected.start + bucket.start, selected.start + bucket.stop)
         records = [self.work.records[name] for name in contributors if name in self.work.records]
-        steps = sum(record.update_steps for record in records)
-        if not steps:
+        steps = [record.update_steps for record in records]
+        if not any(steps):
             return None
         # After an outage, an update may hold as much of the training as a run's first ones, and would overshoot too.
-        sweeps = min(self._outer_sweeps, max(0.0, sum(record.total_steps for record in records) / steps - 1))
-        outer_step = OuterStep.after(steps, sweeps, matrices, total_speed)
+        sweeps = min(self._outer_sweeps, max(0.0, sum(record.total_steps for record in records) / sum(steps) - 1))
         self._outer_sweeps += bucket.size / self._num_parameters
-        fleet_gain = min(max(1.0, total_speed), self._policy.max_fleet_gain)
-        return replace(outer_step, max_gain=outer_step.max_gain * fleet_gain, momentum_strength=self._momentum_strength)
+        num_workers = max(1.0, total_speed)
+        if not self._policy.scales_optimizer:
+            gain = min(num_workers, MAX_FLEET_GAIN)
+            return OuterStep.after(steps, sweeps, matrices, fleet_gain=gain, steady_gain=gain)
+        # The workers' learning rates have made up for a part of the omitted steps already.
+        stride = min(max(1.0, num_workers / self.cells_per_step), MAX_SCALED_WORKERS)
+        steady_gain = stride / self._policy.learning_rate_factor(num_workers, stride)
+        return OuterStep.after(steps, sweeps, matrices, math.sqrt(min(num_workers, MAX_SCALED_WORKERS)), steady_gain)
 
     def _relative_speeds(self, workers: Sequence[str]) -> dict[str, float]:
         """Return each worker's recent work as a fraction of the fastest worker's. An unknown speed counts as 1."""

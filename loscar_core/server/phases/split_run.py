@@ -91,8 +91,7 @@ def on_micro_batch_report(server: ServerState, member: Member, report: MicroBatc
     assignment = scheduler.assign(member.incarnation, server.now)
     shares = scheduler.shares()
     if server.handler.aggregator is not None:
-        step = max(other.report.position for other in scheduler.workers.values()) / TICKS_PER_STEP
-        server.handler.aggregator.on_work_assigned(member, assignment, shares.get(member.incarnation, 0.0), step)
+        server.handler.aggregator.on_work_assigned(member, assignment, shares.get(member.incarnation, 0.0))
     return replace(assignment, has_other_values=has_other_values, checkpoint_step=server.checkpoint_step)
 
 

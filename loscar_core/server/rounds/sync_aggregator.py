@@ -251,16 +251,16 @@ class SyncAggregator(Aggregator):
 
         return weigh
 
-    def on_work_assigned(self, member: Member, assignment: MicroBatchAssignment, share: float, step: float) -> None:
+    def on_work_assigned(self, member: Member, assignment: MicroBatchAssignment, share: float) -> None:
         """Weight a worker by the micro-batches that it gets in a run that splits a script's work.
 
         Args:
             share: The worker's fraction of all micro-batches, in [0, 1].
-            step: The script's step on the worker that is furthest ahead.
         """
         # A worker takes only the steps in which it computes at least one micro-batch.
         self.weighting.on_step_size(member.name, max(share, 1 / assignment.cells_per_step))
-        self.weighting.on_script_progress(step, assignment.fastest_stride)
+        self.weighting.cells_per_step = assignment.cells_per_step
+        self.tuner.stride = assignment.fastest_stride
 
     def wait_for_previous_members(self, elapsed_s: float, names: Mapping[bytes, str], now: float) -> None:
         """Record the workers that the previous server probably had, so that the run's last round waits for them.

@@ -1,10 +1,10 @@
 """Scales a script's hyperparameters, so that a worker's steps stand for those that it leaves to other workers.
 
-If the fastest worker takes one in k steps, all learning rates grow by √k, and the server's outer momentum supplies the
-rest. On a worker that takes one in s steps, a moving average with the decay β uses β^s, so that it covers as many of
-the script's steps as on one machine (Malladi et al., arXiv 2205.10287; Busbridge et al., arXiv 2307.13813). Both
-changes bring an optimizer closer to its limit of stability, so they are reduced while its gradients oscillate.
-An optimizer with an unknown kind of momentum gets neither.
+All learning rates grow by `TrainingPolicy.learning_rate_factor`, and the server's outer step supplies the rest. On a
+worker that takes one in s steps, a moving average with the decay β uses β^s, so that it covers as many of the script's
+steps as on one machine (Malladi et al., arXiv 2205.10287; Busbridge et al., arXiv 2307.13813). Both changes bring an
+optimizer closer to its limit of stability, so they are reduced while its gradients oscillate. An optimizer with an
+unknown kind of momentum gets neither.
 
 Each change lasts for one step, so that schedulers and checkpoints see the script's own values. The training thread owns
 these objects.
@@ -22,13 +22,11 @@ from torch.optim import Optimizer
 
 from loscar._torch.host_copy import HostCopy, copy_to_host
 from loscar._torch.optimizer_probe import Momentum, map_momenta, measure_momentum, measure_shrinking_steps, read_momenta
+from loscar_core.protocol.training_policy import MAX_SCALED_WORKERS
 from loscar_core.units import ceil_div
 
-MAX_STEPS_PER_UPDATE = 4.0
-"""An update makes up for at most this many of the script's steps, because a much higher learning rate does harm."""
-
 WARMUP_UPDATES = 16
-"""Updates over which a new optimizer reaches its learning rate in a trained model, and the scaling fades in."""
+"""Updates over which a new optimizer reaches its learning rate in a trained model. The scaling needs half as many."""
 
 OSCILLATION_COSINE = -0.7
 """Below this cosine between consecutive gradients, the learning rate is near its limit of stability."""
@@ -53,24 +51,26 @@ class OptimizerScaler:
         self._gradient: Tensor | None = None
         self._cosine: HostCopy | None = None
 
-    def scale(self, optimizer: Optimizer, fastest_stride: float, own_stride: float, undo: ExitStack) -> None:
+    def scale(self, optimizer: Optimizer, rate_factor: float, own_stride: float, undo: ExitStack) -> None:
         """Change the optimizer's settings until `undo` is closed.
 
         Args:
-            fastest_stride: Number of the script's steps for each update of the fastest worker (k), at least 1.
-            own_stride: That number for this worker (s).
+            rate_factor: Factor for the learning rates once the scaling has faded in, at least 1.
+            own_stride: Number of the script's steps for each update of this worker (s), at least 1.
         """
         self._num_updates += 1
-        if max(fastest_stride, own_stride) > 1:
+        if max(rate_factor, own_stride) > 1:
             self._back_off_if_oscillating(optimizer)
         else:
             self._strength = 0.0
         # The values are rounded, because `torch.compile` may compile the step for each of them.
-        k, s = (round(4 * min(n, MAX_STEPS_PER_UPDATE) ** self._strength) / 4 for n in (fastest_stride, own_stride))
+        rate_factor = round(16 * rate_factor**self._strength) / 16
+        s = round(4 * min(own_stride, MAX_SCALED_WORKERS) ** self._strength) / 4
+        is_scaled = max(rate_factor, s) > 1
         for group in optimizer.param_groups:
             factor = self._warmup_factor()
-            if max(k, s) > 1 and (momentum := self._find_momentum(optimizer, group)) is not Momentum.UNKNOWN:
-                factor *= k**0.5
+            if is_scaled and (momentum := self._find_momentum(optimizer, group)) is not Momentum.UNKNOWN:
+                factor *= rate_factor
                 if momentum is Momentum.SUM:
                     beta = max(read_momenta(group).values(), default=0.0)
                     factor *= (1 - beta**s) / (1 - beta)
@@ -105,7 +105,7 @@ class OptimizerScaler:
             self._cosine = copy_to_host(torch.cosine_similarity(previous, self._gradient, 0).reshape(1))
         if self._cosine is not None and self._cosine.is_ready:  # A GPU may need until the next step.
             is_oscillating = self._cosine.values()[0] < OSCILLATION_COSINE
-            self._strength = self._strength / 4 if is_oscillating else min(1.0, self._strength + 1 / WARMUP_UPDATES)
+            self._strength = self._strength / 4 if is_oscillating else min(1.0, self._strength + 2 / WARMUP_UPDATES)
             self._cosine = None
 
 

@@ -20,7 +20,7 @@ from loscar._attach.model_discovery import has_stepped
 from loscar._attach.splitting.batch_fingerprint import DataComparison, MicroBatch
 from loscar._attach.splitting.local_state import LocalState
 from loscar._attach.splitting.pass_timing import PassTimer
-from loscar._attach.splitting.step_scaling import MAX_STEPS_PER_UPDATE, OptimizerScaler, scale_running_statistics
+from loscar._attach.splitting.step_scaling import OptimizerScaler, scale_running_statistics
 from loscar._attach.splitting.work_requests import WorkRequester
 from loscar._sync.critical_section import critical_section
 from loscar._sync.server_group import ServerGroup
@@ -45,9 +45,6 @@ ASK_REMEDY = "put each batch's computation under `if loscar.should_compute():`, 
 
 DRAIN_TIMEOUT_S = 20.0
 """Seconds for which a script that ends early sends its remaining progress. Kubernetes kills a process after 30."""
-
-EFFICIENCY_CHECK_PASSES = 20
-"""Number of computed micro-batches after which the worker checks whether the script suits this mode."""
 
 
 def cannot_split_error(reason: str, remedy: str = ASK_REMEDY) -> LoscarError:
@@ -235,8 +232,6 @@ class WorkSplitter:
         self._scaled_statistics.close()
         scale_running_statistics(self._norm_layers, round(stride), self._scaled_statistics)
         self.timer.start(batch.step, self._per_step, is_own=is_own)
-        if is_own and self.timer.computed.count == EFFICIENCY_CHECK_PASSES:
-            self._warn_if_inefficient()
         weight = is_own / self._step_share if self._step_share else stride
         weight = min(weight, 1.0 if self.takes_whole_steps else float(self._cursor.assignment.cells_per_step))
         self._step_weights[batch.index :] = [weight]
@@ -333,8 +328,10 @@ class WorkSplitter:
         if not self._policy.scales_optimizer:
             return
         with self._mailbox.condition:
-            own_stride = max(1.0, self._cursor.stride / self._cursor.assignment.cells_per_step)
-        self._scalers[optimizer].scale(optimizer, self._cursor.assignment.fastest_stride, own_stride, undo)
+            assignment = self._cursor.assignment
+            own_stride = max(1.0, self._cursor.stride / assignment.cells_per_step)
+        rate_factor = self._policy.learning_rate_factor(1 / assignment.largest_share, assignment.fastest_stride)
+        self._scalers[optimizer].scale(optimizer, rate_factor, own_stride, undo)
 
     def on_interrupt(self) -> None:
         """Give the remaining micro-batches back before the others pass them, and save the optimizers."""
@@ -369,11 +366,3 @@ class WorkSplitter:
             self.on_interrupt()
             self._session.drain(DRAIN_TIMEOUT_S)
             self._session.close()
-
-    def _warn_if_inefficient(self) -> None:
-        if self._cursor.assignment.fastest_stride > MAX_STEPS_PER_UPDATE + 1:
-            log.warning(
-                "even the fastest worker takes only one in %.1f steps, so the model learns less than on one machine. "
-                "Use a smaller micro-batch with more gradient accumulation",
-                self._cursor.assignment.fastest_stride,
-            )
