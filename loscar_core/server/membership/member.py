@@ -93,6 +93,7 @@ class OneTimeWarning(Enum):
     BATCH_ORDER = auto()
     STOP_DENIED = auto()
     BATCHES = auto()
+    SURPLUS = auto()
 
 
 @dataclass(frozen=True, slots=True)

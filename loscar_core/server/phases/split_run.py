@@ -5,8 +5,9 @@ The main worker's loop is the reference for all others. Checkpoints describe it,
 
 from __future__ import annotations
 
+import math
 from dataclasses import replace
-from itertools import chain, islice
+from itertools import chain, islice, takewhile
 from statistics import mode
 
 from loscar_core.data.micro_batch_schedule import MicroBatchScheduler, ScheduledWorker
@@ -20,6 +21,7 @@ from loscar_core.data.micro_batches import (
 )
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.messages import LogMessage
+from loscar_core.protocol.training_policy import MAX_SCALED_WORKERS
 from loscar_core.server.membership.member import Member, OneTimeWarning
 from loscar_core.server.phases import link_verdict
 from loscar_core.server.phases.base import ServerPhase, ServerState
@@ -31,6 +33,9 @@ MAX_SCHEDULE_LAG_STEPS, RATE_TOLERANCE = 8, 0.05
 """Some loops omit their scheduler's step after an overflow, which only the machine that computes the step notices."""
 
 MAX_REPORTED_DIFFERENCES = 8
+
+MIN_UPDATES_PER_WORKER = 25
+"""With fewer optimizer steps on each machine, a further one no longer reaches a loss sooner (docs/speedup.md)."""
 
 
 def on_micro_batch_report(server: ServerState, member: Member, report: MicroBatchReport) -> MicroBatchAssignment:
@@ -79,6 +84,8 @@ def on_micro_batch_report(server: ServerState, member: Member, report: MicroBatc
         scheduler.drop(worker.num_trained - num_trained)
     if not is_main:
         link_verdict.review(server, member, worker)
+        if worker.num_trained and num_trained < MIN_UPDATES_PER_WORKER:  # Its first steps show its speed.
+            _warn_if_surplus(server, member, worker)
     elif worker.has_trained and reference is not worker:
         # A script that has resumed from its own checkpoint cannot tell its initial settings.
         initial = {name: setting for name, setting in reference.settings.items() if setting.must_match}
@@ -93,6 +100,39 @@ def on_micro_batch_report(server: ServerState, member: Member, report: MicroBatc
     if server.handler.aggregator is not None:
         server.handler.aggregator.on_work_assigned(member, assignment, shares.get(member.incarnation, 0.0))
     return replace(assignment, has_other_values=has_other_values, checkpoint_step=server.checkpoint_step)
+
+
+def _count_useful_workers(scheduler: MicroBatchScheduler) -> int:
+    """Return how many equal machines reach the script's loss sooner than fewer machines would."""
+    # Machines that share a step's micro-batches omit no step, and even a short script gains from a second machine.
+    stride = max(2.0, (scheduler.expected_steps or math.inf) / MIN_UPDATES_PER_WORKER)
+    return int(min(stride, MAX_SCALED_WORKERS) * scheduler.cells_per_step)
+
+
+def _is_surplus(scheduler: MicroBatchScheduler, worker: ScheduledWorker) -> bool:
+    """Return whether a worker, the earlier ones and the main worker do the work of more machines than are useful."""
+    workers = [*takewhile(lambda other: other is not worker, scheduler.workers.values()), worker]
+    if scheduler.main is not None and all(other is not scheduler.main for other in workers):
+        workers.append(scheduler.main)
+    working = (other for other in workers if other.disconnected_s is None and not other.is_excluded)
+    speeds = [1 / step_s for other in working if (step_s := other.compute_s_for(TICKS_PER_STEP))]
+    return round(sum(speeds) / max(speeds, default=1.0)) > _count_useful_workers(scheduler)
+
+
+def _warn_if_surplus(server: ServerState, member: Member, worker: ScheduledWorker) -> None:
+    """Tell a new worker once if the script has enough machines without it. The status names only the latest."""
+    scheduler = server.micro_batches
+    if not (_is_surplus(scheduler, worker) and member.should_warn_once(OneTimeWarning.SURPLUS)):
+        return
+    text = (
+        f"worker {worker.name} will shorten the run, but probably raise its loss: this script can use about "
+        f"{_count_useful_workers(scheduler)} machines like its fastest, because each should take at least "
+        f"{MIN_UPDATES_PER_WORKER} of its steps and one in {MAX_SCALED_WORKERS:.0f}. To use more, choose a smaller "
+        "micro-batch with more gradient accumulation (docs/speedup.md)"
+    )
+    server.warn_while(
+        lambda: server.takes_part(member) and _is_surplus(scheduler, worker), text, member, topic=OneTimeWarning.SURPLUS
+    )
 
 
 def _refusal(reference: ScheduledWorker, difference: str, remedy: str = "Use the same command") -> ConfigError:

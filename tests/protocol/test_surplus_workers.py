@@ -1,0 +1,43 @@
+"""The server says when a script is too short for a further machine."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+from cluster import Cluster
+
+from loscar_core.protocol.config import RunConfig
+from loscar_core.server.config import ServerLimits
+
+
+@pytest.mark.parametrize(
+    ("steps", "slowdowns", "warns"),
+    [
+        (50, [1] * 4, False),
+        (50, [1] * 5, True),
+        (75, [1] * 6, False),
+        (50, [1, 1, 2, 2, 2, 2], False),
+        (10_000, [1] * 17, True),
+    ],
+    ids=["few machines", "too many", "longer script", "slow machines", "beyond the scaling"],
+)
+def test_only_workers_beyond_the_useful_number_get_a_warning(steps: int, slowdowns: list[int], warns: bool) -> None:
+    """The script has two micro-batches per step."""
+    cluster = Cluster(len(slowdowns), RunConfig(steps=steps), limits=ServerLimits(min_workers=len(slowdowns)))
+    for worker, slowdown in zip(cluster.workers, slowdowns, strict=True):
+        assert worker.loop is not None
+        worker.loop.compute_s *= slowdown
+    cluster.connect_all()
+    cluster.drain()
+    scheduled = cluster.machine.micro_batches.workers.values()
+    for _ in range(20_000):
+        if sum(worker.num_trained > 0 for worker in scheduled) == len(slowdowns):
+            break
+        if cluster.random.random() < 0.1:
+            cluster.random.choice(cluster.workers).send_heartbeat()
+        cluster.step()
+    else:
+        pytest.fail("not all workers have trained")
+    warned = re.findall(r"worker (\S+) will shorten the run", " ".join(cluster.machine.accountant.warnings))
+    assert warned == ([list(scheduled)[-1].name] if warns else [])
