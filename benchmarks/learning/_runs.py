@@ -26,10 +26,7 @@ sys.path.append(str(HARNESS))
 
 from preloaded_cli import ForkedCommand  # noqa: E402
 
-RUN_S = 20.0
-"""Duration of a run if all of its machines trained from the start, without overhead."""
-
-TIMEOUT_S = 600.0
+TIMEOUT_S = 1200.0
 PRELOADED = "peft transformers.trainer transformers.models.gpt_neox.modeling_gpt_neox torch._dynamo"
 
 
@@ -52,6 +49,7 @@ FLEETS = {
     "two": Fleet("Two"),
     "four": Fleet("Four", speeds=(1,) * 4),
     "eight": Fleet("Eight", speeds=(1,) * 8),
+    "sixteen": Fleet("Sixteen", speeds=(1,) * 16),
     "topk": Fleet("Two, top-k", options=("--selection", "topk")),
     "unequal": Fleet("Speeds 1, ½, ¼", speeds=(1, 0.5, 0.25)),
     "delay": Fleet("200 ms", link="rtt=200ms"),
@@ -104,9 +102,14 @@ class Commands(ExitStack):
 
 
 def train(
-    script: Sequence[str], fleet: Fleet | None, options: Sequence[str], directory: Path, run_s: float = RUN_S
+    script: Sequence[str], fleet: Fleet | None, options: Sequence[str], directory: Path, run_s: float
 ) -> dict[str, Any]:
-    """Run a script on a fleet, or without LOSCAR. Return its loss, and the first machine's share of the batches."""
+    """Run a script on a fleet, or without LOSCAR. Return its loss, and the first machine's share of the batches.
+
+    Args:
+        options: Further options for `loscar launch`.
+        run_s: Duration of the run if all of the fleet's machines trained from the start, without overhead.
+    """
     with Commands(directory) as commands:
         if fleet is None:
             commands.start("0", [*script, "0"])
@@ -132,4 +135,7 @@ def train(
                 commands.wait_for_progress([name], fleet.joins_at)
         commands.allow(machines)
         commands.wait_until(lambda: all(commands.processes[name].poll() == 0 for name in machines))
-        return dict(json.loads(commands.read("0/result.json")))
+        result = dict(json.loads(commands.read("0/result.json")))
+        if fleet is not None:
+            result["rounds"] = json.loads(commands.read("0/.loscar/run-1/metrics.jsonl").splitlines()[-1])["round"]
+        return result

@@ -6,7 +6,10 @@ steps, and interpolates in log f. A lower loss than the script's counts as k, an
 of one machine's seeds.
 
 The first seed selects each script's rate from a grid with factors of two. Three scripts also run at a tenth of that
-rate, and three others are held out from all tuning. Machines are emulated by sleeping.
+rate, and three others are held out from all tuning.
+
+Machines are emulated by sleeping. Raise `--pace` if the cores are never idle: machines that wait for a core report a
+high sync overhead, so the server averages less often, and the losses rise.
 
 Each run saves its result in `--runs`, and is not repeated while that file exists. The benchmark downloads CIFAR-10,
 MNIST, tiny Shakespeare and Pythia-14M.
@@ -194,18 +197,24 @@ def main() -> int:
     parser.add_argument("--data-dir", type=Path, help="directory of the datasets")
     parser.add_argument("--runs", type=Path, default=Path("runs", f"quality-{_bench.commit()}"), help="%(default)s")
     parser.add_argument("--jobs", type=int, default=os.cpu_count(), help="simultaneous runs (default %(default)s)")
+    parser.add_argument("--pace", type=float, default=20.0, help="seconds of a run per machine on a core (%(default)s)")
     arguments = parser.parse_args()
     seeds = _bench.parse_seeds(arguments)
     data = prepare_data(arguments.data_dir).absolute()
 
     def measure(script: str, rate: float, fleet: str, seed: int, length: float = 1.0) -> Any:
         options = arguments.launch_options if fleet in FLEETS else []
-        directory = arguments.runs / "".join([f"{script}-{rate:g}-{fleet}-{length:g}-{seed}", *options])
+        pace = [f"-pace{arguments.pace:g}"] if fleet in FLEETS else []
+        directory = arguments.runs / "".join([f"{script}-{rate:g}-{fleet}-{length:g}-{seed}", *options, *pace])
         saved = directory / "result.json"
         if not saved.exists():
             shutil.rmtree(directory, ignore_errors=True)
             command = [sys.executable, _scripts.__file__, script, *map(str, (data, seed, rate, length))]
-            saved.write_text(json.dumps(train(command, FLEETS.get(fleet), options, directory)))
+            run_s = 0.0
+            if fleet in FLEETS:
+                machines_per_core = len(FLEETS[fleet].speeds) * arguments.jobs / (os.cpu_count() or 1)
+                run_s = arguments.pace * machines_per_core
+            saved.write_text(json.dumps(train(command, FLEETS.get(fleet), options, directory, run_s)))
             print(directory.name, saved.read_text(), file=sys.stderr)
         return json.loads(saved.read_text())
 
@@ -215,6 +224,8 @@ def main() -> int:
     def measure_case(script: str, *, is_low_rate: bool) -> Case:
         rate = best_rates[script] / (10 if is_low_rate else 1)
         alone = [[measure(script, rate, "alone", seed, length)["loss"] for seed in SEEDS_ALONE] for length in LENGTHS]
+        if not np.isfinite(alone).all():
+            sys.exit(f"{script} diverges alone at {rate:g} times its rate, so it cannot serve as a baseline")
         runs = {fleet: [measure(script, rate, fleet, seed) for seed in seeds] for fleet in arguments.fleets}
         return Case(script, rate, is_low_rate, alone, runs)
 

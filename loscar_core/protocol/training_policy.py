@@ -115,7 +115,7 @@ class TrainingPolicy:
 
         A higher rate also lengthens the steps in steep directions, whereas the whitening lengthens only those in flat
         ones. A run that whitens therefore leaves most of the scaling to the server. Other runs follow the square root
-        rule (Malladi et al., arXiv 2205.10287).
+        rule (Malladi et al., arXiv 2205.10287), up to twice the script's rate.
 
         Args:
             num_workers: Inverse of the fastest worker's share of the micro-batches, at least 1.
@@ -128,7 +128,7 @@ class TrainingPolicy:
         """
         if self.whitens:
             return math.pow(min(num_workers, MAX_SCALED_WORKERS), 1 / 4)
-        return math.sqrt(min(stride, MAX_SCALED_WORKERS))
+        return min(math.sqrt(stride), 2.0)
 
     @property
     def warning(self) -> str | None:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from copy import deepcopy
+from pathlib import Path
 
 import pytest
 import torch
@@ -129,4 +131,67 @@ def test_loop_that_edits_its_weights_after_each_step_is_warned_once(
             fit.optimizer.step()
             edit(fit.variance)
             session.step()
-    assert caplog.text.count("edits its weights after each step") == (edit is not deepcopy)
+    assert caplog.text.count("keeps editing its weights") == (edit is not deepcopy)
+
+
+@pytest.mark.parametrize(
+    ("num_optimizers", "edited_steps", "warns"),
+    [(2, range(5), True), (3, range(100, 130), True), (1, range(0, 200, 4), True), (1, range(25, 200, 26), False)],
+    ids=["short run", "late pruning", "clamp that rarely binds", "once per epoch"],
+)
+def test_constraint_on_one_weight_of_many_is_noticed(
+    num_optimizers: int, edited_steps: range, warns: bool, processes: Processes, caplog: pytest.LogCaptureFixture
+) -> None:
+    model = nn.ParameterList(torch.zeros(1 << 17) for _ in range(num_optimizers))
+    optimizers = [torch.optim.SGD([weight], 0.01) for weight in model]
+    with loscar.join(processes.server("--min-workers", "1").address, model) as session:
+        for step in range(edited_steps.stop):
+            for weight, optimizer in zip(model, optimizers, strict=True):
+                weight.grad = torch.ones_like(weight)
+                optimizer.step()
+            if step in edited_steps:
+                model[0].data[1] = 1
+            session.step()
+    assert caplog.text.count("keeps editing its weights") == warns
+
+
+DECAYING_SCRIPT = """
+import sys, time, torch
+torch.manual_seed(0)
+embedding, head = model = torch.nn.Sequential(torch.nn.Embedding(128, 32), torch.nn.Linear(32, 64))
+head.register_forward_hook(lambda *_: time.sleep(0.02))
+optimizers = torch.optim.AdamW(embedding.parameters(), 0.01, weight_decay=0.15), torch.optim.Adam(head.parameters())
+unused = embedding.weight[64:].norm().item()
+accumulation = int(sys.argv[2])
+for step in range(600):
+    for _ in range(accumulation):
+        tokens = torch.randint(64, (16,))
+        torch.nn.functional.cross_entropy(model(tokens), tokens).backward()
+    for optimizer in optimizers:
+        optimizer.step()
+        optimizer.zero_grad()
+    head.weight.data.clamp_(-0.1, 0.1)
+model.eval()
+head.weight.data.clamp_(-0.1, 0.1)
+torch.save((model.state_dict(), embedding.weight[64:].norm().item() / unused), sys.argv[1])
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("accumulation", [1, 2])
+def test_two_machines_decay_unused_rows_like_one_and_warn_of_a_clamp(
+    accumulation: int, processes: Processes, tmp_path: Path
+) -> None:
+    (script := tmp_path / "train.py").write_text(DECAYING_SCRIPT)
+    server = processes.server("--min-workers", "2", "--split-work")
+    command = "join", server.address, "--name"
+    workers = {
+        name: processes.loscar(*command, name, "--", sys.executable, str(script), name, str(accumulation), cwd=tmp_path)
+        for name in "ab"
+    }
+    for name, worker in workers.items():
+        assert worker.wait(90) == 0, worker.err
+        weights, remaining = torch.load(tmp_path / name)
+        assert remaining == pytest.approx((1 - 0.01 * 0.15) ** 600, abs=0.08)
+        assert worker.err.count("keeps editing its weights") == 1
+        assert weights["1.weight"].abs().max() <= 0.1  # The script follows the warning's advice.

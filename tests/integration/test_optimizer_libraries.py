@@ -170,7 +170,7 @@ def test_betas_are_scaled_by_what_they_do(name: str, options: Any, rate_factor: 
     for _ in range(20):
         weight.grad = torch.ones(4, 4)
         with ExitStack() as undo:
-            scaler.scale(optimizer, 4, 4, undo)
+            scaler.scale(optimizer, 2, 4, undo)
             optimizer.step()
             group = dict(optimizer.param_groups[0])
     assert (group["lr"], group["betas"][0]) == pytest.approx((1e-3 * rate_factor, momentum))

@@ -7,7 +7,7 @@ import torch
 from processes import Processes
 
 import loscar
-from loscar_core.data.micro_batches import MicroBatchAssignment
+from loscar_core.protocol.training_policy import TrainingPolicy
 
 
 @pytest.mark.usefixtures("no_earlier_optimizers")
@@ -15,7 +15,7 @@ from loscar_core.data.micro_batches import MicroBatchAssignment
 def test_only_the_default_method_raises_the_rate_for_omitted_steps(
     method: str, factor: float, processes: Processes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(MicroBatchAssignment, "fastest_stride", 4.0)
+    monkeypatch.setattr(TrainingPolicy, "learning_rate_factor", lambda *_: 2)
     server = processes.server("--min-workers", "1", "--split-work", "--method", method)
     model = torch.nn.Linear(4, 1)
     with loscar.attach(server.address):

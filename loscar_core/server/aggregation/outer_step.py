@@ -12,15 +12,17 @@ of a block, scaled to unit length in U, it computes
 A row grows only as far as it has turned away from the dominant directions, so an update whose spectrum is flat already
 hardly changes.
 
-A dominant direction can also be steady progress, for which the run needs the sum of the workers' steps instead of their
-mean, or D times the aggregate Δ. Progress persists over time, whereas oscillation cancels. As far as Δ continues its
-moving average m, the step therefore replaces the whitened update W by D m. For each block of 512 values:
+A dominant direction can also be steady progress, for which k workers need the sum of their updates instead of the mean.
+Progress persists over time, whereas oscillation cancels. The step therefore combines the whitened update W with a
+moving average m of the unchanged aggregates Δ, as far as Δ continues its direction. For each block of 512 values:
 
-    a = max(0, cos(Δ, m));   m ← (1 - r) m + r Δ;   Δ ← (1 - a⁴) W + D min(1, c a) min(1, ‖Δ‖ / ‖m‖) m
+    a = max(0, cos(Δ, m));   m ← (1 - r) m + r Δ;   M = m min(1, ‖Δ‖ / ‖m‖)
+    Δ ← W + c k a M                                 if the workers train at their own pace
+    Δ ← (1 - a⁴) W + D min(1, c a) M                if they split a script's work
 
-A steady update, such as weight decay, thus moves the model as far as on one machine and no further. The last minimum
-lets the momentum follow a decaying learning rate. A value of m counts only if Δ has the same sign there, as in cautious
-optimizers (Liang et al., arXiv 2411.16085), so a value of Δ that is zero stays zero. The constants were chosen by
+M follows a decaying learning rate. A script's author has tuned how far its model moves, so D is the factor with which a
+steady update, such as weight decay, moves it as far as on one machine. A value of M then counts only where Δ has the
+same sign (Liang et al., arXiv 2411.16085). A value of Δ that is zero always stays zero. The constants were chosen by
 measurement (docs/development/design.md).
 
 Only the server computes the step, and the workers receive its result, so their replicas do not depend on it. Audits and
@@ -50,7 +52,10 @@ MAX_BLOCK_ROWS = 2 * BLOCK_ROWS
 """Upper limit of that number. A matrix with at most this many columns, such as a LoRA factor, is transposed first."""
 
 LONG_ROW_EXPONENTS, SHORT_ROW_EXPONENTS = (7 / 8, 4), (1 / 2, 3)
-"""The exponents of U Uᵀ and of cᵢ. With rows shorter than `MAX_BLOCK_ROWS`, small singular values are chance."""
+"""The exponents of U Uᵀ and of cᵢ. The smallest singular values of short rows are mostly chance."""
+
+MIN_LONG_ROW = 128
+"""Shortest row with the exponents of long rows. With split work, half this length trained better."""
 
 MIN_VOCABULARY_ROWS = 30_000
 """A matrix with this many rows is an embedding table or an output layer. Whitening it would only cost CPU time."""
@@ -58,14 +63,20 @@ MIN_VOCABULARY_ROWS = 30_000
 MAX_GAIN = 2.0
 """The limit b for aggregates of at least 16 steps. With fewer steps, a gain acts like a higher learning rate."""
 
-WARMUP_SWEEPS = 2
+WARMUP_SWEEPS = 4
 """The whitening fades in over this many averages of the model. The first updates are large and mostly signal."""
 
 MOMENTUM_RATE, MOMENTUM_GAIN = 0.2, 1.2
-"""The largest r, and the constant c."""
+"""The constants r and c for workers that train at their own pace."""
+
+MIN_MOMENTUM_SPEED, MAX_MOMENTUM_SPEED = 1.3, 3.5
+"""Limits of their k. Even one worker needs momentum, to restore the progress that the whitening has shrunk."""
+
+MAX_SPLIT_MOMENTUM_RATE, SPLIT_MOMENTUM_GAIN = 0.4, 1.5
+"""The largest r, and the constant c, for workers that split a script's work."""
 
 MIN_MOMENTUM_STEPS = 12
-"""The moving average covers at least this many steps. Over fewer, the optimizers' own momentum looks like progress."""
+"""Their moving average covers at least this many steps. Over fewer, an optimizer's own momentum looks like progress."""
 
 NUM_SQUARINGS = 11
 """Eigenvalues of U Uᵀ below MAX_BLOCK_ROWS / 2^NUM_SQUARINGS, which is 3% of their mean, all get about equal gains."""
@@ -103,54 +114,47 @@ class OuterStep:
         matrices: The matrices that the bucket holds, at positions relative to the bucket.
         max_gain: Largest factor by which a row is lengthened (b), at least 1.
         strength: Weight of the whitened update, in [0, 1]. The rest of the weight goes to the unchanged update.
-        steady_gain: Factor by which an update that stays the same is lengthened (D).
+        total_speed: Sum of the workers' speeds relative to the fastest (k).
+        steady_gain: Factor for an update that stays the same (D), or None if the workers train at their own pace.
         momentum_rate: Weight of the aggregate in the moving average (r).
     """
 
     matrices: tuple[MatrixSpan, ...]
     max_gain: float
     strength: float = 1.0
-    steady_gain: float = 1.0
+    total_speed: float = 1.0
+    steady_gain: float | None = None
     momentum_rate: float = MOMENTUM_RATE
 
     @classmethod
-    def after(
-        cls,
-        steps: Sequence[int],
-        sweeps: float,
-        matrices: tuple[MatrixSpan, ...],
-        fleet_gain: float = 1.0,
-        steady_gain: float = 1.0,
-    ) -> OuterStep:
-        """Return the step for a bucket with these `matrices`.
-
-        Args:
-            steps: Number of optimizer steps in each worker's update.
-            sweeps: Number of outer steps that the whole model has had.
-            fleet_gain: Factor for b, because the mean of several workers has less noise than the update of one.
-        """
-        return cls(
-            matrices,
-            max_gain=fleet_gain * min(MAX_GAIN, max(1.0, sum(steps) / 2) ** (1 / 3)),
-            strength=min(1.0, sweeps / WARMUP_SWEEPS),
-            steady_gain=steady_gain,
-            momentum_rate=min(MOMENTUM_RATE, max(steps) / MIN_MOMENTUM_STEPS),
-        )
+    def after(cls, steps: int, sweeps: float, matrices: tuple[MatrixSpan, ...], total_speed: float = 1.0) -> OuterStep:
+        """Return the step for updates of `steps` optimizer steps in total, after `sweeps` outer steps on the model."""
+        max_gain = min(MAX_GAIN, max(1.0, steps / 2) ** (1 / 3))
+        return cls(matrices, max_gain, min(1.0, sweeps / WARMUP_SWEEPS), total_speed)
 
     def apply(self, update: Floats, momentum: Floats) -> None:
         """Change the bucket's aggregate and its moving average in place. Both are contiguous float32 vectors."""
+
+        def per_value(per_block: np.ndarray) -> np.ndarray:
+            return np.nan_to_num(per_block).repeat(QUANTIZATION_BLOCK_SIZE)[: update.size]
+
         lengths, old_lengths = block_norms(update), block_norms(momentum)
         with np.errstate(over="ignore", invalid="ignore"):
             products = np.add.reduceat(update * momentum, np.arange(0, update.size, QUANTIZATION_BLOCK_SIZE))
             cosines = np.nan_to_num(safe_ratio(products, lengths * old_lengths)).clip(0, 1)
             momentum += np.float32(self.momentum_rate) * (update - momentum)
-            is_continued = update * momentum > 0
-            gains = (MOMENTUM_GAIN * cosines).clip(max=1) * safe_ratio(lengths, block_norms(momentum)).clip(max=1)
-        extra = np.nan_to_num(self.steady_gain * gains).repeat(QUANTIZATION_BLOCK_SIZE)[: update.size]
+            if self.steady_gain is None:
+                gains = MOMENTUM_GAIN * min(max(self.total_speed, MIN_MOMENTUM_SPEED), MAX_MOMENTUM_SPEED) * cosines
+                has_momentum = update != 0
+            else:
+                gains = self.steady_gain * (SPLIT_MOMENTUM_GAIN * cosines).clip(max=1)
+                has_momentum = update * momentum > 0
+            extra = per_value(gains * safe_ratio(lengths, block_norms(momentum)).clip(max=1))
         extra *= momentum
-        extra *= is_continued
+        extra *= has_momentum
         self.whiten(update)
-        update *= (1 - np.square(np.square(cosines))).repeat(QUANTIZATION_BLOCK_SIZE)[: update.size]
+        if self.steady_gain is not None:
+            update *= per_value(1 - np.square(np.square(cosines)))
         update += extra
 
     def whiten(self, update: Floats) -> None:
@@ -162,6 +166,7 @@ class OuterStep:
             >>> update.round().tolist()
             [2.0, 2.0, 2.0, -2.0]
         """
+        min_long_row = MIN_LONG_ROW if self.steady_gain is None else MIN_LONG_ROW // 2
         for span in self.matrices:
             values, width = update[span.start : span.stop], span.width
             num_rows = ceil_div(span.first_column + values.size, width)
@@ -171,7 +176,7 @@ class OuterStep:
             blocks = np.zeros((num_blocks, ceil_div(num_rows, num_blocks), width), np.float32)
             filled = blocks.reshape(-1)[span.first_column :][: values.size]
             filled[:] = values
-            _whiten(blocks.transpose(0, 2, 1) if is_narrow else blocks, self.strength, self.max_gain)
+            _whiten(blocks.transpose(0, 2, 1) if is_narrow else blocks, self.strength, self.max_gain, min_long_row)
             np.multiply(filled, values != 0, out=values)
 
 
@@ -208,7 +213,7 @@ class MatrixIndex:
         return tuple(spans)
 
 
-def _whiten(blocks: Floats, strength: float, max_gain: float) -> None:
+def _whiten(blocks: Floats, strength: float, max_gain: float, min_long_row: int) -> None:
     """Apply the rule in the module's docstring to `blocks`, of shape (blocks, rows, columns), in place."""
     norms = _row_norms(blocks)
     rows = blocks * safe_ratio(_ROUNDED_NORM, norms)
@@ -216,7 +221,7 @@ def _whiten(blocks: Floats, strength: float, max_gain: float) -> None:
     gram = (rows @ rows.transpose(0, 2, 1)).astype(np.float64) / _ROUNDED_NORM**2
     # A column of `rows` can be √(number of rows) times as long as a row.
     mixing_norm = _ROUNDED_NORM / blocks.shape[1] ** 0.5
-    exponent, gain_exponent = LONG_ROW_EXPONENTS if blocks.shape[2] >= MAX_BLOCK_ROWS else SHORT_ROW_EXPONENTS
+    exponent, gain_exponent = LONG_ROW_EXPONENTS if blocks.shape[2] >= min_long_row else SHORT_ROW_EXPONENTS
     mixing = _inverse_power(gram, exponent)
     whitened = np.rint(mixing * safe_ratio(mixing_norm, _row_norms(mixing))).astype(np.float32) @ rows
 

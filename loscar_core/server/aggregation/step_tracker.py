@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_right
+from collections import deque
 from collections.abc import Collection
 from dataclasses import dataclass, field
 from operator import itemgetter
@@ -53,6 +54,7 @@ class WorkerStepHistory:
         sweeps_since_step: Sweeps that its contributions have covered since `max_steps` last grew.
         late_scale: Factor for its updates until the clock reaches `late_until`.
         late_steps: Steps in these updates beyond the work that the others did meanwhile. They count as recent.
+        positions: (own steps, the run's steps) at its recent contributions with new steps, oldest first.
     """
 
     incarnation: bytes
@@ -65,11 +67,16 @@ class WorkerStepHistory:
     late_scale: float = 1.0
     late_steps: float = 0.0
     late_until: float = 0.0
+    positions: deque[tuple[int, int]] = field(default_factory=lambda: deque(maxlen=MIN_WINDOW_STEPS))
 
     @property
     def total_steps(self) -> int:
         """Step count in the last contribution."""
         return self.history[-1][1]
+
+    def record_position(self, total_steps: int, run_steps: int) -> None:
+        if run_steps and (not self.positions or total_steps > self.positions[-1][0]):
+            self.positions.append((total_steps, run_steps))
 
     def observe(self, total_steps: int, clock: float) -> None:
         self.seen_at = clock
@@ -205,6 +212,18 @@ class WorkerStepTracker:
         if record is None:
             return None
         return max(record.steps_in_window(self._window), record.late_steps if self.is_late(name) else 0.0)
+
+    def fastest_stride(self) -> float:
+        """Return how many of a script's steps have recently passed for each step of the fastest worker, at least 1.
+
+        Unlike the assignments of micro-batches, the contributions from which this follows reach every shard.
+        """
+        strides = []
+        for name, record in self.records.items():
+            if len(record.positions) > 1 and not self.is_idle(name):
+                (own_first, run_first), *_, (own_last, run_last) = record.positions
+                strides.append((run_last - run_first) / (own_last - own_first))
+        return max(1.0, min(strides, default=1.0))
 
     def step_size(self, name: str) -> float:
         """Return the work in one of the worker's steps. If it is unknown, assume the smallest that is known."""

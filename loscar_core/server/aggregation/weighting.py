@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Mapping, Sequence
+from dataclasses import replace
 
 from loscar_core.protocol.buckets import Bucket
 from loscar_core.protocol.config import Aggregation, RunConfig
@@ -14,7 +15,13 @@ from loscar_core.protocol.model_layout import Layout
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.protocol.training_policy import MAX_SCALED_WORKERS, TrainingPolicy
 from loscar_core.server.aggregation.divergence_guard import DivergenceGuard, Verdict
-from loscar_core.server.aggregation.outer_step import MatrixIndex, MatrixSpan, OuterStep
+from loscar_core.server.aggregation.outer_step import (
+    MAX_SPLIT_MOMENTUM_RATE,
+    MIN_MOMENTUM_STEPS,
+    MatrixIndex,
+    MatrixSpan,
+    OuterStep,
+)
 from loscar_core.server.aggregation.step_tracker import WorkerStepTracker
 from loscar_core.server.aggregation.update_rule import UPDATE_NORM_EXPONENT, BucketWeights
 
@@ -22,7 +29,7 @@ MIN_RELATIVE_WORKER_SPEED = 0.01
 """Lowest relative speed of a worker that sends an update. It bounds the effect of another worker's false step count."""
 
 MAX_FLEET_GAIN = 4.0
-"""Largest total speed for which the outer step makes up, if the workers train at their own pace."""
+"""The mean of k workers at their own pace has less noise, so whitening may lengthen it k times as much, up to this."""
 
 
 class ContributionWeighting:
@@ -30,9 +37,6 @@ class ContributionWeighting:
 
     Args:
         divergence_factor: How many times larger than usual an update must be to need a trial.
-
-    Attributes:
-        cells_per_step: Number of workers that can share one step of a script whose work is split.
     """
 
     def __init__(self, config: RunConfig, divergence_factor: float, layout: Layout) -> None:
@@ -44,7 +48,6 @@ class ContributionWeighting:
         self._num_parameters = layout.num_parameters
         self._seed = config.seed
         self._outer_sweeps = 0.0
-        self.cells_per_step = 1
         self._matrices = MatrixIndex(layout) if self._policy.whitens else None
 
     def on_round_opened(self, plan: RoundPlan, names: Sequence[str]) -> None:
@@ -140,13 +143,17 @@ class ContributionWeighting:
         sweeps = min(self._outer_sweeps, max(0.0, sum(record.total_steps for record in records) / sum(steps) - 1))
         self._outer_sweeps += bucket.size / self._num_parameters
         num_workers = max(1.0, total_speed)
+        outer_step = OuterStep.after(sum(steps), sweeps, matrices, total_speed)
         if not self._policy.scales_optimizer:
-            gain = min(num_workers, MAX_FLEET_GAIN)
-            return OuterStep.after(steps, sweeps, matrices, fleet_gain=gain, steady_gain=gain)
+            return replace(outer_step, max_gain=outer_step.max_gain * min(num_workers, MAX_FLEET_GAIN))
         # The workers' learning rates have made up for a part of the omitted steps already.
-        stride = min(max(1.0, num_workers / self.cells_per_step), MAX_SCALED_WORKERS)
-        steady_gain = stride / self._policy.learning_rate_factor(num_workers, stride)
-        return OuterStep.after(steps, sweeps, matrices, math.sqrt(min(num_workers, MAX_SCALED_WORKERS)), steady_gain)
+        stride = min(self.work.fastest_stride(), num_workers, MAX_SCALED_WORKERS)
+        return replace(
+            outer_step,
+            max_gain=outer_step.max_gain * math.sqrt(min(num_workers, MAX_SCALED_WORKERS)),
+            steady_gain=stride / self._policy.learning_rate_factor(num_workers, stride),
+            momentum_rate=min(MAX_SPLIT_MOMENTUM_RATE, max(steps) / MIN_MOMENTUM_STEPS),
+        )
 
     def _relative_speeds(self, workers: Sequence[str]) -> dict[str, float]:
         """Return each worker's recent work as a fraction of the fastest worker's. An unknown speed counts as 1."""

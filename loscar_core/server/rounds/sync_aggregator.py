@@ -259,8 +259,6 @@ class SyncAggregator(Aggregator):
         """
         # A worker takes only the steps in which it computes at least one micro-batch.
         self.weighting.on_step_size(member.name, max(share, 1 / assignment.cells_per_step))
-        self.weighting.cells_per_step = assignment.cells_per_step
-        self.tuner.stride = assignment.fastest_stride
 
     def wait_for_previous_members(self, elapsed_s: float, names: Mapping[bytes, str], now: float) -> None:
         """Record the workers that the previous server probably had, so that the run's last round waits for them.
@@ -301,11 +299,10 @@ class SyncAggregator(Aggregator):
 
     def autotune(self, now: float) -> str | None:
         """Adapt the size and frequency of rounds if that is due, and return a log line if the size has changed."""
-        return (
-            self.tuner.autotune([member.stats.speed for member in self.members.active()], now)
-            if self.tuner.is_due(now)
-            else None
-        )
+        if not self.tuner.is_due(now):
+            return None
+        self.tuner.stride = self.weighting.work.fastest_stride()
+        return self.tuner.autotune([member.stats.speed for member in self.members.active()], now)
 
     def add_contribution(self, member: Member, message: Contribution, now: float) -> bool:
         """Add a bucket of a worker's update to its open round, and return whether the round still needed it.
@@ -341,6 +338,7 @@ class SyncAggregator(Aggregator):
                 was_deferred=self.weighting.guard.verdict(member.name) is Verdict.DEFER,
             )
             record = self.weighting.work.records[member.name]
+            record.record_position(message.total_steps, message.run_steps)
             # During a long step or an evaluation, a worker contributes without having read its model.
             is_current = bool(message.values or message.run_steps) and message.total_steps == record.max_steps
             if accumulator.plan.kind.is_regular and is_current:

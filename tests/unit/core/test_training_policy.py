@@ -13,6 +13,7 @@ from loscar_cli.main import build_parser, main
 from loscar_cli.options import read_run_config
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.config import RunConfig
+from loscar_core.protocol.training_policy import TrainingPolicy
 from loscar_core.server.effects import LogLine
 from loscar_core.worker.current_round import make_worker_round
 
@@ -25,7 +26,9 @@ def start_split_run(flags: str) -> ScriptedServer:
     return ScriptedServer(num_parameters=SIZE, config=settings).start(1, 2)
 
 
-def play_round(server: ScriptedServer, deltas: np.ndarray, steps: tuple[int, int] = (16, 16)) -> np.ndarray:
+def play_round(
+    server: ScriptedServer, deltas: np.ndarray, steps: tuple[int, int] = (16, 16), stride: int = 1
+) -> np.ndarray:
     """Let two workers send their rows of `deltas`, and return the change of the global model."""
     machine = server.machine
     assert machine.replica is not None
@@ -37,7 +40,8 @@ def play_round(server: ScriptedServer, deltas: np.ndarray, steps: tuple[int, int
         values = delta[plan.indexer(machine.config.seed, SIZE)].astype(np.float32)
         for message in worker.contribute(values, np.empty(0, np.float32), term=machine.terms.current).messages:
             assert bool(message.indices) == plan.is_top_k
-            server.send(peer, replace(message, total_steps=count * plan.round, update_steps=count, loss=1.0))
+            totals = {"total_steps": count * plan.round, "run_steps": stride * max(steps) * plan.round}
+            server.send(peer, replace(message, **totals, update_steps=count, loss=1.0))
     for peer in (1, 2):
         server.drained(peer)
     return machine.replica.vector - before
@@ -76,11 +80,14 @@ def test_option_that_contradicts_the_paper_is_rejected_before_any_file_is_writte
 
 
 @pytest.mark.parametrize("selection", ["range", "topk", "random", "sweep"])
-def test_workers_that_scale_their_rates_get_the_outer_momentum_with_every_selection(selection: str) -> None:
+@pytest.mark.parametrize("stride", [1, 2], ids=["accumulation", "whole steps"])
+def test_steady_update_moves_the_model_as_far_as_on_one_machine(selection: str, stride: int) -> None:
+    """Like all shards but the first, this server gets no reports about micro-batches."""
     server = start_split_run(f"--selection {selection} --density 0.5 --wire-dtype float32")
-    for _ in range(12):
-        change = play_round(server, np.ones((2, SIZE)))
-    assert change.max() > 2, "steady progress needs at least the sum of both updates"
+    for _ in range(24):
+        change = play_round(server, np.ones((2, SIZE)), stride=stride)
+    rate_factor = TrainingPolicy.for_run(server.machine.config).learning_rate_factor(num_workers=2, stride=stride)
+    assert rate_factor * change.max() == pytest.approx(stride, rel=0.03)
     line = f"the outer step has momentum but no whitening because of --selection {selection}"
     assert (line in [logged.text for logged in server.logged(LogLine)]) == (selection != "range")
 

@@ -43,7 +43,7 @@ def descend(make: Callable[..., optim.Optimizer], stride: float, first_step: int
     for _ in range(100):
         x.grad = x.detach().clone()
         with ExitStack() as undo:
-            scaler.scale(optimizer, stride, stride, undo)
+            scaler.scale(optimizer, min(2, stride**0.5), stride, undo)
             optimizer.step()
             updates.append(optimizer.param_groups[0] | {"x": x[0, 0].item()})
         assert optimizer.param_groups[0] == own_settings
@@ -55,7 +55,7 @@ def descend(make: Callable[..., optim.Optimizer], stride: float, first_step: int
     [
         (optim.AdamW, 1, {"lr": 1e-4, "betas": (0.9, 0.999)}),
         (optim.AdamW, 4, {"lr": 2e-4, "betas": (0.9**4, 0.999)}),
-        (optim.AdamW, 100, {"lr": 2e-4, "betas": (0.9**4, 0.999)}),
+        (optim.AdamW, 100, {"lr": 2e-4, "betas": (0.9**8, 0.999)}),
         (partial(optim.SGD, momentum=0.5), 4, {"lr": 2e-4 * 15 / 8, "momentum": 1 / 16}),
         (optim.Muon, 4, {"lr": 2e-4, "momentum": 0.95**4}),
         (partial(optim.RMSprop, momentum=0.5), 4, {"lr": 1e-4, "momentum": 0.5}),
@@ -85,7 +85,7 @@ def test_measuring_an_optimizer_runs_neither_hooks_nor_the_additions_of_a_subcla
     assert len(logged) == len(hooked) == len(updates)
 
 
-@pytest.mark.parametrize("stride", [2, 4])
+@pytest.mark.parametrize("stride", [2, 4, 8])
 @pytest.mark.parametrize(("lr", "momentum"), [(1.2, 0.0), (1.9, 0.0), (1.0, 0.9), (3.0, 0.9)])
 def test_sgd_that_is_stable_alone_stays_stable(lr: float, momentum: float, stride: int) -> None:
     """The limit of stability is 2 (1 + momentum)."""

@@ -221,7 +221,7 @@ class ConstraintObserver:
         self._steps_since_edit = 0
         if self._num_edits == NUM_CONSTRAINED_PROBES:
             log.warning(
-                "the training loop edits its weights after each step, and the final average may violate that "
-                "constraint. After the loop, call model.eval() and apply the constraint once more before saving. Masks "
-                "that differ between machines, as in AdaLoRA, also undo each other's training"
+                "the training loop keeps editing its weights. If that is a constraint, such as a mask or a clamp, the "
+                "final average may violate it: after the loop, call model.eval() and apply it once more. Masks that "
+                "differ between machines, as in AdaLoRA, also undo each other's training"
             )

@@ -302,3 +302,10 @@ def test_split_run_averages_less_often_as_it_advances_and_with_at_most_eight_bit
     link.run(600)
     assert 9 < link.sweep_s / link.step_s < 15
     assert link.tuner.wire_dtype is WireDtype.INT8
+
+
+def test_split_run_averages_after_fewer_updates_if_each_stands_for_many_steps() -> None:
+    link = Link(rate=1e9, step_s=1.0, config=RunConfig(split_work=True))
+    link.tuner.stride = 8
+    link.run(40)
+    assert 1.2 < link.sweep_s / link.step_s < 2

@@ -197,15 +197,20 @@ def test_whitening_does_not_slow_the_steady_progress_of_one_worker() -> None:
     assert remaining_dominant_part(result, update) > 1
 
 
-def test_momentum_matches_its_formula_in_each_block() -> None:
+@pytest.mark.parametrize("steady_gain", [None, 2.0])
+def test_momentum_matches_its_formula_in_each_block(steady_gain: float | None) -> None:
     update, momentum = (typical_update(4, 512, seed) for seed in (0, 1))
     momentum += np.float32([[-1], [0.5], [1], [9]]) * update
     lengths, old_lengths = (np.linalg.norm(rows, axis=1, keepdims=True) for rows in (update, momentum))
     cosines = (update * momentum).sum(axis=1, keepdims=True) / lengths / old_lengths
     average = 0.8 * momentum + 0.2 * update
     bounds = np.minimum(1, lengths / np.linalg.norm(average, axis=1, keepdims=True))
-    expected = update + 1.2 * 3 * np.maximum(0, cosines) * bounds * average
-    OuterStep((), 1.0, total_speed=3).apply(update.reshape(-1), momentum.reshape(-1))
+    gate = np.maximum(0, cosines)
+    if steady_gain is None:
+        expected = update + 1.2 * 3 * gate * bounds * average
+    else:
+        expected = (1 - gate**4) * update + 2 * np.minimum(1, 1.5 * gate) * bounds * average * (average * update > 0)
+    OuterStep((), 1.0, total_speed=3, steady_gain=steady_gain).apply(update.reshape(-1), momentum.reshape(-1))
     assert relative_error(update, expected) < 1e-5
     assert relative_error(momentum, average) < 1e-5
 
@@ -218,9 +223,10 @@ def test_momentum_does_not_move_weights_that_the_workers_have_stopped_training()
 
 
 @pytest.mark.parametrize("scale", [0, 1e-40, 1e-20, 1e25])
-def test_momentum_stays_finite_at_extreme_scales(scale: float) -> None:
+@pytest.mark.parametrize("steady_gain", [None, 2.0])
+def test_momentum_stays_finite_at_extreme_scales(scale: float, steady_gain: float | None) -> None:
     update, momentum = np.full((2, 600), scale, np.float32)
-    OuterStep((), 1.0, total_speed=2).apply(update, momentum)
+    OuterStep((), 1.0, total_speed=2, steady_gain=steady_gain).apply(update, momentum)
     assert np.isfinite([update, momentum]).all()
 
 

@@ -12,6 +12,7 @@ these objects.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
 from contextlib import ExitStack
 from typing import Any
@@ -26,7 +27,10 @@ from loscar_core.protocol.training_policy import MAX_SCALED_WORKERS
 from loscar_core.units import ceil_div
 
 WARMUP_UPDATES = 16
-"""Updates over which a new optimizer reaches its learning rate in a trained model. The scaling needs half as many."""
+"""Updates over which a new optimizer reaches its learning rate in a trained model."""
+
+FADE_IN_UPDATES = 8
+"""Updates over which the scaling fades in. Each oscillation doubles this number, up to its square."""
 
 OSCILLATION_COSINE = -0.7
 """Below this cosine between consecutive gradients, the learning rate is near its limit of stability."""
@@ -48,6 +52,7 @@ class OptimizerScaler:
         self._momenta: dict[tuple[str, ...], Momentum] = {}
         self._num_updates = 0
         self._strength = 0.0  # The exponent of the scaling, from 0 for the script's own settings to 1.
+        self._strength_per_update = 1 / FADE_IN_UPDATES
         self._gradient: Tensor | None = None
         self._cosine: HostCopy | None = None
 
@@ -63,9 +68,8 @@ class OptimizerScaler:
             self._back_off_if_oscillating(optimizer)
         else:
             self._strength = 0.0
-        # The values are rounded, because `torch.compile` may compile the step for each of them.
-        rate_factor = round(16 * rate_factor**self._strength) / 16
-        s = round(4 * min(own_stride, MAX_SCALED_WORKERS) ** self._strength) / 4
+        rate_factor = _round_factor(rate_factor**self._strength)
+        s = _round_factor(min(own_stride, MAX_SCALED_WORKERS) ** self._strength)
         is_scaled = max(rate_factor, s) > 1
         for group in optimizer.param_groups:
             factor = self._warmup_factor()
@@ -104,9 +108,17 @@ class OptimizerScaler:
         if self._cosine is None and previous is not None and previous.shape == self._gradient.shape:
             self._cosine = copy_to_host(torch.cosine_similarity(previous, self._gradient, 0).reshape(1))
         if self._cosine is not None and self._cosine.is_ready:  # A GPU may need until the next step.
-            is_oscillating = self._cosine.values()[0] < OSCILLATION_COSINE
-            self._strength = self._strength / 4 if is_oscillating else min(1.0, self._strength + 2 / WARMUP_UPDATES)
+            if self._cosine.values()[0] < OSCILLATION_COSINE:
+                self._strength /= 4
+                self._strength_per_update = max(self._strength_per_update / 2, 1 / FADE_IN_UPDATES**2)
+            else:
+                self._strength = min(1.0, self._strength + self._strength_per_update)
             self._cosine = None
+
+
+def _round_factor(factor: float) -> float:
+    """Round to a quarter of an octave, because `torch.compile` may compile the optimizer's step for each value."""
+    return math.pow(2, round(4 * math.log2(factor)) / 4)
 
 
 def _sample_gradient(optimizer: Optimizer) -> Tensor:
