@@ -130,7 +130,31 @@ def claim_mixvr(result: Result) -> Figure:
     return figure
 
 
-CHARTS: dict[str, Callable[[Result], Figure]] = {"headline": headline, "race": race, "claim_mixvr": claim_mixvr}
+def quality(result: Result) -> Figure:
+    """Draw the speedup to an equal loss over the number of machines, for each script and as their geometric mean."""
+    machines = 1, 2, 4, 8
+    speedups = [result["speedups"][fleet] for fleet in ("two", "four", "eight")]
+    means = [1, *map(statistics.geometric_mean, speedups)]
+    figure = _plots.new_figure(3.4)
+    axes = figure.subplots()
+    axes.plot(machines, machines, color=GRAY, linestyle="--", label="Ideal")
+    lines = axes.plot(machines, [[1] * len(speedups[0]), *speedups], color=_plots.SKY, linewidth=1)
+    lines[0].set_label(f"Each of {len(lines)} scripts")
+    axes.plot(machines, means, marker="o", label="Geometric mean", **LOSCAR)
+    for count, mean in zip(machines[1:], means[1:], strict=True):
+        axes.annotate(f"{mean:.1f}×", (count, mean), (5, -10), textcoords="offset points", fontweight="bold")
+    axes.set_title("Against each script alone, without overhead", loc="left", fontsize=10, fontweight="bold")
+    axes.set(xlabel="Equal machines", ylabel="Speedup to an equal loss", xticks=machines, xlim=(0.7, 8.6))
+    axes.legend(loc="upper left")
+    return figure
+
+
+CHARTS: dict[str, Callable[[Result], Figure]] = {
+    "headline": headline,
+    "race": race,
+    "claim_mixvr": claim_mixvr,
+    "quality": quality,
+}
 """The chart of each result that has one, by the name of the result."""
 
 

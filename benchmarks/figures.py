@@ -34,7 +34,7 @@ def markdown_table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> st
     return "\n".join("| " + " | ".join(line) + " |" for line in lines)
 
 
-def overview_cases(*, with_emulated: bool = True) -> list[tuple[str, float, float]]:
+def overview_cases() -> list[tuple[str, float, float]]:
     """Return the label, the speedup and the relative loss change of each script on two machines."""
     labels = {
         "lora equal": "SmolLM2-135M with LoRA",
@@ -43,14 +43,11 @@ def overview_cases(*, with_emulated: bool = True) -> list[tuple[str, float, floa
         "images equal": "ResNet on JPEG files",
     }
     cases = {label: load("headline")["cases"][key] for key, label in labels.items()}
-    if with_emulated:
-        emulated = sorted(load("quality")["cases"].values(), key=lambda case: -case["loss_change"])
-        cases |= {f"{case['label']} †": case for case in emulated}
     return [(label, case["speedup"], case["loss_change"]) for label, case in cases.items()]
 
 
-def overview(*, with_emulated: bool = True) -> str:
-    cases = overview_cases(with_emulated=with_emulated)
+def overview() -> str:
+    cases = overview_cases()
     rows = [[label, f"{speedup:.2f}×", f"{change:+.1%}"] for label, speedup, change in cases]
     return markdown_table(["Script", "Speedup", "Validation loss"], rows)
 
@@ -76,7 +73,6 @@ def result_table(name: str, verdict: bool = True) -> str:
     generators = {
         "provenance": provenance,
         "overview": overview,
-        "real_processes": lambda: overview(with_emulated=False),
     }
     if name in generators:
         return generators[name]()

@@ -6,7 +6,6 @@
 
 The charts of the recorded results are defined in `_charts.py`. The other plots are:
 
-    overview.png     the speedup and the final loss of each script of `headline.py` and `quality.py`
     timeline.png     training thread activity and messages in flight, for LOSCAR and a blocking run
     losses.png       loss over time for overlapped, overwriting and blocking runs, at two densities
     paper.png        the results of `paper.py`, together with the paper's values
@@ -170,24 +169,7 @@ def paper(_: Path) -> Figure:
     return figure
 
 
-def overview(_: Path) -> Figure:
-    labels, speedups, changes = zip(*figures.overview_cases(), strict=True)
-    labels = tuple(label.replace("`", "") for label in labels)
-    colors = [_plots.SKY if label.endswith("†") else _plots.BLUE for label in labels]
-    figure = _plots.new_figure(3.8)
-    left, right = figure.subplots(1, 2, sharey=True)
-    left.bar_label(left.barh(labels, speedups, color=colors), fmt="{:.2f}×", padding=3)
-    right.bar_label(right.barh(labels, [100 * change for change in changes], color=colors), fmt="{:+.1f}%", padding=3)
-    for axes, alone, title in ((left, 1, "Speedup on two machines"), (right, 0, "Loss change (lower is better)")):
-        axes.axvline(alone, color=_charts.GRAY)
-        axes.set_title(title, loc="left", fontsize=10, fontweight="bold")
-        axes.margins(x=0.45, y=0.02)
-        axes.grid(False)
-    left.invert_yaxis()
-    return figure
-
-
-PLOTS = {"overview": overview, "timeline": timeline, "losses": losses, "paper": paper}
+PLOTS = {"timeline": timeline, "losses": losses, "paper": paper}
 
 
 def main() -> int:

@@ -27,7 +27,7 @@ def test_only_workers_beyond_the_useful_number_get_a_warning(steps: int, slowdow
     cluster = Cluster(len(slowdowns), RunConfig(steps=steps), limits=ServerLimits(min_workers=len(slowdowns)))
     for worker, slowdown in zip(cluster.workers, slowdowns, strict=True):
         assert worker.loop is not None
-        worker.loop.compute_s *= slowdown
+        worker.loop.compute_s = 100.0 * slowdown
     cluster.connect_all()
     cluster.drain()
     scheduled = cluster.machine.micro_batches.workers.values()

@@ -136,7 +136,7 @@ class OuterStep:
         """Change the bucket's aggregate and its moving average in place. Both are contiguous float32 vectors."""
 
         def per_value(per_block: np.ndarray) -> np.ndarray:
-            return np.nan_to_num(per_block).repeat(QUANTIZATION_BLOCK_SIZE)[: update.size]
+            return np.asarray(np.nan_to_num(per_block).repeat(QUANTIZATION_BLOCK_SIZE)[: update.size])
 
         lengths, old_lengths = block_norms(update), block_norms(momentum)
         with np.errstate(over="ignore", invalid="ignore"):
