@@ -14,7 +14,7 @@ high sync overhead, so the server averages less often, and the losses rise.
 Each run saves its result in `--runs`, and is not repeated while that file exists. The benchmark downloads CIFAR-10,
 MNIST, tiny Shakespeare and Pythia-14M.
 
-    python benchmarks/learning/quality.py                                  45 minutes per seed on two cores
+    python benchmarks/learning/quality.py                                  an hour per seed on two cores
     python benchmarks/learning/quality.py --fleets unequal delay join50    other fleets, with a result of their own
 """
 
