@@ -172,7 +172,7 @@ def report(cases: Sequence[Case], arguments: argparse.Namespace) -> int:
     for fleet in fleets:
         measured = {"mean": means[fleet], "worst": min(speedups[fleet])}
         for (kind, value), threshold in zip(measured.items(), TARGETS.get(fleet, ()), strict=False):
-            if threshold is not None:
+            if threshold is not None and set(arguments.scripts) == set(SCRIPTS):  # A selection proves no target.
                 targets.append(_bench.Target(f"{fleet}_{kind}", round(value, 3), "at least", threshold))
 
     alone = {

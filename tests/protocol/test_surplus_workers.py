@@ -14,10 +14,10 @@ from loscar_core.server.config import ServerLimits
 @pytest.mark.parametrize(
     ("steps", "slowdowns", "warns"),
     [
-        (50, [1] * 4, False),
-        (50, [1] * 5, True),
-        (75, [1] * 6, False),
-        (50, [1, 1, 2, 2, 2, 2], False),
+        (64, [1] * 4, False),
+        (64, [1] * 5, True),
+        (96, [1] * 6, False),
+        (64, [1, 1, 2, 2, 2, 2], False),
         (10_000, [1] * 17, True),
     ],
     ids=["few machines", "too many", "longer script", "slow machines", "beyond the scaling"],

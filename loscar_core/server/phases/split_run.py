@@ -34,8 +34,8 @@ MAX_SCHEDULE_LAG_STEPS, RATE_TOLERANCE = 8, 0.05
 
 MAX_REPORTED_DIFFERENCES = 8
 
-MIN_UPDATES_PER_WORKER = 25
-"""With fewer optimizer steps on each machine, a further one no longer reaches a loss sooner (docs/speedup.md)."""
+MIN_UPDATES_PER_WORKER = 32
+"""With fewer optimizer steps on each machine, a further one may not reach a loss sooner (benchmarks/RESULTS.md)."""
 
 
 def on_micro_batch_report(server: ServerState, member: Member, report: MicroBatchReport) -> MicroBatchAssignment:
