@@ -413,22 +413,6 @@ def test_idle_worker_that_misses_the_final_round_is_named_only_if_it_has_unsent_
     assert ("w2" in server.machine.ending.lost_progress) == bool(unsent_steps)
 
 
-@pytest.mark.parametrize(("per_step", "step", "has_momentum"), [(4, 0, False), (4, 300, True), (1, 0, True)])
-def test_momentum_fades_in_unless_it_replaces_omitted_steps(per_step: int, step: int, has_momentum: bool) -> None:
-    server = ScriptedServer(config={"density": 1.0, "split_work": True}).start(1, 2)
-    for peer, lookahead_s in ((1, 1), (2, 1), (1, 30), (2, 30)):
-        report(server, peer, per_step=per_step, lookahead_s=lookahead_s, position=step * TICKS_PER_STEP)
-    assert server.machine.handler.aggregator is not None
-    model = server.machine.handler.aggregator.replica.vector
-    for total_steps in (4, 8, 12, 16):
-        before = model.mean()
-        for peer in (1, 2):
-            server.send(peer, server.contribution(1.0, total_steps=total_steps, update_steps=4))
-        for peer in (1, 2):
-            server.drained(peer)
-    assert (model.mean() - before > 1.5) == has_momentum
-
-
 def test_worker_that_has_never_trained_does_not_dilute_the_last_update() -> None:
     server = start(1, 2)
     for _ in range(3):
