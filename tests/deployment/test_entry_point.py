@@ -3,8 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import signal
+import socket
+import ssl
 import tempfile
+from concurrent.futures import ThreadPoolExecutor
+from io import BytesIO
 from pathlib import Path
 
 import pytest
@@ -164,3 +169,17 @@ def test_project_is_downloaded_only_with_the_deployments_join_url(tmp_path: Path
     assert {path.name for path in copy.rglob("*")} == {"run.sh", "data", "-odd name\n", "empty"}
     assert ((copy / "run.sh").stat().st_size, (copy / "run.sh").stat().st_mode & 0o700) == (3_000_000, 0o500)
     assert (copy / "data").is_symlink()
+
+
+def test_connection_to_a_wrong_server_is_closed_even_if_that_server_stays_silent(tmp_path: Path) -> None:
+    """After a wrong fingerprint, aiohttp 3.14.5 begins a TLS shutdown that outlasts its session (connector.py)."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(load_join_url_issuer(tmp_path, make=True).identity_path)
+    context.num_tickets = 0  # The client may be gone before they are sent.
+    with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor(1) as pool:
+        accepted = pool.submit(lambda: context.wrap_socket(listener.accept()[0], server_side=True))
+        url = JoinUrl("127.0.0.1:1", "A" * 43, "token")
+        with pytest.raises(AuthenticationError):
+            asyncio.run(download_project(url, listener.getsockname()[1], BytesIO(), timeout_s=0))
+        accepted.result().close()
+    gc.collect()  # An open socket causes a ResourceWarning, which fails the test.

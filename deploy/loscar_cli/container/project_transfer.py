@@ -60,6 +60,17 @@ def serve_project(project: Project, host: str, port: int) -> None:
     web.run_app(app, host=host, port=port, ssl_context=context, print=lambda text: print(text, flush=True))
 
 
+class _AbortingFingerprint(aiohttp.Fingerprint):
+    """Drops a connection to the wrong server. aiohttp 3.14 would leave it open until that server confirms the close."""
+
+    def check(self, transport: asyncio.Transport) -> None:
+        try:
+            super().check(transport)
+        except aiohttp.ServerFingerprintMismatch:
+            asyncio.get_running_loop().call_soon(transport.abort)  # The caller still reads the peer's address.
+            raise
+
+
 async def download_project(url: JoinUrl, port: int, archive: IO[bytes], timeout_s: float) -> None:
     """Download the project from `port` of the server's host into the file `archive`, and rewind that file.
 
@@ -70,7 +81,7 @@ async def download_project(url: JoinUrl, port: int, archive: IO[bytes], timeout_
         ConnectError: If the download has failed for `timeout_s` seconds.
     """
     address = format_address(parse_address(url.split(",")[0], "LOSCAR_JOIN")[0], port)
-    pinned = aiohttp.Fingerprint(urlsafe_b64decode(f"{url.fingerprint}="))
+    pinned = _AbortingFingerprint(urlsafe_b64decode(f"{url.fingerprint}="))
     last_reply_s = time.monotonic()
     has_warned = False
     async with aiohttp.ClientSession(headers={"Authorization": f"Bearer {url.token}"}, timeout=TIMEOUT) as session:
@@ -78,6 +89,7 @@ async def download_project(url: JoinUrl, port: int, archive: IO[bytes], timeout_
             try:
                 async with session.get(f"https://{address}/project.tar", ssl=pinned) as reply:
                     if reply.status == HTTPStatus.UNAUTHORIZED:
+                        await reply.read()  # Returns the connection to the session, which closes it at once.
                         raise AuthenticationError(f"{address} has rejected the join URL")
                     if reply.status != HTTPStatus.SERVICE_UNAVAILABLE:
                         reply.raise_for_status()
