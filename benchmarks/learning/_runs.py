@@ -27,22 +27,33 @@ sys.path.append(str(HARNESS))
 from preloaded_cli import ForkedCommand  # noqa: E402
 
 TIMEOUT_S = 1200.0
+REFERENCE_RUN_S = 20.0
 PRELOADED = "peft transformers.trainer transformers.models.gpt_neox.modeling_gpt_neox torch._dynamo"
 
 
 @dataclass(frozen=True)
 class Fleet:
-    """The machines of a run. The first runs `launch`, and the others join at the fraction `joins_at` of its loop."""
+    """The machines of a run. The first runs `launch`, and the others join at the fraction `joins_at` of its loop.
+
+    `rtt_ms` and `mbit_per_s` describe the others' links in a run of `REFERENCE_RUN_S`; 0 means no delay or no limit.
+    """
 
     label: str
     speeds: tuple[float, ...] = (1, 1)
-    link: str = ""
+    rtt_ms: float = 0.0
+    mbit_per_s: float = 0.0
     joins_at: float = 0.0
     options: tuple[str, ...] = ()
 
     @property
     def ideal_speedup(self) -> float:
         return 1 / (self.joins_at + (1 - self.joins_at) / sum(self.speeds))
+
+    def describe_link(self, run_s: float) -> str:
+        """Return the link for a run of `run_s` seconds. It slows down with the machines, or it would not matter."""
+        slowdown = run_s / REFERENCE_RUN_S
+        rate = f",rate={self.mbit_per_s / slowdown:g}mbit" if self.mbit_per_s else ""
+        return f"rtt={self.rtt_ms * slowdown:g}ms{rate}"
 
 
 FLEETS = {
@@ -52,8 +63,8 @@ FLEETS = {
     "sixteen": Fleet("Sixteen", speeds=(1,) * 16),
     "topk": Fleet("Two, top-k", options=("--selection", "topk")),
     "unequal": Fleet("Speeds 1, ½, ¼", speeds=(1, 0.5, 0.25)),
-    "delay": Fleet("200 ms", link="rtt=200ms"),
-    "bandwidth": Fleet("5 Mbit/s", link="rtt=50ms,rate=5mbit"),
+    "delay": Fleet("200 ms", rtt_ms=200),
+    "bandwidth": Fleet("5 Mbit/s", rtt_ms=50, mbit_per_s=5),
     "join50": Fleet("Joins at 50%", joins_at=0.5),
     "join80": Fleet("Joins at 80%", joins_at=0.8),
 }
@@ -119,8 +130,8 @@ def train(
             commands.start("0", _bench.loscar(["launch", *options, "--", *script, str(alone_s)]))
             match = commands.wait_until(lambda: re.search(r"loscar://([^/]+)/[^\s']+", commands.read("0/log")))
             url, server = match[0], match[1]
-            if fleet.link:
-                commands.start("link", _bench.loscar(["link", fleet.link, "--to", server]))
+            if fleet.rtt_ms:
+                commands.start("link", _bench.loscar(["link", fleet.describe_link(run_s), "--to", server]))
                 link = commands.wait_until(lambda: re.search(r"listening on ([\d.]+:\d+)", commands.read("link/log")))
                 url = url.replace(server, link[1])
             for index, speed in enumerate(fleet.speeds[1:], start=1):
