@@ -135,6 +135,7 @@ class ScheduledWorker:
         advanced_s: Server time at which the loop's position last changed.
         disconnected_s: Server time at which the worker lost its connection, or None while it is connected.
         has_trained: Whether the worker has trained a micro-batch, so that it no longer skips forward to the others.
+        has_received_work: Whether this server has assigned any ticks to the worker.
         is_excluded: Whether it gets only the ticks that no other worker can take, as behind a very slow link.
         steps: The loop's recent steps, by their number.
         settings: The script's settings, by name.
@@ -154,6 +155,7 @@ class ScheduledWorker:
     held: list[TickRange] = field(default_factory=list)
     disconnected_s: float | None = None
     has_trained: bool = False
+    has_received_work: bool = False
     is_excluded: bool = False
     steps: dict[int, StepFingerprint] = field(default_factory=dict)
     settings: dict[str, ScriptSetting] = field(default_factory=dict)
@@ -499,7 +501,9 @@ class MicroBatchScheduler:
             other.held = subtract_merged_ranges(other.held, self.ledger.done)
         if now < self._inherited_s + RECONNECT_WINDOW_S:
             return  # A loop that has not returned yet may be further behind.
-        positions = (w.report.position for w in self.workers.values() if w.has_trained and w.disconnected_s is None)
+        # No tick before this position is assigned again, so it must not pass the first ticks of a new worker.
+        connected = (w for w in self.workers.values() if w.disconnected_s is None)
+        positions = (w.report.position for w in connected if w.has_trained or w.has_received_work)
         self.ledger = replace(self.ledger, position=max(self.ledger.position, min(positions, default=0)))
 
     def _adopt_counts(self, reported: MicroBatchLedger) -> None:
@@ -630,6 +634,7 @@ class MicroBatchScheduler:
 
     def _grant(self, candidate: _Candidate, start: int, stop: int) -> None:
         worker = candidate.worker
+        worker.has_received_work = True
         first_affected = max(0, bisect_left(worker.held, (start, stop)) - 1)
         worker.held[first_affected:] = merge_ranges([*worker.held[first_affected:], (start, stop)])
         candidate.enqueue(max(1.0, round(worker.count_micro_batches(stop - start))))

@@ -20,6 +20,7 @@ from loscar_core.data.micro_batches import (
     MicroBatchCursor,
     MicroBatchReport,
     PauseForecast,
+    TickRange,
 )
 from loscar_core.data.ranges import find_gaps, subtract_ranges, total_length
 from loscar_core.errors import MalformedMessageError
@@ -332,3 +333,21 @@ def test_gaps_between_overlapping_ranges_equal_their_subtraction() -> None:
     for _ in range(2000):
         whole, *ranges = (tuple(sorted(generator.sample(range(20), 2))) for _ in range(generator.randint(1, 6)))
         assert find_gaps(ranges, *whole) == subtract_ranges([whole], ranges)
+
+
+def test_micro_batches_taken_from_a_worker_before_its_first_update_are_assigned_again() -> None:
+    scheduler = MicroBatchScheduler(heartbeat_s=2.0)
+
+    def request(name: str, step: int, now: float, trained: tuple[TickRange, ...] = ()) -> tuple[TickRange, ...]:
+        report = MicroBatchReport(1, position=step * TICKS_PER_STEP, compute_s=1.0, lookahead_s=2.0, trained=trained)
+        scheduler.record(name.encode(), name, report, now, is_main=name == "main")
+        return scheduler.assign(name.encode(), now).held
+
+    first_steps = request("slow", 0, now=0.0)
+    trained = request("main", 0, now=0.0)
+    request("main", trained[-1][1] // TICKS_PER_STEP, now=3.0, trained=trained)
+    request("main", trained[-1][1] // TICKS_PER_STEP, now=5.0)
+    taken_over = request("new", 0, now=5.0)
+
+    assert not scheduler.workers[b"slow"].held  # It has been silent for too long.
+    assert taken_over[0] == first_steps[0]
