@@ -29,6 +29,9 @@ MAX_SHADOW_RELATIVE_DISTANCE = 0.5
 Moments and other states are much further away.
 """
 
+KNOWN_STATE_KEYS = frozenset(("step", "exp_avg", "exp_avg_sq", "max_exp_avg_sq", "square_avg", "momentum_buffer"))
+"""PyTorch's states that are never copies, although they may happen to be near parameters that start at zero."""
+
 NUM_COMPARED_VALUES = 1 << 12
 """Number of leading values of each tensor from which the distance to its parameter is computed."""
 
@@ -184,8 +187,7 @@ class ShadowWeights:
             for path, entry in self._iter_state(optimizer.state, (), None):
                 tensor = entry.container[entry.key]
                 has_same_shape = tensor.shape == self._parameters[entry.parameter_index].shape
-                # The step count has the shape of a scalar parameter, and may happen to be near its value.
-                is_candidate = has_same_shape and tensor.is_floating_point() and entry.key != "step"
+                is_candidate = has_same_shape and tensor.is_floating_point() and entry.key not in KNOWN_STATE_KEYS
                 if is_candidate and self._is_shadow.get((optimizer_id, path), True):
                     candidates.setdefault(path, []).append(entry)
             for path, entries in candidates.items():
