@@ -149,11 +149,36 @@ def quality(result: Result) -> Figure:
     return figure
 
 
+def drift(result: Result) -> Figure:
+    """Draw Adam's test losses with data split by label, with and without the correction, and with shuffled data."""
+    cases = [case for case in result["cases"] if (case["optimizer"], case["partition"]) == ("Adam", "By label")]
+    tasks = dict.fromkeys(case["task"] for case in cases)
+    bars = {
+        "plain": ("Different data", _plots.ORANGE),
+        "corrected": ("With drift correction", _plots.BLUE),
+        "shuffled": ("Shuffled data", GRAY),
+    }
+    figure = _plots.new_figure(3.2)
+    for axes, task in zip(figure.subplots(1, len(tasks)), tasks, strict=True):
+        fleets = [case for case in cases if case["task"] == task]
+        for offset, (key, (label, color)) in enumerate(bars.items(), start=-1):
+            losses = [statistics.fmean(run["loss"] for run in case[key]) for case in fleets]
+            positions = [index + 0.3 * offset for index in range(len(fleets))]
+            axes.bar_label(axes.bar(positions, losses, 0.28, color=color, label=label), fmt="%.2f", fontsize=7)
+        axes.set_xticks(range(len(fleets)), [case["fleet"].replace(", ", ",\n") for case in fleets], fontsize=8)
+        axes.set_title(task, loc="left", fontsize=10, fontweight="bold")
+        axes.grid(visible=False)
+    figure.axes[0].set_ylabel("Test loss (four workers, Adam)")
+    _plots.legend_above(figure)
+    return figure
+
+
 CHARTS: dict[str, Callable[[Result], Figure]] = {
     "headline": headline,
     "race": race,
     "claim_mixvr": claim_mixvr,
     "quality": quality,
+    "drift": drift,
 }
 """The chart of each result that has one, by the name of the result."""
 

@@ -17,7 +17,9 @@ from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import ConfigError, RunMismatchError
 from loscar_core.methods.base import Aggregation as Aggregation
 from loscar_core.methods.base import OuterStepMode as OuterStepMode
+from loscar_core.methods.dppf import Dppf
 from loscar_core.methods.loscar_sgd import MergeKind
+from loscar_core.methods.mixvr import MixVr
 from loscar_core.options import check_bounds, option
 from loscar_core.protocol.shard import Shard, parse_shard
 from loscar_core.selection.selectors import SelectionKind, num_coordinates_for_density
@@ -101,6 +103,7 @@ class RunConfig:
     outer_step: OuterStepMode = option(
         OuterStepMode.AUTO, "whiten the averaged updates and add momentum: auto or off", "MODE"
     )
+    drift_correction: bool = option(False, "correct the gradients of workers whose data differ (without split work)")
     method: str = option(
         "loscar",
         "loscar, paper (LOSCAR-SGD as published), another built-in method or package.module:Class; "
@@ -147,6 +150,8 @@ class RunConfig:
             object.__setattr__(self, "split_work", True)
         if self.split_work and self.max_steps is not None:
             raise ConfigError("--max-steps cannot end a run that splits work, which ends with its script")
+        if self.drift_correction:
+            self._check_drift_correction()
         if self.local_steps == 0 and self.overlap_steps == 0:
             raise ConfigError("local steps 0 with overlap steps 0 would average without ever training")
         if len(self.method) > MAX_METHOD_LENGTH:
@@ -156,6 +161,15 @@ class RunConfig:
         for name, value in self._defaults_without_tuning():
             if getattr(self, name) is None:
                 object.__setattr__(self, name, value)
+
+    def _check_drift_correction(self) -> None:
+        if self.split_work:
+            raise ConfigError(
+                "--drift-correction is for workers with different data, but with split work all read the same data"
+            ).with_hint("omit --split-work and --steps; in a deployment, set LOSCAR_SPLIT_WORK=false")
+        if (name := self.method.partition(":")[0]) in (Dppf.name, MixVr.name):
+            reason = "keeps the workers apart on purpose" if name == Dppf.name else "has its own gradient estimator"
+            raise ConfigError(f"--drift-correction cannot be combined with --method {name}, which {reason}")
 
     def _defaults_without_tuning(self) -> Iterator[tuple[str, object]]:
         """Yield (field name, default) for each setting that the other settings prevent the server from tuning."""

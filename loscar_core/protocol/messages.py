@@ -439,8 +439,30 @@ class SnapshotHeader:
     steps: int = 0
 
 
+@dataclass(frozen=True, slots=True)
+class GradientBlock:
+    """A block of a worker's mean gradient, or of the server's average of these, in a run with drift correction.
+
+    Attributes:
+        block: Index of the block in `make_gradient_blocks`.
+        values: The values in `GRADIENT_DTYPE`. The server's are empty if the block needs no correction.
+    """
+
+    block: int
+    values: Payload
+
+
 WorkerMessage = (
-    Hello | Contribution | Heartbeat | SnapshotChunk | Ready | ResyncRequest | StopRun | Leave | SnapshotHeader
+    Hello
+    | GradientBlock
+    | Contribution
+    | Heartbeat
+    | SnapshotChunk
+    | Ready
+    | ResyncRequest
+    | StopRun
+    | Leave
+    | SnapshotHeader
 )
 
 
@@ -671,6 +693,7 @@ ServerMessage = (
     | LogMessage
     | Goodbye
     | SnapshotChunk
+    | GradientBlock
 )
 
 

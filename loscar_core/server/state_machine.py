@@ -33,6 +33,7 @@ from loscar_core.protocol.config import PROTOCOL_VERSION, RunConfig
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.messages import (
     Contribution,
+    GradientBlock,
     Heartbeat,
     HeartbeatReply,
     Hello,
@@ -335,7 +336,7 @@ class ServerStateMachine(ServerState):
             case Leave():
                 self.dismiss(member, message.reason, message.detail)
                 self._advance()
-            case Contribution() | Ready() | ResyncRequest() | SnapshotHeader() | SnapshotChunk():
+            case Contribution() | Ready() | ResyncRequest() | SnapshotHeader() | SnapshotChunk() | GradientBlock():
                 self._check_term_of(message)
                 if self.handler.on_message(member, message):
                     self._advance()

@@ -1,6 +1,7 @@
 """The effects that `WorkerStateMachine` returns: messages to send, updates for the local model, and notifications.
 
-The server's `Goodbye` and `HeartbeatReply` are passed on as effects. K is the number of coordinates in an update.
+The server's `Goodbye`, `GradientBlock` and `HeartbeatReply` are passed on as effects.
+K is the number of coordinates in an update.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ from dataclasses import dataclass
 
 from loscar_core.compression.encoded_vector import EncodedVector
 from loscar_core.protocol.global_model_replica import Floats
-from loscar_core.protocol.messages import Goodbye, HeartbeatReply, SnapshotRequest, WorkerMessage
+from loscar_core.protocol.messages import Goodbye, GradientBlock, HeartbeatReply, SnapshotRequest, WorkerMessage
 from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.selection.selectors import Indexer, indexer_size
 
@@ -188,5 +189,6 @@ WorkerEffect = (
     | InitialModelRequested
     | RunEnded
     | Goodbye
+    | GradientBlock
     | HeartbeatReply
 )

@@ -34,6 +34,7 @@ from loscar_core.protocol.messages import (
     Commit,
     Contribution,
     Goodbye,
+    GradientBlock,
     Heartbeat,
     HeartbeatReply,
     Hello,
@@ -312,6 +313,9 @@ class WorkerStateMachine:
                 return [SendMessage(message)]
             case LogMessage():
                 return [LogWarning(message.text, message.is_informational, is_from_server=True)]
+            case GradientBlock():
+                self.bytes_down += len(message.values)
+                return [message]
             case Goodbye():
                 return [message]
         return []

@@ -14,6 +14,7 @@ import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
+from opposing_script import OpposingLoop
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel as Ddp
 
@@ -110,6 +111,16 @@ def mixvr(server: str) -> None:
     print(zlib.crc32(session.copy_local_values().tobytes()))
 
 
+def corrected(server: str) -> None:
+    """Train against another worker, and check that all ranks get the same drift correction in each step."""
+    loop = OpposingLoop(1)
+    session = loscar.join(server, loop.model, optimizer=loop.optimizer)
+    while not loop.is_corrected:
+        loop.step()
+        assert same_on_all_ranks(hash(loop.correction))
+    session.close()
+
+
 def check_rank_mismatch(server: str) -> None:
     """Check that rank 1 detects when its model or its calls differ from those of rank 0."""
     model = model_of(0)
@@ -194,6 +205,6 @@ if __name__ == "__main__":
     backends = {"cpu": "gloo", DEVICE.type: dist.Backend.default_device_backend_map[DEVICE.type]}
     backend = ",".join(map(":".join, backends.items()))
     dist.init_process_group(backend, f"file://{os.environ['LOSCAR_STORE']}", rank=RANK, world_size=2)
-    scenarios = {f.__name__: f for f in (wrap_first, join_first, errors, pieces, mixvr)}
+    scenarios = {f.__name__: f for f in (wrap_first, join_first, errors, pieces, mixvr, corrected)}
     scenarios[sys.argv[1]](sys.argv[2])
     dist.destroy_process_group()  # otherwise its threads may abort the process at its end

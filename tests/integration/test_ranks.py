@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import re
+import sys
 import zlib
 from dataclasses import fields
 from pathlib import Path
 
+import opposing_script
 import psutil
 import pytest
 from doc_pages import ROOT
@@ -57,6 +59,14 @@ def test_two_ranks_take_the_steps_of_mixvr_and_have_metrics(processes: Processes
     started = start_ranks(processes, tmp_path, "mixvr", server.address)
     assert [process.wait(WAIT_S) for process in started] == [0, 0], started[0].err + started[1].err
     assert started[0].out == started[1].out
+
+
+@pytest.mark.slow
+def test_all_ranks_apply_the_drift_correction(processes: Processes, tmp_path: Path) -> None:
+    server = processes.server("--drift-correction", "--min-workers", "2")
+    processes.loscar("join", server.address, "--", sys.executable, opposing_script.__file__, "-1", cwd=tmp_path)
+    for process in start_ranks(processes, tmp_path, "corrected", server.address):
+        assert process.wait(WAIT_S) == 0, process.err
 
 
 def test_every_session_property_is_available_on_all_ranks() -> None:

@@ -25,6 +25,7 @@ from torch.optim import Optimizer
 from typing_extensions import Self
 
 from loscar._sync.ddp_ranks import RankBroadcast
+from loscar._sync.drift_correction import CorrectionChange, DriftCorrection
 from loscar._sync.model_sync import SyncScheduleOverrides
 from loscar._sync.sample_counter import SampleCounter
 from loscar._sync.server_group import ServerGroup
@@ -45,7 +46,7 @@ from loscar_core.errors import (
     SessionFailedError,
     StopDeniedError,
 )
-from loscar_core.protocol.config import Aggregation, FinalRound
+from loscar_core.protocol.config import Aggregation, FinalRound, RunConfig
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.messages import LeaveReason, Validation
 from loscar_core.protocol.model_layout import tensor_offsets
@@ -152,17 +153,21 @@ class Session:
         self._patches = Patches()
         self._reported_loss_step = -math.inf
         self._warned_about_samples = False
+        self._drift_correction: DriftCorrection | None = None
 
-        def join() -> None:
+        def join() -> RunConfig | None:
             servers = self.internals.servers = make_servers()
             for sync in servers.model_syncs:
                 sync.spreads_merges = ranks is None  # Every time slice would cost a broadcast of the model.
             servers.connect(WaitLogger(servers).log_if_due)
             servers.start_training(overrides)
             self._synchronize()  # With `local_steps=0`, the first contribution is due before the first step.
+            return servers.primary.communicator.status.config
 
         try:
-            self._call("join", join)
+            config = self._call("join", join)
+            if config is not None and config.drift_correction:
+                self._drift_correction = DriftCorrection(flat_model, self.internals.servers)
         except BaseException as error:
             self._close_after(error)
             raise
@@ -182,6 +187,9 @@ class Session:
             patches.callback(self._samples.stop_observing)
             if not (self.finished or self.status.splits_work):
                 self._samples.start_observing()
+        if self._drift_correction is not None:
+            self._drift_correction.watch(patches, lambda: self.finished)
+            patches.callback(setattr, self, "_drift_correction", None)  # Frees its tensors.
         self._merge_check.watch(patches)
         patches.after_step(self._step_counter.on_optimizer_step)
         if self.internals.servers is not None:
@@ -433,13 +441,16 @@ class Session:
         elif self.finished:
             self._restore_final_model(keep_parameters=False)
         else:
-            self._call("step" if self._ranks is None else self._ranks.describe_step(), self._record_step)
+            changes = self._call("step" if self._ranks is None else self._ranks.describe_step(), self._record_step)
+            if self._drift_correction is not None:
+                self._drift_correction.apply(changes)
         if not self._step_counter.is_step_skipped:
             for listener in self.internals.step_listeners:
                 listener(duration_s)
         self._step_started_s = time.perf_counter()
 
-    def _record_step(self) -> None:
+    def _record_step(self) -> list[CorrectionChange]:
+        """Count a step and synchronize. Return the changes of the drift correction, which all ranks need."""
         if self.closed:
             raise SessionFailedError("step() after the session was closed")
         self._require_local_model()
@@ -456,6 +467,7 @@ class Session:
             if stats.steps.bit_count() == 1:  # Only at powers of two, because it may wait for a GPU.
                 self._flat_model.shadow_weights.reject_trained_copies()
             self._synchronize_after_step()
+            return [] if self._drift_correction is None else self._drift_correction.exchange(stats.steps)
 
     def _synchronize_after_step(self) -> None:
         """Call `_synchronize`, and check that training neither overwrites the merges nor changes frozen tensors."""

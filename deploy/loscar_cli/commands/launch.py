@@ -99,7 +99,8 @@ def run(args: Namespace) -> int:
         raise ConfigError("--max-steps needs --no-split-work: otherwise the script decides how many steps it takes")
     for cls in (ServerOptions, ServerLimits, StreamLimits):  # Reject bad values before creating any files.
         options.read_dataclass_options(cls, args)
-    options.read_run_config(args)
+    if options.read_run_config(args).drift_correction and not args.no_split_work:
+        raise ConfigError("--drift-correction needs --no-split-work: otherwise all machines read the same data")
     require_torch()
     silence_grpc_log()
     os.environ.pop("LOSCAR_TOKEN", None)  # The join URL has its own token.

@@ -34,8 +34,13 @@ from loscar_proto.system.plugins import load_method
 
 log = logging.getLogger("loscar")
 
-PRESETS = {"overwrite": {"method": "paper", "merge": "overwrite"}}
-"""The baseline of arXiv 2605.20866, which lacks the delay correction."""
+PRESETS: dict[str, dict[str, Any]] = {
+    "overwrite": {"method": "paper", "merge": "overwrite"},
+    "drift-correction": {"method": "loscar", "drift_correction": True},
+}
+"""Methods with an option. The first is the baseline of arXiv 2605.20866, which lacks the delay correction."""
+
+DEFAULT_METHODS = "loscar,paper,overwrite,local-sgd,dppf,mixvr"
 
 DEFAULT_DURATION = "5s"
 """Length of a run. It is shorter than that of `loscar run`, because a comparison has about a hundred runs."""
@@ -56,10 +61,12 @@ class _Comparison:
 
 
 def add_arguments(parser: ArgumentParser) -> None:
-    text = "methods to compare: any --method of `loscar run`, or overwrite (paper with --merge overwrite)"
-    parser.add_argument(
-        "--method", metavar="NAME[,…]", default="loscar,paper,overwrite,local-sgd,dppf,mixvr", help=text
+    text = (
+        "methods to compare: any --method of `loscar run`, overwrite (paper with --merge overwrite), or "
+        f"drift-correction (loscar with that option) (default: {DEFAULT_METHODS}, and drift-correction unless "
+        "--partition is iid)"
     )
+    parser.add_argument("--method", metavar="NAME[,…]", help=text)
     text = "learning rates to try for each method (default: the task's, doubled or halved while that helps)"
     parser.add_argument("--lr", metavar="RATE[,…]", help=text)
     parser.add_argument("--seeds", metavar="N", default="3", help="number of seeds, which count up from --seed")
@@ -70,7 +77,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     options.add_json_option(parser, "print the results as JSON")
     options.add_emulated_worker_options(parser, eval_every="1")
     options.add_task_options(parser, "lr")
-    options.add_run_config(parser, "method", "merge", *options.SERVER_ONLY_OPTIONS)
+    options.add_run_config(parser, "method", "merge", "drift_correction", *options.SERVER_ONLY_OPTIONS)
 
 
 def run(args: Namespace) -> int:
@@ -83,6 +90,8 @@ def run(args: Namespace) -> int:
     output = args.output or RUNS_DIR / time.strftime("%Y%m%d-%H%M%S-compare")
     if (output / "comparison.json").exists():
         raise ConfigError(f"--output {output} already contains a comparison: choose another directory")
+    if args.method is None:
+        args.method = DEFAULT_METHODS if args.partition == "iid" else f"{DEFAULT_METHODS},drift-correction"
     names = re.split(r",(?!\s*[\w-]+=)", args.method.replace(" ", ""))  # Commas also separate a method's options.
     plans = {name: _method_options(name, args) for name in names}
     first_seed = options.parse_int("--seed", args.seed)

@@ -25,7 +25,9 @@ if TYPE_CHECKING:
     from loscar_lab.loadtest.runner import LoadTest
 
 SERVER_OPTIONS = tuple(
-    name for name, _, _ in iter_options(RunConfig) if name not in (*options.LENGTH_OPTIONS, "shard", "final_round")
+    name
+    for name, _, _ in iter_options(RunConfig)
+    if name not in (*options.LENGTH_OPTIONS, "shard", "final_round", "drift_correction")
 )
 SERVER_STATE_NOTE = (
     "The server now holds a synthetic model, also in its checkpoints. It accepts further load tests, but rejects real "

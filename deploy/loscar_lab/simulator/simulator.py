@@ -16,6 +16,7 @@ from functools import partial
 from typing import Any
 
 from loscar._sync.connection import may_retry
+from loscar._sync.drift_correction import DriftCorrection
 from loscar._sync.model_sync import SyncScheduleOverrides
 from loscar._torch.flat_model import FlatModel
 from loscar.round_record import RoundRecord
@@ -196,8 +197,13 @@ class Simulation:
     def _end_step(self, worker: SimulatedWorker) -> None:
         if not worker.is_running:
             return
+        if self._plan.config.drift_correction and worker.drift_correction is None:
+            worker.drift_correction = DriftCorrection(worker.session.flat_model, worker.session)
+            worker.trainer.optimizer.register_step_pre_hook(worker.drift_correction.before_step)
         worker.session.stats.losses.add(worker.trainer.step())
         worker.session.record_step()
+        if worker.drift_correction is not None:
+            worker.drift_correction.apply(worker.drift_correction.exchange(worker.session.stats.steps))
         self._on_step_boundary(worker)
 
     def _on_step_boundary(self, worker: SimulatedWorker) -> None:

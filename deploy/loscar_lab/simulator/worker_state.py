@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
+from loscar._sync.drift_correction import DriftCorrection
 from loscar_lab.netem.link_model import OrderedChannel
 from loscar_lab.simulator.cpu import Processor
 from loscar_lab.simulator.worker import SimulatedSync
@@ -34,6 +35,7 @@ class SimulatedWorker:
     session: SimulatedSync
     trainer: Trainer
     processor: Processor
+    drift_correction: DriftCorrection | None = None
     peer: int | None = None
     outbox_empty_s: float | None = None
     waiting_since_s: float | None = None

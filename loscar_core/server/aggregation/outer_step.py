@@ -116,7 +116,7 @@ class OuterStep:
         strength: Weight of the whitened update, in [0, 1]. The rest of the weight goes to the unchanged update.
         total_speed: Sum of the workers' speeds relative to the fastest (k).
         steady_gain: Factor for an update that stays the same (D), or None if the workers train at their own pace.
-        momentum_rate: Weight of the aggregate in the moving average (r).
+        momentum_rate: Weight of the aggregate in the moving average (r). With 0, the step only whitens.
     """
 
     matrices: tuple[MatrixSpan, ...]
@@ -138,6 +138,9 @@ class OuterStep:
         def per_value(per_block: np.ndarray) -> np.ndarray:
             return np.asarray(np.nan_to_num(per_block).repeat(QUANTIZATION_BLOCK_SIZE)[: update.size])
 
+        if not self.momentum_rate:
+            self.whiten(update)
+            return
         lengths, old_lengths = block_norms(update), block_norms(momentum)
         with np.errstate(over="ignore", invalid="ignore"):
             products = np.add.reduceat(update * momentum, np.arange(0, update.size, QUANTIZATION_BLOCK_SIZE))

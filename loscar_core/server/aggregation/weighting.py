@@ -37,10 +37,14 @@ class ContributionWeighting:
 
     Args:
         divergence_factor: How many times larger than usual an update must be to need a trial.
+
+    Attributes:
+        corrects_drift: Whether the workers currently correct their gradients. The owner keeps it current.
     """
 
     def __init__(self, config: RunConfig, divergence_factor: float, layout: Layout) -> None:
         self._policy = TrainingPolicy.for_run(config)
+        self.corrects_drift = False
         self.work = WorkerStepTracker()
         self.guard = DivergenceGuard(
             divergence_factor if self._policy.guards_divergence else math.inf, self.work.is_idle
@@ -49,6 +53,10 @@ class ContributionWeighting:
         self._seed = config.seed
         self._outer_sweeps = 0.0
         self._matrices = MatrixIndex(layout) if self._policy.whitens else None
+
+    @property
+    def _aggregation(self) -> Aggregation:
+        return self._policy.corrected_aggregation if self.corrects_drift else self._policy.aggregation
 
     def on_round_opened(self, plan: RoundPlan, names: Sequence[str]) -> None:
         """Advance to a new round, and forget all workers except the named ones."""
@@ -92,7 +100,7 @@ class ContributionWeighting:
         suspects = {name for name in workers if verdict(name) is not Verdict.ACCEPT}
         rms_by_worker = {name: size for name, size in rms_by_worker.items() if verdict(name) is not Verdict.DEFER}
         trusted = [name for name in workers if name not in suspects]
-        if self._policy.aggregation is Aggregation.MEAN:
+        if self._aggregation is Aggregation.MEAN:
             return BucketWeights(tuple(float(name not in suspects) for name in rms_by_worker), max(1, len(trusted)))
 
         speeds = self._relative_speeds(trusted)
@@ -100,7 +108,7 @@ class ContributionWeighting:
             if size > 0 and name in speeds:
                 speeds[name] = max(speeds[name], MIN_RELATIVE_WORKER_SPEED)
         sharing = trusted
-        if self._policy.aggregation is Aggregation.ADAPTIVE and not plan.kind.is_async:
+        if self._aggregation is Aggregation.ADAPTIVE and not plan.kind.is_async:
             # Stale updates are worth less than fresh ones, so reserving weight for stragglers would slow down learning.
             sharing = [name for name in trusted if name not in stragglers]
         num_working = sum(speeds[name] > 0 for name in trusted)
@@ -116,7 +124,7 @@ class ContributionWeighting:
     def _scale(self, name: str, leader: str) -> float:
         """Return the factor for a worker's update, given the worker that does the most work."""
         scale = self.work.stale_update_discount(name)
-        if self._policy.aggregation is Aggregation.ADAPTIVE and self._policy.weighs_by_batch_size:
+        if self._aggregation is Aggregation.ADAPTIVE and self._policy.weighs_by_batch_size:
             # The noise of a step grows with the inverse square root of its batch size.
             ratio = self.work.step_size(name) / self.work.step_size(leader)
             scale *= math.sqrt(min(1.0, max(MIN_RELATIVE_WORKER_SPEED, ratio)))
@@ -144,6 +152,8 @@ class ContributionWeighting:
         self._outer_sweeps += bucket.size / self._num_parameters
         num_workers = max(1.0, total_speed)
         outer_step = OuterStep.after(sum(steps), sweeps, matrices, total_speed)
+        if self.corrects_drift:  # The corrections are old gradients already. Together with momentum, they oscillate.
+            outer_step = replace(outer_step, momentum_rate=0.0)
         if not self._policy.scales_optimizer:
             return replace(outer_step, max_gain=outer_step.max_gain * min(num_workers, MAX_FLEET_GAIN))
         # The workers' learning rates have made up for a part of the omitted steps already.
@@ -163,6 +173,9 @@ class ContributionWeighting:
             # All have stopped, but only some may have anything left to send.
             work = {name: float(self.work.records[name].max_steps > 0) for name in work}
             fastest = max(work.values(), default=0.0)
-        if self._policy.aggregation is Aggregation.EQUAL or fastest == 0:
+        if self._aggregation is not self._policy.aggregation and fastest > 0:
+            # The user has not asked for equal weights, so a worker that has run out of data must not dilute the mean.
+            return {name: float(work.get(name, fastest) > 0) for name in workers}
+        if self._aggregation is Aggregation.EQUAL or fastest == 0:
             return dict.fromkeys(workers, 1.0)
         return {name: work.get(name, fastest) / fastest for name in workers}

@@ -11,11 +11,12 @@ from collections.abc import Collection, Iterator
 
 import numpy as np
 
-from loscar_core.errors import DivergedError, LoscarError
+from loscar_core.errors import DivergedError, LoscarError, MalformedMessageError
 from loscar_core.protocol.config import Aggregation, FinalRound, RunConfig
 from loscar_core.protocol.global_model_replica import Floats, GlobalModelReplica
 from loscar_core.protocol.messages import (
     Contribution,
+    GradientBlock,
     Hello,
     LogMessage,
     Ready,
@@ -27,6 +28,7 @@ from loscar_core.protocol.term_history import Position
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server import effects as fx
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
+from loscar_core.server.aggregation.drift import GradientAverager, OppositionDetector
 from loscar_core.server.membership.member import Member, OneTimeWarning
 from loscar_core.server.missing_final_updates import MissingFinalUpdateTracker, describe_missing_final_update
 from loscar_core.server.phases import link_verdict, split_run, split_run_end
@@ -57,6 +59,16 @@ MAX_VALUES_PER_EVENT = 1 << 18
 
 Buckets normally close one by one as they arrive, but all of them can close at once when a worker is late or leaves.
 """
+
+CORRECTION_SUGGESTED = (
+    "the workers' updates keep opposing each other. If their data differ, a new run with --drift-correction may give "
+    "a better model (docs/guides/split-data.md)"
+)
+CORRECTION_STARTED = (
+    "drift correction is active, because the workers' gradients differ. Meanwhile, the outer step has no momentum, and "
+    "`--aggregation auto` weights all workers equally"
+)
+CORRECTION_STOPPED = "drift correction pauses until the workers' gradients differ again"
 
 
 class Training(PhaseHandler):
@@ -109,6 +121,9 @@ class Training(PhaseHandler):
         self._last_wait_message = ""  # The last log line about the workers that the final round waits for.
         self._lost_progress = MissingFinalUpdateTracker(self.aggregator)
         self._traffic = TrafficEstimator()
+        self._gradients = GradientAverager(replica.vector.size) if run_config.drift_correction else None
+        may_suggest = self.aggregator.policy.suggests_drift_correction
+        self._opposition = OppositionDetector(replica.vector.size) if may_suggest else None
         self._has_postponed_buckets = False
         self._has_reported_counts = False
         self._end_deadlines: dict[bytes, float] = {}
@@ -204,7 +219,33 @@ class Training(PhaseHandler):
             case ResyncRequest():
                 self.server.emit(*self._catch_up.on_resync_request(member, message.round, self.now))
                 return True
-        return False  # A snapshot that is no longer needed.
+            case GradientBlock():
+                self._on_gradient_block(member, message)
+        return False  # A snapshot may no longer be needed.
+
+    def _on_gradient_block(self, member: Member, message: GradientBlock) -> None:
+        """Store a worker's mean gradient, and reply with the average of its block when that is due."""
+        gradients, weighting = self._gradients, self.aggregator.weighting
+        if gradients is None:
+            raise MalformedMessageError("received a gradient, but the run has no drift correction")
+        training = (m for m in self.members.workers() if m is member or not weighting.work.is_idle(m.name))
+        trusted = {m.peer for m in training if not self.server.is_quarantined(m)}
+        if not gradients.add(member.peer, message, awaited_peers=trusted & {m.peer for m in self.members.active()}):
+            return
+        self.server.emit(*gradients.average(message.block, trusted))
+        if weighting.corrects_drift != gradients.is_correcting:
+            weighting.corrects_drift = gradients.is_correcting
+            text = CORRECTION_STARTED if gradients.is_correcting else CORRECTION_STOPPED
+            self.server.log(text)
+            self.server.broadcast(LogMessage(text, is_informational=True))
+
+    def _suggest_drift_correction(self, plan: RoundPlan) -> None:
+        if self._opposition is None:
+            return
+        self._opposition.on_commit(plan, self.aggregator.replica.steps)
+        if self._opposition.has_found_opposition:
+            self._opposition = None
+            self.server.warn(CORRECTION_SUGGESTED, *self.members.workers())
 
     def _on_ready(self, member: Member, position: Position) -> bool:
         """Handle a member's report that it has caught up, and return whether it is now available for rounds.
@@ -344,6 +385,8 @@ class Training(PhaseHandler):
             if straggler.ended:
                 self._advance_rounds()  # The final round may have been waiting for this straggler.
             return False
+        if self._opposition is not None and self.aggregator.open_round is not None:
+            self._opposition.on_contribution(member.slot, message, self.aggregator.open_round)
         if (barrier := self.aggregator.barrier) is not None and not barrier.is_waiting_for_contributions(self.now):
             self._advance_rounds(message.bucket)
         return False
@@ -547,6 +590,7 @@ class Training(PhaseHandler):
         if plan.kind is RoundKind.FINAL:
             self._lost_progress.on_final_round(accumulator)
         self._report_dropped_steps()
+        self._suggest_drift_correction(plan)
         if (change := aggregator.autotune(self.now)) is not None:
             server.emit(fx.LogLine(change, is_debug=True))
         next_plan = self._next_plan()

@@ -1,3 +1,3 @@
 """Generated from proto/loscar/v1/parameter_server.proto: `make proto`."""
 
-SHA256 = "8ba0593d4c39fd1779a01657d7f3a1b2eb932fb3dded71d212d2ddf91d0b349a"
+SHA256 = "889621f6e525c85a34beee0acbc2e0adc4db5a39b80384570fa79aab00999497"

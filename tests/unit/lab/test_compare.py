@@ -184,6 +184,17 @@ def test_bad_option_is_rejected_before_any_method_trains(
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.slow
+def test_comparison_on_different_data_includes_drift_correction(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    flags = [*UNTUNED, "--workers", "2", "--duration", "2s", "--link", "20ms", "--partition", "by-label", "--json"]
+    assert main(["compare", "--simulate", *flags, "--output", str(tmp_path)]) == 0
+    rows = {row["method"]: row for row in json.loads(capsys.readouterr().out)["runs"]}
+    assert rows["drift-correction"]["bytes_up"] > rows["loscar"]["bytes_up"]
+    assert rows["drift-correction"]["loss"] != rows["loscar"]["loss"]
+
+
 def test_baseline_has_the_settings_of_the_fastest_machine() -> None:
     flags = ["--workers", "3", "--slowdown", "4,2,3", "--device", "cpu,cuda,cpu", "--batch-size", "8,16,32"]
     fleet_args = build_parser("compare").parse_args(["compare", *flags, "--rounds", "7"])

@@ -70,7 +70,7 @@ UINT32_FIELDS = {
     "local_steps",
     "overlap_steps",
 }
-UINT32_FIELDS |= {"num_edits", "order", "pending_workers", "pause_ms"}
+UINT32_FIELDS |= {"block", "num_edits", "order", "pending_workers", "pause_ms"}
 FLOATS = st.floats(allow_nan=False)
 TIMES = st.floats(0, 1e10)
 TEXT = st.text(max_size=20)
@@ -109,7 +109,7 @@ def configs() -> st.SearchStrategy[RunConfig]:
         if values["shard"].index:
             values.update(rounds=None, duration_s=None, max_steps=None)
         if values["steps"] or values["split_work"]:
-            values["max_steps"] = None
+            values.update(max_steps=None, drift_correction=False)
         return RunConfig(**values)
 
     positive = st.floats(1e-6, 1e9)

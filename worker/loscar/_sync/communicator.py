@@ -13,6 +13,7 @@ import math
 import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from functools import cache
 from typing import TypeGuard
@@ -34,6 +35,7 @@ from loscar._sync.update_observer import SyncObserver
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.host_copy import HostCopy
 from loscar._torch.indexing import PreparedSelection
+from loscar_core.compression.dtypes import encode
 from loscar_core.compression.encoded_vector import EncodedVector
 from loscar_core.errors import NonFiniteError
 from loscar_core.methods import MergeInput, Method
@@ -41,7 +43,8 @@ from loscar_core.methods.base import Merge
 from loscar_core.methods.loscar_sgd import LoscarSgd, MergeKind
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.global_model_replica import Floats, read_only_view
-from loscar_core.protocol.messages import Contribution, WorkerMessage
+from loscar_core.protocol.gradient_blocks import GRADIENT_DTYPE
+from loscar_core.protocol.messages import Contribution, GradientBlock, WorkerMessage
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan, is_lone_sweep_round
 from loscar_core.worker.effects import (
     AggregateUpdate,
@@ -120,6 +123,7 @@ class Communicator:
         array_pool: Provides host memory for the values of rounds, to any thread.
         progress_source: The communicator whose server knows the run's limits. By default, this one.
         deferred_initialization: What the training thread must pass to `initialize_model` before it trains, or None.
+        gradient_replies: Pairs of a payload from `submit_gradient` and the server's reply, for the training thread.
     """
 
     def __init__(
@@ -139,6 +143,8 @@ class Communicator:
         self.memory_policy = engine.memory_policy
         self.progress_source = self
         self.deferred_initialization: InitializeModel | None = None
+        self.gradient_replies: deque[tuple[bytes, GradientBlock]] = deque()
+        self._sent_gradients: dict[int, bytes] = {}  # The payloads that await a reply, by block.
         self._engine = engine
         self._flat_model = flat_model
         self._send = send
@@ -197,6 +203,17 @@ class Communicator:
                 self._prefetcher.on_staged_values(staged)
 
         self._call_soon(stage)
+
+    def submit_gradient(self, block: int, mean: HostCopy) -> None:
+        """Hand a block of the mean gradient to the I/O thread, which sends it unless it contains NaN or infinity."""
+
+        def encode_and_send() -> None:
+            with suppress(NonFiniteError):
+                payload = self._sent_gradients[block] = bytes(encode(mean.values(), GRADIENT_DTYPE))
+                self._engine.builder.bytes_up += len(payload)
+                self._send([GradientBlock(block, payload)])
+
+        self._call_soon(lambda: self._call_after_copies([mean], encode_and_send))
 
     def enable_prefetch(self, sync_interval_s: float | None) -> None:
         """From the next round on, send model values that were copied in advance, so no round waits for a step."""
@@ -394,6 +411,9 @@ class Communicator:
                 return effect
             case InitialModelRequested(request):
                 self._send(self._engine.initial_model_chunks(request, model.read_parameters()))
+                return None
+            case GradientBlock(block) if block in self._sent_gradients:
+                self.gradient_replies.append((self._sent_gradients.pop(block), effect))
                 return None
             case RunEnded():
                 return effect

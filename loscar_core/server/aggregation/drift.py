@@ -1,0 +1,192 @@
+"""The server's side of drift correction: averages the workers' gradients, and notices whether their data differ.
+
+The gradients are no part of the global model, so neither checkpoints nor the digest cover them. A new server starts
+without any, and a lost message only delays the correction. `loscar._sync.drift_correction` has the algorithm.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+from statistics import fmean, median_low
+
+import numpy as np
+
+from loscar_core.compression.dtypes import Payload, encode, validated_norms
+from loscar_core.errors import MalformedMessageError
+from loscar_core.protocol.global_model_replica import Floats, slice_indexer
+from loscar_core.protocol.gradient_blocks import GRADIENT_DTYPE, make_gradient_blocks
+from loscar_core.protocol.messages import Contribution, GradientBlock
+from loscar_core.protocol.model_buffers import MAX_MAGNITUDE
+from loscar_core.protocol.round_plan import RoundPlan
+from loscar_core.protocol.sparse_buckets import decode_sparse_indices
+from loscar_core.selection.selectors import as_indices, coordinate_span
+from loscar_core.server.aggregation.accumulator import RoundAccumulator
+from loscar_core.server.effects import SendToPeers
+
+NUM_SAMPLED_VALUES, MAX_SAMPLED_WORKERS = 2048, 8
+
+START_DRIFT, STOP_DRIFT = 0.5, 0.25
+"""The correction starts above the first of these drifts of the gradients, and stops below the second."""
+
+FIRST_WINDOW_DISCOUNT = 0.6
+"""A single window cannot tell noise from drift, so its result is multiplied by this factor."""
+
+OPPOSING_DRIFT, NUM_OPPOSING_WINDOWS = 0.8, 2
+"""The server suggests the correction if the drift of the updates exceeds this value in so many windows in a row."""
+
+MIN_UPDATE_WINDOW_STEPS = 64
+"""In a shorter window, an optimizer's momentum would make noise look like drift."""
+
+MAX_USES = 4
+"""A slow worker's gradient counts in at most this many averages."""
+
+MAX_NORM_GROWTH = 10.0
+"""A gradient is an outlier if it is this many times as long as the median has ever been."""
+
+
+class DriftMeter:
+    """Measures how persistently the workers move in different directions.
+
+    Attributes:
+        drift: Mean cosine between a worker's last two vectors, minus that between different workers' vectors from these
+            two windows. It is near 0 for noise, and at least 1 for steady opposition. None until it is measured.
+    """
+
+    def __init__(self) -> None:
+        self.drift: float | None = None
+        self._previous: dict[int, np.ndarray] = {}
+
+    def add_window(self, vectors: Mapping[int, Floats]) -> None:
+        """Update `drift` with a sample of each worker's latest gradient or update. All have the same shape."""
+        directions = {key: v / np.linalg.norm(v.astype(np.float64)) for key, v in vectors.items() if v.any()}
+        if len(directions) < 2:
+            return
+        previous, self._previous = self._previous, directions
+        if len(directions.keys() & previous.keys()) < 2:
+            previous = {key: FIRST_WINDOW_DISCOUNT * direction for key, direction in directions.items()}
+        old, new = np.stack([(previous[key], directions[key]) for key in directions if key in previous], axis=1)
+        self.drift = float(((old - old.mean(axis=0)) * new).sum()) / (len(new) - 1)
+
+
+@dataclass(slots=True)
+class _Gradient:
+    payload: Payload
+    norm: float
+    num_uses: int = 0
+
+
+@dataclass(slots=True)
+class _Block:
+    size: int
+    gradients: dict[int, _Gradient] = field(default_factory=dict)  # The latest of each worker, by peer.
+    max_norm: float = 0.0
+    meter: DriftMeter = field(default_factory=DriftMeter)
+
+    @property
+    def waiting_peers(self) -> set[int]:
+        return {peer for peer, gradient in self.gradients.items() if not gradient.num_uses}
+
+    def drop_outliers(self) -> None:
+        """Remove far too long gradients, so that the divergence guard has time to judge their workers."""
+        norms = [gradient.norm for gradient in self.gradients.values() if gradient.norm]
+        if len(norms) > 1:
+            self.max_norm = max(self.max_norm, MAX_NORM_GROWTH * median_low(norms))
+        self.gradients = {peer: g for peer, g in self.gradients.items() if g.norm <= (self.max_norm or math.inf)}
+        if max(norms, default=0.0) > self.max_norm:
+            self.max_norm *= 2  # The other workers may only have easier data.
+
+
+class GradientAverager:
+    """Averages the workers' mean gradients block by block.
+
+    Attributes:
+        is_correcting: Whether the gradients differ persistently. Otherwise a correction would only add noise.
+    """
+
+    def __init__(self, num_parameters: int) -> None:
+        self.is_correcting = False
+        self._blocks = [_Block(block.size) for block in make_gradient_blocks(num_parameters)]
+
+    def add(self, peer: int, message: GradientBlock, awaited_peers: set[int]) -> bool:
+        """Store a gradient. Return whether its block is due, because all peers have sent it or one has done so twice.
+
+        Raises:
+            MalformedMessageError: If the block does not exist, or the values do not fit it.
+            DivergedError: If a value is too large or not finite.
+        """
+        if message.block >= len(self._blocks):
+            raise MalformedMessageError(f"gradient block must be below {len(self._blocks)}, got {message.block}")
+        block = self._blocks[message.block]
+        norms = validated_norms(message.values, GRADIENT_DTYPE, block.size, MAX_MAGNITUDE)
+        is_overdue = peer in block.waiting_peers
+        block.gradients[peer] = _Gradient(message.values, math.hypot(*norms.tolist()))
+        return is_overdue or block.waiting_peers >= awaited_peers
+
+    def average(self, index: int, trusted_peers: Collection[int]) -> list[SendToPeers]:
+        """Average a block over the trusted peers, and return the replies to all peers that have sent it anew."""
+        block = self._blocks[index]
+        waiting_peers = block.waiting_peers
+        block.gradients = {p: g for p, g in block.gradients.items() if p in trusted_peers and g.num_uses < MAX_USES}
+        block.drop_outliers()
+        mean = np.zeros(block.size, np.float32)
+        samples = {}
+        for peer, gradient in block.gradients.items():
+            values = GRADIENT_DTYPE.codec.values(gradient.payload, block.size)
+            mean += values / len(block.gradients)
+            if not gradient.num_uses:  # An odd stride reaches all columns of the usual matrices.
+                samples[peer] = values[:: block.size // NUM_SAMPLED_VALUES | 1].copy()
+            gradient.num_uses += 1
+        block.meter.add_window(samples)
+        drift = fmean([other.meter.drift for other in self._blocks if other.meter.drift is not None] or [0.0])
+        self.is_correcting = len(trusted_peers) > 1 and drift > (STOP_DRIFT if self.is_correcting else START_DRIFT)
+        corrected_peers = set(samples) if self.is_correcting and len(block.gradients) > 1 else set()
+        replies = (corrected_peers, encode(mean, GRADIENT_DTYPE)), (waiting_peers - corrected_peers, b"")
+        return [SendToPeers(tuple(peers), GradientBlock(index, payload)) for peers, payload in replies if peers]
+
+
+class OppositionDetector:
+    """Notices in a run without drift correction that the workers' updates keep opposing each other.
+
+    It follows a few workers at the model's last coordinates, which usually belong to the output layer.
+    """
+
+    def __init__(self, num_parameters: int) -> None:
+        self._num_parameters = num_parameters
+        self._first_coordinate = max(0, num_parameters - NUM_SAMPLED_VALUES)
+        self._sums: dict[int, Floats] = {}  # Of the window's updates, by slot.
+        self._meter = DriftMeter()
+        self._window_start_step = 0
+        self._num_selected = 0  # In the window's rounds.
+        self._num_opposing_windows = 0
+
+    @property
+    def has_found_opposition(self) -> bool:
+        return self._num_opposing_windows >= NUM_OPPOSING_WINDOWS
+
+    def on_contribution(self, slot: int, message: Contribution, open_round: RoundAccumulator) -> None:
+        """Record a message that `open_round` has accepted."""
+        bucket = open_round.buckets[message.bucket]
+        if slot >= MAX_SAMPLED_WORKERS or bucket.is_buffer or not message.values:
+            return
+        selected = slice_indexer(open_round.indexer, slice(bucket.start, bucket.stop))
+        if coordinate_span(selected)[1] <= self._first_coordinate:
+            return
+        coordinates = decode_sparse_indices(message, bucket) if open_round.plan.is_top_k else as_indices(selected)
+        start = int(np.searchsorted(coordinates, self._first_coordinate))
+        values = open_round.plan.wire_dtype.codec.values(message.values, coordinates.size)
+        sums = self._sums.setdefault(slot, np.zeros(NUM_SAMPLED_VALUES, np.float32))
+        sums[coordinates[start:] - self._first_coordinate] += values[start:]
+
+    def on_commit(self, plan: RoundPlan, run_steps: int) -> None:
+        """End the window once it has a sweep and enough steps."""
+        self._num_selected += plan.count
+        if self._num_selected < self._num_parameters or run_steps < self._window_start_step + MIN_UPDATE_WINDOW_STEPS:
+            return
+        self._meter.add_window(self._sums)
+        is_opposing = len(self._sums) > 1 and (self._meter.drift or 0.0) > OPPOSING_DRIFT
+        self._num_opposing_windows = self._num_opposing_windows + 1 if is_opposing else 0
+        self._sums = {}
+        self._window_start_step = run_steps
+        self._num_selected = 0

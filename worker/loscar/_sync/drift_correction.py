@@ -1,0 +1,231 @@
+"""Drift correction: control variates that keep workers with different data from moving apart between two averages.
+
+Worker i sends the mean cᵢ of its recent gradients, and the server returns the mean c̄ of all workers. Then
+
+    dᵢ ← (1 - r) dᵢ + r s (c̄ - cᵢ)
+
+and the optimizer receives g + dᵢ in place of each gradient g. This is the control variate of SCAFFOLD (Karimireddy et
+al., arXiv 1910.06378), placed before Adam's moments as in FAdamGC (arXiv 2502.02727). The gradients are taken as the
+optimizer sees them, after accumulation, unscaling and clipping. Both uses of cᵢ see its quantized value, so the
+corrections of all workers cancel. The moving average restores that property after a worker joins or leaves.
+
+The model's buffers cannot carry the gradients: they travel in float32, and a worker keeps several copies of them.
+The training thread owns the objects of this module, and never waits for a GPU or the network in them.
+"""
+
+from __future__ import annotations
+
+import math
+from bisect import bisect_left, bisect_right
+from collections.abc import Callable, Iterable, Iterator
+from itertools import accumulate
+from typing import Any, NamedTuple
+from weakref import WeakSet
+
+import numpy as np
+import torch
+from torch.optim import LBFGS, Optimizer
+
+from loscar._sync.communicator import Communicator
+from loscar._sync.server_group import ServerGroup
+from loscar._torch.flat_model import FlatModel
+from loscar._torch.host_copy import HostCopy
+from loscar._torch.indexing import copy_to_device
+from loscar._torch.optimizer_hooks import iter_stepping_optimizers, parameters_of
+from loscar._torch.patches import Patches
+from loscar._torch.private_api import disable_dynamo
+from loscar_core.array_pool import ArrayPool
+from loscar_core.compression.dtypes import decode
+from loscar_core.errors import ConfigError
+from loscar_core.protocol.gradient_blocks import GRADIENT_DTYPE, find_due_blocks, make_gradient_blocks
+from loscar_core.protocol.round_plan import MAX_COPY_FRACTION_PER_STEP
+from loscar_core.worker.run_steps import to_run_steps
+
+RATE, STRENGTH = 0.5, 0.8
+"""The constants r and s. With s = 1, a correction would stay once a worker's own gradient had come to cancel it."""
+
+MIN_WINDOW_STEPS = 32
+"""A block is sent at most once in each period of this many of the run's steps. Shorter means are mostly noise."""
+
+MAX_AGE_WINDOWS = 4
+"""A correction ends after this many of its windows without a reply, because it would push the model on forever."""
+
+MAX_STEPS_WITHOUT_GRADIENT = 100
+
+
+class CorrectionChange(NamedTuple):
+    """The payloads of cᵢ and c̄ for the model's coordinates [start, stop). Without c̄, their correction ends."""
+
+    start: int
+    stop: int
+    own: bytes = b""
+    mean: bytes = b""
+
+
+class DriftCorrection:
+    """Sums the gradients of a model's optimizers, and adds the corrections to them.
+
+    It keeps two tensors for each trainable parameter, on its device: a float32 sum and a correction of its dtype.
+    A sparse or missing gradient counts as zero, and is left alone.
+
+    Args:
+        servers: The worker's servers, or None on a rank that receives the results of rank 0's `exchange`.
+    """
+
+    def __init__(self, model: FlatModel, servers: ServerGroup | None) -> None:
+        parameters = model.parameters
+        self._trains_model = model.shadow_weights.trains_model
+        self._index_by_id = {id(p): index for index, p in enumerate(parameters)}
+        self._offsets = [0, *accumulate(p.numel() for p in parameters)]
+        self._sums = [p.new_zeros(p.shape, dtype=torch.float32) for p in parameters]
+        self._corrections = [p.new_zeros(p.shape) for p in parameters]
+        self._counts = [0] * len(parameters)  # Of the steps of each parameter's optimizer.
+        self._has_seen_gradient = False
+        self._sent_counts: dict[tuple[int, int], int] = {}  # By the index of a parameter and the start of its part.
+        self._optimizers: WeakSet[Optimizer] = WeakSet()
+        syncs = () if servers is None else servers.model_syncs
+        self._exchanges = [_Exchange(sync.communicator, self._offsets[-1]) for sync in syncs]
+
+    def watch(self, patches: Patches, is_finished: Callable[[], bool]) -> None:
+        """Correct the steps of every optimizer that trains the model, until the run ends or `patches` is closed."""
+
+        @disable_dynamo
+        def before_step(*arguments: Any) -> Any:
+            return None if is_finished() else self.before_step(*arguments)
+
+        def register(optimizer: Optimizer) -> None:
+            if optimizer in self._optimizers or not self._trains_model(optimizer):
+                return
+            if isinstance(optimizer, LBFGS):
+                raise ConfigError("--drift-correction does not work with LBFGS, which needs the loss's own gradient")
+            self._optimizers.add(optimizer)
+            # Unlike a listener of `patches`, this hook can replace the closure. It runs in the current step already.
+            patches.callback(optimizer.register_step_pre_hook(before_step).remove)
+
+        patches.before_step(register)
+
+    def before_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> tuple[Any, Any] | None:
+        """Correct the gradients now, or return arguments for the step that do so after its closure."""
+        if sum(map(self._trains_model, iter_stepping_optimizers())) > 1:
+            return None  # A wrapper's or a subclass's step has done it.
+        closure = args[1] if len(args) > 1 else kwargs.get("closure")
+        if not callable(closure):
+            self._correct(optimizer)
+            return None
+
+        def corrected_closure() -> Any:
+            loss = closure()
+            self._correct(optimizer)
+            return loss
+
+        if len(args) > 1:
+            return (optimizer, corrected_closure, *args[2:]), kwargs
+        return args, {**kwargs, "closure": corrected_closure}
+
+    @disable_dynamo
+    @torch.no_grad()
+    def _correct(self, optimizer: Optimizer) -> None:
+        gradients, sums, corrections = [], [], []
+        for parameter in parameters_of(optimizer):
+            index, gradient = self._index_by_id.get(id(parameter)), parameter.grad
+            if index is None:
+                continue
+            self._counts[index] += 1
+            if gradient is not None and gradient.layout is torch.strided:
+                gradients.append(gradient)
+                sums.append(self._sums[index])
+                corrections.append(self._corrections[index])
+        self._has_seen_gradient |= bool(gradients)
+        if (found_inf := getattr(optimizer, "found_inf", None)) is not None:
+            # `GradScaler` leaves overflows to a fused optimizer, and also the scale unless the loop has removed it.
+            scale = getattr(optimizer, "grad_scale", None)
+            for gradient, total, correction in zip(gradients, sums, corrections, strict=True):
+                factor = 1.0 if scale is None else scale.to(gradient.device)
+                total.add_(torch.where(found_inf.to(gradient.device) > 0, 0.0, gradient / factor))
+                gradient.add_(correction * factor)
+        elif gradients:
+            torch._foreach_add_(sums, gradients)
+            torch._foreach_add_(gradients, corrections)
+
+    def exchange(self, steps: int) -> list[CorrectionChange]:
+        """Send the mean gradients that are due after `steps` steps, and return the replies for `apply`.
+
+        Raises:
+            ConfigError: If the loop has no PyTorch optimizer with dense gradients, so that nothing can be corrected.
+        """
+        if steps == MAX_STEPS_WITHOUT_GRADIENT and not self._has_seen_gradient:
+            raise ConfigError(f"--drift-correction has seen no gradient in {steps} steps").with_hint(
+                "train with a torch.optim.Optimizer and dense gradients, or start the run without this option"
+            )
+        return [change for exchange in self._exchanges for change in exchange.advance(steps, self._pop_mean)]
+
+    def apply(self, changes: Iterable[CorrectionChange]) -> None:
+        """Update the corrections. Raises MalformedMessageError or NonFiniteError if the server's values are invalid."""
+        for start, stop, own, mean in changes:
+            target = np.zeros(stop - start, np.float32)
+            if mean:
+                target = STRENGTH * (
+                    decode(mean, GRADIENT_DTYPE, target.size) - decode(own, GRADIENT_DTYPE, target.size)
+                )
+            for index, part, positions in self._iter_parts(start, stop):
+                correction = self._corrections[index].view(-1)[part]
+                values = copy_to_device(torch.from_numpy(target[positions]), correction.device)
+                correction.lerp_(values.to(correction.dtype), RATE if mean else 1.0)
+
+    def _pop_mean(self, start: int, stop: int) -> HostCopy:
+        """Start to copy the mean gradient of the coordinates [start, stop) to the host, and begin their next window."""
+        mean = HostCopy(stop - start, ArrayPool())
+        for index, part, positions in self._iter_parts(start, stop):
+            total = self._sums[index].view(-1)[part]
+            count = self._counts[index] - self._sent_counts.get((index, part.start), 0)
+            self._sent_counts[index, part.start] = self._counts[index]
+            mean.add(total / max(1, count), positions)
+            total.zero_()
+        return mean
+
+    def _iter_parts(self, start: int, stop: int) -> Iterator[tuple[int, slice, slice]]:
+        """Yield each parameter's index and part in the coordinates [start, stop), and that part's positions in them."""
+        for index in range(bisect_right(self._offsets, start) - 1, bisect_left(self._offsets, stop)):
+            offset = self._offsets[index]
+            low, high = max(start, offset), min(stop, self._offsets[index + 1])
+            yield index, slice(low - offset, high - offset), slice(low - start, high - start)
+
+
+class _Exchange:
+    """Exchanges the mean gradients of one server's coordinates."""
+
+    def __init__(self, communicator: Communicator, total_parameters: int) -> None:
+        assert communicator.status.config is not None
+        start, stop = communicator.status.config.shard.coordinate_range(total_parameters)
+        self._communicator = communicator
+        self._size = stop - start
+        self._ranges = [(start + block.start, start + block.stop) for block in make_gradient_blocks(self._size)]
+        self._round = communicator.status.position.round
+        self._due_blocks: dict[int, None] = {}  # After a pause, copying all at once would take a model's memory.
+        self._sent_periods = [-1] * len(self._ranges)
+        self._sent_steps = [0] * len(self._ranges)
+        self._window_steps = MIN_WINDOW_STEPS  # Of the latest block.
+        self._expiry_step = 0
+
+    def advance(self, steps: int, pop_mean: Callable[[int, int], HostCopy]) -> Iterator[CorrectionChange]:
+        """Send the blocks that are due, and yield the changes for the replies that have arrived or are overdue."""
+        communicator = self._communicator
+        status = communicator.status
+        if status.plan is not None and status.plan.kind.is_regular and status.plan.round != self._round:
+            period = to_run_steps(steps, status.step_offset) // MIN_WINDOW_STEPS
+            for block in find_due_blocks(status.plan, self._round, self._size, len(self._ranges)):
+                if period != self._sent_periods[block]:
+                    self._sent_periods[block] = period
+                    self._due_blocks[block] = None
+            self._round = status.plan.round
+        for block in list(self._due_blocks)[: math.ceil(MAX_COPY_FRACTION_PER_STEP * len(self._ranges))]:
+            del self._due_blocks[block]
+            communicator.submit_gradient(block, pop_mean(*self._ranges[block]))
+            self._window_steps = max(MIN_WINDOW_STEPS, steps - self._sent_steps[block])
+            self._sent_steps[block] = steps
+        while communicator.gradient_replies:
+            own, reply = communicator.gradient_replies.popleft()
+            self._expiry_step = steps + MAX_AGE_WINDOWS * self._window_steps
+            yield CorrectionChange(*self._ranges[reply.block], own, bytes(reply.values))
+        if steps == self._expiry_step:
+            yield from (CorrectionChange(start, stop) for start, stop in self._ranges)
