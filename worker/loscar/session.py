@@ -434,7 +434,8 @@ class Session:
             stats = self._servers.stats
             stats.losses.add(self._backward_losses.combine(losses, stats.pass_weights))
         if self._step_counter.is_step_skipped:
-            if self.internals.servers is not None and not self.finished:
+            servers = self.internals.servers
+            if servers is not None and not self.finished and any(sync.has_work for sync in servers.model_syncs):
                 with self._servers.stats.count_overhead():
                     self._require_local_model()
                     self._synchronize_after_step()

@@ -279,7 +279,7 @@ class AttachContext:
         """Return whether the script has unfrozen or added parameters that the run does not average."""
         if optimizer is None or self.phase is not Phase.TRAINING:
             return False
-        if self.loop is not None and session.status.is_main_worker and not self.loop.is_within_run:
+        if self.loop is not None and not self.loop.is_within_run and session.status.is_main_worker:
             return False  # The run was stopped earlier, so all remaining steps are skipped.
         trained = set(map(id, trainable_parameters(optimizer)))
         unsynced = trained.difference(map(id, session.internals.flat_model.parameters))

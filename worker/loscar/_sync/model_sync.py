@@ -142,6 +142,14 @@ class ModelSync:
         return self.finished or (self._drain is not None and self._drain.is_drained)
 
     @property
+    def has_work(self) -> bool:
+        """Whether `advance` may have anything to do, although the model has taken no step since its last call."""
+        mailbox = self.mailbox
+        waiting = mailbox.updates, mailbox.pending_round, mailbox.run_end, mailbox.failure, mailbox.rejected_round
+        is_busy = self._merge_in_progress is not None or not self.copier.is_current
+        return any(waiting) or is_busy or self.schedule.in_final_round or self.communicator.status.run_finished
+
+    @property
     def _is_ready_to_leave(self) -> bool:
         return self._drain is not None and self._drain.leave_when_drained and self._drain.is_drained
 

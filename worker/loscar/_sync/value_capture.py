@@ -29,6 +29,13 @@ class ValueCapturer:
         self._saved_buffers: HostCopy | None = None
         self._copies: dict[RoundPlan, HostCopy | None] = {}  # Of the last prefetch.
         self._served_sweep: object = None  # The last request for a sweep, which remains until the copy has arrived.
+        self._served_requests: object = None  # The last prefetch requests, if they were all copied without a pause.
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the I/O thread has all the copies that it wants, as of the last step."""
+        requests = self._communicator.prefetch_requests
+        return self._prefetch_in_progress is None and (not requests or requests is self._served_requests)
 
     def on_step(self) -> None:
         self._has_fresh_buffers = True
@@ -123,6 +130,8 @@ class ValueCapturer:
             yield from self._flat_model.gather_incrementally(
                 selection, copy, lambda: len(requests) == 1 and is_past_deadline()
             )
+        is_complete = len(self._copies) == len(requests) and self._num_step_boundaries == 1
+        self._served_requests = requests if is_complete else None
         self._submit_copies(num_merged, schedule)
 
     def _submit_copies(self, num_merged: int, schedule: SyncSchedule) -> None:

@@ -16,6 +16,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from loscar._torch.private_api import DisableTorchFunctionSubclass
 from loscar_proto.system.processes import call_in_forked_children
 
 MAX_INPUT_DEPTH = 4
@@ -69,10 +70,12 @@ def _observe_call(module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
 def iter_tensors(value: Any, depth: int = 0) -> Iterator[Tensor]:
     """Yield the dense tensors in nested lists, tuples, mappings and dataclasses."""
     if isinstance(value, Tensor):
-        if value.layout is torch.strided and not value.is_nested:
+        with DisableTorchFunctionSubclass():  # A stand-in would need microseconds for each property.
+            is_dense = value.layout is torch.strided and not value.is_nested
+        if is_dense:
             yield value
         return
-    if is_dataclass(value):
+    if type(value) not in (tuple, list, dict) and is_dataclass(value):
         value = getattr(value, "__dict__", {})
     if isinstance(value, Mapping):
         value = [value[key] for key in sorted(value.keys(), key=str)]  # A TensorDict iterates over its rows.

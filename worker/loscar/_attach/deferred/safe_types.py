@@ -65,6 +65,8 @@ def _split_container(value: Any) -> tuple[tuple[Any, ...] | None, Iterable[Any]]
         return None
     if cls in SEQUENCES or cls.__module__ == "torch.return_types":
         return None, value
+    if cls is dict:
+        return tuple(value), value.values()
     if cls is slice:
         return None, (value.start, value.stop, value.step)
     if isinstance(value, tuple) and hasattr(cls, "_make"):
@@ -78,12 +80,16 @@ def _split_container(value: Any) -> tuple[tuple[Any, ...] | None, Iterable[Any]]
 
 def flatten(value: object) -> tuple[list[Any], Structure | None]:
     """Return the leaves of nested safe containers, and their structure. An unfamiliar container is a leaf."""
-    if (container := _split_container(value)) is None:
-        return [value], None
+    leaves: list[Any] = []
+    return leaves, _append_leaves(value, leaves)
+
+
+def _append_leaves(value: object, leaves: list[Any]) -> Structure | None:
+    if isinstance(value, Tensor) or (container := _split_container(value)) is None:
+        leaves.append(value)
+        return None
     keys, items = container
-    flat_items = [flatten(item) for item in items]
-    structure = Structure(type(value), keys, tuple(inner for _, inner in flat_items))
-    return [leaf for leaves, _ in flat_items for leaf in leaves], structure
+    return Structure(type(value), keys, tuple([_append_leaves(item, leaves) for item in items]))
 
 
 def unflatten(leaves: Iterator[Any], structure: Structure | None) -> Any:

@@ -217,7 +217,8 @@ class Recorder:
             is_data = isinstance(leaf, Tensor) and not (leaf.requires_grad or isinstance(leaf, torch.nn.Parameter))
             return leaf.clone() if is_data else leaf
 
-        device = next((leaf.device.type for leaf in call.leaves if isinstance(leaf, Tensor)), "cpu")
+        with DisableTorchFunctionSubclass():
+            device = next((leaf.device.type for leaf in call.leaves if isinstance(leaf, Tensor)), "cpu")
         autocast: Callable[[], AbstractContextManager[Any]] = nullcontext
         if torch.amp.is_autocast_available(device):
             settings = torch.get_autocast_dtype(device), torch.is_autocast_enabled(device)

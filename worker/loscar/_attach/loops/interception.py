@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import sys
-import traceback
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
+from types import FrameType
 from typing import Any
 
 import torch
@@ -18,20 +18,27 @@ CallSite = tuple[tuple[str, int], ...]
 _OWN_DIRECTORY = str(Path(__file__).parents[1])
 
 
+def iter_frames(frame: FrameType | None) -> Iterator[FrameType]:
+    """Yield a frame and its callers. `traceback.walk_stack` would also decode their line numbers, which is slow."""
+    while frame is not None:
+        yield frame
+        frame = frame.f_back
+
+
 def call_site() -> CallSite:
     """Return a key that is equal for two calls if they come from the same line through the same chain of calls."""
-    lines = ((frame.f_code.co_filename, line) for frame, line in traceback.walk_stack(sys._getframe(1)))
-    return tuple(line for line in lines if not line[0].startswith(_OWN_DIRECTORY))
+    frames = [f for f in iter_frames(sys._getframe(1)) if not f.f_code.co_filename.startswith(_OWN_DIRECTORY)]
+    return tuple([(frame.f_code.co_filename, frame.f_lineno) for frame in frames])
 
 
 def module_depth(site: CallSite) -> int:
     """Return a number that grows with each call of a module that encloses `site`."""
-    return sum(filename == nn.modules.module.__file__ for filename, _ in site)
+    return [filename for filename, _ in site].count(nn.modules.module.__file__)
 
 
 def is_tuning() -> bool:
     """Return whether the caller is Lightning's search for a learning rate or a batch size, which restores the model."""
-    names = (frame.f_globals.get("__name__", "") for frame, _ in traceback.walk_stack(sys._getframe()))
+    names = (frame.f_globals.get("__name__", "") for frame in iter_frames(sys._getframe()))
     return any(name.startswith(("lightning.pytorch.tuner.", "pytorch_lightning.tuner.")) for name in names)
 
 

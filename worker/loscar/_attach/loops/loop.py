@@ -20,7 +20,7 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from itertools import islice
-from traceback import walk_stack
+from types import FrameType
 from typing import Any, NamedTuple
 
 import torch
@@ -30,7 +30,7 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from loscar._attach.deferred.stand_in import has_stand_ins, load_stand_ins
 from loscar._attach.loops.file_guard import MODEL_WRITERS, FileGuard
-from loscar._attach.loops.interception import CallSite, ModuleInterceptor
+from loscar._attach.loops.interception import CallSite, ModuleInterceptor, iter_frames
 from loscar._attach.loops.loop_end import Line, TrainingLoops
 from loscar._attach.loops.skipping_cost import SkippingCost
 from loscar._attach.model_discovery import has_stepped, live_instances
@@ -406,6 +406,12 @@ def scale_losses(tensors: Any, factor: float) -> Any:
         return pytree.tree_map_only(Tensor, lambda loss: loss * factor, tensors)
 
 
+def _is_in_recursive_conversion(frame: FrameType) -> bool:
+    """Return whether `frame` belongs to a submodule's part of a call such as `model.train()` or `model.to()`."""
+    callers = [caller.f_code.co_name for caller in islice(iter_frames(frame), 1, 3)]
+    return callers in (["train"] * 2, ["_apply"] * 2)
+
+
 class ScriptLoop(Loop):
     """A loop that the script has written itself, so that its position and its end have to be inferred."""
 
@@ -506,8 +512,8 @@ class ScriptLoop(Loop):
         @functools.wraps(method)
         def read(*args: Any, **kwargs: Any) -> Any:
             if not torch.compiler.is_compiling() and self.phase is LoopPhase.BETWEEN_PASSES:
-                callers = [frame.f_code.co_name for frame, _ in islice(walk_stack(sys._getframe(1)), 3)]
-                is_recursive = callers[0] == name or callers[1:] in (["train"] * 2, ["_apply"] * 2)
+                caller = sys._getframe(1)
+                is_recursive = caller.f_code.co_name == name or _is_in_recursive_conversion(caller)
                 if not is_recursive:
                     self._on_read(is_save=name in ("state_dict", "__getstate__"))
             return method(*args, **kwargs)

@@ -17,7 +17,6 @@ import math
 import operator
 import os
 import sys
-import traceback
 from collections import ChainMap
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -27,6 +26,8 @@ from types import CodeType, FrameType
 from typing import Any
 
 import torch
+
+from loscar._attach.loops.interception import iter_frames
 
 Line = tuple[CodeType, int]
 LoopNode = ast.For | ast.While | ast.ListComp | ast.GeneratorExp
@@ -42,8 +43,8 @@ _FUNCTIONS |= {"min": lambda *values: min(values), "max": lambda *values: max(va
 
 def script_frames() -> list[FrameType]:
     """Return the running frames, innermost first, without the frames of PyTorch and LOSCAR."""
-    stack = traceback.walk_stack(sys._getframe(1))
-    return [frame for frame, _ in stack if not frame.f_code.co_filename.startswith(_IGNORED_DIRECTORIES)]
+    stack = iter_frames(sys._getframe(1))
+    return [frame for frame in stack if not frame.f_code.co_filename.startswith(_IGNORED_DIRECTORIES)]
 
 
 def _read_locals(frame: FrameType) -> dict[str, Any]:

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import nn
 from torch.optim import Optimizer
 
 from loscar._attach.deferred.deferred_batch import count_samples
@@ -20,6 +20,7 @@ from loscar._attach.loops.loop import MIN_SKIPPED_PASSES, BackwardCall, LoopPhas
 from loscar._attach.loops.skipping_cost import Obstacle
 from loscar._attach.replay.model_pass import ModelPass, ReplayContext
 from loscar._attach.replay.output_replay import OutputReplay
+from loscar._attach.replay.zero_gradients import ZeroGradients
 from loscar._attach.splitting.work_splitting import ASK_REMEDY
 from loscar._torch.backward_pass import release_saved_tensors
 from loscar._torch.patches import Patches
@@ -56,8 +57,7 @@ class ReplayedLoop(ScriptLoop):
         self._recent_lengths: deque[int] = deque(maxlen=2)  # The last step of an epoch may be short.
         self._version: int | None = None  # Of a parameter, at the end of the last pass of the current step.
         self._weight_sums: list[float] | None = None  # At the same moment, if a check is due.
-        self._zero_gradients: dict[Tensor, Tensor | None] = {}  # A template if the gradient is sparse.
-        self._filled: list[Tensor] = []  # The parameters that have received zeros in the current step.
+        self._zero_gradients = ZeroGradients(self._parameters)
         self._stepped: list[Optimizer] = []  # The optimizers that have used the latest gradients.
         self._leaders: list[Optimizer] = []  # Each optimizer that has been the first to use a step's gradients.
         self._computed_calls_at_step = 0
@@ -73,6 +73,8 @@ class ReplayedLoop(ScriptLoop):
             needs_recording=lambda: self.splitter is None or not self.splitter.owns_next_step,
         )
         patches.callback(self._replay.close)
+        patches.callback(self._zero_gradients.close)
+        patches.replace(nn.utils, "clip_grad_norm_", self._zero_gradients.on_clip)
 
     def _call_module(self, module: nn.Module, call: Callable[..., Any], args: Any, kwargs: Any) -> Any:
         self._on_read()
@@ -107,8 +109,8 @@ class ReplayedLoop(ScriptLoop):
             self._decide(inputs, count_samples(inputs))
             self._is_decided = True
             self.is_skipping = not self._weight
-            while self._weight and self._filled:
-                self._filled.pop().grad = None  # The optimizer must not move a parameter that no pass has used.
+            if self._weight:
+                self._zero_gradients.remove()
         return self._weight
 
     def _sum_weights(self) -> list[float]:
@@ -121,6 +123,7 @@ class ReplayedLoop(ScriptLoop):
         if replay.open_pass is None and call.site not in self._training_sites:
             self._history.backward_sites.append(call.site)
             replay.end_pass(None)
+            self._zero_gradients.remove()
             with self._context.suspend():
                 call.run(1.0)
             return
@@ -132,10 +135,12 @@ class ReplayedLoop(ScriptLoop):
         self._is_graph_retained = call.retains_graph
         # After the end of a run without split work, the script may still use its gradients for anything.
         if self._weight or (self._splitter is None and not is_replayable):
+            self._zero_gradients.remove()
             with self._context.suspend():
                 call.run(self._weight or 1.0)
         else:
-            self._fill_missing_gradients()
+            if not self._num_computed:  # Otherwise the step has true gradients already.
+                self._zero_gradients.fill()
             if not call.retains_graph:
                 release_saved_tensors(call.losses)
         self._advance(LoopPhase.TRAINING, LoopPhase.BETWEEN_PASSES)  # The last passes may not make up a step.
@@ -160,15 +165,6 @@ class ReplayedLoop(ScriptLoop):
         replay.end_pass(losses)
         self._interceptor.descend()
 
-    def _fill_missing_gradients(self) -> None:
-        """Give the parameters zero gradients, which logging code expects, unless the step has real ones already."""
-        if self._num_computed:
-            return
-        for parameter, sparse_zeros in self._zero_gradients.items():
-            if parameter.grad is None and parameter.requires_grad:
-                parameter.grad = torch.zeros_like(parameter) if sparse_zeros is None else sparse_zeros.clone()
-                self._filled.append(parameter)
-
     # --- Optimizer steps ------------------------------------------------------------------------------------
 
     def on_step(self, optimizer: Optimizer) -> bool:
@@ -188,11 +184,7 @@ class ReplayedLoop(ScriptLoop):
                 for _ in unknown_sites:  # Every machine has computed these passes, but only their owner applies them.
                     self._decide(None, 0)
         if self._num_computed or self.is_first_step:
-            self._zero_gradients |= {
-                p: torch.zeros_like(p.grad) if p.grad.is_sparse else None
-                for p in self._parameters
-                if p.grad is not None and p not in self._zero_gradients
-            }
+            self._zero_gradients.record_reached_parameters()
         self._recent_lengths.append(max(1, self._index or len(unknown_sites) - self._history.num_further_losses))
         applies = super().on_step(optimizer)
         has_run_model = self._replay.num_computed_calls != self._computed_calls_at_step
@@ -200,7 +192,6 @@ class ReplayedLoop(ScriptLoop):
         self._computed_calls_at_step = self._replay.num_computed_calls
         self._step += 1
         self._stepped = [optimizer]
-        self._filled.clear()
         self._index = 0
         self._version = self._weight_sums = None
         return applies

@@ -15,6 +15,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable
 from contextlib import ExitStack
+from itertools import islice
 from typing import Any
 
 import torch
@@ -123,9 +124,10 @@ def _round_factor(factor: float) -> float:
 
 def _sample_gradient(optimizer: Optimizer) -> Tensor:
     """Return evenly spaced values of the last dense gradients, as a new float32 vector."""
-    gradients = (parameter.grad for group in optimizer.param_groups for parameter in group["params"])
-    dense = [g for g in gradients if g is not None and g.numel() and g.is_floating_point() and not g.is_sparse]
-    samples = [g.detach().flatten()[:: ceil_div(g.numel(), NUM_SAMPLED_VALUES)] for g in dense[-NUM_SAMPLED_TENSORS:]]
+    gradients = (p.grad for group in reversed(optimizer.param_groups) for p in reversed(group["params"]))
+    dense = (g for g in gradients if g is not None and g.numel() and g.is_floating_point() and not g.is_sparse)
+    last = (gradient.detach().flatten() for gradient in islice(dense, NUM_SAMPLED_TENSORS))
+    samples = [values[:: ceil_div(values.numel(), NUM_SAMPLED_VALUES)] for values in last]
     return torch.cat([sample.to(samples[-1].device, torch.float32) for sample in samples] or [torch.zeros(1)])
 
 
