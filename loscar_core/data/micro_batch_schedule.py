@@ -135,7 +135,7 @@ class ScheduledWorker:
         advanced_s: Server time at which the loop's position last changed.
         disconnected_s: Server time at which the worker lost its connection, or None while it is connected.
         has_trained: Whether the worker has trained a micro-batch, so that it no longer skips forward to the others.
-        has_received_work: Whether this server has assigned any ticks to the worker.
+        has_received_work: Whether the worker has ever held ticks.
         is_excluded: Whether it gets only the ticks that no other worker can take, as behind a very slow link.
         steps: The loop's recent steps, by their number.
         settings: The script's settings, by name.
@@ -536,6 +536,7 @@ class MicroBatchScheduler:
         report = worker.report
         taken = [ticks for other in self.workers.values() if other is not worker for ticks in other.held]
         worker.held = merge_ranges([*worker.held, *subtract_ranges(report.held, taken)])
+        worker.has_received_work |= bool(worker.held)
         if report.frontier > self._frontier:
             # A previous server has assigned the ticks in between, and their workers have probably not returned yet.
             self._frontier = self._inherited_frontier = report.frontier

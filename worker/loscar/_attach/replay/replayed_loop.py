@@ -73,8 +73,7 @@ class ReplayedLoop(ScriptLoop):
             needs_recording=lambda: self.splitter is None or not self.splitter.owns_next_step,
         )
         patches.callback(self._replay.close)
-        patches.callback(self._zero_gradients.close)
-        patches.replace(nn.utils, "clip_grad_norm_", self._zero_gradients.on_clip)
+        self._zero_gradients.watch(patches)
 
     def _call_module(self, module: nn.Module, call: Callable[..., Any], args: Any, kwargs: Any) -> Any:
         self._on_read()
@@ -183,8 +182,7 @@ class ReplayedLoop(ScriptLoop):
             if not self.is_first_step:
                 for _ in unknown_sites:  # Every machine has computed these passes, but only their owner applies them.
                     self._decide(None, 0)
-        if self._num_computed or self.is_first_step:
-            self._zero_gradients.record_reached_parameters()
+        self._zero_gradients.on_step(was_computed=self._num_computed > 0 or self.is_first_step)
         self._recent_lengths.append(max(1, self._index or len(unknown_sites) - self._history.num_further_losses))
         applies = super().on_step(optimizer)
         has_run_model = self._replay.num_computed_calls != self._computed_calls_at_step

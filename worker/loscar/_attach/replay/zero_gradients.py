@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
-from itertools import tee
+import functools
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
-from loscar._torch.private_api import disable_dynamo
+from loscar._torch.patches import Patches
 
 MAX_KEPT_VALUES = 1 << 20
 """Size of the largest shared tensor that keeps its memory during computed passes."""
@@ -26,14 +26,32 @@ class ZeroGradients:
         self._dense: list[Tensor] = []
         self._sparse: list[tuple[Tensor, Tensor]] = []  # Parameters with their empty gradients.
         self._views: list[tuple[Tensor, Tensor]] = []  # Likewise.
-        self._shared: dict[Tensor, int] = {}  # One tensor per device and dtype, with its version when it was all zeros.
-        self._is_in_use = False
+        self._shared: list[Tensor] = []  # One tensor for each device and dtype.
+        self._filled: list[tuple[Tensor, Tensor]] = []  # The parameters that may hold zeros, with these zeros.
+        self._is_step_filled = False
 
-    def record_reached_parameters(self) -> None:
-        """Remember which parameters have a gradient after a computed pass. Only they get zeros."""
-        reached = [(p, p.grad) for p in self._unreached if p.grad is not None]
-        if reached:
-            self.remove()
+    def watch(self, patches: Patches) -> None:
+        """Hide the zeros from `clip_grad_norm_`. A function of `Patches` would break a compiled graph."""
+        clip = nn.utils.clip_grad_norm_
+
+        @functools.wraps(clip)
+        def clip_true_gradients(parameters: Tensor | Iterable[Tensor], *args: Any, **kwargs: Any) -> Tensor:
+            if not torch.compiler.is_compiling() and self._filled and not isinstance(parameters, Tensor):
+                pointers = {zeros.data_ptr() for zeros in self._shared}
+                parameters = list(parameters)
+                gradients = [gradient for p in parameters if (gradient := p.grad) is not None]
+                if gradients and all(not g.is_sparse and g.data_ptr() in pointers for g in gradients):
+                    return gradients[0].new_zeros(())
+            return clip(parameters, *args, **kwargs)
+
+        nn.utils.clip_grad_norm_ = clip_true_gradients
+        patches.callback(setattr, nn.utils, "clip_grad_norm_", clip)
+        patches.callback(self._close)
+
+    def on_step(self, *, was_computed: bool) -> None:
+        """Remember which parameters have a gradient in a computed step. Only they get zeros."""
+        self._is_step_filled = False
+        if was_computed and (reached := [(p, p.grad) for p in self._unreached if p.grad is not None]):
             self._unreached = [p for p in self._unreached if p.grad is None]
             self._dense += [p for p, gradient in reached if not gradient.is_sparse]
             self._sparse += [(p, torch.zeros_like(gradient)) for p, gradient in reached if gradient.is_sparse]
@@ -41,50 +59,43 @@ class ZeroGradients:
 
     def fill(self) -> None:
         """Give zeros to the parameters that lack their gradient."""
-        if not self._views:
+        # The script may have changed a gradient in place, or have assigned to its `data`.
+        pointers = {zeros.zero_().data_ptr() for zeros in self._shared}
+        if not self._views or any(zeros.data_ptr() not in pointers for _, zeros in self._views):
+            self.remove()
             self._allocate()
-        for zeros, version in self._shared.items():
-            if zeros._version != version:  # The script has changed a gradient in place.
-                self._shared[zeros] = zeros.zero_()._version
-        for parameter, zeros in self._views:
-            if parameter.grad is None and parameter.requires_grad:
-                parameter.grad = zeros
-        self._is_in_use = True
+        candidates = [*self._views, *((p, zeros.clone()) for p, zeros in self._sparse)]
+        missing = [(p, zeros) for p, zeros in candidates if p.grad is None and p.requires_grad]
+        self._filled = [*self._find_holders(), *missing]
+        self._is_step_filled = True
+        for parameter, zeros in missing:
+            parameter.grad = zeros
 
     def _allocate(self) -> None:
         largest = {(p.device, p.dtype): p for p in sorted(self._dense, key=torch.numel)}
         shared = {key: p.new_zeros(p.numel()) for key, p in largest.items()}
-        # Unlike a view, its detached alias allows the `detach_` of `zero_grad`.
-        self._views = [(p, shared[p.device, p.dtype][: p.numel()].view(p.shape).detach()) for p in self._dense]
-        self._views += self._sparse
-        self._shared = {zeros: zeros._version for zeros in shared.values()}
+        self._views = []
+        for p in self._dense:
+            strides = torch.empty_like(p, device="meta").stride()  # Those of an ordinary gradient.
+            self._views.append((p, shared[p.device, p.dtype].as_strided(p.shape, strides).detach()))
+        self._shared = list(shared.values())
+
+    def _find_holders(self) -> list[tuple[Tensor, Tensor]]:
+        """Return the filled parameters that have their zeros, or what the script has made of them in this step."""
+        return [(p, zeros) for p, zeros in self._filled if self._is_step_filled or p.grad is zeros]
 
     def remove(self) -> None:
         """Take the zeros away, also because the optimizer must not move a parameter that no pass has used."""
-        if not self._is_in_use:
-            return
-        self._is_in_use = False
-        for parameter, zeros in self._views:
-            if parameter.grad is zeros:
-                parameter.grad = None
+        for parameter, _ in self._find_holders():
+            parameter.grad = None
+        self._filled = []
         if any(zeros.numel() > MAX_KEPT_VALUES for zeros in self._shared):
-            self._views, self._shared = [], {}
+            self._views, self._shared = [], []
 
-    def close(self) -> None:
-        """Replace the shared zeros by ordinary ones, which the script may use as it likes."""
-        for parameter, zeros in self._views:
+    def _close(self) -> None:
+        """Replace the shared zeros by ordinary ones, and release the model."""
+        for parameter, zeros in self._filled:
             if parameter.grad is zeros and not zeros.is_sparse:
                 parameter.grad = torch.zeros_like(parameter)
-        self._views, self._shared = [], {}
-
-    @disable_dynamo
-    def on_clip(
-        self, clip: Callable[..., Tensor], parameters: Tensor | Iterable[Tensor], *args: Any, **kw: Any
-    ) -> Tensor:
-        """Perform `clip_grad_norm_`. If the first gradient is a shared zero, return 0 without visiting the others."""
-        if self._is_in_use and not isinstance(parameters, Tensor):
-            parameters, preview = tee(parameters)
-            first = next((p.grad for p in preview if p.grad is not None), None)
-            if first is not None and any(first is zeros for _, zeros in self._views):
-                return torch.zeros((), dtype=first.dtype, device=first.device)
-        return clip(parameters, *args, **kw)
+        for collection in (self._unreached, self._dense, self._sparse, self._views, self._shared, self._filled):
+            collection.clear()

@@ -1,0 +1,86 @@
+"""Tests that the shared zeros of skipped steps behave like ordinary ones, and never reach a true gradient."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any
+
+import pytest
+import torch
+from torch import nn
+
+from loscar._attach.replay.zero_gradients import ZeroGradients
+from loscar._torch.patches import Patches
+
+EDITS: dict[str, Callable[[Any], object]] = {
+    "none": lambda _: None,
+    "in place": lambda p: p.grad.data.add_(1),
+    "new data": lambda p: setattr(p.grad, "data", p.grad + 1),
+    "new gradient": lambda p: setattr(p, "grad", p.grad + 1),
+}
+
+
+class SkippingModel(nn.Linear):
+    """A model after one computed step and one skipped pass."""
+
+    def __init__(self) -> None:
+        super().__init__(2, 1)
+        self.patches = Patches()
+        self.zeros = ZeroGradients(list(self.parameters()))
+        self.zeros.watch(self.patches)
+        self.compute()
+        self.zeros.on_step(was_computed=True)
+        self.zero_grad()
+        self.zeros.fill()
+
+    def compute(self) -> None:
+        self.zeros.remove()
+        self(torch.tensor([2.0, 3.0])).backward()
+
+    @property
+    def gradient(self) -> list[float]:
+        return [value for p in self.parameters() if p.grad is not None for value in p.grad.flatten().tolist()]
+
+
+@pytest.fixture
+def model() -> Iterator[SkippingModel]:
+    model = SkippingModel()
+    with model.patches:
+        yield model
+
+
+@pytest.mark.parametrize("edit", EDITS)
+def test_edited_zeros_do_not_reach_a_computed_pass_of_the_same_step(model: SkippingModel, edit: str) -> None:
+    EDITS[edit](model.weight)
+    model.compute()
+    assert model.gradient == [2, 3, 1]
+
+
+@pytest.mark.parametrize("set_to_none", [True, False])
+@pytest.mark.parametrize("edit", EDITS)
+def test_edited_zeros_do_not_reach_later_steps(model: SkippingModel, edit: str, set_to_none: bool) -> None:
+    EDITS[edit](model.weight)
+    for run_pass, expected in ((model.zeros.fill, [0, 0, 0]), (model.compute, [2, 3, 1])):
+        model.zeros.on_step(was_computed=False)
+        model.zero_grad(set_to_none)
+        run_pass()
+        assert model.gradient == expected
+
+
+def test_gradients_do_not_overlap_after_the_run(model: SkippingModel) -> None:
+    model.patches.close()
+    assert model.gradient == [0, 0, 0]
+    model.compute()
+    assert model.gradient == [2, 3, 1]
+
+
+def test_clipping_leaves_the_zeros_alone_but_not_the_gradient_of_another_model(model: SkippingModel) -> None:
+    assert model.weight.grad is not None
+    version = model.weight.grad._version
+    assert nn.utils.clip_grad_norm_(model.parameters(), 1.0) == 0
+    assert model.weight.grad._version == version
+
+    other = nn.Parameter(torch.zeros(1))
+    other.grad = torch.tensor([5.0])
+    assert nn.utils.clip_grad_norm_([*model.parameters(), other], 1.0) == 5
+    assert other.grad.item() == pytest.approx(1)
