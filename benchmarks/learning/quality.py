@@ -55,6 +55,7 @@ SEEDS_ALONE = 0, 1, 2
 
 LOW_RATE_SCRIPTS = "cnn", "gpt", "finetune"
 MAX_RATE_FACTOR = 64
+MAX_SHARE_EXCESS = 1.25
 
 TARGETS = {"two": (1.95, 1.8), "four": (3.6, 3.0), "eight": (5.5, 3.5), "topk": (1.7, None)}
 """The geometric mean of the speedups, and the worst speedup, that each of the default fleets should reach."""
@@ -145,9 +146,13 @@ class Case:
         """Return the fleet's speedup to an equal loss."""
         curve = [statistics.fmean(losses) for losses in self.alone]
         loss = self.mean_loss(fleet)
+        throughput = FLEETS[fleet].ideal_speedup
+        share = statistics.fmean(run["share"] for run in self.runs[fleet])
+        if share * throughput > MAX_SHARE_EXCESS:  # The server has kept a machine out, as for a slow link.
+            throughput = 1 / share
         if allows_spread and loss - curve[0] <= np.ptp(self.alone[0]):
-            return FLEETS[fleet].ideal_speedup
-        return FLEETS[fleet].ideal_speedup * equivalent_length(loss, curve)
+            return throughput
+        return throughput * equivalent_length(loss, curve)
 
     def describe(self, fleet: str) -> str:
         return f"{self.speedup(fleet):.2f} ({self.mean_loss(fleet) / statistics.fmean(self.alone[0]) - 1:+.1%})"

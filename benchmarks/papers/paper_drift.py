@@ -61,16 +61,15 @@ class CorrectedAdult(Adult):
         payloads = [encode(mean, GRADIENT_DTYPE) for mean in (self._sums / self._counts).numpy()]
         self._sums.zero_()
         self._counts.zero_()
-        workers = set(range(len(payloads)))
+        peers = set(range(len(payloads)))
         for worker, payload in enumerate(payloads):
-            self._server.add(worker, GradientBlock(0, payload), workers)
-        for reply in self._server.average(0, workers):
-            assert isinstance(reply.message, GradientBlock)
-            if not reply.message.values:
-                self._corrections[list(reply.peers)] = 0
+            self._server.add(worker, GradientBlock(0, payload), peers)
+        for workers, reply in self._server.average(0, peers):
+            if not reply.values:
+                self._corrections[list(workers)] = 0
                 continue
-            mean = decode(reply.message.values, GRADIENT_DTYPE, len(self.start))
-            for worker in reply.peers:
+            mean = decode(reply.values, GRADIENT_DTYPE, len(self.start))
+            for worker in workers:
                 own = decode(payloads[worker], GRADIENT_DTYPE, mean.size)
                 self._corrections[worker].lerp_(STRENGTH * torch.from_numpy(mean - own), RATE)
 

@@ -23,7 +23,6 @@ from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.protocol.sparse_buckets import decode_sparse_indices
 from loscar_core.selection.selectors import as_indices, coordinate_span
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
-from loscar_core.server.effects import SendToPeers
 
 NUM_SAMPLED_VALUES, MAX_SAMPLED_WORKERS = 2048, 8
 
@@ -124,8 +123,8 @@ class GradientAverager:
         block.gradients[peer] = _Gradient(message.values, math.hypot(*norms.tolist()))
         return is_overdue or block.waiting_peers >= awaited_peers
 
-    def average(self, index: int, trusted_peers: Collection[int]) -> list[SendToPeers]:
-        """Average a block over the trusted peers, and return the replies to all peers that have sent it anew."""
+    def average(self, index: int, trusted_peers: Collection[int]) -> list[tuple[tuple[int, ...], GradientBlock]]:
+        """Average a block over the trusted peers, and return the peers that have sent it anew, with their replies."""
         block = self._blocks[index]
         waiting_peers = block.waiting_peers
         block.gradients = {p: g for p, g in block.gradients.items() if p in trusted_peers and g.num_uses < MAX_USES}
@@ -143,7 +142,7 @@ class GradientAverager:
         self.is_correcting = len(trusted_peers) > 1 and drift > (STOP_DRIFT if self.is_correcting else START_DRIFT)
         corrected_peers = set(samples) if self.is_correcting and len(block.gradients) > 1 else set()
         replies = (corrected_peers, encode(mean, GRADIENT_DTYPE)), (waiting_peers - corrected_peers, b"")
-        return [SendToPeers(tuple(peers), GradientBlock(index, payload)) for peers, payload in replies if peers]
+        return [(tuple(peers), GradientBlock(index, payload)) for peers, payload in replies if peers]
 
 
 class OppositionDetector:

@@ -232,7 +232,8 @@ class Training(PhaseHandler):
         trusted = {m.peer for m in training if not self.server.is_quarantined(m)}
         if not gradients.add(member.peer, message, awaited_peers=trusted & {m.peer for m in self.members.active()}):
             return
-        self.server.emit(*gradients.average(message.block, trusted))
+        for peers, reply in gradients.average(message.block, trusted):
+            self.server.emit(fx.SendToPeers(peers, reply))
         if weighting.corrects_drift != gradients.is_correcting:
             weighting.corrects_drift = gradients.is_correcting
             text = CORRECTION_STARTED if gradients.is_correcting else CORRECTION_STOPPED
