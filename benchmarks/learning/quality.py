@@ -15,7 +15,7 @@ Each run saves its result in `--runs`, and is not repeated while that file exist
 MNIST, tiny Shakespeare and Pythia-14M.
 
     python benchmarks/learning/quality.py                                  an hour per seed on two cores
-    python benchmarks/learning/quality.py --fleets unequal delay join50    other fleets, with a result of their own
+    python benchmarks/learning/quality.py --fleets topk unequal join50     other fleets, with a result of their own
 """
 
 from __future__ import annotations
@@ -57,8 +57,9 @@ LOW_RATE_SCRIPTS = "cnn", "gpt", "finetune"
 MAX_RATE_FACTOR = 64
 MAX_SHARE_EXCESS = 1.25
 
+DEFAULT_FLEETS = ["two", "four", "eight"]
 TARGETS = {"two": (1.95, 1.8), "four": (3.6, 3.0), "eight": (5.5, 3.5), "topk": (1.7, None)}
-"""The geometric mean of the speedups, and the worst speedup, that each of the default fleets should reach."""
+"""The geometric mean of the speedups, and the worst speedup, that these fleets should reach."""
 
 
 def prepare_data(data_dir: Path | None) -> Path:
@@ -190,14 +191,14 @@ def report(cases: Sequence[Case], arguments: argparse.Namespace) -> int:
         "cases": [asdict(case) for case in cases],
         "tables": {"alone": alone},
     }
-    name = "quality" if fleets == list(TARGETS) else "_".join(["quality", *fleets])
+    name = "quality" if fleets == DEFAULT_FLEETS else "_".join(["quality", *fleets])
     return _bench.finish(name, arguments, record, ["Script", *(FLEETS[f].label for f in fleets)], rows, targets)
 
 
 def main() -> int:
     parser = _bench.parser(__doc__, seeds="0,1,2")
     parser.add_argument("--scripts", nargs="+", choices=SCRIPTS, default=list(SCRIPTS))
-    parser.add_argument("--fleets", nargs="+", choices=FLEETS, default=list(TARGETS))
+    parser.add_argument("--fleets", nargs="+", choices=FLEETS, default=DEFAULT_FLEETS)
     parser.add_argument("--launch-options", type=shlex.split, default=[], help="for example '--outer-step off'")
     parser.add_argument("--data-dir", type=Path, help="directory of the datasets")
     parser.add_argument("--runs", type=Path, default=Path("runs", f"quality-{_bench.commit()}"), help="%(default)s")
