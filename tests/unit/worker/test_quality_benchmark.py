@@ -9,12 +9,20 @@ import pytest
 from benchmarks.learning.quality import Case, find_best_rate
 
 
+def speedup_on_four(loss: float, share: float) -> float:
+    runs = {"four": [{"loss": loss, "share": share}]}
+    return Case("gpt", 1.0, is_low_rate=False, alone=[[0.9, 1.1], [2.0], [3.0], [4.0]], runs=runs).speedup("four")
+
+
 @pytest.mark.parametrize(
     ("loss", "speedup"), [(0.5, 4), (1.15, 4), (1.5, 8**0.5), (3.0, 1), (4.5, 8**-0.5), (math.nan, 0.25)]
 )
 def test_speedup_follows_the_length_with_which_one_machine_ends_as_low(loss: float, speedup: float) -> None:
-    case = Case("gpt", 1.0, is_low_rate=False, alone=[[0.9, 1.1], [2.0], [3.0], [4.0]], runs={"four": [{"loss": loss}]})
-    assert case.speedup("four") == pytest.approx(speedup)
+    assert speedup_on_four(loss, share=0.26) == pytest.approx(speedup)
+
+
+def test_machines_that_were_kept_out_add_no_speedup() -> None:
+    assert speedup_on_four(1.0, share=0.8) == 1.25
 
 
 @pytest.mark.parametrize("best", [0.25, 1, 8])

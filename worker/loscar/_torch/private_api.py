@@ -41,6 +41,7 @@ PRIVATE_NAMES = {
     "torch.nn:Module._apply": "casts of the model after its training",
     "torch:Tensor._make_subclass": "stand-ins",
     "torch:Tensor._version": "changes of tensors",
+    "torch:_foreach_add_": "drift correction",
 }
 """What each name is needed for. `_find_missing` also checks the attributes of instances, and `find_update_rule`."""
 
