@@ -58,6 +58,11 @@ def test_correction_does_not_harm_shuffled_data() -> None:
 
 
 @pytest.mark.slow
+def test_workers_that_memorize_shuffled_data_get_no_suggestion() -> None:
+    assert CORRECTION_SUGGESTED not in simulate("--partition iid --slowdown 1,1,1,1 --step-time 2ms --duration 5s").log
+
+
+@pytest.mark.slow
 def test_top_k_runs_get_the_suggestion_and_the_correction() -> None:
     flags = "--partition by-label --selection topk --density 0.2"
     assert CORRECTION_SUGGESTED in simulate(flags).log

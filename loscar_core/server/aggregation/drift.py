@@ -32,8 +32,8 @@ START_DRIFT, STOP_DRIFT = 0.5, 0.25
 FIRST_WINDOW_DISCOUNT = 0.6
 """A single window cannot tell noise from drift, so its result is multiplied by this factor."""
 
-OPPOSING_DRIFT, NUM_OPPOSING_WINDOWS = 0.8, 2
-"""The server suggests the correction if the drift of the updates exceeds this value in so many windows in a row."""
+NUM_OPPOSING_WINDOWS = 3
+"""The server suggests the correction if the drift of the updates exceeds `START_DRIFT` in so many windows in a row."""
 
 MIN_UPDATE_WINDOW_STEPS = 64
 """In a shorter window, an optimizer's momentum would make noise look like drift."""
@@ -51,10 +51,12 @@ class DriftMeter:
     Attributes:
         drift: Mean cosine between a worker's last two vectors, minus that between different workers' vectors from these
             two windows. It is near 0 for noise, and at least 1 for steady opposition. None until it is measured.
+        compared_keys: The workers that `drift` covers. A worker that joins later counts from its second window.
     """
 
     def __init__(self) -> None:
         self.drift: float | None = None
+        self.compared_keys: set[int] = set()
         self._previous: dict[int, np.ndarray] = {}
 
     def add_window(self, vectors: Mapping[int, Floats]) -> None:
@@ -65,6 +67,7 @@ class DriftMeter:
         previous, self._previous = self._previous, directions
         if len(directions.keys() & previous.keys()) < 2:
             previous = {key: FIRST_WINDOW_DISCOUNT * direction for key, direction in directions.items()}
+        self.compared_keys = directions.keys() & previous.keys()
         old, new = np.stack([(previous[key], directions[key]) for key in directions if key in previous], axis=1)
         self.drift = float(((old - old.mean(axis=0)) * new).sum()) / (len(new) - 1)
 
@@ -148,7 +151,8 @@ class GradientAverager:
 class OppositionDetector:
     """Notices in a run without drift correction that the workers' updates keep opposing each other.
 
-    It follows a few workers at the model's last coordinates, which usually belong to the output layer.
+    It follows a few workers at the model's last coordinates, which usually belong to the output layer. Workers that
+    have once agreed do not count as opposing later: with shuffled data, they drift too as they memorize their samples.
     """
 
     def __init__(self, num_parameters: int) -> None:
@@ -159,6 +163,7 @@ class OppositionDetector:
         self._window_start_step = 0
         self._num_selected = 0  # In the window's rounds.
         self._num_opposing_windows = 0
+        self._agreeing_slots: set[int] = set()
 
     @property
     def has_found_opposition(self) -> bool:
@@ -184,7 +189,10 @@ class OppositionDetector:
         if self._num_selected < self._num_parameters or run_steps < self._window_start_step + MIN_UPDATE_WINDOW_STEPS:
             return
         self._meter.add_window(self._sums)
-        is_opposing = len(self._sums) > 1 and (self._meter.drift or 0.0) > OPPOSING_DRIFT
+        drift = self._meter.drift if len(self._sums) > 1 else None
+        if drift is not None and drift < STOP_DRIFT:
+            self._agreeing_slots |= self._meter.compared_keys
+        is_opposing = drift is not None and drift > START_DRIFT and not self._agreeing_slots.issuperset(self._sums)
         self._num_opposing_windows = self._num_opposing_windows + 1 if is_opposing else 0
         self._sums = {}
         self._window_start_step = run_steps
