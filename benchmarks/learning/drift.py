@@ -31,8 +31,8 @@ from benchmarks import _bench, _simulated
 from benchmarks.learning.quality import prepare_data
 from loscar.tasks import ArrayDataset, Task
 from loscar.tasks.models import Gpt
+from loscar_core.compression.codecs import load_kernels
 from loscar_core.compression.dtypes import WireDtype
-from loscar_core.compression.packed import load_kernels
 from loscar_core.protocol.config import RunConfig
 from loscar_lab.netem.link_spec import LinkSpec
 from loscar_lab.simulator.evaluator import Evaluator

@@ -6,7 +6,8 @@ The codecs with less than a byte per value are in `packed.py`.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any, Final
+from types import ModuleType
+from typing import Any, ClassVar, Final
 
 import numpy as np
 from numpy.typing import NDArray
@@ -64,6 +65,17 @@ def round_to_half_precision(values: Floats, dtype: str) -> Floats:
     return codec.values(codec.encode(values), values.size)
 
 
+def load_kernels() -> None:
+    """Make the integer codecs several times faster in this process, without changing any result.
+
+    The call blocks for about a second, and for ten times as long if Numba has not cached the machine code yet. Other
+    threads may encode and decode meanwhile. Numba's errors pass through, and the codecs then keep using NumPy.
+    """
+    from loscar_core.compression import kernels
+
+    Codec.kernels = kernels
+
+
 class Codec:
     """Base class of the encoders and decoders of the wire dtypes.
 
@@ -71,9 +83,11 @@ class Codec:
 
     Attributes:
         itemsize: Bytes per value, excluding scales.
+        kernels: The module with the compiled loops, or None before `load_kernels`.
     """
 
     itemsize: float
+    kernels: ClassVar[ModuleType | None] = None
 
     def size(self, count: int) -> int:
         """Return the size in bytes of `count` encoded values. It never decreases as `count` grows."""
@@ -182,6 +196,10 @@ class Int8Codec(Codec):
         return count + _SCALE_SIZE * ceil_div(count, QUANTIZATION_BLOCK_SIZE)
 
     def encode(self, values: Floats) -> bytes:
+        if Codec.kernels is not None:
+            values, encoded = np.ascontiguousarray(values), np.empty(self.size(values.size), np.int8)
+            if Codec.kernels.encode_int8(values, values.view(np.int32), self.SCALE_MAX, encoded):
+                return encoded.tobytes()
         require_finite(values, OUTGOING_VALUES_LABEL)
         full_blocks = values.size // QUANTIZATION_BLOCK_SIZE
         split = full_blocks * QUANTIZATION_BLOCK_SIZE
@@ -229,9 +247,22 @@ class Int8Codec(Codec):
         return largest * 128
 
     def decode(self, payload: Payload, out: Floats) -> None:
+        if Codec.kernels is not None:
+            Codec.kernels.decode_int8(self._as_integers(payload, out.size), out, False, np.float32(0))
+            return
         for scales, integers in self._blocks(payload, out.size):
             np.multiply(integers, scales, out=out[: integers.size].reshape(integers.shape), dtype=np.float32)
             out = out[integers.size :]
+
+    def decode_add(self, payload: Payload, out: Floats, factor: float) -> None:
+        if Codec.kernels is None:
+            super().decode_add(payload, out, factor)
+        else:
+            Codec.kernels.decode_int8(self._as_integers(payload, out.size), out, True, np.float32(factor))
+
+    def _as_integers(self, payload: Payload, count: int) -> NDArray[np.int8]:
+        """Return the bytes of a payload. Raise ValueError if it is too short, because the kernels check no bounds."""
+        return np.frombuffer(payload, np.int8, self.size(count))
 
     def _blocks(self, payload: Payload, count: int) -> Iterator[tuple[Floats, NDArray[np.int8]]]:
         """Yield the scales and the integers of the complete blocks, one row per block, and then of a shorter one."""

@@ -140,10 +140,22 @@ def split_into_blocks(values: np.ndarray) -> tuple[np.ndarray, np.ndarray]:
     return values[:end].reshape(-1, QUANTIZATION_BLOCK_SIZE), values[end:]
 
 
-def _block_norms(values: np.ndarray) -> Floats:
+def scale_blocks(values: Floats, factors: np.ndarray) -> None:
+    """Multiply each block of 512 values of a contiguous vector by its factor, in place."""
     blocks, rest = split_into_blocks(values)
-    squares: Floats = np.empty(len(blocks) + bool(rest.size), values.dtype)
-    np.einsum("ij,ij->i", blocks, blocks, out=squares[: len(blocks)])
+    blocks *= factors[: len(blocks), np.newaxis].astype(np.float32)
+    rest *= np.float32(factors[-1])
+
+
+def block_products(first: np.ndarray, second: np.ndarray) -> Floats:
+    """Return the dot product of two vectors of equal size and dtype within each block of 512 values."""
+    (blocks, rest), (other_blocks, other_rest) = split_into_blocks(first), split_into_blocks(second)
+    products: Floats = np.empty(len(blocks) + bool(rest.size), first.dtype)
+    np.einsum("ij,ij->i", blocks, other_blocks, out=products[: len(blocks)])
     if rest.size:  # `dot` would call BLAS, and MKL rounds differently depending on the address of the array.
-        squares[-1] = np.einsum("i,i", rest, rest)
-    return np.sqrt(squares, out=squares)
+        products[-1] = np.einsum("i,i", rest, other_rest)
+    return products
+
+
+def _block_norms(values: np.ndarray) -> Floats:
+    return np.sqrt(block_products(values, values))

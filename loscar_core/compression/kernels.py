@@ -1,6 +1,6 @@
-"""Compiled loops for whole groups of int4, int2 and int1, with the same results as the NumPy code in `packed.py`.
+"""Compiled loops for the integer codecs, with the same results as the NumPy code in `codecs.py` and `packed.py`.
 
-Importing this module compiles them or loads them from Numba's cache, so only `packed.load_kernels` imports it. The
+Importing this module compiles them or loads them from Numba's cache, so only `codecs.load_kernels` imports it. The
 loops release the GIL and check no bounds. They have constant lengths and cast every intermediate integer, because LLVM
 vectorizes them only then.
 """
@@ -29,6 +29,7 @@ from loscar_core.compression.packed_format import (
 )
 
 _INFINITY_BITS = 0x7F800000
+_INT8_BLOCK_SIZE, _INT8_SCALE_BYTES = 512, 4
 _HALF = GROUP_SIZE // 2
 
 
@@ -266,6 +267,43 @@ def sum_lookups(rows: Any, offsets: Any, table: Any, out: Any) -> None:
         for i in range(rows.shape[1]):
             total += table[np.uint16(offsets[row] + rows[row, i])]
         out[row] = total
+
+
+@_kernel(_input(types.float32, 1), _input(types.int32, 1), types.float32, _output(types.int8, 1))
+def encode_int8(values: Any, patterns: Any, max_scale: Any, payload: Any) -> bool:
+    """Encode `values`, whose bit patterns are `patterns`, into `payload`. Return whether all are finite."""
+    limit = np.float32(127)
+    for index, start in enumerate(range(0, len(values), _INT8_BLOCK_SIZE)):
+        block = values[start : start + _INT8_BLOCK_SIZE]
+        block_patterns = patterns[start:]
+        peak_bits = np.int32(0)
+        for i in range(len(block)):
+            peak_bits = max(peak_bits, np.int32(block_patterns[i] & 0x7FFFFFFF))
+        if peak_bits >= _INFINITY_BITS:
+            return False
+        scale = min(np.int32(peak_bits).view(np.float32) / limit, max_scale)
+        divisor = scale if scale > 0 else np.float32(np.inf)
+        encoded = payload[start + _INT8_SCALE_BYTES * index :]
+        for i in range(_INT8_SCALE_BYTES):
+            encoded[i] = np.float32(scale).view(np.int32) >> 8 * i
+        for i in range(len(block)):
+            encoded[_INT8_SCALE_BYTES + i] = np.int32(min(max(np.rint(block[i] / divisor), -limit), limit))
+    return True
+
+
+@_kernel(_input(types.int8, 1), _output(types.float32, 1), types.boolean, types.float32)
+def decode_int8(payload: Any, out: Any, adds: bool, factor: Any) -> None:
+    """Store the values of `payload` in `out`, or add `factor` times the values to it."""
+    for index, start in enumerate(range(0, len(out), _INT8_BLOCK_SIZE)):
+        block = out[start : start + _INT8_BLOCK_SIZE]
+        encoded = payload[start + _INT8_SCALE_BYTES * index :]
+        scale_bits = 0
+        for i in range(_INT8_SCALE_BYTES):
+            scale_bits |= (encoded[i] & 0xFF) << 8 * i
+        scale = np.int32(scale_bits).view(np.float32)
+        for i in range(len(block)):
+            value = np.float32(encoded[_INT8_SCALE_BYTES + i]) * scale
+            block[i] = block[i] + value * factor if adds else value
 
 
 def encode(values: Any, bits: int, headers: Any, packed: Any) -> bool:

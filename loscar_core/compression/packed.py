@@ -15,8 +15,6 @@ This module computes with NumPy. After `load_kernels`, it passes whole groups to
 
 from __future__ import annotations
 
-import warnings
-from types import ModuleType
 from typing import Final
 
 import numpy as np
@@ -34,23 +32,6 @@ Headers = NDArray[np.uint16]
 _VALUES_PER_PASS: Final = 1 << 15
 """Number of values that NumPy processes at a time, so that intermediate results stay in the CPU cache."""
 _SIGNS: Final = fmt.SIGNS.astype(np.float32)
-
-_kernels: ModuleType | None = None
-
-
-def load_kernels() -> None:
-    """Make int4, int2 and int1 several times faster in this process, without changing any result.
-
-    The call blocks for about a second, and for several seconds if Numba has not cached the machine code yet. Other
-    threads may encode and decode meanwhile. If Numba fails, the function warns and the codecs keep using NumPy.
-    """
-    global _kernels
-    try:
-        from loscar_core.compression import kernels
-    except Exception as error:  # Numba also fails on a damaged cache, for example.
-        warnings.warn(f"the compiled codecs are unavailable, so averaging needs more CPU time: {error!r}", stacklevel=2)
-        return
-    _kernels = kernels
 
 
 class PackedCodec(Codec):
@@ -96,11 +77,11 @@ class PackedCodec(Codec):
         payload = np.empty(self.size(values.size), np.uint8)
         headers, packed = self._split(payload, values.size)
         done = 0
-        if _kernels is not None:
+        if Codec.kernels is not None:
             groups = values.size // self.group_size
             done = groups * self.group_size
             rows = packed[: groups * self._group_bytes].reshape(groups, self._group_bytes)
-            if not _kernels.encode(values[:done].reshape(groups, self.group_size), self.bits, headers, rows):
+            if not Codec.kernels.encode(values[:done].reshape(groups, self.group_size), self.bits, headers, rows):
                 require_finite(values, OUTGOING_VALUES_LABEL)
         for start in range(done, values.size, _VALUES_PER_PASS):
             block = values[start : start + _VALUES_PER_PASS]
@@ -152,10 +133,10 @@ class PackedCodec(Codec):
         offsets = self.table_offsets(headers)
         if self.bits > 1 or offsets.any():
             rows = packed[: groups * self._group_bytes].reshape(groups, self._group_bytes)
-            if _kernels is None:
+            if Codec.kernels is None:
                 sums[:groups] = self._squares_by_byte.take(rows + offsets[:groups, np.newaxis]).sum(axis=1)
             else:
-                _kernels.sum_lookups(rows, offsets, self._squares_by_byte, sums)
+                Codec.kernels.sum_lookups(rows, offsets, self._squares_by_byte, sums)
         if groups < headers.size:
             entries = packed[groups * self._group_bytes :] + offsets[-1:]
             rest = self.levels_by_byte[entries].reshape(-1)[: count % self.group_size]
@@ -174,12 +155,12 @@ class PackedCodec(Codec):
         headers, packed = self._split(np.frombuffer(payload, np.uint8), out.size)
         offsets = self.table_offsets(headers)
         done = 0
-        if _kernels is not None:
+        if Codec.kernels is not None:
             groups = out.size // self.group_size
             done = groups * self.group_size
             rows = packed[: groups * self._group_bytes].reshape(groups, self._group_bytes)
             target = out[:done].reshape(groups, self.group_size)
-            _kernels.decode(headers, offsets, rows, self.levels_by_byte, target, factor)
+            Codec.kernels.decode(headers, offsets, rows, self.levels_by_byte, target, factor)
         for start in range(done, out.size, _VALUES_PER_PASS):
             target = out[start : start + _VALUES_PER_PASS]
             first, groups = start // self.group_size, ceil_div(target.size, self.group_size)

@@ -30,7 +30,7 @@ class MemoryLimits:
 
     large_model_size: int = 1 << 22
     very_large_model_size: int = 1 << 26
-    compiled_codec_model_size: int = 1 << 24
+    compiled_codec_model_size: int = 1 << 22
     straggler_memory_size: int = 1 << 28
     synced_buffer_budget: int = 1 << 23
     max_integer_buffer_size: int = 1 << 16

@@ -11,7 +11,6 @@ import contextlib
 import logging
 import math
 import os
-import threading
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import replace
@@ -19,7 +18,6 @@ from functools import lru_cache, partial
 
 import grpc
 
-from loscar_core.compression.packed import PackedCodec, load_kernels
 from loscar_core.errors import (
     ConnectError,
     LinkPendingError,
@@ -49,6 +47,7 @@ from loscar_proto.rpc.errors import to_status
 from loscar_proto.rpc.join_url import JoinUrlIssuer, revoked_error
 from loscar_proto.rpc.outbox import Outbox, encode_frame
 from loscar_proto.rpc.stream import RESUME_TIMEOUT_S, parse_resume_header
+from loscar_proto.system.kernel_loader import start_loading_kernels
 from loscar_proto.system.processes import read_usage
 from loscar_server.admission import AdmissionInterceptor, Context, slow_reader_error
 from loscar_server.config import StreamLimits
@@ -144,7 +143,6 @@ class ParameterService:
         self._stop_replicated = asyncio.Event()
         self._last_status_call_s = -math.inf
         self._finished_s = -math.inf
-        self._kernel_loader = threading.Thread(target=load_kernels, name="load kernels")
 
     # --- streams --------------------------------------------------------------------------------------------
 
@@ -294,13 +292,13 @@ class ParameterService:
     def _load_kernels_if_worthwhile(self) -> None:
         """Start to load the compiled codecs. Rounds use the NumPy codecs meanwhile."""
         machine, fixed_dtype = self.machine, self.machine.config.wire_dtype
-        if machine.replica is None or self._kernel_loader.ident is not None:
+        if machine.replica is None:
             return
         # The policy's threshold suits a worker, but the server decodes the values of all.
         num_values = machine.replica.vector.size * len(machine.members)
-        may_pack = fixed_dtype is None or isinstance(fixed_dtype.codec, PackedCodec)
-        if may_pack and MemoryPolicy.for_model(num_values, machine.limits.sizes).compiles_codecs:
-            self._kernel_loader.start()
+        may_quantize = fixed_dtype is None or fixed_dtype.itemsize <= 1
+        if may_quantize and MemoryPolicy.for_model(num_values, machine.limits.sizes).compiles_codecs:
+            start_loading_kernels()
 
     # --- timers ---------------------------------------------------------------------------------------------
 

@@ -36,7 +36,6 @@ from loscar._torch.private_api import check_private_api
 from loscar.network_options import NetworkOptions
 from loscar.round_record import RoundRecord
 from loscar.session import Session
-from loscar_core.compression.packed import load_kernels
 from loscar_core.errors import ConfigError, LoscarError
 from loscar_core.protocol.config import run_id_from_name
 from loscar_core.protocol.inclusion_table import MAX_SLOTS
@@ -48,6 +47,7 @@ from loscar_proto.rpc.address import parse_servers
 from loscar_proto.rpc.admin_client import AdminClient
 from loscar_proto.rpc.auth import ClientSecurity, check_client_security
 from loscar_proto.rpc.flow_control import BandwidthLimit
+from loscar_proto.system.kernel_loader import start_loading_kernels
 from loscar_proto.system.memory import tune_malloc_for_training
 
 if TYPE_CHECKING:
@@ -331,7 +331,7 @@ def join(
         identity: dict[str, Any] = {"run_id": run_id, "slot": slot}
         identity |= {"name": worker_name, "incarnation": incarnation}
         if MemoryPolicy.for_model(flat_model.layout.num_parameters).compiles_codecs:
-            load_kernels()
+            start_loading_kernels()
         return make_server_group(flat_model, identity, connection_options, on_round, internal.observer)
 
     servers_key = repr(addresses)

@@ -23,7 +23,6 @@ import numpy as np
 from loscar._sync.connection import ConnectionOptions
 from loscar_cli.launch.local_server import make_launch_settings
 from loscar_cli.launch.processes import start_child
-from loscar_core.compression.packed import load_kernels
 from loscar_core.errors import ConfigError, ConnectError, LimitMissedError, RunMismatchError
 from loscar_core.protocol.messages import LeaveReason
 from loscar_core.protocol.model_layout import Layout, TensorSpec
@@ -39,6 +38,7 @@ from loscar_proto.rpc.address import format_address, parse_address
 from loscar_proto.rpc.admin_client import AdminClient
 from loscar_proto.rpc.auth import ClientSecurity
 from loscar_proto.rpc.join_url import JoinUrl
+from loscar_proto.system.kernel_loader import start_loading_kernels
 from loscar_proto.system.processes import read_usage
 
 log = logging.getLogger("loscar")
@@ -113,7 +113,7 @@ class LoadTest:
             LoscarError: If a server holds a real run, rejects a worker, ends its run, or fails.
         """
         if MemoryPolicy.for_model(self._options.num_parameters).compiles_codecs:
-            load_kernels()  # A real worker would, so the measured cost of a round depends on them.
+            start_loading_kernels().join()  # The measured cost of a real worker's round depends on them.
         async with AsyncExitStack() as stack:
             directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="loscar-load-")))
             stack.push_async_callback(self._children.aclose)

@@ -25,9 +25,8 @@ steady update, such as weight decay, moves it as far as on one machine. A value 
 same sign (Liang et al., arXiv 2411.16085). A value of Δ that is zero always stays zero. The constants were chosen by
 measurement (docs/development/design.md).
 
-Only the server computes the step, and the workers receive its result, so their replicas do not depend on it. Audits and
-simulations recompute it, however. The module therefore uses no LAPACK, and it rounds the factors of each matrix product
-so that all partial sums are exact. The result then has the same bits with every BLAS library and number of threads.
+Only the server computes the step, and the workers receive its result, so their replicas do not depend on it. Its last
+bits depend on the BLAS library and on the CPU, so an audit on another machine needs a tolerance.
 """
 
 from __future__ import annotations
@@ -38,9 +37,8 @@ from dataclasses import dataclass
 from math import prod
 
 import numpy as np
-from numpy.typing import NDArray
 
-from loscar_core.compression.dtypes import QUANTIZATION_BLOCK_SIZE, block_norms
+from loscar_core.compression.dtypes import block_norms, block_products, scale_blocks
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.model_layout import Layout, tensor_offsets
 from loscar_core.units import ceil_div
@@ -87,9 +85,6 @@ MAX_NOISE_GAIN = 8.0
 MAX_KERNEL_SIZE = 16
 """A tensor of three dimensions is a convolution if the last is at most this long, and otherwise stacked matrices."""
 
-_ROUNDED_NORM = 3500.0
-"""Norm of a row before it is rounded to integers. It stays below 2^12, and float32 holds integers up to 2^24."""
-
 
 @dataclass(frozen=True, slots=True)
 class MatrixSpan:
@@ -134,30 +129,27 @@ class OuterStep:
 
     def apply(self, update: Floats, momentum: Floats) -> None:
         """Change the bucket's aggregate and its moving average in place. Both are contiguous float32 vectors."""
-
-        def per_value(per_block: np.ndarray) -> np.ndarray:
-            return np.asarray(np.nan_to_num(per_block).repeat(QUANTIZATION_BLOCK_SIZE)[: update.size])
-
         if not self.momentum_rate:
             self.whiten(update)
             return
         lengths, old_lengths = block_norms(update), block_norms(momentum)
         with np.errstate(over="ignore", invalid="ignore"):
-            products = np.add.reduceat(update * momentum, np.arange(0, update.size, QUANTIZATION_BLOCK_SIZE))
-            cosines = np.nan_to_num(safe_ratio(products, lengths * old_lengths)).clip(0, 1)
-            momentum += np.float32(self.momentum_rate) * (update - momentum)
+            cosines = np.fmax(safe_ratio(block_products(update, momentum), lengths * old_lengths), 0).clip(max=1)
+            extra = update - momentum
+            extra *= np.float32(self.momentum_rate)
+            momentum += extra
             if self.steady_gain is None:
                 gains = MOMENTUM_GAIN * min(max(self.total_speed, MIN_MOMENTUM_SPEED), MAX_MOMENTUM_SPEED) * cosines
                 has_momentum = update != 0
             else:
                 gains = self.steady_gain * (SPLIT_MOMENTUM_GAIN * cosines).clip(max=1)
-                has_momentum = update * momentum > 0
-            extra = per_value(gains * safe_ratio(lengths, block_norms(momentum)).clip(max=1))
-        extra *= momentum
-        extra *= has_momentum
+                has_momentum = np.multiply(update, momentum, out=extra) > 0
+            gains *= np.fmin(safe_ratio(lengths, block_norms(momentum)), 1)
+        np.multiply(momentum, has_momentum, out=extra)
+        scale_blocks(extra, gains)
         self.whiten(update)
         if self.steady_gain is not None:
-            update *= per_value(1 - np.square(np.square(cosines)))
+            scale_blocks(update, 1 - cosines**4)
         update += extra
 
     def whiten(self, update: Floats) -> None:
@@ -177,10 +169,12 @@ class OuterStep:
             num_blocks = 1 if is_narrow else max(1, round(num_rows / BLOCK_ROWS))
             # Zeros complete the last block and the rows that the bucket splits.
             blocks = np.zeros((num_blocks, ceil_div(num_rows, num_blocks), width), np.float32)
-            filled = blocks.reshape(-1)[span.first_column :][: values.size]
-            filled[:] = values
-            _whiten(blocks.transpose(0, 2, 1) if is_narrow else blocks, self.strength, self.max_gain, min_long_row)
-            np.multiply(filled, values != 0, out=values)
+            filled = slice(span.first_column, span.first_column + values.size)
+            blocks.reshape(-1)[filled] = values
+            rows = blocks.transpose(0, 2, 1) if is_narrow else blocks
+            mixing = _mixing_matrices(rows, self.strength, self.max_gain, min_long_row)
+            whitened = blocks @ mixing.transpose(0, 2, 1) if is_narrow else mixing @ blocks
+            np.multiply(whitened.reshape(-1)[filled], values != 0, out=values)
 
 
 def row_width(shape: Sequence[int]) -> int:
@@ -216,39 +210,44 @@ class MatrixIndex:
         return tuple(spans)
 
 
-def _whiten(blocks: Floats, strength: float, max_gain: float, min_long_row: int) -> None:
-    """Apply the rule in the module's docstring to `blocks`, of shape (blocks, rows, columns), in place."""
-    norms = _row_norms(blocks)
-    rows = blocks * safe_ratio(_ROUNDED_NORM, norms)
-    np.rint(rows, out=rows)
-    gram = (rows @ rows.transpose(0, 2, 1)).astype(np.float64) / _ROUNDED_NORM**2
-    # A column of `rows` can be √(number of rows) times as long as a row.
-    mixing_norm = _ROUNDED_NORM / blocks.shape[1] ** 0.5
+def _mixing_matrices(blocks: Floats, strength: float, max_gain: float, min_long_row: int) -> Floats:
+    """Return the square matrices whose products with `blocks`, of shape (blocks, rows, columns), are whitened.
+
+    Every norm and cosine in the module's docstring follows from the Gram matrix, so the values are read only once.
+    """
+    with np.errstate(over="ignore", invalid="ignore"):
+        gram = blocks @ blocks.transpose(0, 2, 1)
+    gram[~np.isfinite(gram)] = 0  # A row whose square is out of range stays as it is.
+    norms = np.sqrt(_diagonal(gram) * (_diagonal(gram) > 1e-30))
+    inverse_norms = safe_ratio(1.0, norms)
+    gram *= inverse_norms * inverse_norms.transpose(0, 2, 1)
+
     exponent, gain_exponent = LONG_ROW_EXPONENTS if blocks.shape[2] >= min_long_row else SHORT_ROW_EXPONENTS
     mixing = _inverse_power(gram, exponent)
-    whitened = np.rint(mixing * safe_ratio(mixing_norm, _row_norms(mixing))).astype(np.float32) @ rows
-
-    lengths = _row_norms(whitened)
-    cosines = safe_ratio(_row_products(whitened, rows), lengths * _ROUNDED_NORM)
+    mixing /= np.sqrt(_row_products(mixing, mixing))
+    overlaps = mixing @ gram  # V Uᵀ
+    lengths = np.sqrt(np.maximum(_row_products(overlaps, mixing), 0))
+    cosines = safe_ratio(_diagonal(overlaps), lengths)
     gains = 1 / np.clip(cosines**gain_exponent, 1 / max_gain, 1)
-    weights = strength * np.minimum(1, lengths * (MAX_NOISE_GAIN / (mixing_norm * _ROUNDED_NORM))) ** 2
-    whitened *= safe_ratio(weights * gains, lengths) * norms
-    blocks *= 1 - weights
-    blocks += whitened
+    weights = strength * np.minimum(1, lengths * MAX_NOISE_GAIN) ** 2
+    mixing *= safe_ratio(weights * gains, lengths) * norms * inverse_norms.transpose(0, 2, 1)
+    _diagonal(mixing)[:] += 1 - weights
+    return mixing
 
 
-def _inverse_power(gram: NDArray[np.float64], exponent: float) -> NDArray[np.float64]:
+def _inverse_power(gram: Floats, exponent: float) -> Floats:
     """Return a multiple of each Gram matrix to the power of -`exponent`, with a bounded gain.
 
     λ^(-p) is proportional to the integral of t^p exp(-tλ) over log t. Its sum over t = 1, 2, 4, … needs only repeated
     squaring, because exp(-λ) ≈ 1 - λ for small λ.
     """
-    identity, growth = np.eye(gram.shape[-1]), 2**exponent
-    decay = identity - gram / MAX_BLOCK_ROWS
-    total = identity / (growth - 1) + decay  # The first term stands for t = 1/2, 1/4, …
+    growth = 2**exponent
+    decay = gram * np.float32(-1 / MAX_BLOCK_ROWS)
+    _diagonal(decay)[:] += 1
+    total = decay.copy()
+    _diagonal(total)[:] += 1 / (growth - 1)  # This term stands for t = 1/2, 1/4, …
     for k in range(1, NUM_SQUARINGS + 1):
-        integers = np.rint(decay * 2.0**26)  # The rows' norms are at most 1, and float64 holds integers up to 2^53.
-        decay = integers @ integers * 2.0**-52
+        decay = decay @ decay
         total += growth**k * decay
     return total
 
@@ -258,11 +257,10 @@ def _row_products(first: np.ndarray, second: np.ndarray) -> np.ndarray:
     return products[..., np.newaxis]
 
 
-def _row_norms(blocks: np.ndarray) -> np.ndarray:
-    """Return the norms of the rows, with shape (blocks, rows, 1). The norm is 0 if its square is out of range."""
-    squares = _row_products(blocks, blocks)
-    norms: np.ndarray = np.sqrt(np.where((squares > 1e-30) & (squares < np.inf), squares, 0))
-    return norms
+def _diagonal(matrices: Floats) -> Floats:
+    """Return a writable view of the diagonals, with shape (blocks, rows, 1)."""
+    diagonals: Floats = np.einsum("bii->bi", matrices)
+    return diagonals[..., np.newaxis]
 
 
 def safe_ratio(numerators: np.ndarray | float, denominators: np.ndarray, fill: float = 0.0) -> np.ndarray:

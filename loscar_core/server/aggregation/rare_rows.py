@@ -101,6 +101,8 @@ def find_rare_rows(
     updates = (worker.update.decode() for worker in workers)  # Only one is in memory at a time.
     squares = np.stack([_row_products(values, values, starts) for values in updates])
     is_left_alone = _is_much_shorter(squares, speeds)
+    if not is_left_alone.any():
+        return [()] * len(workers)
     model_squares = _row_products(model, model, starts)
     rounding = np.minimum(ROUNDING_FRACTIONS[0] * squares.max(axis=0), ROUNDING_FRACTIONS[1] * model_squares)
     is_left_alone &= (sizes >= MIN_DECAYING_ROW) | (rounding >= (1 - MAX_UNEXPLAINED_FRACTION) * squares)

@@ -25,7 +25,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from loscar_core.compression.dtypes import block_norms, split_into_blocks
+from loscar_core.compression.dtypes import block_norms, scale_blocks
 from loscar_core.compression.encoded_vector import EncodedVector
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.server.aggregation.outer_step import OuterStep, safe_ratio
@@ -119,10 +119,7 @@ def aggregate(
     weighted = stacked * direction_weights
     summed_length = weighted.sum(axis=0)
     target_length = np.maximum((stacked * length_weights).sum(axis=0), stacked.sum(axis=0) * weights.min_weight)
-    factors = safe_ratio(target_length, summed_length, fill=1.0)
-    blocks, rest = split_into_blocks(total)
-    blocks *= factors[: len(blocks), np.newaxis].astype(np.float32)
-    rest *= np.float32(factors[-1])
+    scale_blocks(total, safe_ratio(target_length, summed_length, fill=1.0))
     if weights.rare_rows:
         _average_rare_rows(total, weights, updates)
     return total

@@ -8,9 +8,7 @@ import sys
 import numpy as np
 import pytest
 
-from loscar_core import compression
-from loscar_core.compression import packed
-from loscar_core.compression.codecs import Floats
+from loscar_core.compression.codecs import Codec, Floats, load_kernels
 from loscar_core.compression.dtypes import (
     WireDtype,
     decode,
@@ -143,7 +141,7 @@ def test_largest_rotated_value_is_finite(dtype: WireDtype) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("dtype", PACKED)
+@pytest.mark.parametrize("dtype", [*PACKED, WireDtype.INT8])
 def test_kernels_give_the_same_bits_as_numpy(dtype: WireDtype, monkeypatch: pytest.MonkeyPatch) -> None:
     rng = np.random.default_rng(1)
     patterns = rng.integers(0, 1 << 32, SIZE, np.uint32).view(np.float32)
@@ -153,7 +151,10 @@ def test_kernels_give_the_same_bits_as_numpy(dtype: WireDtype, monkeypatch: pyte
     # Other encoders may send any codes, with any valid headers.
     foreign = rng.integers(0, 256, payload_size(dtype, 1000), np.uint8)
     foreign[1:16:2] &= 0x3F if dtype is WireDtype.INT4 else 0xBF
+    if dtype is WireDtype.INT8:
+        foreign &= 0x3F
 
+    @np.errstate(over="ignore")  # The norms of the largest inputs exceed float32.
     def results() -> list[bytes]:
         outputs = []
         for payload, size in [(foreign.tobytes(), 1000), *((encode(values, dtype), values.size) for values in inputs)]:
@@ -164,10 +165,10 @@ def test_kernels_give_the_same_bits_as_numpy(dtype: WireDtype, monkeypatch: pyte
             outputs += [bytes(payload), *(array.tobytes() for array in arrays)]
         return outputs
 
-    monkeypatch.setattr(packed, "_kernels", None)
+    monkeypatch.setattr(Codec, "kernels", None)
     expected = results()
-    packed.load_kernels()
-    assert packed._kernels is not None
+    load_kernels()
+    assert Codec.kernels is not None
     assert results() == expected
     for bad in (np.nan, -np.inf):
         with pytest.raises(NonFiniteError, match="at 300"):
@@ -178,15 +179,3 @@ def test_kernels_give_the_same_bits_as_numpy(dtype: WireDtype, monkeypatch: pyte
 def test_server_and_worker_do_not_import_numba_before_they_need_it() -> None:
     script = "import sys, loscar.session, loscar_core.server.state_machine; sys.exit('numba' in sys.modules)"
     subprocess.run([sys.executable, "-c", script], check=True, timeout=100)
-
-
-def test_codecs_keep_working_if_the_kernels_cannot_be_loaded(monkeypatch: pytest.MonkeyPatch) -> None:
-    def fail(_: str) -> None:
-        raise EOFError("a truncated cache")
-
-    monkeypatch.delattr(compression, "kernels", raising=False)
-    monkeypatch.setattr(compression, "__getattr__", fail, raising=False)
-    monkeypatch.setattr(packed, "_kernels", None)
-    with pytest.warns(UserWarning, match="a truncated cache"):
-        packed.load_kernels()
-    assert decode(encode(np.ones(256, np.float32), WireDtype.INT1), WireDtype.INT1, 256).tolist() == [1.0] * 256
