@@ -38,9 +38,9 @@ def ceil_div(a: int, b: int) -> int:
     return (a + b - 1) // b
 
 
-def bucket_size(selected: int) -> int:
-    """Return the number of coordinates in a bucket: about a quarter of the selected ones, as a multiple of 512."""
-    return min(1 << 18, max(1 << 14, ceil_div(selected, 2048) * 512))
+def bucket_size(plan: pb.Plan, selected: int) -> int:
+    """Return the number of coordinates in a bucket: the maximum, or about a quarter of the selected ones."""
+    return 1 << 18 if plan.has_large_buckets else min(1 << 18, max(1 << 14, ceil_div(selected, 2048) * 512))
 
 
 def digest_bytes(values: np.ndarray) -> bytes:
@@ -212,7 +212,7 @@ class Member:
         self.caught_up = self.finished = False
         self.steps = 0
         self.plan: pb.Plan | None = None
-        hello = pb.Hello(protocol_version=6, name=name, incarnation=self.incarnation, layout=LAYOUT)
+        hello = pb.Hello(protocol_version=7, name=name, incarnation=self.incarnation, layout=LAYOUT)
         hello.vector_checksum = zlib.crc32(x.tobytes())
         self.send(hello=hello)
 
@@ -301,7 +301,7 @@ class Member:
         self.sent = self.x[self.indices] - self.replica[self.indices]
         words = 2, plan.selection, self.config.seed, plan.round, self.x.size, plan.count
         checksum = zlib.crc32(struct.pack("<IIQQQQ", *words))
-        size = bucket_size(self.sent.size)
+        size = bucket_size(plan, self.sent.size)
         for bucket, start in enumerate(range(0, self.sent.size, size)):
             values = encode(self.sent[start : start + size], plan.wire_dtype)
             # Only the quantized value counts as sent. The error stays in x - replica.
@@ -313,7 +313,7 @@ class Member:
             self.send(contribution=message)
 
     def on_aggregate_chunk(self, m: pb.AggregateChunk) -> None:
-        size = bucket_size(self.sent.size)
+        size = bucket_size(self.plan, self.sent.size)
         start = m.bucket * size
         if m.values:  # empty if the snapshot that is being received will cover this bucket
             count = min(size, self.sent.size - start)

@@ -33,9 +33,9 @@ class MemoryPolicy:
         works_in_ranges: Whether a worker holds only a few contiguous ranges of the model at a time. Rounds then select
             ranges by default, a worker copies only a fraction of the model between two steps, and it merges quantized
             values without decoding them first.
-        residual_on_disk: Whether the server keeps its error-feedback residual and momentum in memory-mapped files.
-        spills_to_disk: Whether a worker keeps incoming snapshots and a backlog of merges in memory-mapped files. A
-            snapshot is then so costly that the server tolerates more lag before it sends one.
+        spills_to_disk: Whether memory-mapped files hold the server's error-feedback residual and momentum, and a
+            worker's incoming snapshots and backlog of merges. A snapshot is then so costly that the server tolerates
+            more lag before it sends one.
         compiles_codecs: Whether processes load the compiled codecs, which takes time and memory.
         min_sweep_length: Minimum number of rounds that cover the model once, if the server chooses the density.
         preferred_sweep_length: The number of such rounds that saves memory, if the links have time to spare.
@@ -44,7 +44,6 @@ class MemoryPolicy:
     """
 
     works_in_ranges: bool
-    residual_on_disk: bool
     spills_to_disk: bool
     compiles_codecs: bool
     min_sweep_length: int
@@ -66,7 +65,6 @@ class MemoryPolicy:
         )
         return MemoryPolicy(
             works_in_ranges=large,
-            residual_on_disk=large,
             spills_to_disk=very_large,
             compiles_codecs=num_parameters >= limits.compiled_codec_model_size,
             min_sweep_length=MIN_SWEEP_LENGTH_LARGE_MODEL if large else MIN_SWEEP_LENGTH,

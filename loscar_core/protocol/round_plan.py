@@ -85,6 +85,7 @@ class RoundPlan:
     Attributes:
         round: Number of the round, starting at 1.
         count: Number of selected coordinates, per worker in a top-k round. It is 0 for `RoundKind.END`.
+        has_large_buckets: Whether the buckets are as large as possible, so that a small round is a single message.
     """
 
     round: int
@@ -92,11 +93,13 @@ class RoundPlan:
     selection: SelectionKind
     count: int
     wire_dtype: WireDtype
+    has_large_buckets: bool = False
 
     def __hash__(self) -> int:
         return hash((self.round, self.count))  # The other fields rarely differ, and hashing enums is slow.
 
     def equals_except_round(self, other: RoundPlan) -> bool:
+        """Return whether two rounds can belong to one sweep. Their numbers and their buckets may differ."""
         same_kind = self.kind is other.kind and self.selection is other.selection
         return same_kind and self.wire_dtype is other.wire_dtype and self.count == other.count
 
@@ -140,7 +143,8 @@ def _cached_buckets(
 ) -> tuple[Bucket, ...]:
     if plan.is_top_k:
         return make_buckets(num_parameters, buffer_size, sizes, sizes.top_k_bucket_size)
-    return make_buckets(indexer_size(plan.indexer(seed, num_parameters)), buffer_size, sizes)
+    bucket_size = sizes.max_bucket_size if plan.has_large_buckets else None
+    return make_buckets(indexer_size(plan.indexer(seed, num_parameters)), buffer_size, sizes, bucket_size)
 
 
 def resolve_selection(config: RunConfig, num_parameters: int, sizes: TransferSizes) -> SelectionKind:

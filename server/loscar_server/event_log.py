@@ -147,4 +147,5 @@ def plan_to_fields(plan: RoundPlan) -> dict[str, Any]:
         "selection": plan.selection.value,
         "count": plan.count,
         "wire_dtype": plan.wire_dtype.value,
+        "has_large_buckets": plan.has_large_buckets,
     }

@@ -66,7 +66,7 @@ def estimate_run(args: Namespace) -> dict[str, Any]:
     sweep_s = max(step_s, round_s() * size / tuner.count)
     bytes_per_day = tuner.round_bytes * size / tuner.count * DAY_S / sweep_s
     # Beside the global model and a copy for downloads, the server has its residual and momentum in memory or in files.
-    server_vectors = 2 if MemoryPolicy.for_model(size).residual_on_disk else 4
+    server_vectors = 2 if MemoryPolicy.for_model(size).spills_to_disk else 4
     return {
         "density": tuner.count / size,
         "wire_dtype": tuner.wire_dtype.value,

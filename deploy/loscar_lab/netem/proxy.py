@@ -31,6 +31,7 @@ from loscar_lab.netem.link_spec import LinkSpec, OneWayLinkSpec
 from loscar_proto.rpc.address import format_address, make_listen_error
 
 _PACKET_BYTES = 1448
+_READ_BYTES = 128 << 10
 _MAX_CHUNK_BYTES = 16 << 10
 _TIMER_RESOLUTION_S = 0.001
 """Resolution of the event loop's timers. They fire late, so bytes are delivered up to half of this time early."""
@@ -51,7 +52,7 @@ class OneWayLink:
         self.model = OneWayLinkModel(spec, (), rng)
         rate = spec.rate_bytes_per_s
         if rate is None:  # With unlimited bandwidth, the limits only bound the memory use.
-            self.chunk_bytes = _MAX_CHUNK_BYTES
+            self.chunk_bytes = _MAX_CHUNK_BYTES if spec.jitter_s else _READ_BYTES
             in_flight = 32 << 20 if spec.max_delay_s else 0
             queue = 1 << 20
         else:
@@ -89,7 +90,7 @@ class _Stream:
             while (capacity := direction.limit_bytes - self._buffered_bytes) < _PACKET_BYTES:
                 self._has_capacity.clear()
                 await self._has_capacity.wait()
-            data = await loop.sock_recv(self._source, min(capacity, 64 << 10))
+            data = await loop.sock_recv(self._source, min(capacity, _READ_BYTES))
             self._buffered_bytes += len(data)
             direction.peak_held_bytes = max(direction.peak_held_bytes, self._buffered_bytes)
             size = direction.chunk_bytes

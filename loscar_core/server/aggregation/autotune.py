@@ -95,6 +95,12 @@ MAX_OVERHEAD_FRACTION = 0.1
 MAX_OVERHEAD_FRACTION_LARGE_MODEL = 0.15
 """That fraction for a large model, whose sweeps take many steps anyway, so that delaying them costs more."""
 
+MIN_PIPELINED_TRANSFER_S = 0.01
+"""Transfer time of a round per worker from which it is divided into four buckets, whose uploads and downloads overlap.
+
+A shorter time is mostly the server's CPU time, which further messages would only increase.
+"""
+
 INITIAL_ROUND_BYTES = 1 << 20
 """Payload size of the first rounds, before the links are measured. Small models start with smaller rounds."""
 
@@ -234,7 +240,7 @@ class AutoTuner:
         pause_s: Seconds from the opening of a round until the workers contribute.
         sweep_length: Number of rounds that cover the model once; 1 if the configuration fixes the density.
         min_sweep_s: Duration to which the tuned pauses stretch a faster sweep; 0 if the pause has not been tuned.
-        stride: Number of a script's steps for each step of the fastest worker. The owner keeps it current.
+        has_large_buckets: Whether rounds do without pipelining, to save messages.
     """
 
     def __init__(
@@ -247,6 +253,7 @@ class AutoTuner:
         self._tunes_density = fixed_count is None
         self._tunes_dtype = config.wire_dtype is None
         self._tunes_pause = config.sync_interval_s is None and not config.has_fixed_sync_schedule
+        self._tunes_buckets = not config.has_fixed_sync_schedule  # Such a run's result must not depend on timing.
         self._training_policy = TrainingPolicy.for_run(config)
         self._timer = _RoundTimer(TUNING_INTERVAL_S if self._training_policy.tunes_early else FIRST_TUNING_DELAY_S)
         self._has_reported = False
@@ -254,7 +261,7 @@ class AutoTuner:
         self.pause_s = 0.0 if config.has_fixed_sync_schedule else config.sync_interval_s or MIN_ROUND_INTERVAL_S
         self.sweep_length = 1
         self.min_sweep_s = 0.0
-        self.stride = 1.0
+        self.has_large_buckets = False
         self.count = num_parameters if fixed_count is None else fixed_count
         if self._tunes_density and last_plan is not None:
             self._set_sweep_length(num_parameters / last_plan.count)
@@ -288,19 +295,26 @@ class AutoTuner:
         """Return whether enough rounds were measured to call `autotune`. The server checks for stragglers as often."""
         return self._timer.is_due(now)
 
-    def autotune(self, speeds: Collection[WorkerSpeedEstimator], now: float) -> str | None:
+    def autotune(self, speeds: Collection[WorkerSpeedEstimator], now: float, stride: float = 1.0) -> str | None:
         """Adapt the settings to the measured round times and to the `speeds` of the active members.
+
+        Args:
+            stride: Number of a script's steps for each step of the fastest worker.
 
         Returns:
             A log line after the first decision and whenever the round size changes; otherwise None.
         """
         self._timer.on_decision(now)
-        if not (self._tunes_density or self._tunes_dtype or self._tunes_pause):
-            return None
         measured_bytes = self.round_bytes
         measured_s, fixed_s = self._timer.update_estimate(measured_bytes)
         rtt_s = max((speed.rtt_s for speed in speeds), default=0.0)
         fixed_s = min(measured_s, max(fixed_s, rtt_s))
+        if self._tunes_buckets:
+            # The factor prevents oscillation: without pipelining, a transfer takes up to 1.6 times as long.
+            limit_s = max(MIN_PIPELINED_TRANSFER_S * len(speeds), self.pause_s / 4)
+            self.has_large_buckets = measured_s - fixed_s < (2 if self.has_large_buckets else 1) * limit_s
+        if not (self._tunes_density or self._tunes_dtype or self._tunes_pause):
+            return None
         per_byte_s = (measured_s - fixed_s) / measured_bytes
         step_s = min((speed.step_s for speed in speeds if speed.step_s is not None), default=None)
         if self._tunes_dtype and step_s is not None:
@@ -312,7 +326,7 @@ class AutoTuner:
         min_sweep_s = min_steps * (step_s or 0.0)
         if self._training_policy.stretches_sweeps and step_s:
             grown = min(SWEEP_FRACTION_OF_STEPS * max(speed.steps for speed in speeds), MAX_GROWN_SWEEP_STEPS)
-            initial = MIN_SWEEP_STEPS_SPLIT_WORK * min(1.0, 2 / self.stride)
+            initial = MIN_SWEEP_STEPS_SPLIT_WORK * min(1.0, 2 / stride)
             min_sweep_s = max(min_sweep_s, initial * step_s, min(grown * step_s, MAX_GROWN_SWEEP_S))
         if self._tunes_density:
             self._tune_density(per_byte_s, max(fixed_s, min_interval_s), rtt_s, min_sweep_s)

@@ -129,7 +129,7 @@ class SyncAggregator(Aggregator):
     def _allocate_vector(self) -> Floats:
         """Return a zero for each parameter, in a file if the memory policy asks for that and the disk has space."""
         size = self.replica.vector.size
-        in_file = self.limits.file_allocator(size) if self.memory_policy.residual_on_disk else None
+        in_file = self.limits.file_allocator(size) if self.memory_policy.spills_to_disk else None
         return np.zeros(size, np.float32) if in_file is None else in_file
 
     @property
@@ -167,7 +167,7 @@ class SyncAggregator(Aggregator):
             # The rounds of a sweep follow each other at once, so that the model is torn only for a short time.
             sweep_pause_s = LONE_WORKER_PAUSE_S * rounds_to_cover_model(num_parameters, plan.count)
             self.tuner.pause_s = 0.0 if self.is_torn else min(sweep_pause_s, remaining_s)
-        return plan
+        return replace(plan, has_large_buckets=self.tuner.has_large_buckets and plan.kind.is_regular)
 
     def choose_pace(self) -> Pace:
         """Return the pace that suits the current members."""
@@ -301,8 +301,8 @@ class SyncAggregator(Aggregator):
         """Adapt the size and frequency of rounds if that is due, and return a log line if the size has changed."""
         if not self.tuner.is_due(now):
             return None
-        self.tuner.stride = self.weighting.work.fastest_stride()
-        return self.tuner.autotune([member.stats.speed for member in self.members.active()], now)
+        speeds = [member.stats.speed for member in self.members.active()]
+        return self.tuner.autotune(speeds, now, self.weighting.work.fastest_stride())
 
     def add_contribution(self, member: Member, message: Contribution, now: float) -> bool:
         """Add a bucket of a worker's update to its open round, and return whether the round still needed it.
@@ -403,7 +403,7 @@ class SyncAggregator(Aggregator):
         After the final rounds it holds only their quantization error, which the workers discard on their side too.
         For a large model, writing it would keep all workers waiting for the end of the run.
         """
-        if not (self.ended and self.memory_policy.residual_on_disk):
+        if not (self.ended and self.memory_policy.works_in_ranges):
             return True
         # A straggler's update is delivered only by the rounds that were committed after it arrived.
         entries = self.replica.inclusion.entries().values()

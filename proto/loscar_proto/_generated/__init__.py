@@ -1,3 +1,3 @@
 """Generated from proto/loscar/v1/parameter_server.proto: `make proto`."""
 
-SHA256 = "889621f6e525c85a34beee0acbc2e0adc4db5a39b80384570fa79aab00999497"
+SHA256 = "77210a9ed607d602760bf42fefbbc11704da1de04ec9ea679c00b2e4ef5b33a6"

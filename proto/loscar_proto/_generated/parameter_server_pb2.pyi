@@ -184,18 +184,20 @@ class TermStart(_message.Message):
     def __init__(self, term: _Optional[int] = ..., first_round: _Optional[int] = ...) -> None: ...
 
 class Plan(_message.Message):
-    __slots__ = ("round", "kind", "selection", "count", "wire_dtype")
+    __slots__ = ("round", "kind", "selection", "count", "wire_dtype", "has_large_buckets")
     ROUND_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
     SELECTION_FIELD_NUMBER: _ClassVar[int]
     COUNT_FIELD_NUMBER: _ClassVar[int]
     WIRE_DTYPE_FIELD_NUMBER: _ClassVar[int]
+    HAS_LARGE_BUCKETS_FIELD_NUMBER: _ClassVar[int]
     round: int
     kind: RoundKind
     selection: int
     count: int
     wire_dtype: str
-    def __init__(self, round: _Optional[int] = ..., kind: _Optional[_Union[RoundKind, str]] = ..., selection: _Optional[int] = ..., count: _Optional[int] = ..., wire_dtype: _Optional[str] = ...) -> None: ...
+    has_large_buckets: bool
+    def __init__(self, round: _Optional[int] = ..., kind: _Optional[_Union[RoundKind, str]] = ..., selection: _Optional[int] = ..., count: _Optional[int] = ..., wire_dtype: _Optional[str] = ..., has_large_buckets: bool = ...) -> None: ...
 
 class CommittedRound(_message.Message):
     __slots__ = ("position", "plan", "digest")

@@ -120,6 +120,7 @@ def plan_to_pb(plan: RoundPlan, *, include_round: bool = True) -> pb.Plan:
         selection=plan.selection.code,
         count=plan.count,
         wire_dtype=plan.wire_dtype.value,
+        has_large_buckets=plan.has_large_buckets,
     )
 
 
@@ -135,6 +136,7 @@ def plan_from_pb(message: pb.Plan, round_: int | None = None) -> RoundPlan:
         selection_from_pb(message.selection),
         check_at_most(message.count, "number of coordinates", MAX_NUM_PARAMETERS),
         wire_dtype,
+        message.has_large_buckets,
     )
 
 

@@ -47,11 +47,14 @@ MAX_TRACKED_MESSAGES = 4096
 MIN_RECEIPT_BYTES = 16 << 10
 """Number of received bytes below which no receipt is sent. It must be less than `MIN_WINDOW_BYTES`."""
 
-RECEIPT_INTERVAL_S = 0.25
-"""Time between two receipts while the rate is steady. More frequent receipts would cost a busy server CPU time."""
+RECEIPT_DELAY_S = 0.25
+"""Time for which a receipt waits for a message to travel with. A message of its own costs a busy server CPU time."""
+
+SMALL_RECEIPT_DELAY_S = 1.0
+"""That time while less than `MIN_WINDOW_BYTES` are unconfirmed, so that the sender cannot be waiting."""
 
 PROMPT_RECEIPT_BYTES = 2 << 20
-"""Number of unconfirmed bytes from which a receipt does not wait for that interval, so that the sender frees them."""
+"""Number of unconfirmed bytes from which a receipt does not wait, so that the sender frees them."""
 
 MAX_BURST_S = 0.25
 """Length of unused time that a bandwidth limit lets a stream make up for."""
@@ -184,7 +187,6 @@ class ReceiptSchedule:
         self._bucket = bucket
         self._pending: deque[_PendingReceipt] = deque()
         self._last_increase = 0
-        self._last_receipt_s = -math.inf
 
     def on_received(self, size: int, now: float) -> None:
         self.received_bytes += size
@@ -195,22 +197,22 @@ class ReceiptSchedule:
 
     @property
     def due_s(self) -> float:
-        """Time at which the next receipt is due, or infinity."""
+        """Time at which the next receipt needs a message of its own, or infinity."""
         if not self._pending:
             return math.inf
-        # A sender whose window is still growing must not wait for the interval.
-        is_prompt = self._scheduled_bytes - self._confirmed_bytes >= min(2 * self._last_increase, PROMPT_RECEIPT_BYTES)
         accepted_s = self._pending[0].accepted_s
-        return accepted_s if is_prompt else max(accepted_s, self._last_receipt_s + RECEIPT_INTERVAL_S)
+        if self._scheduled_bytes - self._confirmed_bytes >= min(2 * self._last_increase, PROMPT_RECEIPT_BYTES):
+            return accepted_s  # The sender's window is still growing.
+        is_small = self.received_bytes - self._confirmed_bytes < MIN_WINDOW_BYTES
+        return accepted_s + (SMALL_RECEIPT_DELAY_S if is_small else RECEIPT_DELAY_S)
 
-    def pop_due(self, now: float) -> Receipt | None:
-        """Return the receipt to send now, if one is due."""
-        if now < self.due_s:
+    def pop(self, now: float) -> Receipt | None:
+        """Return the receipt for the bytes that the bandwidth limit has accepted by now, if there are enough."""
+        if not self._pending or now < self._pending[0].accepted_s:
             return None
         accepted_s, count = self._pending.popleft()
         while self._pending and self._pending[0].accepted_s <= now:
             accepted_s, count = self._pending.popleft()
         self._last_increase = count - self._confirmed_bytes
         self._confirmed_bytes = count
-        self._last_receipt_s = now
         return Receipt(count, int(accepted_s * 1e9))

@@ -366,9 +366,7 @@ class Outbox:
         """
         held_back_s = 0.0  # How long the window or the limit has delayed the next data.
         while True:
-            if (receipt := self.receipts.pop_due(time.monotonic())) is not None:
-                on_written(await self._write(write, encode_frame(pb.Frame(receipt=pb.Receipt(**receipt._asdict())))))
-            elif self._may_send():
+            if self._may_send():
                 started_s = self._clock()
                 piece = self._next_piece()
                 self._record_sent(piece)
@@ -380,6 +378,8 @@ class Outbox:
                 self._writing_bytes = 0
                 on_written(size)
                 del piece  # It may be large, and the next one may be far away.
+            elif time.monotonic() >= self.receipts.due_s:
+                on_written(await self._write(write, b""))
             elif self.closing:
                 return
             elif not (self._has_reported_drain or self._urgent or self._has_data):
@@ -403,6 +403,9 @@ class Outbox:
             self._data_end = self.window.sent_bytes
 
     async def _write(self, write: Callable[[bytes], Awaitable[Any]], payload: bytes) -> int:
+        """Write one gRPC message with the pending receipt, if there is one, and `payload`. Return its size."""
+        if (receipt := self.receipts.pop(time.monotonic())) is not None:
+            payload = encode_frame(pb.Frame(receipt=pb.Receipt(**receipt._asdict()))) + payload
         self._write_started_s = self._clock()
         await write(payload)
         self._write_started_s = None

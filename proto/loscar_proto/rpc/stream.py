@@ -30,6 +30,9 @@ MAX_ASSEMBLED_BYTES = 32 << 20
 _FRAME_TAG = encode_frame(pb.Frame())[:1]
 """First byte of a gRPC message that holds a `Frame`. Testing it avoids parsing large messages twice."""
 
+_RECEIPT_TAG = pb.Frame(receipt=pb.Receipt()).SerializeToString()[:1]
+"""First byte of a `Frame` with a receipt. Such a frame is so short that a single byte before it holds its length."""
+
 
 class Arrival(NamedTuple):
     """What one gRPC message has brought.
@@ -66,14 +69,19 @@ class Stream:
 
     def receive(self, data: bytes) -> Arrival:
         """Process a gRPC message that follows the call's `Resume`. Raises MalformedMessageError if it is invalid."""
-        if not data.startswith(_FRAME_TAG):
-            self.outbox.on_received(len(data))
-            return Arrival(data)
-        frame = _parse_frame(data)
-        if frame.HasField("fragment"):
-            return self._add_fragment(frame.fragment)
-        receipt = Receipt(frame.receipt.received_bytes, frame.receipt.timestamp_ns)
-        return Arrival(has_advanced=self.outbox.on_receipt(receipt))
+        if not (data.startswith(_FRAME_TAG) and data[2:3] == _RECEIPT_TAG and data[1] < 0x80):
+            return self._receive_data(data)
+        end = 2 + data[1]
+        receipt = _parse_frame(data[:end], "receipt").receipt
+        has_advanced = self.outbox.on_receipt(Receipt(receipt.received_bytes, receipt.timestamp_ns))
+        arrival = self._receive_data(data[end:]) if len(data) > end else Arrival()
+        return Arrival(arrival.message, has_advanced or arrival.has_advanced)
+
+    def _receive_data(self, data: bytes) -> Arrival:
+        if data.startswith(_FRAME_TAG):
+            return self._add_fragment(_parse_frame(data, "fragment").fragment)
+        self.outbox.on_received(len(data))
+        return Arrival(data)
 
     def _add_fragment(self, fragment: pb.Fragment) -> Arrival:
         data = fragment.data
@@ -99,14 +107,17 @@ def parse_resume_header(metadata: Iterable[tuple[str, str | bytes]]) -> pb.Resum
 
 def parse_resume_reply(data: bytes) -> pb.Resume:
     """Return the server's `Resume` from the first message of a call. Raises MalformedMessageError if it has none."""
-    resume = _parse_frame(data).resume
+    resume = _parse_frame(data, "resume").resume
     if not resume.stream_id:
         raise MalformedMessageError("the server's first message must name the stream")
     return resume
 
 
-def _parse_frame(data: bytes) -> pb.Frame:
+def _parse_frame(data: bytes, field: str) -> pb.Frame:
     try:
-        return pb.ServerMessage.FromString(data).frame  # `WorkerMessage` has the same field.
+        frame = pb.ServerMessage.FromString(data).frame  # `WorkerMessage` has the same field.
     except DecodeError as error:
         raise MalformedMessageError(f"not a protocol message: {error}") from None
+    if (fields := [descriptor.name for descriptor, _ in frame.ListFields()]) != [field]:
+        raise MalformedMessageError(f"expected a frame with only the field {field!r}, got {fields}")
+    return frame

@@ -59,7 +59,8 @@ async def exchange(first: End, second: End) -> None:
 
 @pytest.fixture(autouse=True)
 def _prompt_receipts(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(flow_control, "RECEIPT_INTERVAL_S", 0.0)
+    monkeypatch.setattr(flow_control, "RECEIPT_DELAY_S", 0.0)
+    monkeypatch.setattr(flow_control, "SMALL_RECEIPT_DELAY_S", 0.0)
 
 
 def run(coroutine: object) -> None:
@@ -189,3 +190,33 @@ def test_fragments_without_a_beginning_or_an_end_are_rejected(
     fragments = [pb.Fragment(data=bytes(60), is_first=is_first), pb.Fragment(data=bytes(60))]
     with pytest.raises(MalformedMessageError, match=match):
         [receiver.receive(encode_frame(pb.Frame(fragment=fragment))) for fragment in fragments]
+
+
+@pytest.mark.parametrize("size", [20_000, 100_000])
+def test_receipts_travel_with_the_messages_of_regular_rounds(size: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(flow_control, "RECEIPT_DELAY_S", 100.0)
+    monkeypatch.setattr(flow_control, "SMALL_RECEIPT_DELAY_S", 100.0)
+
+    async def main() -> None:
+        ends = End(), End()
+        for end in ends:
+            end.outbox.window.size = MAX_WINDOW_BYTES
+        sizes = []
+        for sender, receiver in 20 * [ends, ends[::-1]]:
+            sender.outbox.put(bytes(size))
+            while not receiver.received:
+                await asyncio.sleep(0)
+                sizes.append(sender.deliver_one(receiver))
+            assert receiver.received.pop() == bytes(size)
+            for _ in range(3):  # The receiver's writer could now send a receipt of its own.
+                await asyncio.sleep(0)
+        assert min(list(filter(None, sizes))[-10:]) > size
+        assert ends[0].outbox.window.acked_bytes == 20 * size
+
+    run(main())
+
+
+def test_receipt_and_fragment_in_one_frame_are_rejected() -> None:
+    frame = pb.Frame(receipt=pb.Receipt(received_bytes=1), fragment=pb.Fragment(data=b"x", is_first=True))
+    with pytest.raises(MalformedMessageError, match="only the field 'receipt'"):
+        Stream(Outbox()).receive(encode_frame(frame))

@@ -50,6 +50,7 @@ class Link:
     overhead_s: float = 0.0
     overhead_fraction: float = 0.0
     noise: float = 0.0
+    stride: float = 1.0
     config: RunConfig = field(default_factory=RunConfig)
 
     def __post_init__(self) -> None:
@@ -81,7 +82,7 @@ class Link:
                 self.speed.on_report(WorkerReport(**{**_fields(report), "rtt_s": self.rtt_s}))
                 self._beat_s += HEARTBEAT_S
             tuner.on_commit(plan, duration_s, self.now)
-            if tuner.is_due(self.now) and (text := tuner.autotune([self.speed], self.now)) is not None:
+            if tuner.is_due(self.now) and (text := tuner.autotune([self.speed], self.now, self.stride)) is not None:
                 self.log.append((self.now, text))
         return self.tuner
 
@@ -306,6 +307,17 @@ def test_split_run_averages_less_often_as_it_advances_and_with_at_most_eight_bit
 
 def test_split_run_averages_after_fewer_updates_if_each_stands_for_many_steps() -> None:
     link = Link(rate=1e9, step_s=1.0, config=RunConfig(split_work=True))
-    link.tuner.stride = 8
+    link.stride = 8
     link.run(40)
     assert 1.2 < link.sweep_s / link.step_s < 2
+
+
+def test_small_round_is_one_bucket_unless_the_link_gains_from_pipelining() -> None:
+    link = Link(rate=1e8, config=RunConfig(density=0.25, wire_dtype=WireDtype.INT2))
+    assert link.run(20).has_large_buckets
+    link.rate = 1e5
+    assert not link.run(20).has_large_buckets
+
+
+def test_buckets_of_a_fixed_schedule_do_not_depend_on_the_link() -> None:
+    assert not Link(rate=1e12, config=RunConfig(local_steps=4)).run(20).has_large_buckets
