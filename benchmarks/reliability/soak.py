@@ -6,7 +6,7 @@ interval and reports steps in its heartbeats, so the server auto-tunes as in a r
 a worker departs in one of three equally likely ways: it leaves gracefully, it is disconnected and resumes with its
 state, or it is disconnected and loses its state. Its replacement has the same name or a new one.
 
-Targets: the server's resident memory never exceeds its peak in the first tenth of the run by more than 5 %. The
+Targets: the server's resident memory never exceeds its peak in the first tenth of the run by more than 3 %. The
 median, 95th and 99th percentile of the latency from contribution to commit change by at most 20 % from the first
 tenth to the last.
 
@@ -46,7 +46,7 @@ from loscar_core.protocol.round_plan import RoundKind
 from loscar_core.worker.effects import AggregateUpdate, RoundOpened, RunEnded, WorkerEffect
 from loscar_core.worker.state_machine import WorkerStateMachine
 
-MAX_MEMORY_GROWTH = 0.05
+MAX_MEMORY_GROWTH = 0.03
 MAX_LATENCY_CHANGE = 0.20
 WORKERS = 32
 DIMENSION = 1 << 15

@@ -45,7 +45,7 @@ class TrainingPolicy:
         min_outer_step_speed: Sum of the workers' relative speeds below which a round has no outer step.
         reason_without_stragglers: Why a slow worker cannot get asynchronous rounds; None if it can.
         widest_tuned_dtype: The widest wire dtype that the auto-tuner chooses.
-        stretches_sweeps: Whether the auto-tuner saves CPU time by averaging less often as training goes on.
+        stretches_sweeps: Whether the auto-tuner averages less often and with fewer bits as training goes on.
         tunes_early: Whether the workers report their speeds so soon that the auto-tuner need not wait for heartbeats.
         spares_lone_worker: Whether a lone worker beside the server gets rare and lossless rounds.
         saves_consistent_models: Whether that worker sends each sweep from one copy of its model, and checkpoints wait

@@ -99,7 +99,7 @@ class Accountant:
         workers: The account of each worker that has trained, by name, including those that have left.
         saved_names: The names of the workers in the checkpoint from which this server has started, by incarnation.
         progress_rate: The recent growth of the run's completed fraction.
-        batch_rates: The recent batches per second of each worker in `workers`.
+        batch_rates: The recent batches per second of each connected worker in `workers`.
     """
 
     def __init__(self, saved: RunAccount = RunAccount(), *, splits_work: bool = False) -> None:

@@ -133,12 +133,6 @@ class ServerStateMachine(ServerState):
         return self.handler.aggregator is not None and self.handler.aggregator.is_torn
 
     @property
-    def has_interrupted_worker(self) -> bool:
-        """Whether a script that a signal or an error has ended is still sending its last steps."""
-        workers = self.micro_batches.workers.values()
-        return any(worker.report.is_interrupted and worker.disconnected_s is None for worker in workers)
-
-    @property
     def residual(self) -> Floats | None:
         """The server's error-feedback residual (float32, one value per parameter), or None if it keeps none."""
         return None if self.handler.aggregator is None else self.handler.aggregator.residual

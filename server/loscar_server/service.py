@@ -48,6 +48,7 @@ from loscar_proto.rpc.join_url import JoinUrlIssuer, revoked_error
 from loscar_proto.rpc.outbox import Outbox, encode_frame
 from loscar_proto.rpc.stream import RESUME_TIMEOUT_S, parse_resume_header
 from loscar_proto.system.kernel_loader import start_loading_kernels
+from loscar_proto.system.memory import release_freed_memory
 from loscar_proto.system.processes import read_usage
 from loscar_server.admission import AdmissionInterceptor, Context, slow_reader_error
 from loscar_server.config import StreamLimits
@@ -77,6 +78,9 @@ STOP_ACK_TIMEOUT_S = 5.0
 MAX_STATUS_POLL_INTERVAL_S = 1.5
 """Upper bound on the interval at which monitoring clients poll the status."""
 MAX_TICK_INTERVAL_S = 1.0
+
+MEMORY_RELEASE_INTERVAL_S = 10.0
+"""The buffers of workers that come and go leave holes in the heap, which glibc does not return by itself."""
 
 SUSPEND_DETECTION_GAP_S = 3.0
 """A running server reads the clock every second, so a longer gap than this means that it was suspended."""
@@ -304,7 +308,7 @@ class ParameterService:
 
     async def run_timer(self) -> None:
         """Tick the state machine at each of its deadlines, and at least once a second, until canceled."""
-        last_check_s = self.clock()
+        last_check_s = last_release_s = self.clock()
         while True:
             now = self.clock()
             self._apply_effects(self.machine.tick(now))
@@ -313,6 +317,9 @@ class ParameterService:
                 self._drop_stalled(now)
                 self._drop_revoked()
                 self._downloads.release_abandoned()
+            if now >= last_release_s + MEMORY_RELEASE_INTERVAL_S:
+                last_release_s = now
+                release_freed_memory()
             wakeup_s = self.machine.next_wakeup()
             remaining_s = math.inf if wakeup_s is None else wakeup_s - self.clock()
             await asyncio.sleep(min(MAX_TICK_INTERVAL_S, max(0.001, remaining_s)))

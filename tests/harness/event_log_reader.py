@@ -19,7 +19,9 @@ def plan_from_fields(line: Mapping[str, Any]) -> RoundPlan:
     """Return the plan from a `round` or `async-update` line of the event log."""
     kind = RoundKind[line["kind"].upper()]
     selection = SelectionKind(line["selection"])
-    return RoundPlan(line["round"], kind, selection, line["count"], WireDtype(line["wire_dtype"]), line["has_large_buckets"])
+    return RoundPlan(
+        line["round"], kind, selection, line["count"], WireDtype(line["wire_dtype"]), line["has_large_buckets"]
+    )
 
 
 def weights_from_fields(line: Mapping[str, Any]) -> tuple[BucketWeights, ...]:

@@ -108,11 +108,13 @@ class SyntheticWorker(WorkerStateMachine):
         """Take part in the run until the worker leaves or the run ends. Raises the connection's LoscarError."""
         running = asyncio.create_task(self.connection.run(lambda _: None))
         while not running.done():
-            if self._num_sent and self.run.require_config().split_work and self.shard.index == 0:
+            if self._num_sent:
+                if not self.run.require_config().split_work or self.shard.index > 0:
+                    break  # Nothing assigns work on this stream, and polling would only load the generator.
                 self.loop.request_work()
             self.loop.advance()
             await asyncio.wait([running], timeout=max(REQUEST_INTERVAL_S, self.loop.step_end_s - time.perf_counter()))
-        running.result()
+        await running
 
     def _make_report(self) -> m.WorkerReport:
         self.loop.advance()

@@ -73,8 +73,20 @@ its server usually shares a machine with a worker. If an update stands for more 
 duration shrinks in proportion, so that the run does not get fewer averages with every further worker.
 """
 
-SWEEP_FRACTION_OF_STEPS, MAX_GROWN_SWEEP_STEPS, MAX_GROWN_SWEEP_S = 1 / 32, 11.6, 8.0
-"""That duration grows as the model changes more slowly, but an interrupted worker must have time for a whole sweep."""
+SWEEP_FRACTION_OF_STEPS, SWEEP_STEPS_PER_ROOT, MAX_GROWN_SWEEP_STEPS = 1 / 32, 0.6, 64.0
+"""After n steps, that duration is min(n / 32, 0.6 √n, 64), because the model changes ever more slowly.
+
+In runs of 6,000 steps, growing with n / 32 alone saved a third of the remaining traffic, but cost 1 to 2% of loss.
+"""
+
+MAX_GROWN_SWEEP_S = 60.0
+"""Limit of that growth, which bounds the training that a crashed worker takes with it."""
+
+MAX_DRAINING_SWEEP_S = 8.0
+"""Longest sweep that an interrupted worker has time for. The server shortens a longer one for such a worker."""
+
+WIDEST_DTYPE_FROM_STEP = {100: WireDtype.INT4, 400: WireDtype.INT2}
+"""Growing sweeps also get narrower. Fewer bits cost less loss than the longer sweeps that would save as many bytes."""
 
 MIN_SWEEP_STEPS_LARGE_MODEL = 1 / MAX_COPY_FRACTION_PER_STEP + 0.618
 """Minimum duration of a sweep in steps, if workers copy only a fraction of the model between two steps.
@@ -256,6 +268,8 @@ class AutoTuner:
         self._tunes_buckets = not config.has_fixed_sync_schedule  # Such a run's result must not depend on timing.
         self._training_policy = TrainingPolicy.for_run(config)
         self._timer = _RoundTimer(TUNING_INTERVAL_S if self._training_policy.tunes_early else FIRST_TUNING_DELAY_S)
+        # Only the first shard learns that a worker is interrupted.
+        self._max_grown_sweep_s = MAX_GROWN_SWEEP_S if config.shard.count == 1 else MAX_DRAINING_SWEEP_S
         self._has_reported = False
         self.wire_dtype = config.wire_dtype or (WireDtype.INT4 if last_plan is None else last_plan.wire_dtype)
         self.pause_s = 0.0 if config.has_fixed_sync_schedule else config.sync_interval_s or MIN_ROUND_INTERVAL_S
@@ -317,17 +331,19 @@ class AutoTuner:
             return None
         per_byte_s = (measured_s - fixed_s) / measured_bytes
         step_s = min((speed.step_s for speed in speeds if speed.step_s is not None), default=None)
+        steps = max((speed.steps for speed in speeds), default=0)
         if self._tunes_dtype and step_s is not None:
-            self.wire_dtype = self._avoid_rare_int1(self._choose_dtype(per_byte_s, step_s), per_byte_s, step_s)
+            dtype = self._avoid_rare_int1(self._choose_dtype(per_byte_s, step_s), per_byte_s, step_s)
+            self.wire_dtype = self._limit_dtype(dtype, steps)
 
         min_interval_s = self._min_interval_s(speeds, step_s or 0.0)
         is_prefetch_limited = self._memory_policy.works_in_ranges and self._tunes_density
         min_steps = MIN_SWEEP_STEPS_LARGE_MODEL if is_prefetch_limited else MIN_SWEEP_STEPS
         min_sweep_s = min_steps * (step_s or 0.0)
         if self._training_policy.stretches_sweeps and step_s:
-            grown = min(SWEEP_FRACTION_OF_STEPS * max(speed.steps for speed in speeds), MAX_GROWN_SWEEP_STEPS)
+            grown = min(SWEEP_FRACTION_OF_STEPS * steps, SWEEP_STEPS_PER_ROOT * math.sqrt(steps), MAX_GROWN_SWEEP_STEPS)
             initial = MIN_SWEEP_STEPS_SPLIT_WORK * min(1.0, 2 / stride)
-            min_sweep_s = max(min_sweep_s, initial * step_s, min(grown * step_s, MAX_GROWN_SWEEP_S))
+            min_sweep_s = max(min_sweep_s, initial * step_s, min(grown * step_s, self._max_grown_sweep_s))
         if self._tunes_density:
             self._tune_density(per_byte_s, max(fixed_s, min_interval_s), rtt_s, min_sweep_s)
         if self._tunes_pause:
@@ -393,6 +409,13 @@ class AutoTuner:
         if current < dtypes.index(self._training_policy.widest_tuned_dtype) and budget_used(current + 1) * margin < 1:
             return dtypes[current + 1]
         return self.wire_dtype
+
+    def _limit_dtype(self, dtype: WireDtype, steps: int) -> WireDtype:
+        """Return `dtype`, or the narrower dtype that suffices after `steps` steps of the fastest worker."""
+        if not self._training_policy.stretches_sweeps:
+            return dtype
+        limits = [limit for first_step, limit in WIDEST_DTYPE_FROM_STEP.items() if steps >= first_step]
+        return min([dtype, *limits], key=lambda candidate: candidate.itemsize)
 
     def _avoid_rare_int1(self, dtype: WireDtype, per_byte_s: float, step_s: float) -> WireDtype:
         """Return int2 in place of int1 if averages would be so rare that int1 does harm, and otherwise `dtype`."""

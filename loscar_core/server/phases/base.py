@@ -166,6 +166,12 @@ class ServerState:
         return max(by_limits or 0.0, min(1.0, self.micro_batches.ledger.end / (total_steps * TICKS_PER_STEP)))
 
     @property
+    def has_interrupted_worker(self) -> bool:
+        """Whether a script that a signal or an error has ended is still sending its last steps."""
+        workers = self.micro_batches.workers.values()
+        return any(worker.report.is_interrupted and worker.disconnected_s is None for worker in workers)
+
+    @property
     def has_committed_model(self) -> bool:
         """Whether the server's global model includes a committed round, or the run has finished."""
         return self.phase is ServerPhase.FINISHED or (self.replica is not None and self.replica.position.round > 0)
@@ -300,6 +306,7 @@ class ServerState:
         num_unsent = self.count_unsent_micro_batches(member)
         self.micro_batches.on_leave(member.incarnation, self.now, num_unsent, may_return=may_return)
         self.accountant.progress_rate.restart()
+        self.accountant.batch_rates.pop(member.name, None)
         if member.stats.report.run_steps >= self.reported_steps:
             self.reported_steps = 0  # Its unsent steps may never arrive.
         self.handler.on_member_left(member, permanently=permanently)

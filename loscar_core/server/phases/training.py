@@ -28,6 +28,7 @@ from loscar_core.protocol.term_history import Position
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server import effects as fx
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
+from loscar_core.server.aggregation.autotune import MAX_DRAINING_SWEEP_S
 from loscar_core.server.aggregation.drift import GradientAverager, OppositionDetector
 from loscar_core.server.membership.member import Member, OneTimeWarning
 from loscar_core.server.missing_final_updates import MissingFinalUpdateTracker, describe_missing_final_update
@@ -290,7 +291,7 @@ class Training(PhaseHandler):
             if self._has_training_worker():
                 self.clock.start(self.now)
             self._abandon_late_workers()
-            self._end_lone_pause_if_needed()
+            self._end_pause_if_needed()
             self._advance_rounds()
             self.stragglers.end_overdue_stragglers(self.now)
 
@@ -299,12 +300,18 @@ class Training(PhaseHandler):
         self._end_deadlines = split_run_end.find_deadlines(self.server, self.aggregator)
         self.aggregator.set_abandoned({worker for worker, due_s in self._end_deadlines.items() if due_s <= self.now})
 
-    def _end_lone_pause_if_needed(self) -> None:
-        """Ask a lone worker for its progress at once if another worker joins or becomes ready, or the run ends."""
-        aggregator = self.aggregator
-        if aggregator.pace is Pace.TUNED or self.now >= aggregator.pause_end_s or aggregator.is_final_round:
+    def _end_pause_if_needed(self) -> None:
+        """Cut a long pause short if the run ends, a lone worker gets company, or one of several is interrupted."""
+        aggregator, server = self.aggregator, self.server
+        if self.now >= aggregator.pause_end_s or aggregator.is_final_round:
             return
-        if aggregator.choose_pace() is not aggregator.pace or self.server.ending.stop_reason is not None:
+        is_stopping = server.ending.stop_reason is not None
+        if aggregator.pace is Pace.TUNED:
+            is_long = aggregator.policy.stretches_sweeps and aggregator.tuner.min_sweep_s > MAX_DRAINING_SWEEP_S
+            is_urgent = is_long and aggregator.accepts_async_updates and (is_stopping or server.has_interrupted_worker)
+        else:
+            is_urgent = is_stopping or aggregator.choose_pace() is not aggregator.pace
+        if is_urgent:
             aggregator.tuner.pause_s = 0.0
             aggregator.pause_end_s = self.now
             self._announce()

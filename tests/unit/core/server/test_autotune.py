@@ -300,9 +300,12 @@ def test_split_run_averages_less_often_as_it_advances_and_with_at_most_eight_bit
     link = Link(rate=1e9, config=RunConfig(split_work=True))
     link.run(15)
     assert 2.5 < link.sweep_s / link.step_s < 4.5
-    link.run(600)
-    assert 9 < link.sweep_s / link.step_s < 15
     assert link.tuner.wire_dtype is WireDtype.INT8
+    link.run(65)
+    assert 9 < link.sweep_s / link.step_s < 15
+    link.run(3000)
+    assert 50 < link.sweep_s / link.step_s < 80
+    assert link.tuner.wire_dtype.value == "int2"
 
 
 def test_split_run_averages_after_fewer_updates_if_each_stands_for_many_steps() -> None:
