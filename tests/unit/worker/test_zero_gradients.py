@@ -27,7 +27,7 @@ class SkippingModel(nn.Linear):
         super().__init__(2, 1)
         self.patches = Patches()
         self.zeros = ZeroGradients(list(self.parameters()))
-        self.zeros.watch(self.patches)
+        self.zeros.watch(self.patches, self)
         self.compute()
         self.zeros.on_step(was_computed=True)
         self.zero_grad()
@@ -84,3 +84,12 @@ def test_clipping_leaves_the_zeros_alone_but_not_the_gradient_of_another_model(m
     other.grad = torch.tensor([5.0])
     assert nn.utils.clip_grad_norm_([*model.parameters(), other], 1.0) == 5
     assert other.grad.item() == pytest.approx(1)
+
+
+def test_clipping_a_skipped_step_does_not_traverse_the_model_but_clips_another(model: SkippingModel) -> None:
+    parameters = model.parameters()
+    assert nn.utils.clip_grad_norm_(parameters, 1.0) == 0
+    assert len(list(parameters)) == 2
+    other = nn.Linear(1, 1, bias=False)
+    other(torch.tensor([3.0])).backward()
+    assert nn.utils.clip_grad_norm_(other.parameters(), 1.0) == 3

@@ -526,6 +526,7 @@ def test_long_pause_of_a_long_run_ends_for_an_interruption_or_a_stop(event: str)
         server.tick(second)
         for peer in 1, 2:
             server.send(peer, Heartbeat(0, 0, WorkerReport(steps=5000 + second, elapsed_s=5000 + second)))
+            server.drained(peer)
             server.contribute(peer)
     assert server.received(1, Commit)[-1].pause_ms > 30_000
     num_announced = len(server.received(1, OpenRound))

@@ -67,6 +67,11 @@ class DeferredBatch(Recorder):
         self.defer(call, [stand_in.slot for stand_in in stand_ins], structure)
         return unflatten(iter(stand_ins), structure)
 
+    def copy(self, stand_in: StandIn) -> Tensor:
+        slot = Slot(stand_in.slot.knows_size)
+        self.defer(Call(Tensor.clone, (stand_in,)), [slot])
+        return self.make_stand_in(stand_in.template, slot)  # No operation writes to a template, so both can share it.
+
     def apply(self, call: Call) -> Any:
         own = list(filter(self.owns, call.leaves))
         others = [leaf for leaf in call.leaves if isinstance(leaf, Tensor) and not self.owns(leaf)]

@@ -206,13 +206,19 @@ class Recorder:
         vars(stand_in).update(recorder=self, slot=slot, template=template)
         return stand_in
 
+    def copy(self, stand_in: StandIn) -> Tensor:
+        """Return a tensor that keeps the values of one of this recorder's stand-ins if the script overwrites it."""
+        return stand_in if stand_in.requires_grad else stand_in.clone()
+
     def defer(self, call: Call, slots: list[Slot], structure: Structure | None = None) -> None:
         """Remember a call, whose result has the given `structure` and a leaf for each slot."""
 
         def keep(leaf: Any) -> Any:
             if self.owns(leaf):
                 return leaf.slot
-            leaf = leaf if is_pending(leaf) else as_plain(leaf)
+            if is_pending(leaf):
+                return leaf.recorder.copy(leaf)
+            leaf = as_plain(leaf)
             # The script may overwrite an operand before the call runs. A copy would be useless to `autograd.grad`.
             is_data = isinstance(leaf, Tensor) and not (leaf.requires_grad or isinstance(leaf, torch.nn.Parameter))
             return leaf.clone() if is_data else leaf

@@ -73,7 +73,7 @@ class ReplayedLoop(ScriptLoop):
             needs_recording=lambda: self.splitter is None or not self.splitter.owns_next_step,
         )
         patches.callback(self._replay.close)
-        self._zero_gradients.watch(patches)
+        self._zero_gradients.watch(patches, model)
 
     def _call_module(self, module: nn.Module, call: Callable[..., Any], args: Any, kwargs: Any) -> Any:
         self._on_read()

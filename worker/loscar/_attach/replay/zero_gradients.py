@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import inspect
 from collections.abc import Iterable, Sequence
 from typing import Any
 
@@ -13,6 +14,12 @@ from loscar._torch.patches import Patches
 
 MAX_KEPT_VALUES = 1 << 20
 """Size of the largest shared tensor that keeps its memory during computed passes."""
+
+
+def _find_traversed_module(parameters: Any) -> object:
+    """Return `module` for `module.parameters()`, or else None. The traversal would take a quarter of a skipped step."""
+    is_traversal = getattr(parameters, "gi_code", None) is getattr(nn.Module.parameters, "__code__", ())
+    return inspect.getgeneratorlocals(parameters).get("self") if is_traversal else None
 
 
 class ZeroGradients:
@@ -30,13 +37,16 @@ class ZeroGradients:
         self._filled: list[tuple[Tensor, Tensor]] = []  # The parameters that may hold zeros, with these zeros.
         self._is_step_filled = False
 
-    def watch(self, patches: Patches) -> None:
+    def watch(self, patches: Patches, model: nn.Module) -> None:
         """Hide the zeros from `clip_grad_norm_`. A function of `Patches` would break a compiled graph."""
         clip = nn.utils.clip_grad_norm_
+        model_id = id(model)  # The compiler's tables may keep the function, which must not keep the model alive.
 
         @functools.wraps(clip)
         def clip_true_gradients(parameters: Tensor | Iterable[Tensor], *args: Any, **kwargs: Any) -> Tensor:
             if not torch.compiler.is_compiling() and self._filled and not isinstance(parameters, Tensor):
+                if self._is_step_filled and id(_find_traversed_module(parameters)) == model_id:
+                    return self._filled[0][0].new_zeros(())
                 pointers = {zeros.data_ptr() for zeros in self._shared}
                 parameters = list(parameters)
                 gradients = [gradient for p in parameters if (gradient := p.grad) is not None]
