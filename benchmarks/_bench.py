@@ -46,13 +46,19 @@ def parser(doc: str | None, seeds: str = "") -> argparse.ArgumentParser:
     return result
 
 
+def add_baseline_option(parser: argparse.ArgumentParser, *, required: bool = False) -> None:
+    """Add `--baseline`, which names another build to compare with. The result file records that build's commit."""
+    text = "interpreter of the environment in another checkout"
+    parser.add_argument("--baseline", metavar="PYTHON", type=os.path.abspath, required=required, help=text)
+
+
 def parse_seeds(arguments: argparse.Namespace) -> list[int]:
     return [int(text) for text in arguments.seeds.split(",")]
 
 
-def loscar(arguments: Sequence[str]) -> list[str]:
-    """Return the command that runs `loscar ARGUMENTS` with this interpreter."""
-    return [sys.executable, "-m", "loscar_cli", *arguments]
+def loscar(arguments: Sequence[str], python: str = sys.executable) -> list[str]:
+    """Return the command that runs `loscar ARGUMENTS` with an interpreter."""
+    return [python, "-m", "loscar_cli", *arguments]
 
 
 def run_summary(arguments: Sequence[str], directory: Path, *, simulate: bool = False) -> dict[str, Any]:
@@ -87,12 +93,12 @@ def machine() -> dict[str, Any]:
     }
 
 
-def commit() -> str:
+def commit(directory: Path = ROOT) -> str:
     """Return the current commit, with "+" if the code has uncommitted changes, or "" outside a repository."""
 
     def git(*arguments: str) -> str:
         return subprocess.run(
-            ["git", "-C", ROOT, *arguments], capture_output=True, text=True, check=False
+            ["git", "-C", directory, *arguments], capture_output=True, text=True, check=False
         ).stdout.strip()
 
     # The results and charts of earlier benchmarks do not change what is measured.
@@ -172,6 +178,8 @@ def finish(
         "table": {"headings": list(headings), "rows": [[str(cell) for cell in row] for row in rows]},
         "machine": machine(),
     }
+    if getattr(arguments, "baseline", None):
+        record["baseline_commit"] = commit(Path(arguments.baseline).parent)
     if not record["machine"]["commit"]:
         print("warning: the result records no commit, because Git finds no repository here", file=sys.stderr)
     path: Path = arguments.output or RESULTS / f"{name}.json"

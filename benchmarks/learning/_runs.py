@@ -11,6 +11,7 @@ import math
 import os
 import re
 import signal
+import subprocess
 import sys
 import time
 from collections.abc import Callable, Sequence
@@ -75,7 +76,7 @@ class Commands(ExitStack):
 
     def __init__(self, directory: Path) -> None:
         super().__init__()
-        self.processes: dict[str, ForkedCommand] = {}
+        self.processes: dict[str, ForkedCommand | subprocess.Popen[bytes]] = {}
         self._directory = directory.absolute()
         os.environ["PYTHONPATH"] = os.pathsep.join(map(str, (HARNESS / "start", _bench.ROOT)))
         self._deadline_s = time.monotonic() + TIMEOUT_S
@@ -85,7 +86,13 @@ class Commands(ExitStack):
         home.mkdir(parents=True)
         self.allow([name], 0)
         environment = os.environ | {"OMP_NUM_THREADS": "1", "PRELOAD": PRELOADED, "FAST_START": "launch join"}
-        process = self.processes[name] = ForkedCommand(command[1:], home / "log", home / "log", home, environment)
+        if command[0] == sys.executable:
+            self.processes[name] = ForkedCommand(command[1:], home / "log", home / "log", home, environment)
+        else:  # Another checkout must not import this one's packages.
+            del environment["PYTHONPATH"]
+            log = self.enter_context((home / "log").open("w"))
+            self.processes[name] = subprocess.Popen(command, cwd=home, env=environment, stdout=log, stderr=log)
+        process = self.processes[name]
         self.callback(process.wait)
         self.callback(process.send_signal, signal.SIGTERM)
 
@@ -118,6 +125,7 @@ def train(
     """Run a script on a fleet, or without LOSCAR. Return its loss, and the first machine's share of the batches.
 
     Args:
+        script: The script's command. Its interpreter also runs LOSCAR's commands.
         options: Further options for `loscar launch`.
         run_s: Duration of the run if all of the fleet's machines trained from the start, without overhead.
     """
@@ -127,7 +135,7 @@ def train(
         else:
             alone_s = run_s * sum(fleet.speeds)
             options = ["--listen", "127.0.0.1:0", "--dashboard", "127.0.0.1:0", *fleet.options, *options]
-            commands.start("0", _bench.loscar(["launch", *options, "--", *script, str(alone_s)]))
+            commands.start("0", _bench.loscar(["launch", *options, "--", *script, str(alone_s)], script[0]))
             match = commands.wait_until(lambda: re.search(r"loscar://([^/]+)/[^\s']+", commands.read("0/log")))
             url, server = match[0], match[1]
             if fleet.rtt_ms:
@@ -136,7 +144,7 @@ def train(
                 url = url.replace(server, link[1])
             for index, speed in enumerate(fleet.speeds[1:], start=1):
                 join = ["join", url, "--name", f"machine{index}"]
-                commands.start(str(index), _bench.loscar([*join, "--", *script, str(alone_s / speed)]))
+                commands.start(str(index), _bench.loscar([*join, "--", *script, str(alone_s / speed)], script[0]))
         machines = [name for name in commands.processes if name != "link"]
         commands.wait_for_progress(machines, 0)
         if fleet is not None and fleet.joins_at:
@@ -148,5 +156,6 @@ def train(
         commands.wait_until(lambda: all(commands.processes[name].poll() == 0 for name in machines))
         result = dict(json.loads(commands.read("0/result.json")))
         if fleet is not None:
-            result["rounds"] = json.loads(commands.read("0/.loscar/run-1/metrics.jsonl").splitlines()[-1])["round"]
+            status = json.loads(commands.read("0/.loscar/run-1/metrics.jsonl").splitlines()[-1])
+            result |= {"rounds": status["round"], "bytes": status["bytes_in"] + status["bytes_out"]}
         return result

@@ -4,7 +4,7 @@
 
 RATE multiplies the learning rate. LENGTH multiplies the number of steps, and the schedule follows it.
 
-A script sleeps in its forward passes, so that its whole training would take SECONDS. It appends the completed fraction
+A script sleeps in its forward passes, for SECONDS in total if it skips none. It appends the completed fraction
 of its loop to the file `progress`, waits at the fraction in `limit`, and writes `result.json`.
 """
 
@@ -260,12 +260,12 @@ HELD_OUT = ("lstm", "vit", "lenet")
 
 
 class Machine:
-    """Slows the training passes of a model down to one in `pass_s` seconds, and counts them."""
+    """Adds `pass_s` seconds to each computed training pass, and counts them. Skipping and averaging take extra time."""
 
     def __init__(self, model: nn.Module, pass_s: float) -> None:
         self.num_passes = 0
         self._pass_s = pass_s
-        self.started_s = self._due_s = 0.0
+        self.started_s = 0.0
         last_layer = [module for module in model.modules() if isinstance(module, nn.Linear)][-1]
         last_layer.register_forward_hook(lambda *_: self._on_pass())
 
@@ -273,8 +273,7 @@ class Machine:
         if torch.is_grad_enabled():
             self.num_passes += 1
             self.started_s = self.started_s or time.monotonic()
-            time.sleep(max(0.0, self._due_s - time.monotonic()))
-            self._due_s = time.monotonic() + self._pass_s
+            time.sleep(self._pass_s)
 
 
 def report_progress(fraction: float) -> None:

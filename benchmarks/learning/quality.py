@@ -203,7 +203,7 @@ def main() -> int:
     parser.add_argument("--data-dir", type=Path, help="directory of the datasets")
     parser.add_argument("--runs", type=Path, default=Path("runs", f"quality-{_bench.commit()}"), help="%(default)s")
     parser.add_argument("--jobs", type=int, default=os.cpu_count(), help="simultaneous runs (default %(default)s)")
-    parser.add_argument("--pace", type=float, default=20.0, help="seconds of a run per machine on a core (%(default)s)")
+    parser.add_argument("--pace", type=float, default=20.0, help="seconds of sleep per machine on a core (%(default)s)")
     arguments = parser.parse_args()
     seeds = _bench.parse_seeds(arguments)
     data = prepare_data(arguments.data_dir).absolute()

@@ -28,10 +28,10 @@ CASES = {
 HEADINGS = ("case", "workers", "round ms p50/p95/p99", "MB/s in", "server CPU", "errors", "bottleneck")
 
 
-def run_load_test(flags: str) -> dict[str, Any]:
+def run_load_test(flags: str, python: str = sys.executable) -> dict[str, Any]:
     """Run `loscar loadtest` and return its result, even if it misses its limit."""
     with tempfile.TemporaryDirectory() as directory:
-        command = _bench.loscar(["loadtest", *flags.split(), "--json", "--output", directory])
+        command = _bench.loscar(["loadtest", *flags.split(), "--json", "--output", directory], python)
         process = subprocess.run(command, capture_output=True, text=True, check=False)
     if process.returncode not in (0, LimitMissedError.exit_code):
         sys.exit(f"loscar loadtest {flags} ended with status {process.returncode}:\n{process.stderr.strip()}")

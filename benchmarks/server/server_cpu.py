@@ -19,6 +19,7 @@ from benchmarks._echo import measure_echo
 from benchmarks.server.load import run_load_test
 from loscar_core.compression.dtypes import WireDtype, payload_size
 from loscar_core.protocol.buckets import make_buckets
+from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_proto.system import event_loops
 
 WORKERS = 64
@@ -43,7 +44,8 @@ def measure_pair(server_flags: str, flags: str) -> dict[str, float]:
         finally:
             server.kill()
     wire_dtype = WireDtype(max(stage["wire_dtypes"], key=stage["wire_dtypes"].get))
-    sizes = [payload_size(wire_dtype, bucket.size) for bucket in make_buckets(stage["coordinates"])]
+    buckets = make_buckets(stage["coordinates"], bucket_size=TransferSizes().max_bucket_size)
+    sizes = [payload_size(wire_dtype, bucket.size) for bucket in buckets]
     echo_s = event_loops.run(measure_echo(WORKERS, sizes, stage["rounds"], stage["seconds"] / stage["rounds"]))
     server_s = stage["server_cpu_s_per_contribution"]
     return {"kB": sum(sizes) / 1e3, "server ms": 1e3 * server_s, "echo ms": 1e3 * echo_s, "ratio": server_s / echo_s}

@@ -62,11 +62,11 @@ def measure(python: str, *, is_alone: bool = False) -> np.ndarray:
 
 def main() -> int:
     parser = _bench.parser(__doc__)
-    parser.add_argument("--baseline", metavar="PYTHON", type=Path, help="interpreter of another checkout's environment")
+    _bench.add_baseline_option(parser)
     arguments = parser.parse_args()
     builds = {"this build": sys.executable}
     if arguments.baseline:
-        builds["baseline"] = str(arguments.baseline.absolute())
+        builds["baseline"] = arguments.baseline
     with ThreadPoolExecutor() as pool:
         runs = pool.map(measure, builds.values())
         alone = measure(sys.executable, is_alone=True)[:, 1:].mean(axis=0)
