@@ -173,8 +173,8 @@ def test_server_feeds_back_its_quantization_error_under_every_memory_policy(poli
     run.check_server(run.machine)  # Recomputes the global model and the residual from the contributions.
 
 
-@pytest.mark.parametrize(("policy", "in_file"), [("standard", False), ("large", True), ("very large", True)])
-def test_residual_of_a_large_model_is_kept_in_a_file(policy: str, in_file: bool, tmp_path: Path) -> None:
+@pytest.mark.parametrize(("policy", "in_file"), [("standard", False), ("large", False), ("very large", True)])
+def test_residual_of_a_very_large_model_is_kept_in_a_file(policy: str, in_file: bool, tmp_path: Path) -> None:
     limits = {"file_allocator": lambda size: allocate_file_backed(size, tmp_path)}
     config = {"wire_dtype": WireDtype.INT4}
     residual = (

@@ -25,6 +25,8 @@ from loscar_core.units import format_bytes, format_duration
 from loscar_lab.netem.link_spec import LinkSpec
 
 TUNING_ROUNDS = 20
+PLANNED_STEP = 1000
+"""The estimate describes a worker after this many steps. Split work needs more traffic earlier, and less later."""
 
 
 def add_arguments(parser: ArgumentParser) -> None:
@@ -51,12 +53,13 @@ def estimate_run(args: Namespace) -> dict[str, Any]:
     )
     step_s = options.parse_seconds("--step-time", args.step_time, positive=True) / (workers if config.split_work else 1)
     speed = WorkerSpeedEstimator()
-    speed.on_report(WorkerReport(steps=10**6, rtt_s=link.rtt_s + server.rtt_s))  # Estimate a long run.
+    speed.on_report(WorkerReport(steps=PLANNED_STEP, rtt_s=link.rtt_s + server.rtt_s))
     speed.step_s = step_s
     tuner = AutoTuner(config, size, TransferSizes())
 
     def round_s() -> float:  # The faster direction overlaps with the slower one, except for one bucket.
-        first_bucket = make_buckets(tuner.count)[0].size / tuner.count
+        bucket_size = TransferSizes().max_bucket_size if tuner.has_large_buckets else None
+        first_bucket = make_buckets(tuner.count, bucket_size=bucket_size)[0].size / tuner.count
         return tuner.pause_s + speed.rtt_s + tuner.round_bytes * (1 / min(up, down) + first_bucket / max(up, down))
 
     for _ in range(TUNING_ROUNDS):

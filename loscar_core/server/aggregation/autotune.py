@@ -251,7 +251,9 @@ class AutoTuner:
         wire_dtype: Wire dtype of a round.
         pause_s: Seconds from the opening of a round until the workers contribute.
         sweep_length: Number of rounds that cover the model once; 1 if the configuration fixes the density.
-        min_sweep_s: Duration to which the tuned pauses stretch a faster sweep; 0 if the pause has not been tuned.
+        link_dtype: The widest dtype that the links allow. A long run's `wire_dtype` is narrower, to save traffic.
+        min_sweep_s: Duration that a sweep may take at no cost; 0 if the pause has not been tuned.
+        has_long_pauses: Whether the pauses stretch a sweep beyond that, so that a leaving worker cannot wait for them.
         has_large_buckets: Whether rounds do without pipelining, to save messages.
     """
 
@@ -268,6 +270,8 @@ class AutoTuner:
         self._tunes_buckets = not config.has_fixed_sync_schedule  # Such a run's result must not depend on timing.
         self._training_policy = TrainingPolicy.for_run(config)
         self._timer = _RoundTimer(TUNING_INTERVAL_S if self._training_policy.tunes_early else FIRST_TUNING_DELAY_S)
+        sends_indices = config.selection is SelectionKind.TOPK  # They take more bytes than the values.
+        self._narrows_dtype = self._training_policy.stretches_sweeps and self._tunes_pause and not sends_indices
         # Only the first shard learns that a worker is interrupted.
         self._max_grown_sweep_s = MAX_GROWN_SWEEP_S if config.shard.count == 1 else MAX_DRAINING_SWEEP_S
         self._has_reported = False
@@ -275,7 +279,9 @@ class AutoTuner:
         self.pause_s = 0.0 if config.has_fixed_sync_schedule else config.sync_interval_s or MIN_ROUND_INTERVAL_S
         self.sweep_length = 1
         self.min_sweep_s = 0.0
-        self.has_large_buckets = False
+        self.link_dtype = self.wire_dtype
+        self.has_long_pauses = False
+        self.has_large_buckets = last_plan is not None and last_plan.has_large_buckets
         self.count = num_parameters if fixed_count is None else fixed_count
         if self._tunes_density and last_plan is not None:
             self._set_sweep_length(num_parameters / last_plan.count)
@@ -333,22 +339,25 @@ class AutoTuner:
         step_s = min((speed.step_s for speed in speeds if speed.step_s is not None), default=None)
         steps = max((speed.steps for speed in speeds), default=0)
         if self._tunes_dtype and step_s is not None:
-            dtype = self._avoid_rare_int1(self._choose_dtype(per_byte_s, step_s), per_byte_s, step_s)
-            self.wire_dtype = self._limit_dtype(dtype, steps)
+            self.link_dtype = self._avoid_rare_int1(self._choose_dtype(per_byte_s, step_s), per_byte_s, step_s)
+            self.wire_dtype = self._limit_dtype(steps)
 
         min_interval_s = self._min_interval_s(speeds, step_s or 0.0)
         is_prefetch_limited = self._memory_policy.works_in_ranges and self._tunes_density
         min_steps = MIN_SWEEP_STEPS_LARGE_MODEL if is_prefetch_limited else MIN_SWEEP_STEPS
         min_sweep_s = min_steps * (step_s or 0.0)
+        grown_s = 0.0
         if self._training_policy.stretches_sweeps and step_s:
             grown = min(SWEEP_FRACTION_OF_STEPS * steps, SWEEP_STEPS_PER_ROOT * math.sqrt(steps), MAX_GROWN_SWEEP_STEPS)
             initial = MIN_SWEEP_STEPS_SPLIT_WORK * min(1.0, 2 / stride)
-            min_sweep_s = max(min_sweep_s, initial * step_s, min(grown * step_s, self._max_grown_sweep_s))
+            grown_s = min(grown * step_s, self._max_grown_sweep_s)
+            min_sweep_s = max(min_sweep_s, initial * step_s, min(grown_s, MAX_DRAINING_SWEEP_S))
         if self._tunes_density:
             self._tune_density(per_byte_s, max(fixed_s, min_interval_s), rtt_s, min_sweep_s)
         if self._tunes_pause:
             self.min_sweep_s = min_sweep_s
-            interval_s = max(min_interval_s, min_sweep_s * self.count / self._num_parameters)
+            self.has_long_pauses = grown_s > min_sweep_s
+            interval_s = max(min_interval_s, max(min_sweep_s, grown_s) * self.count / self._num_parameters)
             margin = PAUSE_HYSTERESIS_FACTOR_LARGE_MODEL if is_prefetch_limited else math.sqrt(HYSTERESIS_FACTOR)
             self._tune_pause(interval_s, round_s=fixed_s + per_byte_s * self.round_bytes, margin=margin)
 
@@ -397,7 +406,7 @@ class AutoTuner:
     def _choose_dtype(self, per_byte_s: float, step_s: float) -> WireDtype:
         """Return the widest dtype that is fast enough, but widen the current dtype by at most one step."""
         dtypes = [dtype for dtype, _ in MAX_TRANSFER_STEPS_BY_DTYPE]
-        current, margin = dtypes.index(self.wire_dtype), math.sqrt(HYSTERESIS_FACTOR)
+        current, margin = dtypes.index(self.link_dtype), math.sqrt(HYSTERESIS_FACTOR)
 
         def budget_used(index: int) -> float:
             dtype, max_steps = MAX_TRANSFER_STEPS_BY_DTYPE[index]
@@ -408,19 +417,19 @@ class AutoTuner:
             return dtypes[max(fast_enough, default=0)]
         if current < dtypes.index(self._training_policy.widest_tuned_dtype) and budget_used(current + 1) * margin < 1:
             return dtypes[current + 1]
-        return self.wire_dtype
+        return self.link_dtype
 
-    def _limit_dtype(self, dtype: WireDtype, steps: int) -> WireDtype:
-        """Return `dtype`, or the narrower dtype that suffices after `steps` steps of the fastest worker."""
-        if not self._training_policy.stretches_sweeps:
-            return dtype
+    def _limit_dtype(self, steps: int) -> WireDtype:
+        """Return `link_dtype`, or the narrower dtype that suffices after `steps` steps of the fastest worker."""
+        if not self._narrows_dtype:
+            return self.link_dtype
         limits = [limit for first_step, limit in WIDEST_DTYPE_FROM_STEP.items() if steps >= first_step]
-        return min([dtype, *limits], key=lambda candidate: candidate.itemsize)
+        return min([self.link_dtype, *limits], key=lambda dtype: dtype.itemsize)
 
     def _avoid_rare_int1(self, dtype: WireDtype, per_byte_s: float, step_s: float) -> WireDtype:
         """Return int2 in place of int1 if averages would be so rare that int1 does harm, and otherwise `dtype`."""
         margin = math.sqrt(HYSTERESIS_FACTOR)
-        max_steps = MAX_INT1_TRANSFER_STEPS * (margin if self.wire_dtype is WireDtype.INT1 else 1 / margin)
+        max_steps = MAX_INT1_TRANSFER_STEPS * (margin if self.link_dtype is WireDtype.INT1 else 1 / margin)
         is_rare = per_byte_s * payload_size(WireDtype.INT1, self._num_parameters) > max_steps * step_s
         return WireDtype.INT2 if dtype is WireDtype.INT1 and is_rare else dtype
 

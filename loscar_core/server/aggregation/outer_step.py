@@ -244,7 +244,7 @@ def _inverse_power(gram: Floats, exponent: float) -> Floats:
     growth = 2**exponent
     decay = gram * np.float32(-1 / MAX_BLOCK_ROWS)
     _diagonal(decay)[:] += 1
-    total = decay.copy()
+    total: Floats = decay.copy()
     _diagonal(total)[:] += 1 / (growth - 1)  # This term stands for t = 1/2, 1/4, …
     for k in range(1, NUM_SQUARINGS + 1):
         decay = decay @ decay

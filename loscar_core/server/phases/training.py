@@ -28,7 +28,6 @@ from loscar_core.protocol.term_history import Position
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server import effects as fx
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
-from loscar_core.server.aggregation.autotune import MAX_DRAINING_SWEEP_S
 from loscar_core.server.aggregation.drift import GradientAverager, OppositionDetector
 from loscar_core.server.membership.member import Member, OneTimeWarning
 from loscar_core.server.missing_final_updates import MissingFinalUpdateTracker, describe_missing_final_update
@@ -307,13 +306,12 @@ class Training(PhaseHandler):
             return
         is_stopping = server.ending.stop_reason is not None
         if aggregator.pace is Pace.TUNED:
-            is_long = aggregator.policy.stretches_sweeps and aggregator.tuner.min_sweep_s > MAX_DRAINING_SWEEP_S
-            is_urgent = is_long and aggregator.accepts_async_updates and (is_stopping or server.has_interrupted_worker)
+            may_end = aggregator.tuner.has_long_pauses and aggregator.accepts_async_updates
+            is_urgent = may_end and (is_stopping or server.has_interrupted_worker)
         else:
             is_urgent = is_stopping or aggregator.choose_pace() is not aggregator.pace
         if is_urgent:
-            aggregator.tuner.pause_s = 0.0
-            aggregator.pause_end_s = self.now
+            aggregator.end_pause(self.now)
             self._announce()
 
     def _start(self) -> None:
@@ -647,7 +645,11 @@ class Training(PhaseHandler):
         if max_rounds is not None and last_round >= max_rounds:
             server.ending.stop("all rounds are done")
         remaining_s = math.inf if duration_s is None else duration_s - self.elapsed_s(self.now)
-        return self.aggregator.next_plan(stopping=server.ending.stop_reason is not None, remaining_s=remaining_s)
+        return self.aggregator.next_plan(
+            stopping=server.ending.stop_reason is not None,
+            draining=server.has_interrupted_worker,
+            remaining_s=remaining_s,
+        )
 
     def _open(self, plan: RoundPlan, *, reopened: bool = False) -> None:
         if plan.kind is RoundKind.END:

@@ -137,11 +137,12 @@ class SyncAggregator(Aggregator):
         """Whether the parts of the model are from such different steps that a run must not resume from it."""
         return self.policy.saves_consistent_models and not (self.ended or self._consistency.is_consistent)
 
-    def next_plan(self, *, stopping: bool, remaining_s: float = math.inf) -> RoundPlan:
+    def next_plan(self, *, stopping: bool, draining: bool = False, remaining_s: float = math.inf) -> RoundPlan:
         """Return the plan of the round after the last committed one.
 
         Args:
             stopping: Whether the run is ending.
+            draining: Whether an interrupted worker is sending its last steps.
             remaining_s: Seconds until the run reaches its `--duration`.
         """
         round_ = self.replica.position.round + 1
@@ -154,7 +155,11 @@ class SyncAggregator(Aggregator):
             is_complete = covers_all_coordinates(plans, num_parameters)
             return make_end_of_run_plan(round_) if is_complete else replace(plans[-1], round=round_)
         self._choose_tuner()
-        wire_dtype, guard = self.tuner.wire_dtype, self.weighting.guard
+        if self.tuner.has_long_pauses:
+            self.tuner.pause_s = max(0.0, min(self.tuner.pause_s, remaining_s))
+        # No error feedback follows a worker's last sweep.
+        wire_dtype = self.tuner.link_dtype if stopping or draining else self.tuner.wire_dtype
+        guard = self.weighting.guard
         collects_last_updates = stopping and self.policy.needs_every_update
         if collects_last_updates and any(guard.has_large_update(m.name) for m in self.members.workers()):
             # A deferred update holds many steps, and four bits would round its smaller values to zero for good.
@@ -232,6 +237,15 @@ class SyncAggregator(Aggregator):
         self.barrier = RoundBarrier(
             accumulator, timing, self.limits, self.members, self.disconnected, self.is_idle, self.abandoned
         )
+
+    def end_pause(self, now: float) -> None:
+        """Expect the open round's contributions from `now` on. The auto-tuner's next decision restores the pauses."""
+        assert self.barrier is not None
+        self.tuner.pause_s = 0.0
+        self.pause_end_s = now
+        if self.pace is Pace.TUNED:  # A lone worker keeps its time, because it has to copy its whole model.
+            self.barrier.timing = replace(self.barrier.timing, pause_end_s=now)
+            self.barrier.discard_timeouts()
 
     def end(self) -> None:
         super().end()

@@ -48,7 +48,7 @@ def _load(importing: threading.RLock) -> None:
             program = f"import sys; sys.path[:] = sys.argv[1:]; import {KERNELS_MODULE}"
             subprocess.run([sys.executable, "-c", program, *sys.path], input=b"", capture_output=True, check=False)
             with importing:
-                load_kernels()  # This compiles again only if no directory for the cache is writable.
+                _load_from_cache()
     except Exception as error:  # Numba also fails on a damaged cache, for example.
         logging.getLogger("loscar").warning(
             "the compiled codecs are unavailable, so averaging needs more CPU time: %r", error
@@ -61,7 +61,7 @@ def _load_from_cache() -> None:
     class CompilationGuard(event.Listener):  # type: ignore[misc]
         def on_start(self, started: Any) -> None:
             if started.data["dispatcher"].py_func.__module__ == KERNELS_MODULE:  # The script may use Numba too.
-                raise _NotCachedError
+                raise _NotCachedError("Numba has not cached them; set NUMBA_CACHE_DIR to a writable directory")
 
         def on_end(self, _: Any) -> None:
             pass

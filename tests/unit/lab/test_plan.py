@@ -44,10 +44,10 @@ def test_explicit_settings_are_kept() -> None:
     assert (estimate["density"], estimate["wire_dtype"], estimate["seconds_per_coordinate"]) == (0.02, "bfloat16", 50)
 
 
-def test_split_run_on_a_fast_link_uses_eight_bits_every_few_steps() -> None:
+def test_split_run_on_a_fast_link_uses_two_bits_about_every_twenty_steps() -> None:
     estimate = plan("--params 1M --step-time 8s --link lan")
-    assert estimate["wire_dtype"] == "int8"
-    assert 6 < estimate["steps_per_coordinate"] < 10
+    assert estimate["wire_dtype"] == "int2"
+    assert 15 < estimate["steps_per_coordinate"] < 25
 
 
 WRONG = [

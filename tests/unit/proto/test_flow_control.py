@@ -68,7 +68,7 @@ class BufferedPath:
         now = self.now
         while stream.arriving and stream.arriving[0][0] <= now:
             stream.receiver.on_received(stream.arriving.popleft()[1], now + 3600)
-        if (receipt := stream.receiver.pop(now + 3600)) is not None:
+        if now + 3600 >= stream.receiver.due_s and (receipt := stream.receiver.pop(now + 3600)) is not None:
             stream.num_receipts += 1
             stream.returning.append((now + self._one_way_s + stream.receipt_delay_s, receipt))
         while stream.returning and stream.returning[0][0] <= now:

@@ -536,6 +536,10 @@ def test_long_pause_of_a_long_run_ends_for_an_interruption_or_a_stop(event: str)
         report(server, 2, is_interrupted=True)
     server.tick(10)
     assert [message.pause_ms for message in server.received(1, OpenRound)[num_announced:]] == [0]
+    assert server.received(1, OpenRound)[-1].plan.wire_dtype is WireDtype.INT2
+    server.contribute(1)
+    server.contribute(2)
+    assert server.received(1, Commit)[-1].plan.wire_dtype.itemsize > WireDtype.INT2.itemsize
 
 
 def test_server_forgets_the_recent_rate_of_a_departed_worker() -> None:
