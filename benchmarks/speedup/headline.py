@@ -14,7 +14,10 @@ Each run is paired with the script alone. If their CPU times per computed micro-
 fixed matrix product beside each micro-batch has changed in that direction too, the host has changed its speed, and the
 pair is repeated. Each pair is saved in `--runs`, and is not measured again while its file exists.
 
-Targets: speedups of 1.85 with LoRA, 1.38 with the second machine at half speed, 1.65 with all weights, and 1.7 with
+If a run ends with a higher loss, the script also runs alone with half of its steps. The time that one machine needs for
+that loss is interpolated between the two lengths, and gives the speedup to an equal loss.
+
+Targets: speedups of 1.85 with LoRA, 1.38 with the second machine at half speed, 1.7 with all weights, and 1.7 with
 images. The benchmark needs Linux, root and two idle cores, and downloads the models, tiny Shakespeare and CIFAR-10.
 
     sudo python benchmarks/speedup/headline.py      about 90 minutes
@@ -97,7 +100,7 @@ SETUPS = {
     "half": Setup("LOSCAR, second at half speed", "loscar", (1, 2)),
     "ddp": Setup("DDP, second at half speed", "ddp", (1, 2)),
 }
-TARGETS = {("lora", "equal"): 1.85, ("lora", "half"): 1.38, ("full", "equal"): 1.65, ("images", "equal"): 1.7}
+TARGETS = {("lora", "equal"): 1.85, ("lora", "half"): 1.38, ("full", "equal"): 1.7, ("images", "equal"): 1.7}
 
 TIME_PARTS = {
     "Start-up (s)": ".1f",
@@ -286,14 +289,32 @@ def ratios(runs: Sequence[Run], baselines: Sequence[Run], key: str) -> list[floa
     return [run[key] / baseline[key] for run in runs for baseline in baselines if run["seed"] == baseline["seed"]]
 
 
-def summarize(runs: Sequence[Run]) -> dict[str, Any]:
+def speedup_to_equal_loss(run: Run, alone: Run, short: Run | None) -> float:
+    """Return the run's speedup over one machine that ends as low. `short` is the run alone with half of the steps."""
+    speedup: float = run.get("speedup", 1.0)
+    if short is None or run["loss"] <= alone["loss"]:
+        return speedup
+    loss_range = short["loss"] - alone["loss"]
+    halvings = (run["loss"] - alone["loss"]) / loss_range if loss_range > 0 else 1.0
+    # Only training shrinks. The short run's own time is not used, because the host may have changed its speed.
+    training_fraction = (alone["training_end_s"] - alone["training_start_s"]) / alone["seconds"]
+    return float(speedup * (1 - training_fraction * (1 - 0.5**halvings)))
+
+
+def summarize(runs: Sequence[Run], short_runs: Sequence[Run]) -> dict[str, Any]:
     """Return each case's speedups and relative loss changes, and the tables of the results and of the time's parts."""
     cases, result_rows, time_rows = {}, [], []
     for workload, setup in dict.fromkeys((run["workload"], run["setup"]) for run in runs):
         selected, alone = select(runs, workload, setup), select(runs, workload, "alone")
         speedups = [run.get("speedup", 1.0) for run in selected]
         loss_change = statistics.fmean(ratios(selected, alone, "loss")) - 1
-        cases[f"{workload} {setup}"] = {"speedup": statistics.fmean(speedups), "loss_change": loss_change}
+        full, short = ({run["seed"]: run for run in select(group, workload, "alone")} for group in (runs, short_runs))
+        to_equal_loss = [speedup_to_equal_loss(run, full[run["seed"]], short.get(run["seed"])) for run in selected]
+        cases[f"{workload} {setup}"] = {
+            "speedup": statistics.fmean(speedups),
+            "speedup_to_equal_loss": statistics.fmean(to_equal_loss),
+            "loss_change": loss_change,
+        }
         labels = [WORKLOADS[workload].label, SETUPS[setup].label]
         seconds = _bench.spread([run["seconds"] for run in selected], 0)
         loss = _bench.spread([run["loss"] for run in selected])
@@ -303,6 +324,7 @@ def summarize(runs: Sequence[Run]) -> dict[str, Any]:
                 len({run["seed"] for run in selected}),
                 seconds,
                 _bench.spread(speedups, 2),
+                _bench.spread(to_equal_loss, 2),
                 loss,
                 f"{loss_change:+.2%}",
             ]
@@ -313,7 +335,7 @@ def summarize(runs: Sequence[Run]) -> dict[str, Any]:
         ]
         time_rows.append([*labels, *cells])
     tables = {"time": {"headings": ["Model", "Setup", *TIME_PARTS], "rows": time_rows}}
-    return {"cases": cases, "rows": result_rows, "tables": tables}
+    return {"cases": cases, "short_runs": short_runs, "rows": result_rows, "tables": tables}
 
 
 def time_parts(run: Run) -> tuple[float, ...]:
@@ -347,16 +369,17 @@ def main() -> int:
     jobs = [*((*case, seed) for seed in seeds for case in TARGETS), ("lora", "ddp", seeds[0])]
     arguments.runs.mkdir(parents=True, exist_ok=True)
     runs: list[Run] = []
+    short_runs: dict[Path, Run] = {}
     with tempfile.TemporaryDirectory(prefix="loscar-headline-") as scratch:
 
         @functools.cache
-        def prepare(workload: str) -> Experiment | ImageExperiment:
+        def prepare(workload: str, steps: int) -> Experiment | ImageExperiment:
             cls = ImageExperiment if workload == "images" else Experiment
-            return cls(WORKLOADS[workload], arguments.steps, Path(scratch), arguments.data_dir)
+            return cls(WORKLOADS[workload], steps, Path(tempfile.mkdtemp(dir=scratch)), arguments.data_dir)
 
-        def measure(workload: str, seed: int, setup: str) -> Run:
+        def measure(workload: str, seed: int, setup: str, steps: int = arguments.steps) -> Run:
             directory = Path(tempfile.mkdtemp(dir=scratch))
-            run = prepare(workload).measure(SETUPS[setup], seed, directory, with_curve=seed == seeds[0])
+            run = prepare(workload, steps).measure(SETUPS[setup], seed, directory, with_curve=seed == seeds[0])
             return {"workload": workload, "setup": setup, "seed": seed, **run}
 
         for workload, setup, seed in (job for job in jobs if arguments.workload in (None, job[0])):
@@ -365,10 +388,26 @@ def main() -> int:
                 baselines = [run for run in select(runs, workload, "alone") if run["seed"] == seed]
                 pair = measure_pair(functools.partial(measure, workload, seed), setup, arguments.max_repeats, baselines)
                 saved.write_text(json.dumps(pair), encoding="utf-8")
-            runs += [run for run in json.loads(saved.read_text(encoding="utf-8")) if run not in runs]
+            alone, shared = pair = json.loads(saved.read_text(encoding="utf-8"))
+            runs += [run for run in pair if run not in runs]
+            if shared["loss"] > alone["loss"] and setup != "ddp":  # DDP computes the steps of one machine.
+                saved = arguments.runs / f"{workload}-short-{seed}-{arguments.steps}.json"
+                if not saved.exists():
+                    short = measure(workload, seed, "alone", arguments.steps // 2)
+                    saved.write_text(json.dumps(short), encoding="utf-8")
+                short_runs[saved] = json.loads(saved.read_text(encoding="utf-8"))
 
-    summary = summarize(runs)
-    headings = ["Model", "Setup", "Seeds", "Time (s)", "Speedup", "Validation loss", "Loss change"]
+    summary = summarize(runs, list(short_runs.values()))
+    headings = [
+        "Model",
+        "Setup",
+        "Seeds",
+        "Time (s)",
+        "Throughput",
+        "To an equal loss",
+        "Validation loss",
+        "Loss change",
+    ]
     rows = summary.pop("rows")
     targets = [
         _bench.Target(f"speedup_{'_'.join(case)}", summary["cases"][" ".join(case)]["speedup"], "at least", target)
