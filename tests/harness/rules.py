@@ -276,8 +276,8 @@ def grow_sync_interval(patch: pytest.MonkeyPatch) -> RandomSchedule:
     """Increase the sync interval at every tuning step instead of deriving it from measured rounds."""
     original = AutoTuner.autotune
 
-    def slower(self: AutoTuner, speeds: Collection[WorkerSpeedEstimator], now: float) -> str | None:
-        notice = original(self, speeds, now)
+    def slower(self: AutoTuner, speeds: Collection[WorkerSpeedEstimator], now: float, stride: float) -> str | None:
+        notice = original(self, speeds, now, stride)
         self.pause_s = 1000 * max(self.pause_s, 1.0)
         return notice
 

@@ -21,6 +21,7 @@ from loscar_proto.system.files import reserve_space
 # Parameters of `mallopt`, from glibc's malloc.h.
 M_TRIM_THRESHOLD = -1
 M_MMAP_THRESHOLD = -3
+M_ARENA_MAX = -8
 
 
 def allocate_file_backed(size: int, directory: Path | str) -> NDArray[np.float32] | None:
@@ -85,12 +86,15 @@ def release_freed_memory() -> None:
 
 
 def tune_malloc_for_server() -> None:
-    """Make glibc return freed blocks of 4 MiB or more to the operating system.
+    """Make glibc return freed blocks of 4 MiB or more to the operating system, and use one heap for all threads.
 
     By default glibc keeps blocks of up to 32 MiB on its heap, where fragmentation cost one extra model's worth of
     memory with 60 million parameters. Setting the mmap threshold also freezes the trim threshold at 128 KiB, which
     would cause page faults for every received bucket, so both are set.
+
+    Any of gRPC's threads may receive a round. With a heap for each, every one of them would grow to that size in time.
     """
+    _call_libc("mallopt", M_ARENA_MAX, 1)
     _call_libc("mallopt", M_MMAP_THRESHOLD, 1 << 22)
     _call_libc("mallopt", M_TRIM_THRESHOLD, 1 << 25)
 
