@@ -311,14 +311,15 @@ def start_small_script(processes: Processes, server: Server, directory: Path, na
 
 @pytest.mark.slow
 @pytest.mark.parametrize("names", ["ab", "abc"])
-def test_sgd_without_accumulation_moves_at_least_as_far_as_on_one_machine(
+def test_sgd_without_accumulation_moves_almost_as_far_as_on_one_machine(
     names: str, processes: Processes, tmp_path: Path
 ) -> None:
     server = processes.server("--min-workers", str(len(names)), "--steps", "100")  # Too few, which must not matter.
     workers = [start_small_script(processes, server, tmp_path, name, "0.01", "-1") for name in names]
     assert [worker.wait(WORKER_DEADLINE_S) for worker in workers] == [0] * len(names), workers[0].err
     [distance] = {float(worker.out.split()[-1]) for worker in workers}
-    assert 1 <= distance <= 3  # On a constant slope, the outer momentum has its largest gain.
+    # The plain mean would give 1 / n. The outer step aims at 1, but it fades in, and the final round lacks it.
+    assert 1 / len(names) + 0.2 <= distance <= 1.2
     assert f"micro-batches: 150 trained, {len(names) - 1} repeated, 0 never trained" in workers[0].err
 
 
