@@ -98,7 +98,10 @@ def test_summary_is_true_after_a_random_schedule_of_stops_and_joins(
     assert result["steps"] == STEPS
     num_absent = int((result["model"]["marks"].abs() < 1e-4).sum())
     num_reported = sum(map(int, re.findall(r"The model lacks (\d+) of", first.process.err)))
-    assert num_absent <= num_reported <= num_absent + STEPS // 5, first.process.err
+    # The server takes a machine that this test has held for long as hung, and says that its count is then uncertain.
+    is_uncertain = "stood still at the end" in first.process.err and "It is unknown how many" in first.process.err
+    assert num_absent <= num_reported or is_uncertain, first.process.err
+    assert num_reported <= num_absent + STEPS // 5, first.process.err
     assert ("Finished" in first.process.err) == (num_reported == 0)
     assert (first.process.wait() == 0) == (num_reported <= 1)
 
@@ -204,3 +207,21 @@ def test_server_outlives_a_short_absence_of_its_last_worker(processes: Processes
         os.killpg(second.process.pid, signal.SIGCONT)
     second.allow()
     assert second.result()["steps"] == STEPS
+
+
+def test_restarted_script_is_still_catching_up_while_it_trains_batches_that_the_others_have_passed(
+    processes: Processes, tmp_path: Path
+) -> None:
+    first, second = (Machine(processes, tmp_path / name) for name in "ab")
+    first.allow(12)
+    second.allow(12)
+    second.start("join", first.launch("--min-workers", "2", "--checkpoint-every", "1s"))
+    first.wait_at(12)
+    second.wait_at(12)
+    first.stop(loses_power=True)
+    first.allow(0)
+    second.allow(STEPS - 2)  # Without a server, it passes the batches that were assigned to the first machine.
+    first.launch("--min-workers", "1", "--recovery-timeout", "3s")
+    second.wait_at(STEPS - 2)
+    first.allow(STEPS - 2)
+    first.wait_at(STEPS - 2)  # Evaluations of the same model would have used up the script's patience.

@@ -117,6 +117,7 @@ class WorkSplitter:
         # A run may resume from a checkpoint that has rounds, but no step yet.
         applies_first_step = session.status.joined_at_start or (is_at_run and (first_step > 0 or self.is_main))
         self._phase = _Phase.AT_RUN if applies_first_step else _Phase.CATCHING_UP
+        self._caught_up_step = 0
         self._per_step = 1
         self._first_step = first_step
         self.timer = PassTimer(model, self._stats)
@@ -146,10 +147,10 @@ class WorkSplitter:
         return ceil_div(self._cursor.position, TICKS_PER_STEP)
 
     def is_behind(self, step: int) -> bool:
-        """Return whether the loop has only skipped so far, and the run has trained at least `step` steps."""
+        """Return whether the run had trained at least `step` steps before this loop began to train."""
         assignment = self._cursor.assignment
         if self._phase is _Phase.TRAINING:
-            return False
+            return step < self._caught_up_step
         if assignment.loop_end:
             return step * TICKS_PER_STEP < assignment.loop_end
         run_step = max(assignment.ledger.end // TICKS_PER_STEP, self._sync.communicator.status.global_steps)
@@ -250,6 +251,9 @@ class WorkSplitter:
             # The server checks the skipped steps before this loop may change the model.
             self._requester.wait_until_reported(self._comparison.ended_steps)
             self._pauses.start_at(self._cursor.position)
+            if self._phase is _Phase.CATCHING_UP:
+                # The first micro-batches may be leftovers, far before the step to which the model belongs.
+                self._caught_up_step = self._cursor.assignment.ledger.end // TICKS_PER_STEP
             self._phase = _Phase.TRAINING
         return self._requester.ask(batch.step, index, self._per_step)
 
