@@ -150,6 +150,7 @@ Clock launch(const char* what, int stream, std::vector<const void*> reads, std::
         for (auto address : writes) {
             if (Block* block = find(address)) {
                 block->read.erase(stream);
+                block->written.erase(stream);  // One operator may write several views of a block.
                 ordered &= within(block->written, queue.clock) && within(block->read, queue.clock);
                 block->written = {{stream, count}};
                 block->read.clear();
