@@ -20,13 +20,14 @@ from typing import Any
 from benchmarks import _bench
 from benchmarks.server.load import run_load_test
 
-STAGES = "64,96,128,192,256,320,384,448,512,640"
+STAGES = "64,128,192,256,384,512,768"
 
 
 def load_server(python: str, flags: str) -> Any:
     # An earlier load test has no such option, and splits no work.
-    usage = subprocess.check_output(_bench.loscar(["loadtest", "--help"], python), text=True)
-    no_split = "--no-split-work" if "--no-split-work" in usage else ""
+    probe = _bench.loscar(["loadtest", "--no-split-work", "--workers", "0"], python)
+    error = subprocess.run(probe, capture_output=True, text=True, check=False).stderr
+    no_split = "" if "unrecognized" in error else "--no-split-work"
     return run_load_test(f"--link 200ms --density 0.25 --wire-dtype int2 --warm-up 6s {no_split} {flags}", python)
 
 
