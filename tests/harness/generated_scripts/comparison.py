@@ -59,6 +59,10 @@ def _run(combination: Combination, directory: Path, processes: Processes) -> Out
     alone = processes.python(str(script), cwd=homes[0], **environment)
     assert alone.wait(DEADLINE_S) == 0, f"the script fails without LOSCAR: {_error_of(alone)}"
 
+    # A run ends without a worker that lags, as on a busy host, so the workers meet before their last step.
+    seen = json.loads((homes[0] / "record.json").read_bytes())["seen"]
+    steps = [number for number, observation in enumerate(seen) if observation.startswith("['step'")]
+    environment["LAST_MEETING"] = str(steps[-2])
     server = processes.server("--min-workers", "2", "--split-work")
     workers = []
     for name, peer in ("ab", "ba"):

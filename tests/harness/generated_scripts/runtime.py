@@ -50,6 +50,15 @@ _record: dict[str, Any] = {"seen": [], "trained": [], "forward_passes": 0}
 def see(*values: object) -> None:
     """Record values that must be the same on each worker as in the lone script."""
     _record["seen"].append(repr([value.tolist() if isinstance(value, Tensor) else value for value in values]))
+    if str(len(_record["seen"]) - 1) == os.environ.get("LAST_MEETING"):
+        Path("arrived").touch()  # The peer may still wait at the first meeting.
+        _meet_peer("ending")
+
+
+def _meet_peer(file_name: str) -> None:
+    Path(file_name).touch()
+    while not Path(os.environ["PEER"], file_name).exists():
+        time.sleep(0.01)
 
 
 def _watch_gradient(ids: Tensor, logits: Tensor) -> Tensor:
@@ -66,9 +75,7 @@ def _watch_gradient(ids: Tensor, logits: Tensor) -> Tensor:
         if [batch] != _record["trained"][-1:]:  # LBFGS and a second loss repeat the batch.
             _record["trained"].append(batch)
         if len(_record["trained"]) == MEETING_BATCH and "PEER" in os.environ:
-            Path("arrived").touch()
-            while not Path(os.environ["PEER"], "arrived").exists():
-                time.sleep(0.01)
+            _meet_peer("arrived")
 
     if logits.requires_grad:
         _record["forward_passes"] += 1
