@@ -12,7 +12,9 @@ import os
 import subprocess
 import sys
 import threading
+from contextlib import suppress
 from functools import cache
+from pathlib import Path
 from typing import Any
 
 from loscar_core.compression.codecs import load_kernels
@@ -39,13 +41,24 @@ def start_loading_kernels() -> threading.Thread:
     return thread
 
 
+def fill_cache() -> None:
+    """Compile the codecs. A machine's server and workers take turns, so that only the first spends CPU time on it."""
+    with Path(__file__).open("rb") as lock_file:
+        if sys.platform != "win32":  # A lock on Windows would keep other processes from reading the file.
+            import fcntl
+
+            with suppress(OSError):  # The file system may have no locks.
+                fcntl.flock(lock_file, fcntl.LOCK_EX)
+        load_kernels()
+
+
 def _load(importing: threading.RLock) -> None:
     try:
         try:
             with importing:
                 _load_from_cache()
         except _NotCachedError:
-            program = f"import sys; sys.path[:] = sys.argv[1:]; import {KERNELS_MODULE}"
+            program = f"import sys; sys.path[:] = sys.argv[1:]; import {__name__} as loader; loader.fill_cache()"
             subprocess.run([sys.executable, "-c", program, *sys.path], input=b"", capture_output=True, check=False)
             with importing:
                 _load_from_cache()

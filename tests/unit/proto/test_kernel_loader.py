@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -12,7 +13,7 @@ import pytest
 IMPORTS = """
 import os, sys
 from loscar_core.compression.codecs import Codec
-from loscar_proto.system.kernel_loader import start_loading_kernels
+from loscar_proto.system.kernel_loader import fill_cache, start_loading_kernels
 """
 
 
@@ -30,6 +31,19 @@ start_loading_kernels().join()
 assert Codec.kernels.encode_int8.stats.cache_hits and not Codec.kernels.encode_int8.stats.cache_misses
 """
     assert run(script, NUMBA_CACHE_DIR=str(tmp_path)) == ""
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform == "win32", reason="each process compiles on Windows")
+def test_only_one_of_two_simultaneous_processes_compiles(tmp_path: Path) -> None:
+    script = """
+fill_cache()
+kernels = [value for value in vars(Codec.kernels).values() if hasattr(value, "stats")]
+sys.stderr.write("compiled" if any(kernel.stats.cache_misses for kernel in kernels) else "loaded")
+"""
+    with ThreadPoolExecutor() as pool:
+        outcomes = pool.map(lambda _: run(script, NUMBA_CACHE_DIR=str(tmp_path)), range(2))
+    assert sorted(outcomes) == ["compiled", "loaded"]
 
 
 def test_broken_numba_gives_a_warning() -> None:
