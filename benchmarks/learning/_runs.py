@@ -10,6 +10,7 @@ import json
 import math
 import os
 import re
+import shutil
 import signal
 import subprocess
 import sys
@@ -117,6 +118,18 @@ class Commands(ExitStack):
                 sys.exit(f"a run has failed; see the logs in {self._directory}")
             time.sleep(0.05)
         return result
+
+
+def train_once(
+    script: Sequence[str], fleet: Fleet | None, options: Sequence[str], directory: Path, run_s: float
+) -> Any:
+    """Return the result of `train`, which is saved in `directory` so that an interrupted benchmark can continue."""
+    saved = directory / "result.json"
+    if not saved.exists():
+        shutil.rmtree(directory, ignore_errors=True)
+        saved.write_text(json.dumps(train(script, fleet, options, directory, run_s)))
+        print(directory.name, saved.read_text(), file=sys.stderr)
+    return json.loads(saved.read_text())
 
 
 def train(

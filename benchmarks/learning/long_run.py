@@ -8,8 +8,6 @@ constants. Each run saves its result in `--runs`, and is not repeated while that
 
 from __future__ import annotations
 
-import json
-import shutil
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from itertools import product
@@ -19,7 +17,7 @@ from typing import Any
 
 from benchmarks import _bench
 from benchmarks.learning import _scripts
-from benchmarks.learning._runs import FLEETS, train
+from benchmarks.learning._runs import FLEETS, train_once
 from benchmarks.learning.quality import prepare_data
 
 LENGTHS = {"gpt": 7, "cnn": 9, "denoiser": 4, "lstm": 7}
@@ -41,13 +39,9 @@ def main() -> int:
     seeds = _bench.parse_seeds(arguments)
 
     def measure(seed: int, script: str, build: str) -> Any:
-        saved = arguments.runs / f"{script}-{build}-{seed}" / "result.json"
-        if not saved.exists():
-            shutil.rmtree(saved.parent, ignore_errors=True)
-            command = [builds[build], _scripts.__file__, script, *map(str, (data, seed, RATE, LENGTHS[script]))]
-            fleet = None if build == "alone" else FLEETS["two"]
-            saved.write_text(json.dumps(train(command, fleet, [], saved.parent, SLEEP_S)))
-        return json.loads(saved.read_text())
+        command = [builds[build], _scripts.__file__, script, *map(str, (data, seed, RATE, LENGTHS[script]))]
+        fleet = None if build == "alone" else FLEETS["two"]
+        return train_once(command, fleet, [], arguments.runs / f"{script}-{build}-{seed}", SLEEP_S)
 
     with ThreadPoolExecutor(2) as pool:
         list(pool.map(lambda case: measure(*case), product(seeds, LENGTHS, builds)))

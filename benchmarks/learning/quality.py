@@ -21,11 +21,9 @@ MNIST, tiny Shakespeare and Pythia-14M.
 from __future__ import annotations
 
 import argparse
-import json
 import math
 import os
 import shlex
-import shutil
 import statistics
 import sys
 from collections.abc import Callable, Sequence
@@ -41,7 +39,7 @@ from torch.nn import functional
 
 from benchmarks import _bench
 from benchmarks.learning import _scripts
-from benchmarks.learning._runs import FLEETS, train
+from benchmarks.learning._runs import FLEETS, train_once
 from benchmarks.learning._scripts import HELD_OUT, SCRIPTS, VOCABULARY
 from loscar.tasks import load_task
 from loscar.tasks.charlm import CharLm
@@ -212,17 +210,12 @@ def main() -> int:
         options = arguments.launch_options if fleet in FLEETS else []
         pace = [f"-pace{arguments.pace:g}"] if fleet in FLEETS else []
         directory = arguments.runs / "".join([f"{script}-{rate:g}-{fleet}-{length:g}-{seed}", *options, *pace])
-        saved = directory / "result.json"
-        if not saved.exists():
-            shutil.rmtree(directory, ignore_errors=True)
-            command = [sys.executable, _scripts.__file__, script, *map(str, (data, seed, rate, length))]
-            run_s = 0.0
-            if fleet in FLEETS:
-                machines_per_core = len(FLEETS[fleet].speeds) * arguments.jobs / (os.cpu_count() or 1)
-                run_s = arguments.pace * machines_per_core
-            saved.write_text(json.dumps(train(command, FLEETS.get(fleet), options, directory, run_s)))
-            print(directory.name, saved.read_text(), file=sys.stderr)
-        return json.loads(saved.read_text())
+        command = [sys.executable, _scripts.__file__, script, *map(str, (data, seed, rate, length))]
+        run_s = 0.0
+        if fleet in FLEETS:
+            machines_per_core = len(FLEETS[fleet].speeds) * arguments.jobs / (os.cpu_count() or 1)
+            run_s = arguments.pace * machines_per_core
+        return train_once(command, FLEETS.get(fleet), options, directory, run_s)
 
     def tune(script: str) -> float:
         return find_best_rate(lambda rate: measure(script, rate, "alone", SEEDS_ALONE[0])["loss"])

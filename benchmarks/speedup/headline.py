@@ -57,6 +57,7 @@ from loscar.tasks.charlm import CharLm
 from loscar.tasks.download import download_missing
 from loscar.tasks.registry import download_task
 from loscar_lab.netem.link_spec import LinkSpec
+from loscar_proto.system.kernel_loader import start_loading_kernels
 
 TRAIN_CHARACTERS = 600_000
 """Length of the training text. It has more blocks than a run uses, and the validation text follows it."""
@@ -367,6 +368,7 @@ def main() -> int:
         parser.error("this benchmark needs root for its network namespaces, and two cores")
     seeds = _bench.parse_seeds(arguments)
     jobs = [*((*case, seed) for seed in seeds for case in TARGETS), ("lora", "ddp", seeds[0])]
+    start_loading_kernels().join()  # Only the first run after an installation compiles the codecs.
     arguments.runs.mkdir(parents=True, exist_ok=True)
     runs: list[Run] = []
     short_runs: dict[Path, Run] = {}
