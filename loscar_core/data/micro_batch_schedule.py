@@ -136,6 +136,7 @@ class ScheduledWorker:
         disconnected_s: Server time at which the worker lost its connection, or None while it is connected.
         has_trained: Whether the worker has trained a micro-batch, so that it no longer skips forward to the others.
         has_received_work: Whether the worker has ever held ticks.
+        is_account_open: Whether the ledger counts the loop's arrival, but not its departure.
         is_excluded: Whether it gets only the ticks that no other worker can take, as behind a very slow link.
         steps: The loop's recent steps, by their number.
         settings: The script's settings, by name.
@@ -156,6 +157,7 @@ class ScheduledWorker:
     disconnected_s: float | None = None
     has_trained: bool = False
     has_received_work: bool = False
+    is_account_open: bool = False
     is_excluded: bool = False
     steps: dict[int, StepFingerprint] = field(default_factory=dict)
     settings: dict[str, ScriptSetting] = field(default_factory=dict)
@@ -170,6 +172,16 @@ class ScheduledWorker:
     def is_running(self, now: float) -> bool:
         """Return whether the loop is connected, and has neither ended nor hung."""
         return self.disconnected_s is None and self.report.lookahead_s > 0 and now - self.advanced_s < HUNG_LOOP_S
+
+    @property
+    def is_at_work(self) -> bool:
+        """Whether the loop has trained or holds ticks, and has not announced its end."""
+        return self.report.lookahead_s > 0 and (self.has_trained or bool(self.report.held))
+
+    @property
+    def first_undecided_tick(self) -> int:
+        """The first tick for which the loop does not know yet whether to compute or to skip it."""
+        return max(self.report.position, self.report.frontier)
 
     def measure_lag(self, run_position: int, now: float) -> None:
         """Update `lag_s` from the report just received."""
@@ -309,6 +321,8 @@ class MicroBatchScheduler:
         self._frontier = 0  # This server has made or adopted no assignment from this tick on.
         self._inherited_frontier = 0  # A previous server has assigned the ticks before this one.
         self._inherited_s = -math.inf
+        self._inherited_ledger = ledger  # What previous servers have counted. Late workers may add to it.
+        self._num_arrivals = self._num_departures = 0  # At this server.
         self._recent: deque[tuple[bytes, int]] = deque(maxlen=SHARE_WINDOW)  # The worker and size of each assignment.
 
     @property
@@ -376,10 +390,21 @@ class MicroBatchScheduler:
             self.add_uncertainty(Uncertainty.NOT_COMPARED)
         if is_complete:
             worker.num_unsent = 0
-        has_vanished = not is_complete and worker.disconnected_s is not None and worker.report.lookahead_s > 0
-        if has_vanished and (worker.has_trained or worker.report.held):
+        elif worker.disconnected_s is not None and worker.is_at_work:
             self.add_uncertainty(Uncertainty.LOST_WORKER)
         self.drop_unsent(worker)
+        self._count_loop(worker, is_present=False)
+
+    def _count_loop(self, worker: ScheduledWorker, *, is_present: bool) -> None:
+        """Add a loop's arrival or departure to the ledger, unless the ledger already counts it."""
+        self._num_arrivals += is_present and not worker.is_account_open
+        self._num_departures += worker.is_account_open and not is_present
+        worker.is_account_open = is_present
+        self.ledger = replace(
+            self.ledger,
+            num_arrivals=min(MAX_TICK, self._inherited_ledger.num_arrivals + self._num_arrivals),
+            num_departures=min(MAX_TICK, self._inherited_ledger.num_departures + self._num_departures),
+        )
 
     def drop(self, num_micro_batches: float) -> None:
         """Record that the updates of trained micro-batches did not reach the model."""
@@ -434,7 +459,11 @@ class MicroBatchScheduler:
     def ledger_at(self, steps: int) -> MicroBatchLedger:
         """Return the ledger of a model that contains `steps` of the script's steps, whatever was trained since."""
         ledger, stop = self.ledger, steps * TICKS_PER_STEP
-        unreported = [(ledger.end, stop)] if len(self.workers) == 1 and ledger.end < stop else []
+        is_alone = len(self.workers) == 1
+        if is_alone and any(worker.is_account_open for worker in self.workers.values()):
+            # The model has all of this worker's steps up to `stop`, so the worker may vanish without a loss.
+            ledger = replace(ledger, num_arrivals=ledger.num_arrivals - 1)
+        unreported = [(ledger.end, stop)] if is_alone and ledger.end < stop else []
         done = subtract_ranges(merge_ranges([*ledger.done, *unreported]), [(stop, MAX_TICK)])
         per_step = self._last_report.per_step
         num_undone = round((total_length(ledger.done) - total_length(done)) * per_step / TICKS_PER_STEP)
@@ -466,6 +495,8 @@ class MicroBatchScheduler:
         if worker is None:
             worker = self.workers[incarnation] = ScheduledWorker(name, replace(report, trained=()), now, now)
             self._adopt_counts(report.ledger)
+            self._inherited_ledger = self._inherited_ledger.union(report.ledger)
+            worker.is_account_open = report.ledger.num_arrivals > 0
             if report.frontier:  # A previous server has assigned work to it.
                 self.add_uncertainty(Uncertainty.RESTART)
         already_counted = set(worker.report.trained)
@@ -485,6 +516,7 @@ class MicroBatchScheduler:
         worker.record_script(report)
         if is_returning:
             self._adopt_assignments(worker, now)
+            self._count_loop(worker, is_present=True)
         # The loop may have passed ticks before their assignment arrived.
         passed = subtract_ranges([(0, report.position)], report.held)
         worker.held = subtract_ranges(worker.held, passed)
@@ -581,9 +613,11 @@ class MicroBatchScheduler:
         if now < self._inherited_s + 2 * self._heartbeat_s:
             # A tick that no worker has claimed may belong to one that is about to return. But its assignment may also
             # have been lost with the previous server, so the requester waits there instead of skipping it.
-            undecided = max(earliest, requester.report.position, requester.report.frontier)
-            if unclaimed := subtract_ranges([(0, self._inherited_frontier)], [(0, undecided), *unavailable]):
-                return unclaimed[0][0]
+            unclaimed = subtract_ranges([(0, self._inherited_frontier)], [(0, earliest), *unavailable])
+            if ahead := subtract_ranges(unclaimed, [(0, requester.first_undecided_tick)]):
+                return ahead[0][0]
+            if main is not None and unclaimed and main.worker.first_undecided_tick < unclaimed[-1][1]:
+                return requester.first_undecided_tick  # The main worker's evaluations must not see later steps.
             unavailable.append((0, self._inherited_frontier))
         horizon_s = now + requester.report.lookahead_s
         furthest = max(candidate.position for candidate in candidates)
@@ -649,6 +683,8 @@ class MicroBatchScheduler:
         may_return &= not worker.report.is_interrupted
         worker.disconnected_s = now if may_return else now - self._heartbeat_s
         worker.num_unsent = num_unsent
+        if not (may_return or worker.is_at_work):  # Otherwise the next server must learn that work may be missing.
+            self._count_loop(worker, is_present=False)
         # Without other workers, the run resumes from its checkpoint, and trains these micro-batches again.
         if not may_return and any(other.disconnected_s is None for other in self.workers.values()):
             self.drop_unsent(worker)

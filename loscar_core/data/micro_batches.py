@@ -87,6 +87,9 @@ class MicroBatchLedger:
         lost_ticks: Number of ticks that were never trained, and were added to `done` to keep it short.
         num_dropped: Number of trained micro-batches whose updates did not reach the model.
         uncertainty: The gravest reason why these counts may be wrong.
+        num_arrivals: Number of loops that have entered the run.
+        num_departures: Number of loops whose departure a server has accounted for. If it is lower at the run's end,
+            a worker has vanished while the server was down, and its last ticks in `done` may not be in the model.
     """
 
     done: tuple[TickRange, ...] = ()
@@ -96,9 +99,12 @@ class MicroBatchLedger:
     lost_ticks: int = 0
     num_dropped: int = 0
     uncertainty: Uncertainty = Uncertainty.NONE
+    num_arrivals: int = 0
+    num_departures: int = 0
 
     def __post_init__(self) -> None:
-        if max(self.position, self.num_trained, self.num_repeated, self.lost_ticks, self.num_dropped) > MAX_TICK:
+        counts = self.num_trained, self.num_repeated, self.num_dropped, self.num_arrivals, self.num_departures
+        if max(self.position, self.lost_ticks, *counts) > MAX_TICK:
             raise MalformedMessageError("the counts of a micro-batch ledger are out of range")
 
     @property
@@ -116,6 +122,8 @@ class MicroBatchLedger:
             lost_ticks=max(self.lost_ticks, other.lost_ticks),
             num_dropped=max(self.num_dropped, other.num_dropped),
             uncertainty=max(self.uncertainty, other.uncertainty),
+            num_arrivals=max(self.num_arrivals, other.num_arrivals),
+            num_departures=max(self.num_departures, other.num_departures),
         )
 
 

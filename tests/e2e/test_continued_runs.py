@@ -77,6 +77,7 @@ def test_summary_is_true_after_a_random_schedule_of_stops_and_joins(
     generator = random.Random(seed)
     first, second = (Machine(processes, tmp_path / name, kind) for name in "ab")
     running: list[Machine] = []
+    has_lost_unobserved_worker = False
     # The last steps are held back, so that a restarted machine does not find the run finished.
     for step in [*sorted(generator.sample(range(7, STEPS - 10, EPOCH_STEPS), 2)), STEPS - 2]:
         first.allow(step)
@@ -90,7 +91,10 @@ def test_summary_is_true_after_a_random_schedule_of_stops_and_joins(
         for machine in running:
             machine.wait_at(step)
         if step < STEPS - 2:
-            running.pop(generator.randrange(len(running))).stop(loses_power=generator.random() < 0.3)
+            stopped = running.pop(generator.randrange(len(running)))
+            loses_power = generator.random() < 0.3
+            has_lost_unobserved_worker |= loses_power and stopped is first and second in running
+            stopped.stop(loses_power=loses_power)
     first.allow()
     second.allow()
 
@@ -98,9 +102,11 @@ def test_summary_is_true_after_a_random_schedule_of_stops_and_joins(
     assert result["steps"] == STEPS
     num_absent = int((result["model"]["marks"].abs() < 1e-4).sum())
     num_reported = sum(map(int, re.findall(r"The model lacks (\d+) of", first.process.err)))
-    # The server takes a machine that this test has held for long as hung, and says that its count is then uncertain.
-    is_uncertain = "stood still at the end" in first.process.err and "It is unknown how many" in first.process.err
-    assert num_absent <= num_reported or is_uncertain, first.process.err
+    # A server cannot count the unsent batches of a worker that has died with it, or that this test has held for long.
+    if has_lost_unobserved_worker or "stood still at the end" in first.process.err:
+        assert num_absent <= num_reported or "were trained twice or missed" in first.process.err, first.process.err
+    else:
+        assert num_absent <= num_reported, first.process.err
     assert num_reported <= num_absent + STEPS // 5, first.process.err
     assert ("Finished" in first.process.err) == (num_reported == 0)
     assert (first.process.wait() == 0) == (num_reported <= 1)

@@ -261,9 +261,10 @@ def report_counts(server: ServerState, complete_workers: set[bytes]) -> None:
     """
     for incarnation, worker in server.micro_batches.workers.items():
         server.micro_batches.close_account(worker, is_complete=incarnation in complete_workers)
-    # This also covers a worker that only a previous server has seen.
+    # Both conditions also cover a worker that only a previous server has seen.
     idle = {worker.name for worker in server.micro_batches.workers.values() if not worker.has_trained}
-    if server.ending.lost_progress.keys() - idle:
+    ledger = server.micro_batches.ledger
+    if server.ending.lost_progress.keys() - idle or ledger.num_departures < ledger.num_arrivals:
         server.micro_batches.add_uncertainty(Uncertainty.LOST_WORKER)
     for member in server.members.workers():
         if member.name in server.ending.lost_progress:

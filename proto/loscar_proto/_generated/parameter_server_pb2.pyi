@@ -444,7 +444,7 @@ class Validation(_message.Message):
     def __init__(self, loss: _Optional[float] = ..., step: _Optional[int] = ..., is_final: bool = ...) -> None: ...
 
 class MicroBatchLedger(_message.Message):
-    __slots__ = ("done", "position", "num_trained", "num_repeated", "lost_ticks", "num_dropped", "uncertainty")
+    __slots__ = ("done", "position", "num_trained", "num_repeated", "lost_ticks", "num_dropped", "uncertainty", "num_arrivals", "num_departures")
     DONE_FIELD_NUMBER: _ClassVar[int]
     POSITION_FIELD_NUMBER: _ClassVar[int]
     NUM_TRAINED_FIELD_NUMBER: _ClassVar[int]
@@ -452,6 +452,8 @@ class MicroBatchLedger(_message.Message):
     LOST_TICKS_FIELD_NUMBER: _ClassVar[int]
     NUM_DROPPED_FIELD_NUMBER: _ClassVar[int]
     UNCERTAINTY_FIELD_NUMBER: _ClassVar[int]
+    NUM_ARRIVALS_FIELD_NUMBER: _ClassVar[int]
+    NUM_DEPARTURES_FIELD_NUMBER: _ClassVar[int]
     done: _containers.RepeatedScalarFieldContainer[int]
     position: int
     num_trained: int
@@ -459,7 +461,9 @@ class MicroBatchLedger(_message.Message):
     lost_ticks: int
     num_dropped: int
     uncertainty: int
-    def __init__(self, done: _Optional[_Iterable[int]] = ..., position: _Optional[int] = ..., num_trained: _Optional[int] = ..., num_repeated: _Optional[int] = ..., lost_ticks: _Optional[int] = ..., num_dropped: _Optional[int] = ..., uncertainty: _Optional[int] = ...) -> None: ...
+    num_arrivals: int
+    num_departures: int
+    def __init__(self, done: _Optional[_Iterable[int]] = ..., position: _Optional[int] = ..., num_trained: _Optional[int] = ..., num_repeated: _Optional[int] = ..., lost_ticks: _Optional[int] = ..., num_dropped: _Optional[int] = ..., uncertainty: _Optional[int] = ..., num_arrivals: _Optional[int] = ..., num_departures: _Optional[int] = ...) -> None: ...
 
 class StepFingerprint(_message.Message):
     __slots__ = ("step", "digest", "num_micro_batches", "num_samples", "order", "dataset_size", "learning_rate", "first_sample")

@@ -212,6 +212,28 @@ def test_account_claims_no_zeros_after_a_worker_has_vanished_with_its_work() -> 
     )
 
 
+@pytest.mark.parametrize("fate", ["dies with the server", "has left before", "returns"])
+@pytest.mark.parametrize("is_newcomer_first", [False, True])
+def test_account_claims_no_zeros_after_a_worker_has_died_with_the_server(fate: str, is_newcomer_first: bool) -> None:
+    crashed = ScriptedServer(config={"steps": 1}).start(1, 2)
+    report(crashed, 1, trained=micro_batches(0, 1))
+    if fate == "has left before":
+        report(crashed, 1, lookahead_s=0.0, is_interrupted=True)
+        crashed.send(1, Leave(LeaveReason.LEFT))
+    last = report(crashed, 2)
+    assert last is not None
+    peers = [2, 1, 3] if fate == "returns" else [2, 3]
+    server = ScriptedServer(config={"steps": 1}).start(*peers)
+    for peer in sorted(peers, reverse=is_newcomer_first):
+        inherited: dict[str, Any] = {} if peer == 3 else {"ledger": last.ledger, "frontier": last.frontier}
+        report(server, peer, steps=steps(1), **inherited)
+    report(server, 2, position=TICKS_PER_STEP, trained=micro_batches(2, 3), lookahead_s=0.0)
+    account = finish(server, 2)
+    is_lost = fate == "dies with the server"
+    assert ("never trained" in account) != is_lost
+    assert ("twice or missed, because a worker has not delivered its last work" in account) == is_lost
+
+
 # --- a lone worker ------------------------------------------------------------------------------------------
 
 
@@ -278,6 +300,19 @@ def test_worker_that_returns_after_a_cut_keeps_its_work_without_a_message() -> N
     server.hello(3, "w1")
     assert report(server, 3) == first
     assert "micro-batches" not in log(server)
+
+
+def test_others_do_not_run_ahead_while_the_main_worker_waits_for_inherited_micro_batches() -> None:
+    server = ScriptedServer(config={"steps": 100, "main_worker": "w1"}).start(1, 2)
+    report(server, 1)
+    returned: dict[str, Any] = {"position": 2 * TICKS_PER_STEP, "frontier": 2 * TICKS_PER_STEP}
+    early = report(server, 2, **returned)
+    assert early is not None
+    assert (early.frontier, early.held) == (2 * TICKS_PER_STEP, ())
+    server.tick(server.now + 2 * server.machine.limits.heartbeat_s)
+    late = report(server, 2, **returned)
+    assert late is not None
+    assert late.held
 
 
 def test_work_of_a_worker_that_leaves_is_reassigned_from_the_position_of_another() -> None:
