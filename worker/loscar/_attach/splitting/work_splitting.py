@@ -117,7 +117,7 @@ class WorkSplitter:
         # A run may resume from a checkpoint that has rounds, but no step yet.
         applies_first_step = session.status.joined_at_start or (is_at_run and (first_step > 0 or self.is_main))
         self._phase = _Phase.AT_RUN if applies_first_step else _Phase.CATCHING_UP
-        self._caught_up_step = 0
+        self._leftovers_end = 0  # The run's step when this loop began with leftovers; 0 once it gets later work.
         self._per_step = 1
         self._first_step = first_step
         self.timer = PassTimer(model, self._stats)
@@ -147,10 +147,10 @@ class WorkSplitter:
         return ceil_div(self._cursor.position, TICKS_PER_STEP)
 
     def is_behind(self, step: int) -> bool:
-        """Return whether the run had trained at least `step` steps before this loop began to train."""
+        """Return whether the run has trained at least `step` steps before this loop has caught up with it."""
         assignment = self._cursor.assignment
-        if self._phase is _Phase.TRAINING:
-            return step < self._caught_up_step
+        if self._phase is _Phase.TRAINING and not self._leftovers_end:
+            return False
         if assignment.loop_end:
             return step * TICKS_PER_STEP < assignment.loop_end
         run_step = max(assignment.ledger.end // TICKS_PER_STEP, self._sync.communicator.status.global_steps)
@@ -253,9 +253,12 @@ class WorkSplitter:
             self._pauses.start_at(self._cursor.position)
             if self._phase is _Phase.CATCHING_UP:
                 # The first micro-batches may be leftovers, far before the step to which the model belongs.
-                self._caught_up_step = self._cursor.assignment.ledger.end // TICKS_PER_STEP
+                self._leftovers_end = self._cursor.assignment.ledger.end // TICKS_PER_STEP
             self._phase = _Phase.TRAINING
-        return self._requester.ask(batch.step, index, self._per_step)
+        is_own = self._requester.ask(batch.step, index, self._per_step)
+        if is_own and batch.step >= self._leftovers_end:
+            self._leftovers_end = 0
+        return is_own
 
     def _begin_step(self, step: int) -> None:
         if self.timer.has_paused:
