@@ -34,8 +34,8 @@ def markdown_table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> st
     return "\n".join("| " + " | ".join(line) + " |" for line in lines)
 
 
-def overview_cases() -> list[tuple[str, float, float]]:
-    """Return the label, the speedup and the relative loss change of each script on two machines."""
+def overview() -> str:
+    """Return a table of each script's throughput, speedup to an equal loss and loss change on two machines."""
     labels = {
         "lora equal": "SmolLM2-135M with LoRA",
         "lora half": "The same, second machine at half speed",
@@ -43,13 +43,11 @@ def overview_cases() -> list[tuple[str, float, float]]:
         "images equal": "ResNet on JPEG files",
     }
     cases = {label: load("headline")["cases"][key] for key, label in labels.items()}
-    return [(label, case["speedup"], case["loss_change"]) for label, case in cases.items()]
-
-
-def overview() -> str:
-    cases = overview_cases()
-    rows = [[label, f"{speedup:.2f}×", f"{change:+.1%}"] for label, speedup, change in cases]
-    return markdown_table(["Script", "Speedup", "Validation loss"], rows)
+    rows = [
+        [label, f"{case['speedup']:.2f}×", f"{case['speedup_to_equal_loss']:.2f}×", f"{case['loss_change']:+.1%}"]
+        for label, case in cases.items()
+    ]
+    return markdown_table(["Script", "Throughput", "To an equal loss", "Validation loss"], rows)
 
 
 def provenance() -> str:
