@@ -18,7 +18,8 @@ moving average m of the unchanged aggregates Δ, as far as Δ continues its dire
 
     a = max(0, cos(Δ, m));   m ← (1 - r) m + r Δ;   M = m min(1, ‖Δ‖ / ‖m‖)
     Δ ← W + c k a M                                 if the workers train at their own pace
-    Δ ← (1 - a⁴) W + D min(1, c a) M                if they split a script's work
+    Δ ← (1 - a⁴) W + D G M                          if they split a script's work
+    G = clip(c (a - a₀) / (1 - a₀), a⁴, 1)          a₀ is 0 unless they share steps; see `estimate_noise_cosine`
 
 M follows a decaying learning rate. A script's author has tuned how far its model moves, so D is the factor with which a
 steady update, such as weight decay, moves it as far as on one machine. A value of M then counts only where Δ has the
@@ -34,7 +35,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Sequence
 from dataclasses import dataclass
-from math import prod
+from math import prod, sqrt
 
 import numpy as np
 
@@ -112,6 +113,7 @@ class OuterStep:
         total_speed: Sum of the workers' speeds relative to the fastest (k).
         steady_gain: Factor for an update that stays the same (D), or None if the workers train at their own pace.
         momentum_rate: Weight of the aggregate in the moving average (r). With 0, the step only whitens.
+        noise_cosine: Cosine up to which an aggregate of split work shows no steady progress (a₀), in [0, 1).
     """
 
     matrices: tuple[MatrixSpan, ...]
@@ -120,6 +122,7 @@ class OuterStep:
     total_speed: float = 1.0
     steady_gain: float | None = None
     momentum_rate: float = MOMENTUM_RATE
+    noise_cosine: float = 0.0
 
     @classmethod
     def after(cls, steps: int, sweeps: float, matrices: tuple[MatrixSpan, ...], total_speed: float = 1.0) -> OuterStep:
@@ -142,7 +145,8 @@ class OuterStep:
                 gains = MOMENTUM_GAIN * min(max(self.total_speed, MIN_MOMENTUM_SPEED), MAX_MOMENTUM_SPEED) * cosines
                 has_momentum = update != 0
             else:
-                gains = self.steady_gain * (SPLIT_MOMENTUM_GAIN * cosines).clip(max=1)
+                persistence = (cosines - self.noise_cosine) / (1 - self.noise_cosine)
+                gains = self.steady_gain * (SPLIT_MOMENTUM_GAIN * persistence).clip(cosines**4, 1)
                 has_momentum = np.multiply(update, momentum, out=extra) > 0
             gains *= np.fmin(safe_ratio(lengths, block_norms(momentum)), 1)
         np.multiply(momentum, has_momentum, out=extra)
@@ -175,6 +179,25 @@ class OuterStep:
             mixing = _mixing_matrices(rows, self.strength, self.max_gain, min_long_row)
             whitened = blocks @ mixing.transpose(0, 2, 1) if is_narrow else mixing @ blocks
             np.multiply(whitened.reshape(-1)[filled], values != 0, out=values)
+
+
+def estimate_noise_cosine(num_workers: float, stride: float, steps: int) -> float:
+    """Return the cosine between consecutive aggregates that the outer momentum should ignore (a₀).
+
+    With gradient accumulation, several workers take the same step, so their optimizers keep the script's long momentum.
+    That alone correlates the aggregates: at the best learning rates of fine-tunings, we measured a cosine of about
+    1 / √(1 + steps). Further momentum then overshoots. Workers that omit steps need it to make up for them.
+
+    Args:
+        num_workers: Sum of the workers' speeds relative to the fastest, at least 1.
+        stride: Number of the script's steps for each step of the fastest worker, from 1 to `num_workers`.
+        steps: Optimizer steps of that worker in one update, at least 1.
+
+    Example:
+        >>> [estimate_noise_cosine(num_workers=2, stride=stride, steps=3) for stride in (1, 2)]
+        [0.5, 0.0]
+    """
+    return max(0.0, min(num_workers, 2) - stride) / sqrt(1 + steps)
 
 
 def row_width(shape: Sequence[int]) -> int:

@@ -21,6 +21,7 @@ from loscar_core.server.aggregation.outer_step import (
     MatrixIndex,
     MatrixSpan,
     OuterStep,
+    estimate_noise_cosine,
 )
 from loscar_core.server.aggregation.step_tracker import WorkerStepTracker
 from loscar_core.server.aggregation.update_rule import UPDATE_NORM_EXPONENT, BucketWeights
@@ -163,6 +164,7 @@ class ContributionWeighting:
             max_gain=outer_step.max_gain * math.sqrt(min(num_workers, MAX_SCALED_WORKERS)),
             steady_gain=stride / self._policy.learning_rate_factor(num_workers, stride),
             momentum_rate=min(MAX_SPLIT_MOMENTUM_RATE, max(steps) / MIN_MOMENTUM_STEPS),
+            noise_cosine=estimate_noise_cosine(num_workers, stride, max(steps)),
         )
 
     def _relative_speeds(self, workers: Sequence[str]) -> dict[str, float]:

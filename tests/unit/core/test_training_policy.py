@@ -92,6 +92,21 @@ def test_steady_update_moves_the_model_as_far_as_on_one_machine(selection: str, 
     assert (line in [logged.text for logged in server.logged(LogLine)]) == (selection != "range")
 
 
+def test_outer_momentum_does_not_amplify_the_noise_of_workers_that_share_each_step() -> None:
+    """The gradients are pure noise, so only the optimizers' momentum makes consecutive updates similar."""
+    server = start_split_run("--density 1 --wire-dtype float32")
+    rng = np.random.default_rng(0)
+    momenta, sent, moved = np.zeros((2, SIZE)), np.zeros(SIZE), np.zeros(SIZE)
+    for _ in range(40):
+        deltas = np.zeros((2, SIZE))
+        for _ in range(6):
+            momenta = 0.9 * momenta + rng.normal(size=(2, SIZE))
+            deltas += momenta
+        sent += deltas.mean(axis=0)
+        moved += play_round(server, deltas, steps=(6, 6))
+    assert np.linalg.norm(moved) / np.linalg.norm(sent) < 1.35
+
+
 @pytest.mark.parametrize("method", ["loscar", "paper"])
 def test_split_run_warns_if_nothing_makes_up_for_omitted_steps(method: str) -> None:
     warnings = start_split_run(f"--method {method}").machine.accountant.account.warnings
