@@ -13,11 +13,10 @@ from typing import Any
 
 from loscar_cli import options
 from loscar_cli.strict_json import print_json
-from loscar_core.protocol.buckets import make_buckets
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.messages import WorkerReport
 from loscar_core.protocol.model_size_policy import MemoryPolicy
-from loscar_core.protocol.round_plan import plan_round
+from loscar_core.protocol.round_plan import RoundPlan, plan_round
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.server.aggregation.autotune import AutoTuner, WorkerSpeedEstimator
 from loscar_core.server.traffic_estimate import DAY_S
@@ -57,14 +56,16 @@ def estimate_run(args: Namespace) -> dict[str, Any]:
     speed.step_s = step_s
     tuner = AutoTuner(config, size, TransferSizes())
 
+    def next_plan() -> RoundPlan:
+        plan = plan_round(config, size, TransferSizes(), 1, tuner.count, tuner.wire_dtype, stopping=False)
+        return replace(plan, has_large_buckets=tuner.has_large_buckets)
+
     def round_s() -> float:  # The faster direction overlaps with the slower one, except for one bucket.
-        bucket_size = TransferSizes().max_bucket_size if tuner.has_large_buckets else None
-        first_bucket = make_buckets(tuner.count, bucket_size=bucket_size)[0].size / tuner.count
+        first_bucket = next_plan().buckets(config.seed, size)[0].size / tuner.count
         return tuner.pause_s + speed.rtt_s + tuner.round_bytes * (1 / min(up, down) + first_bucket / max(up, down))
 
     for _ in range(TUNING_ROUNDS):
-        plan = plan_round(config, size, TransferSizes(), 1, tuner.count, tuner.wire_dtype, stopping=False)
-        tuner.on_commit(plan, round_s(), now=0.0)
+        tuner.on_commit(next_plan(), round_s(), now=0.0)
         tuner.autotune([speed], now=0.0)
     sweep_s = max(step_s, round_s() * size / tuner.count)
     bytes_per_day = tuner.round_bytes * size / tuner.count * DAY_S / sweep_s
