@@ -19,7 +19,7 @@ moving average m of the unchanged aggregates Δ, as far as Δ continues its dire
     a = max(0, cos(Δ, m));   m ← (1 - r) m + r Δ;   M = m min(1, ‖Δ‖ / ‖m‖)
     Δ ← W + c k a M                                 if the workers train at their own pace
     Δ ← (1 - a⁴) W + D G M                          if they split a script's work
-    G = clip(c (a - a₀) / (1 - a₀), a⁴, 1)          a₀ is 0 unless they share steps; see `estimate_noise_cosine`
+    G = clip(c (a - a₀) / (1 - a₀), a⁴, 1)          with a₀ from `estimate_noise_cosine`
 
 M follows a decaying learning rate. A script's author has tuned how far its model moves, so D is the factor with which a
 steady update, such as weight decay, moves it as far as on one machine. A value of M then counts only where Δ has the
@@ -186,7 +186,8 @@ def estimate_noise_cosine(num_workers: float, stride: float, steps: int) -> floa
 
     With gradient accumulation, several workers take the same step, so their optimizers keep the script's long momentum.
     That alone correlates the aggregates: at the best learning rates of fine-tunings, we measured a cosine of about
-    1 / √(1 + steps). Further momentum then overshoots. Workers that omit steps need it to make up for them.
+    1 / √(1 + steps). Further momentum then overshoots. Workers that take turns need that momentum for their omitted
+    steps, so their a₀ is about 0 once the stride has been measured.
 
     Args:
         num_workers: Sum of the workers' speeds relative to the fastest, at least 1.

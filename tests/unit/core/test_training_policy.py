@@ -104,7 +104,7 @@ def test_outer_momentum_does_not_amplify_the_noise_of_workers_that_share_each_st
             deltas += momenta
         sent += deltas.mean(axis=0)
         moved += play_round(server, deltas, steps=(6, 6))
-    assert np.linalg.norm(moved) / np.linalg.norm(sent) < 1.35
+    assert 0.9 < np.linalg.norm(moved) / np.linalg.norm(sent) < 1.35
 
 
 @pytest.mark.parametrize("method", ["loscar", "paper"])

@@ -196,8 +196,8 @@ def test_whitening_does_not_slow_the_steady_progress_of_one_worker() -> None:
     assert remaining_dominant_part(result, update) > 1
 
 
-@pytest.mark.parametrize("steady_gain", [None, 2.0])
-def test_momentum_matches_its_formula_in_each_block(steady_gain: float | None) -> None:
+@pytest.mark.parametrize(("steady_gain", "noise_cosine"), [(None, 0.0), (2.0, 0.0), (2.0, 0.5)])
+def test_momentum_matches_its_formula_in_each_block(steady_gain: float | None, noise_cosine: float) -> None:
     update, momentum = (typical_update(4, 512, seed) for seed in (0, 1))
     momentum += np.float32([[-1], [0.5], [1], [9]]) * update
     lengths, old_lengths = (np.linalg.norm(rows, axis=1, keepdims=True) for rows in (update, momentum))
@@ -208,8 +208,10 @@ def test_momentum_matches_its_formula_in_each_block(steady_gain: float | None) -
     if steady_gain is None:
         expected = update + 1.2 * 3 * gate * bounds * average
     else:
-        expected = (1 - gate**4) * update + 2 * np.minimum(1, 1.5 * gate) * bounds * average * (average * update > 0)
-    OuterStep((), 1.0, total_speed=3, steady_gain=steady_gain).apply(update.reshape(-1), momentum.reshape(-1))
+        weights = np.clip(1.5 * (gate - noise_cosine) / (1 - noise_cosine), gate**4, 1)
+        expected = (1 - gate**4) * update + 2 * weights * bounds * average * (average * update > 0)
+    step = OuterStep((), 1.0, total_speed=3, steady_gain=steady_gain, noise_cosine=noise_cosine)
+    step.apply(update.reshape(-1), momentum.reshape(-1))
     assert relative_error(update, expected) < 1e-5
     assert relative_error(momentum, average) < 1e-5
 
