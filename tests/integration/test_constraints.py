@@ -179,11 +179,12 @@ torch.save((model.state_dict(), embedding.weight[64:].norm().item() / unused), s
 
 @pytest.mark.slow
 @pytest.mark.parametrize("accumulation", [1, 2])
+@pytest.mark.parametrize("options", [(), ("--wire-dtype", "int2")], ids=["default", "int2"])
 def test_two_machines_decay_unused_rows_like_one_and_warn_of_a_clamp(
-    accumulation: int, processes: Processes, tmp_path: Path
+    options: tuple[str, ...], accumulation: int, processes: Processes, tmp_path: Path
 ) -> None:
     (script := tmp_path / "train.py").write_text(DECAYING_SCRIPT)
-    server = processes.server("--min-workers", "2", "--split-work")
+    server = processes.server("--min-workers", "2", "--split-work", *options)
     command = "join", server.address, "--name"
     workers = {
         name: processes.loscar(*command, name, "--", sys.executable, str(script), name, str(accumulation), cwd=tmp_path)

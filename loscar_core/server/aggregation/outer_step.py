@@ -18,9 +18,10 @@ moving average m of the unchanged aggregates Δ, as far as Δ continues its dire
 
     a = max(0, cos(Δ, m));   m ← (1 - r) m + r Δ;   M = m min(1, ‖Δ‖ / ‖m‖)
     Δ ← W + c k a M                                 if the workers train at their own pace
-    Δ ← (1 - a⁴) W + D G M                          if they split a script's work
-    G = clip(c (a - a₀) / (1 - a₀), a⁴, 1)          with a₀ from `estimate_noise_cosine`
+    Δ ← (1 - S) W + D G M                           if they split a script's work
+    S = min(1, a / a₁)⁴;   G = clip(c (a - a₀) / (1 - a₀), S, 1)
 
+The cosine is about a₀ without any progress, and about a₁ for an update that stays the same.
 M follows a decaying learning rate. A script's author has tuned how far its model moves, so D is the factor with which a
 steady update, such as weight decay, moves it as far as on one machine. A value of M then counts only where Δ has the
 same sign (Liang et al., arXiv 2411.16085). A value of Δ that is zero always stays zero. The constants were chosen by
@@ -114,6 +115,7 @@ class OuterStep:
         steady_gain: Factor for an update that stays the same (D), or None if the workers train at their own pace.
         momentum_rate: Weight of the aggregate in the moving average (r). With 0, the step only whitens.
         noise_cosine: Cosine up to which an aggregate of split work shows no steady progress (a₀), in [0, 1).
+        steady_cosine: Cosine that an update which stays the same reaches despite quantization noise (a₁), in (0, 1].
     """
 
     matrices: tuple[MatrixSpan, ...]
@@ -123,6 +125,7 @@ class OuterStep:
     steady_gain: float | None = None
     momentum_rate: float = MOMENTUM_RATE
     noise_cosine: float = 0.0
+    steady_cosine: float = 1.0
 
     @classmethod
     def after(cls, steps: int, sweeps: float, matrices: tuple[MatrixSpan, ...], total_speed: float = 1.0) -> OuterStep:
@@ -138,6 +141,7 @@ class OuterStep:
         lengths, old_lengths = block_norms(update), block_norms(momentum)
         with np.errstate(over="ignore", invalid="ignore"):
             cosines = np.fmax(safe_ratio(block_products(update, momentum), lengths * old_lengths), 0).clip(max=1)
+            steadiness = (cosines / self.steady_cosine).clip(max=1) ** 4
             extra = update - momentum
             extra *= np.float32(self.momentum_rate)
             momentum += extra
@@ -146,14 +150,14 @@ class OuterStep:
                 has_momentum = update != 0
             else:
                 persistence = (cosines - self.noise_cosine) / (1 - self.noise_cosine)
-                gains = self.steady_gain * (SPLIT_MOMENTUM_GAIN * persistence).clip(cosines**4, 1)
+                gains = self.steady_gain * (SPLIT_MOMENTUM_GAIN * persistence).clip(steadiness, 1)
                 has_momentum = np.multiply(update, momentum, out=extra) > 0
             gains *= np.fmin(safe_ratio(lengths, block_norms(momentum)), 1)
         np.multiply(momentum, has_momentum, out=extra)
         scale_blocks(extra, gains)
         self.whiten(update)
         if self.steady_gain is not None:
-            scale_blocks(update, 1 - cosines**4)
+            scale_blocks(update, 1 - steadiness)
         update += extra
 
     def whiten(self, update: Floats) -> None:

@@ -23,6 +23,7 @@ from loscar_core.server.aggregation.outer_step import (
     OuterStep,
     estimate_noise_cosine,
 )
+from loscar_core.server.aggregation.rare_rows import NOISE_FRACTION
 from loscar_core.server.aggregation.step_tracker import WorkerStepTracker
 from loscar_core.server.aggregation.update_rule import UPDATE_NORM_EXPONENT, BucketWeights
 
@@ -165,6 +166,8 @@ class ContributionWeighting:
             steady_gain=stride / self._policy.learning_rate_factor(num_workers, stride),
             momentum_rate=min(MAX_SPLIT_MOMENTUM_RATE, max(steps) / MIN_MOMENTUM_STEPS),
             noise_cosine=estimate_noise_cosine(num_workers, stride, max(steps)),
+            # With error feedback, an update holds the rounding errors of two rounds.
+            steady_cosine=1 / math.sqrt(1 + 2 * NOISE_FRACTION.get(plan.wire_dtype, 0.0)),
         )
 
     def _relative_speeds(self, workers: Sequence[str]) -> dict[str, float]:
