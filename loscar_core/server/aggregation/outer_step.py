@@ -18,8 +18,8 @@ moving average m of the unchanged aggregates Δ, as far as Δ continues its dire
 
     a = max(0, cos(Δ, m));   m ← (1 - r) m + r Δ;   M = m min(1, ‖Δ‖ / ‖m‖)
     Δ ← W + c k a M                                 if the workers train at their own pace
-    Δ ← (1 - S) W + D G M                           if they split a script's work
-    S = min(1, a / a₁)⁴;   G = clip(c (a - a₀) / (1 - a₀), S, 1)
+    Δ ← (1 - F) W + D G M                           if they split a script's work
+    F = min(1, a / a₁)⁴;   G = clip(c (a - a₀) / (1 - a₀), F, 1)
 
 The cosine is about a₀ without any progress, and about a₁ for an update that stays the same.
 M follows a decaying learning rate. A script's author has tuned how far its model moves, so D is the factor with which a
