@@ -57,7 +57,7 @@ suite.rotation = $(suite.slow) --rotation=$(COMMIT)
 
 needs.integrations := $(VENV)/dev.stamp
 suite.integrations = $(PYTEST) $(addprefix tests/integration/test_,callbacks.py peft.py reported_losses.py saving.py ranks.py shared_outputs.py \
-	optimizer_libraries.py unfamiliar_types.py) $(ARGS)
+	optimizer_libraries.py unfamiliar_types.py library_loops.py) $(ARGS)
 
 needs.scripts := $(VENV)/dev.stamp
 suite.scripts = $(BIN)/python tests/harness/generated_scripts --jobs $(JOBS) $(ARGS)

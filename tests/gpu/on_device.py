@@ -8,6 +8,7 @@ from __future__ import annotations
 import signal
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +22,7 @@ from session_engine import merge_pending
 from torch import Tensor, nn
 
 import loscar
+from loscar._attach.splitting.step_scaling import FADE_IN_UPDATES, OptimizerScaler
 from loscar._sync import thread_mailbox
 from loscar._sync.training_stats import LossMeter
 from loscar._torch.flat_model import FlatModel
@@ -260,3 +262,33 @@ def test_injected_bug_is_detected(
     monkeypatch.setattr(owner, name, faulty)
     with pytest.raises((AssertionError, loscar.NonFiniteError), match=message):
         run(processes, SECOND)
+
+
+@pytest.mark.parametrize("wait_interval", [1, FADE_IN_UPDATES + 1])
+def test_scaling_fades_in_over_as_many_updates_as_on_a_cpu(wait_interval: int) -> None:
+    weight = nn.Parameter(torch.ones(8, device=FIRST))
+    weight.grad = torch.ones(8, device=FIRST)
+    optimizer = torch.optim.AdamW([weight], 1.0)
+    scaler = OptimizerScaler(optimizer, missed_steps=0)
+    for update in range(FADE_IN_UPDATES + 2):
+        if update % wait_interval == 0:
+            torch.cuda.synchronize()  # The script reads its loss.
+        torch.cuda.queue_work(0.05)  # The backward pass is still running.
+        with ExitStack() as undo:
+            scaler.scale(optimizer, rate_factor=4.0, own_stride=2.0, undo=undo)
+            rate = optimizer.param_groups[0]["lr"]
+    assert rate == 4.0
+
+
+def test_range_of_channels_last_weights_is_read_and_written_without_uploading_indices() -> None:
+    layers = nn.Sequential(nn.Conv2d(5, 7, 3), nn.Conv2d(250, 256, 3))  # The second weight needs two chunks.
+    expected = nn.utils.parameters_to_vector(layers.parameters()).detach().numpy()
+    model = FlatModel(layers.to(memory_format=torch.channels_last).to(FIRST))
+    selected = slice(50, expected.size - 1000)
+    torch.cuda.uploaded_bytes()  # This resets the counter.
+
+    model.update_values(model.select(selected), lambda values, *_: -values)
+
+    expected[selected] *= -1
+    assert np.array_equal(model.read_parameters(), expected)
+    assert torch.cuda.uploaded_bytes() == 0

@@ -18,7 +18,7 @@ from pathlib import Path
 
 import pytest
 from filelock import FileLock
-from processes import Processes
+from processes import Processes, wait_until
 
 DIRECTORY = Path(__file__).parent
 TESTS = DIRECTORY.parent
@@ -119,6 +119,34 @@ def test_launched_script_keeps_its_memory_and_rarely_waits(
         assert result["remaining_bytes"] < 1000
     # The device works for 0.1 s in each pass, which a clock on the host alone would miss.
     assert float(re.findall(r"computing one took (\S+) s", launch.err)[0]) >= 0.1
+
+
+@pytest.mark.ci
+def test_gpu_beside_a_cpu_shuffles_alike_and_ends_with_the_same_model(
+    build: Build, processes: Processes, tmp_path: Path
+) -> None:
+    """In PyTorch 2.13, dropout draws from its device's generator, whereas `RandomSampler` always uses the CPU's.
+
+    See aten/src/ATen/native/Dropout.cpp and torch/utils/data/sampler.py.
+    """
+    homes = tmp_path / "gpu", tmp_path / "cpu"
+    for home in homes:
+        home.mkdir()
+        shutil.copy(DIRECTORY / "mixed_script.py", home)
+    options = "--listen", "127.0.0.1:0", "--dashboard", "127.0.0.1:0", "--min-workers", "2"
+    command = "--", sys.executable, "mixed_script.py"
+    on_gpu = {"PYTHONPATH": f"{build('CUDA')}{os.pathsep}{os.environ['PYTHONPATH']}", "CUDA_VISIBLE_DEVICES": "0"}
+    launch = processes.loscar("launch", *options, *command, cwd=homes[0], DEVICE="cuda", **on_gpu)
+    url = wait_until(lambda: re.search(r"loscar://[^\s']+", launch.out + launch.err), "the join URL")[0]
+    joined = processes.loscar("join", url, "--name", "cpu", *command, cwd=homes[1], DEVICE="cpu")
+    assert joined.wait(200) == 0, joined.err
+    assert launch.wait() == 0, launch.err
+
+    gpu, cpu = (json.loads((home / "result.json").read_text()) for home in homes)
+    assert gpu.pop("peak_tables") < 1.1
+    assert gpu == cpu
+    assert "other batches" not in launch.err
+    assert int(re.findall(r"computed (\d+) of the script's", joined.err)[0]) > 0
 
 
 @pytest.mark.timeout(600)

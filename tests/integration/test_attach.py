@@ -189,11 +189,10 @@ def test_all_models_of_a_loop_are_averaged(processes: Processes, caplog: pytest.
         while epochs_after_run < 2:
             epochs_after_run += run.finished
             for (x,) in data:
-                (critic(generator(x)) + standalone).mean().backward()
+                critic(generator(x)).mean().backward()
                 for optimizer in optimizers:
                     optimizer.step()
-                if len(optimizers) == 2:
-                    optimizers.append(SGD([standalone], lr=0.01))
+            SGD([standalone], lr=0.01).step()  # An evaluation may fit parameters of its own.
             epochs += 1
         with torch.no_grad():
             assert len(list(data)) == 16

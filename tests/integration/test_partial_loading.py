@@ -109,6 +109,31 @@ def test_worker_loads_its_own_batches_with_fresh_random_numbers(options: dict[st
     assert states[0] == states[-1]
 
 
+@pytest.mark.parametrize(("num_workers", "seeds"), [(0, [1, 1]), (0, [1]), (1, [1, 2]), (1, [1, 1])], ids=str)
+def test_two_views_of_a_batch_are_equal_only_if_they_are_equal_without_a_run(
+    num_workers: int, seeds: list[int], run: Any
+) -> None:
+    """PyTorch 2.13 seeds a loader's processes from its generator (`_worker_loop` in torch/utils/data/_utils/worker.py).
+
+    A loader without processes draws from the global generators.
+    """
+
+    def compare_views(context: Any) -> list[bool]:
+        generators = [torch.Generator().manual_seed(seed) for seed in seeds]
+        loaders = [DataLoader(Numbers(), BATCH_SIZE, num_workers=num_workers, generator=g) for g in generators]
+        are_equal = []
+
+        def iter_batches() -> Iterable[Any]:
+            for first, second in zip(epochs(loaders[0]), epochs(loaders[-1]), strict=True):
+                are_equal.append(torch.equal(first[0], second[0]))
+                yield first
+
+        train(context, iter_batches())
+        return are_equal
+
+    assert compare_views(run) == compare_views(nullcontext())
+
+
 @pytest.mark.parametrize("num_workers", [0, 1])
 def test_evaluation_of_a_skipped_batch_gets_its_values(
     num_workers: int, run: Any, caplog: pytest.LogCaptureFixture

@@ -5,11 +5,13 @@ from __future__ import annotations
 import copy
 import itertools
 import math
+import random
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
 from functools import partial
 from typing import Any
 
+import numpy as np
 import pytest
 import torch
 from processes import Processes
@@ -481,6 +483,54 @@ def test_noise_on_outputs_leaves_the_random_numbers_of_the_script_alone(
             (mean + torch.randn_like(mean)).square().mean().backward()
             optimizer.step()
             assert step < 2 or torch.equal(state, torch.get_rng_state())  # Every machine computes two passes.
+
+
+@pytest.mark.parametrize("asks", [False, True])
+def test_random_model_leaves_all_generators_of_the_script_alone_from_its_first_pass(asks: bool, split_run: Any) -> None:
+    draws: set[float] = set()
+
+    class RandomModel(nn.Linear):
+        def forward(self, inputs: Tensor) -> Tensor:
+            new_draws = {random.random(), np.random.randn(), torch.rand(()).item()}
+            assert draws.isdisjoint(new_draws)
+            draws.update(new_draws)
+            return super().forward(inputs)
+
+    def read_states() -> object:
+        return random.getstate(), str(np.random.get_state()), torch.get_rng_state().tolist()
+
+    model = RandomModel(2, 2)
+    optimizer = SGD(model.parameters(), 0.1)
+    with split_run:
+        states = read_states()
+        for _ in range(STEPS):
+            if not asks or loscar.should_compute(torch.ones(2)):
+                inputs = torch.randn(2) if asks else torch.ones(2)
+                (model(inputs) + model(inputs)).sum().backward()
+            optimizer.step()
+            assert read_states() == states
+
+
+@pytest.mark.parametrize(
+    "overwrite", [lambda x: x[1, 1].add_(1), lambda x: x.numpy().fill(random.random())], ids=["one value", "numpy"]
+)
+@pytest.mark.parametrize("follows_remedy", [False, True])
+def test_output_of_an_overwritten_large_input_is_true_or_refused(
+    overwrite: Callable[[Tensor], object], follows_remedy: bool, split_run: Any
+) -> None:
+    """In PyTorch 2.13, the array from `Tensor.numpy` shares the tensor's memory, but not its version counter."""
+    features = torch.randn(1024, 512)
+    model = nn.Linear(512, 1)
+    optimizer = SGD(model.parameters(), 0.0)
+    refusal = pytest.raises(ConfigError, match=r"overwrites a tensor of shape \(1024, 512\)")
+    with nullcontext() if follows_remedy else refusal, split_run:
+        for _ in range(STEPS):
+            expected = functional.linear(features, model.weight, model.bias)
+            output = model(features.clone() if follows_remedy else features)
+            output.mean().backward()
+            overwrite(features)
+            assert np.allclose(output.detach().numpy(), expected.detach().numpy(), atol=1e-5)
+            optimizer.step()
 
 
 @pytest.mark.parametrize("variant", ["reentrant", "checkpoint", "module", "optimizer", "muon", "accelerate"])

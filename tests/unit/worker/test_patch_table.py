@@ -18,7 +18,7 @@ from loscar._attach.attach import TRAINERS
 from loscar._attach.loops.loop import MODEL_READERS
 from loscar._torch.patch_table import PATCHES, TESTED_VERSIONS, Patch
 
-MAX_PATCHES = 43
+MAX_PATCHES = 44
 
 DATA_ATTRIBUTES = {
     "_shared_paths": "best_k_models best_model_path best_model_score dirpath kth_best_model_path last_model_path",

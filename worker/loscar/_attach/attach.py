@@ -10,7 +10,7 @@ import gc
 import logging
 import sys
 from collections.abc import Callable, Mapping
-from contextlib import ExitStack, suppress
+from contextlib import AbstractContextManager, ExitStack, suppress
 from enum import Enum, auto
 from functools import cache, partial
 from importlib import import_module
@@ -162,6 +162,7 @@ class AttachContext:
         self._patches.callback(set_observing, self._record_call, observing=False)
         self._rewind_generators = record_generators()
         self.gate = LoopGate()
+        self._first_loss_inputs = self.gate.early_leaves
         attached_blocks.append(self)
         self._patches.callback(attached_blocks.remove, self)
         watch_trainings()
@@ -318,8 +319,9 @@ class AttachContext:
             if session.internals.servers.primary_connection.micro_batches.cursor.assignment.continues_alone:
                 self._continue_alone(session)  # A lagging trainer would stop before it reaches the new parameters.
 
-    def _record_call(self, module: torch.nn.Module, _: object) -> None:
+    def _record_call(self, module: torch.nn.Module, _: object) -> AbstractContextManager[None] | None:
         self._called_ids.add(id(module))
+        return None if self.gate is None else self.gate.isolate_early_call(module)
 
     def _before_step(self, optimizer: Optimizer) -> None:
         optimizer = unwrap_optimizer(optimizer)
@@ -343,7 +345,13 @@ class AttachContext:
             self.phase = Phase.LAST_STEP
             session.internals.flat_model.stop_checks()
         step_counter = session.internals.step_counter
-        if optimizer is not step_counter.optimizer and optimizer not in self._unrelated:
+        if optimizer in self._unrelated:
+            # An evaluation that fits a model of its own ends before the next step, whereas a part of the training
+            # takes turns with the model's optimizer.
+            takes_turns = session.steps != self._last_step_of[optimizer]
+            if takes_turns and self.phase is Phase.TRAINING and trainable_parameters(optimizer):
+                raise _partial_average_error(optimizer)
+        elif optimizer is not step_counter.optimizer:
             self._on_other_optimizer(optimizer, session)
         if optimizer is step_counter.optimizer:
             if session.internals.servers is not None and self.loop is None:  # Split work keeps the whole schedule.
@@ -388,6 +396,8 @@ class AttachContext:
             trained_ids = set(map(id, trainable_parameters(optimizer)))
             synced_ids = set(map(id, session.internals.flat_model.parameters))
             if self.phase is Phase.TRAINING and not trained_ids <= synced_ids:
+                if any(key in self._first_loss_inputs for key in trained_ids - synced_ids):
+                    raise _partial_average_error(optimizer)
                 log.warning(
                     "%s trains parameters that the run does not average, because no optimizer had them when the model "
                     "joined",
@@ -476,6 +486,16 @@ class AttachContext:
             self.phase = Phase.WAITING if self.session is None else Phase.TRAINING
         record_role(is_main=self.session.status.is_main_worker)
         return self.session
+
+
+def _partial_average_error(optimizer: Optimizer) -> LoscarError:
+    return ConfigError(
+        "the run would average only some of the trained parameters, because the script has created a further "
+        f"optimizer ({type(optimizer).__name__}) after its first step"
+    ).with_hint(
+        "create all optimizers before the first step, also with --no-split-work. With Pyro, replace `SVI` by a "
+        "PyTorch optimizer (docs/guides/libraries.md#pyro)"
+    )
 
 
 @cache

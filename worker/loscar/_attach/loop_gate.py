@@ -6,12 +6,12 @@ import dis
 import logging
 import re
 import sys
-import sysconfig
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, suppress
+from contextlib import AbstractContextManager, ExitStack, suppress
+from functools import cached_property
 from typing import Any
-from weakref import WeakSet
+from weakref import WeakSet, WeakValueDictionary
 
 import torch
 from torch.amp import GradScaler
@@ -23,8 +23,9 @@ from loscar._attach.loading.batch_loading import BatchLoading
 from loscar._attach.loops.asking_loop import AskingLoop
 from loscar._attach.loops.interception import call_site, module_depth
 from loscar._attach.loops.loop import BackwardCall, Loop, ScriptHistory, scale_losses
-from loscar._attach.loops.loop_end import current_stack
+from loscar._attach.loops.loop_end import current_stack, is_library_code
 from loscar._attach.model_discovery import live_instances, trainable_parameters
+from loscar._attach.random_numbers import OwnRandomNumbers, unless_checkpointed
 from loscar._attach.replay.replayed_loop import ReplayedLoop
 from loscar._attach.script_report import no_optimizer_step_error
 from loscar._attach.splitting.work_splitting import cannot_split_error
@@ -66,14 +67,16 @@ def _has_own_cause(error: Exception) -> bool:
     if entry is None or isinstance(error, AssertionError):  # An assertion may be about what a pass leaves behind.
         return False
     code = entry.tb_frame.f_code
-    is_library = "-packages" in code.co_filename or code.co_filename.startswith(sysconfig.get_path("stdlib"))
-    return not is_library and dis.opname[code.co_code[entry.tb_lasti]] == "RAISE_VARARGS"
+    return not is_library_code(code) and dis.opname[code.co_code[entry.tb_lasti]] == "RAISE_VARARGS"
+
+
+def _iter_leaves(losses: object) -> Iterator[torch.Tensor]:
+    return (node.variable for node in iter_graph(losses) if hasattr(node, "variable"))
 
 
 def _iter_parameters(losses: object) -> Iterator[torch.Tensor]:
     """Yield the parameters that a backward pass from `losses` would reach."""
-    leaves = (getattr(node, "variable", None) for node in iter_graph(losses))
-    return (leaf for leaf in leaves if isinstance(leaf, torch.nn.Parameter))
+    return (leaf for leaf in _iter_leaves(losses) if isinstance(leaf, torch.nn.Parameter))
 
 
 class LoopGate:
@@ -85,11 +88,13 @@ class LoopGate:
     Attributes:
         loop: The loop, or None before `start`.
         before_question: Called at each call of `should_compute`. It may end the loop.
+        early_leaves: The tensors to which the backward calls before `start` have given a gradient, by ID.
     """
 
     def __init__(self) -> None:
         self.loop: Loop | None = None
         self.before_question: Callable[[], None] = lambda: None
+        self.early_leaves: WeakValueDictionary[int, torch.Tensor] = WeakValueDictionary()
         self._session: Session | None = None
         self.history = ScriptHistory([current_stack()])
         self._patches = Patches()
@@ -108,6 +113,7 @@ class LoopGate:
         self._patches.callback(register_module_parameter_registration_hook(self._on_new_parameter).remove)
         self._probe: tuple[torch.Tensor, torch.Tensor] | None = None  # A parameter and its earlier norm.
         self._has_new_parameters = False  # Since `start`.
+        self._early_pass = self._patches.enter_context(ExitStack())  # From `should_compute` to the backward call.
         all_threads = Patches()  # A script may load its batches in the background.
         BatchLoading(all_threads, self.history, self._prepare_loading)
         self._patches.callback(all_threads.close)
@@ -119,12 +125,28 @@ class LoopGate:
         if len(history.setup_stacks) == 1 and self.loop is None and not history.backward_sites:
             history.setup_stacks.append(current_stack())
 
+    @cached_property
+    def _early_random_numbers(self) -> OwnRandomNumbers:
+        """The generators for the passes before joining.
+
+        Every machine computes these passes, but dropout draws from another generator on a GPU than on a CPU, and its
+        number of draws depends on the micro-batch size.
+        """
+        return OwnRandomNumbers(0, torch.device("cuda"))
+
+    def isolate_early_call(self, module: torch.nn.Module) -> AbstractContextManager[None] | None:
+        """Return the generators for a call of `module` before joining, or None if the call is no training pass."""
+        if self._is_in_backward or not any(parameter.requires_grad for parameter in module.parameters()):
+            return None
+        return unless_checkpointed(self._early_random_numbers, call_site())
+
     def start(self, session: Session, optimizer: Optimizer, make_loop: LoopFactory | None = None) -> None:
         """Begin to skip work. Call this before a step of `optimizer` or a trainer's first pass, in the training thread.
 
         Raises:
             ConfigError: If the run splits the script's work, and this script does not allow that.
         """
+        self._early_pass.close()
         self._session = session
         self._patches.thread_id = threading.get_ident()
         splits_work = session.status.splits_work
@@ -172,6 +194,9 @@ class LoopGate:
     def should_compute(self, batch: object) -> bool:
         self.history.num_questions += 1
         self.before_question()
+        self._early_pass.close()
+        if self.loop is None:
+            self._early_pass.enter_context(self._early_random_numbers)
         return not isinstance(self.loop, AskingLoop) or self.loop.has_ended or self.loop.should_compute(batch)
 
     def _prepare_loading(self) -> Loop | None:
@@ -207,8 +232,10 @@ class LoopGate:
             self.history.num_further_losses = (self.history.num_further_losses if sites else 0) + is_further_loss
             self.history.early_passes[threading.get_ident()] += not is_further_loss
             sites.append(site)
+            self.early_leaves.update((id(leaf), leaf) for leaf in _iter_leaves(tensors))
             self._refuse_updates_by_hand(tensors)
             run(1.0)
+            self._early_pass.close()
         else:
             self.loop.on_backward(BackwardCall(run, site, tensors, retains_graph))
 

@@ -4,45 +4,89 @@ from __future__ import annotations
 
 import random
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 
 import numpy as np
 import torch
+from torch.utils import checkpoint
+
+from loscar._attach.loops.interception import CallSite
 
 
-class OwnRandomNumbers:
-    """A reentrant context in which PyTorch's global generators have states of this worker's own.
+class _OwnStates:
+    """A reentrant context that exchanges the states of some global generators for states of its own."""
+
+    _depth = 0
+
+    def _swap(self) -> None:
+        raise NotImplementedError
+
+    def __enter__(self) -> None:
+        if not self._depth:
+            self._swap()
+        self._depth += 1
+
+    def __exit__(self, *_: object) -> None:
+        self._depth -= 1
+        if not self._depth:
+            self._swap()
+
+
+class _OwnTorchStates(_OwnStates):
+    def __init__(self, seed: int, device: torch.device) -> None:
+        self._generators = [
+            torch.default_generator,
+            *getattr(getattr(torch, device.type, None), "default_generators", ()),
+        ]
+        if device.type == "mps":
+            self._generators.append(torch.mps._get_default_mps_generator())
+        self.states = [torch.Generator(shared.device).manual_seed(seed).get_state() for shared in self._generators]
+
+    def _swap(self) -> None:
+        states, self.states = self.states, [generator.get_state() for generator in self._generators]
+        for generator, state in zip(self._generators, states, strict=True):
+            generator.set_state(state)
+
+
+class OwnRandomNumbers(_OwnStates):
+    """A reentrant context in which the global generators of Python, NumPy and PyTorch have this worker's own states.
 
     Otherwise dropout would advance the script's generators by a different amount on each machine, and the machines
     would shuffle the next epoch differently.
 
     Args:
-        seed: A number that differs between workers.
+        stream: Selects the states, together with the script's seed. It is 0 before joining, and differs between workers
+            afterward.
         device: The model's device. If it is a GPU, the generators of the GPUs are included.
+
+    Attributes:
+        torch_only: A cheaper context for single operations on tensors, which cannot use the other generators.
     """
 
-    def __init__(self, seed: int, device: torch.device) -> None:
-        self.generators = [
-            torch.default_generator,
-            *getattr(getattr(torch, device.type, None), "default_generators", ()),
-        ]
-        if device.type == "mps":
-            self.generators.append(torch.mps._get_default_mps_generator())
-        self.states = [torch.Generator(shared.device).manual_seed(seed).get_state() for shared in self.generators]
-        self._depth = 0
+    def __init__(self, stream: int, device: torch.device) -> None:
+        torch_seed, python_seed, numpy_seed = np.random.SeedSequence([torch.initial_seed(), stream]).generate_state(3)
+        self.torch_only = _OwnTorchStates(int(torch_seed), device)
+        self._python_state = random.Random(int(python_seed)).getstate()
+        self._numpy_state = np.random.RandomState(numpy_seed).get_state()
 
-    def _swap_if_outermost(self) -> None:
-        if not self._depth:
-            states, self.states = self.states, [generator.get_state() for generator in self.generators]
-            for generator, state in zip(self.generators, states, strict=True):
-                generator.set_state(state)
+    def _swap(self) -> None:
+        python_state, self._python_state = self._python_state, random.getstate()
+        random.setstate(python_state)
+        numpy_state, self._numpy_state = self._numpy_state, np.random.get_state()
+        np.random.set_state(numpy_state)
 
     def __enter__(self) -> None:
-        self._swap_if_outermost()
-        self._depth += 1
+        super().__enter__()
+        self.torch_only.__enter__()
 
     def __exit__(self, *_: object) -> None:
-        self._depth -= 1
-        self._swap_if_outermost()
+        self.torch_only.__exit__()
+        super().__exit__()
+
+
+def unless_checkpointed(generators: AbstractContextManager[None], site: CallSite) -> AbstractContextManager[None]:
+    """Return `generators`, except in checkpointed code, which PyTorch repeats with the states that it has saved."""
+    return nullcontext() if any(filename == checkpoint.__file__ for filename, _ in site) else generators
 
 
 def record_generators() -> Callable[[], object]:

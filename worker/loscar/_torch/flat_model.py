@@ -27,6 +27,7 @@ from loscar._torch.indexing import (
     CPU_DEVICE,
     GPU_DEVICE_TYPES,
     MAX_DEVICE_CHUNK_SIZE,
+    ChannelsLastRange,
     PreparedSelection,
     Segment,
     StorageIndex,
@@ -87,7 +88,7 @@ class StorageMap:
     span_shift: NDArray[np.int64]
     span_kernels: NDArray[np.int64]
 
-    def locate(self, coordinates: Indices, span: Indices | int) -> Indices:
+    def locate(self, coordinates: Indices, span: Indices) -> Indices:
         """Return the indices of coordinates in their storage. Coordinates are in row-major order on all workers."""
         indices: Indices = coordinates + self.span_shift[span]
         if self.span_kernels.max() > 1:
@@ -311,9 +312,11 @@ class FlatModel:
             if start < stop:
                 shift = int(spans.span_shift[span])
                 positions = slice(start - coordinates.start, stop - coordinates.start)
-                indices: Tensor | slice = slice(start + shift, stop + shift)
-                if spans.span_kernels[span, 0] > 1:
-                    indices = torch.from_numpy(spans.locate(np.arange(start, stop), span))
+                indices: StorageIndex = slice(start + shift, stop + shift)
+                channels, elements = spans.span_kernels[span].tolist()
+                if channels > 1:
+                    first = int(spans.span_starts[span])
+                    indices = ChannelsLastRange(start - first, stop - first, first + shift, channels, elements)
                 segments.append(Segment(int(spans.span_storage[span]), indices, positions))
         return PreparedSelection(len(coordinates), tuple(segments))
 

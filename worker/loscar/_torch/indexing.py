@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 import torch
 from torch import Tensor
+
+from loscar_core.units import ceil_div
 
 CPU_DEVICE = torch.device("cpu")
 
@@ -27,7 +29,31 @@ Python code around a chunk of 2^18 values costs as much as its arithmetic.
 """
 
 
-StorageIndex = Tensor | slice
+@dataclass(frozen=True, slots=True)
+class ChannelsLastRange:
+    """The values [start, stop), in row-major order, of a convolution's weight that is stored as `channels_last`.
+
+    Attributes:
+        offset: Index of the weight's first value in its storage.
+        channels: Number of input channels.
+        elements: Number of values in the kernel of one input channel.
+    """
+
+    start: int
+    stop: int
+    offset: int
+    channels: int
+    elements: int
+
+    def view_rows(self, storage: Tensor) -> tuple[Tensor, slice]:
+        """Return a view of the output channels that hold the range, and the range's positions in its flattened copy."""
+        width = self.channels * self.elements
+        low, high = self.start // width * width, ceil_div(self.stop, width) * width
+        rows = storage[self.offset + low : self.offset + high].view(-1, self.elements, self.channels)
+        return rows.transpose(1, 2), slice(self.start - low, self.stop - low)
+
+
+StorageIndex = Tensor | slice | ChannelsLastRange
 
 
 class Segment(NamedTuple):
@@ -47,7 +73,7 @@ class Segment(NamedTuple):
     @property
     def size(self) -> int:
         indices = self.indices
-        return int(indices.stop - indices.start) if isinstance(indices, slice) else indices.numel()
+        return indices.numel() if isinstance(indices, Tensor) else int(indices.stop - indices.start)
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,12 +93,21 @@ def copy_to_device(values: Tensor, device: torch.device) -> Tensor:
 
 def read_at(storage: Tensor, index: StorageIndex) -> Tensor:
     """Return the values of the flat tensor `storage` at `index`. The result is a view if `index` is a slice."""
+    if isinstance(index, ChannelsLastRange):
+        rows, positions = index.view_rows(storage)
+        return rows.flatten()[positions]
     return storage[index] if isinstance(index, slice) else storage.index_select(0, index)
 
 
 def write_at(storage: Tensor, index: StorageIndex, values: Tensor) -> None:
     if isinstance(index, slice):
         storage[index].copy_(values)
+        return
+    if isinstance(index, ChannelsLastRange):
+        rows, positions = index.view_rows(storage)
+        ordered = rows.contiguous()
+        ordered.view(-1)[positions].copy_(values)
+        rows.copy_(ordered)
         return
     if values.dtype is not storage.dtype or values.device != storage.device:
         values = values.to(storage)
@@ -95,8 +130,10 @@ def iter_index_chunks(
 
 
 def index_for_chunk(index: StorageIndex, chunk: slice, device: torch.device = CPU_DEVICE) -> StorageIndex:
-    """Return the part `chunk` of `index`, as a slice or a tensor on `device`."""
+    """Return the part `chunk` of `index`, as a range or a tensor on `device`."""
     if isinstance(index, slice):
         return slice(index.start + chunk.start, index.start + chunk.stop)
+    if isinstance(index, ChannelsLastRange):
+        return replace(index, start=index.start + chunk.start, stop=index.start + chunk.stop)
     covers_all = chunk.start == 0 and chunk.stop >= index.numel()
     return copy_to_device(index if covers_all else index[chunk], device)

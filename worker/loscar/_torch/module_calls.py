@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, ExitStack, nullcontext
 from dataclasses import is_dataclass
 from typing import Any
 
@@ -22,8 +23,11 @@ from loscar_proto.system.processes import call_in_forked_children
 MAX_INPUT_DEPTH = 4
 """Number of nested containers in which tensors are looked for."""
 
-CallObserver = Callable[[nn.Module, object], None]
-"""Receives a module that is about to be called with gradients enabled, and its arguments as (args, kwargs)."""
+CallObserver = Callable[[nn.Module, object], AbstractContextManager[None] | None]
+"""Receives a module that is about to be called with gradients enabled, and its arguments as (args, kwargs).
+
+It may return a context in which the call runs.
+"""
 
 _thread_ids: dict[CallObserver, int] = {}
 
@@ -56,15 +60,14 @@ def _observe_call(module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
         _forget_observers()  # A loader's spawned process has attached like a script, but never joins.
     if torch.compiler.is_compiling() or not (module._parameters or module._modules):  # A transform has neither.
         return call(*args, **kwargs)
-    if torch.is_grad_enabled() and not torch._C._is_tracing():
-        for observer, thread_id in _thread_ids.copy().items():
-            if thread_id == threading.get_ident():
-                observer(module, (args, kwargs))
-    nn.Module._compiled_call_impl = None
-    try:
+    with ExitStack() as contexts:
+        if torch.is_grad_enabled() and not torch._C._is_tracing():
+            for observer, thread_id in _thread_ids.copy().items():
+                if thread_id == threading.get_ident():
+                    contexts.enter_context(observer(module, (args, kwargs)) or nullcontext())
+        nn.Module._compiled_call_impl = None
+        contexts.callback(_update_interception)
         return call(*args, **kwargs)
-    finally:
-        _update_interception()
 
 
 def iter_tensors(value: Any, depth: int = 0) -> Iterator[Tensor]:

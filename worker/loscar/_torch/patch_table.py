@@ -55,6 +55,7 @@ PATCHES = (
     Patch("torch.nn:Module.state_dict", "loop", "Ends the run before a plain loop saves its weights."),
     Patch("torch.nn:Module.__getstate__", "loop", "Ends the run before a plain loop pickles or copies its model."),
     Patch("torch.nn:Module.load_state_dict", "loop", "Ends the run before a plain loop loads its best weights."),
+    Patch("torch.nn:Module.eval", "loop", "Ends the run before a model's own `train` method reads its weights."),
     Patch("torch.nn:Module.named_modules", "loop", "Ends the run before a plain loop reads its parameters."),
     Patch("torch.nn:Module.named_children", "loop", "Ends the run before a plain loop evaluates or casts its model."),
     Patch(f"{_LOADER}._next_index", "batch_loading", "Withholds the indices of other workers' batches."),

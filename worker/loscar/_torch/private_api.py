@@ -49,6 +49,7 @@ MODULE_ATTRIBUTES = ("_buffers", "_forward_hooks", "_modules", "_non_persistent_
 LOADER_ITERATOR_ATTRIBUTES = (
     "_auto_collation",
     "_collate_fn",
+    "_base_seed",
     "_dataset",
     "_index_sampler",
     "_num_workers",

@@ -38,6 +38,9 @@ TYPE_READERS |= {Tensor.ndimension, torch.is_complex, torch.is_floating_point}
 SHAPE_READERS = {"len", "numel", "nelement", "shape", "size"}
 IN_PLACE_OPERATORS = {"setitem", "set", "iadd", "isub", "imul", "idiv", "itruediv", "ipow", "iand", "ior", "ixor"}
 
+MAX_COPIED_BYTES = 1 << 20
+"""A deferred call copies its operands up to this size, and only refers to larger ones."""
+
 
 class Call:
     """A call of a PyTorch function or a module.
@@ -170,6 +173,34 @@ def _reads_known_sizes(call: Call) -> bool:
     return all(tensor.slot.knows_size(indices[dimension]) for dimension in dimensions or indices)
 
 
+class _BorrowedTensor:
+    """A large operand of a deferred call, such as a graph's features, whose copies could exhaust the GPU's memory."""
+
+    def __init__(self, tensor: Tensor) -> None:
+        self._tensor = tensor.detach()
+        self._version = self._read_version()
+        self._sample = self._read_sample().clone()
+
+    def _read_version(self) -> int:
+        return 0 if self._tensor.is_inference() else self._tensor._version
+
+    def _read_sample(self) -> Tensor:
+        """Return a few values of each dimension. The version counter misses a write through NumPy or `.data`."""
+        return self._tensor[tuple(slice(None, None, 1 + size // 8) for size in self._tensor.shape)]
+
+    @property
+    def value(self) -> Tensor:
+        """The operand. Raises ConfigError if the script has overwritten it."""
+        has_same_sample = torch.allclose(self._sample, self._read_sample(), rtol=0, atol=0, equal_nan=True)
+        if self._version != self._read_version() or not has_same_sample:
+            raise cannot_split_error(
+                f"it overwrites a tensor of shape {tuple(self._tensor.shape)}, and then uses a result that a skipped "
+                "micro-batch would have computed from the old values",
+                "give the model and the loss a `clone()` of that tensor",
+            )
+        return self._tensor
+
+
 class _DeferredCall(NamedTuple):
     """A call whose `leaves` have slots in place of their stand-ins, with a slot for each leaf of its result."""
 
@@ -221,7 +252,9 @@ class Recorder:
             leaf = as_plain(leaf)
             # The script may overwrite an operand before the call runs. A copy would be useless to `autograd.grad`.
             is_data = isinstance(leaf, Tensor) and not (leaf.requires_grad or isinstance(leaf, torch.nn.Parameter))
-            return leaf.clone() if is_data else leaf
+            if not is_data:
+                return leaf
+            return leaf.clone() if leaf.nbytes <= MAX_COPIED_BYTES else _BorrowedTensor(leaf)
 
         with DisableTorchFunctionSubclass():
             device = next((leaf.device.type for leaf in call.leaves if isinstance(leaf, Tensor)), "cpu")
@@ -233,10 +266,10 @@ class Recorder:
         self._calls.append(_DeferredCall(call.function, leaves, call.structure, slots, structure, has_grad, autocast))
 
     def compute(self) -> None:
-        """Run the deferred calls. Raises ConfigError if a result has another structure than its stand-in."""
+        """Run the deferred calls. Raises ConfigError if an operand or the structure of a result has changed."""
         while self._calls:
             call = self._calls[0]
-            leaves = (leaf.value if isinstance(leaf, Slot) else as_plain(leaf) for leaf in call.leaves)
+            leaves = (x.value if isinstance(x, Slot | _BorrowedTensor) else as_plain(x) for x in call.leaves)
             args, kwargs = unflatten(leaves, call.structure)
             with torch.inference_mode(mode=False), torch.set_grad_enabled(call.is_grad_enabled), call.autocast():
                 result = call.function(*args, **kwargs)

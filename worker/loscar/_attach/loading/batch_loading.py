@@ -13,7 +13,7 @@ import random
 import secrets
 import threading
 import time
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Sized
 from contextlib import ExitStack, contextmanager, suppress
 from copy import copy
@@ -156,7 +156,13 @@ class _Source:
 
 @dataclass
 class _Epoch:
-    """One pass of an iterator over its sampler. `requests` have been drawn, but not yielded."""
+    """One pass of an iterator over its sampler.
+
+    Attributes:
+        requests: The batches that have been drawn, but not yielded.
+        stream: A number that distinguishes the random numbers of the training epochs that begin in the same step, or
+            None before the first seeded batch.
+    """
 
     sampler: object
     source: _Source
@@ -164,6 +170,7 @@ class _Epoch:
     first_step: int
     requests: deque[_Request]
     length: int | None = None
+    stream: int | None = None
     yielded: deque[object] = field(default_factory=lambda: deque(maxlen=MAX_READ_AHEAD))  # Indices, latest first.
 
     def count_batches(self, iterator: LoaderIterator) -> int:
@@ -245,6 +252,7 @@ class BatchLoading:
         self._get_loop = get_loop
         self._epochs: WeakKeyDictionary[Any, _Epoch] = WeakKeyDictionary()
         self._sources: WeakKeyDictionary[object, dict[CallSite, _Source]] = WeakKeyDictionary()  # By sampler.
+        self._streams: defaultdict[int, dict[object, int]] = defaultdict(dict)  # By the first step of their epochs.
         self._seeding = ExitStack()
         patches.callback(self._request_deferred)
         patches.replace(LoaderIterator, "_next_index", self._on_next_indices)
@@ -289,8 +297,7 @@ class BatchLoading:
         if not (source.is_training and is_standard and isinstance(indices, Sized)):
             epoch.requests.append(_Request(indices))
             return indices
-        batch_key = torch.initial_seed(), epoch.first_step, number, digest_indices(indices)
-        seed = 1 + hash(batch_key) % (2**32 - 1)  # NumPy takes 32 bits, and 0 stands for no seed.
+        seed = self._choose_seed(iterator, epoch, number, indices)
         # The first batch shows whether the epoch has other shapes, and Lightning's loop may have to compute it.
         can_defer = number > 0 and source.is_checked and not source.obstacle and len(indices) == source.size
         is_deferred = can_defer and loop is not None and loop.will_skip(epoch.first_pass + number - loop.total_passes)
@@ -301,6 +308,17 @@ class BatchLoading:
             return epoch.requests[-1]
         self._seeding.enter_context(_seeded(seed))
         return indices
+
+    def _choose_seed(self, iterator: Any, epoch: _Epoch, number: int, indices: Any) -> int:
+        """Return the seed with which every machine loads the epoch's batch of this `number`."""
+        if epoch.stream is None:
+            # Two loaders may read the same indices side by side, to get two views of each sample. Their augmentation
+            # differs, unless the script has given their processes equal seeds, as for images and their masks.
+            origin = iterator._base_seed if iterator._num_workers else object()
+            streams = self._streams[epoch.first_step]
+            epoch.stream = streams.setdefault(origin, len(streams))
+        batch_key = torch.initial_seed(), epoch.first_step, epoch.stream, number, digest_indices(indices)
+        return 1 + hash(batch_key) % (2**32 - 1)  # NumPy takes 32 bits, and 0 stands for no seed.
 
     def _on_next_batch(self, load: Callable[[LoaderIterator], Any], iterator: Any) -> Any:
         history, epoch, loop = self._history, self._find_epoch(iterator), self._get_loop()

@@ -59,7 +59,7 @@ CATCHING_UP_WARNING = (
 ESTIMATE_INTERVAL_STEPS = 16
 """Steps between two estimates of the script's length, after the first ones."""
 
-MODEL_READERS = "state_dict", "__getstate__", "load_state_dict", "named_modules", "named_children"
+MODEL_READERS = "state_dict", "__getstate__", "load_state_dict", "eval", "named_modules", "named_children"
 """The methods of `nn.Module` through which scripts save, replace, search, evaluate, cast or move their model."""
 
 MIN_SKIPPED_PASSES, MIN_COMPUTED_PASSES = 16, 4
@@ -134,11 +134,12 @@ class Loop:
         random_numbers: The generators for code that only some machines run.
         skip_note: What to tell the user about an exception while `may_fail_from_skipping` is true.
         log_note: What to tell the user once about the numbers that the script logs while it shares its passes.
+        remedy: What the user should change if the loop is refused because its passes depend on each other.
     """
 
     skip_note = ""
     log_note = "means and totals that the script computes with its model cover only this machine's batches"
-    closure_remedy = ASK_REMEDY  # For an optimizer that evaluates its closure several times.
+    remedy = ASK_REMEDY
 
     def __init__(self, session: Session, optimizer: Optimizer, patches: Patches, history: ScriptHistory) -> None:
         self.num_passes = 0
@@ -165,7 +166,7 @@ class Loop:
         self._num_steps_after_end = 0
         self._is_training_mode = True  # Of the model in the latest pass.
         device = session.internals.flat_model.parameters[0].device
-        self.random_numbers = OwnRandomNumbers((torch.initial_seed() + 1 + session.slot) % (1 << 32), device)
+        self.random_numbers = OwnRandomNumbers(1 + session.slot, device)
 
     @property
     def is_first_step(self) -> bool:
@@ -270,19 +271,12 @@ class Loop:
         )
         if (created_at := self._splitter.local_state.created_at) is not None:
             self._files = FileGuard((created_at, self._history.started_at), state_root(), lambda: self.is_behind)
-        modules = self._session.internals.flat_model.module.modules()
-        has_dropout = any(getattr(m, "p", 0) for m in modules if type(m).__module__ == nn.Dropout.__module__)
-        if has_dropout and first_step == 0 and self.is_first_step:
-            # The first step has drawn as many numbers as this machine's device and micro-batch size need.
-            seed = (torch.initial_seed() + 1) % (1 << 63)
-            for generator in self.random_numbers.generators:
-                generator.manual_seed(seed)
         return self._splitter
 
-    def refuse(self, reason: str, remedy: str = ASK_REMEDY) -> None:
+    def refuse(self, reason: str, remedy: str = "") -> None:
         """Raise ConfigError, unless the run has finished so that nothing can go wrong anymore."""
         if self.splitter is not None:
-            raise cannot_split_error(reason, remedy)
+            raise cannot_split_error(reason, remedy or self.remedy)
 
     @property
     def _per_step(self) -> int:
@@ -324,7 +318,7 @@ class Loop:
         call.run(self._weight if self._has_new_passes else 1.0)  # Otherwise it may belong to an evaluation.
 
     def on_closure_repeated(self, optimizer: Optimizer) -> None:
-        self.refuse(f"{type(optimizer).__name__} evaluates its closure more than once per step", self.closure_remedy)
+        self.refuse(f"{type(optimizer).__name__} evaluates its closure more than once per step")
 
     def on_step(self, optimizer: Optimizer) -> bool:
         """Account for a step of `optimizer` after its passes, and return whether it should change the parameters.
@@ -408,8 +402,9 @@ def scale_losses(tensors: Any, factor: float) -> Any:
 
 def _is_in_recursive_conversion(frame: FrameType) -> bool:
     """Return whether `frame` belongs to a submodule's part of a call such as `model.train()` or `model.to()`."""
-    callers = [caller.f_code.co_name for caller in islice(iter_frames(frame), 1, 3)]
-    return callers in (["train"] * 2, ["_apply"] * 2)
+    # A model that overrides `train` calls `super().train()`, so equal names would not prove a recursion.
+    callers = [caller.f_code for caller in islice(iter_frames(frame), 1, 3)]
+    return callers in ([nn.Module.train.__code__] * 2, [nn.Module._apply.__code__] * 2)
 
 
 class ScriptLoop(Loop):
@@ -513,7 +508,7 @@ class ScriptLoop(Loop):
         def read(*args: Any, **kwargs: Any) -> Any:
             if not torch.compiler.is_compiling() and self.phase is LoopPhase.BETWEEN_PASSES:
                 caller = sys._getframe(1)
-                is_recursive = caller.f_code.co_name == name or _is_in_recursive_conversion(caller)
+                is_recursive = caller.f_code is method.__code__ or _is_in_recursive_conversion(caller)
                 if not is_recursive:
                     self._on_read(is_save=name in ("state_dict", "__getstate__"))
             return method(*args, **kwargs)

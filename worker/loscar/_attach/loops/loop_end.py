@@ -17,6 +17,7 @@ import math
 import operator
 import os
 import sys
+import sysconfig
 from collections import ChainMap
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -89,6 +90,20 @@ def _nodes_around(code: CodeType, line: int) -> list[ast.AST]:
     tree = _parse(code.co_filename)
     scopes = [n for n in ast.walk(tree) if isinstance(n, ast.FunctionDef | ast.AsyncFunctionDef) and _contains(n, line)]
     return list(_walk_scope(scopes[-1] if scopes else tree))
+
+
+def is_library_code(code: CodeType) -> bool:
+    """Return whether `code` belongs to an installed package or to Python itself, so that the user cannot edit it."""
+    return "-packages" in code.co_filename or code.co_filename.startswith(sysconfig.get_path("stdlib"))
+
+
+def find_loop_library() -> str | None:
+    """Return the name of the library that runs the loop around the caller, or None if the user has written its body."""
+    for frame in takewhile(lambda frame: is_library_code(frame.f_code), script_frames()):
+        nodes = _nodes_around(frame.f_code, frame.f_lineno)
+        if any(isinstance(node, LoopNode) and _contains(node, frame.f_lineno) for node in nodes):
+            return str(frame.f_globals.get("__package__") or frame.f_globals["__name__"]).partition(".")[0]
+    return None
 
 
 def _callee_name(call: ast.Call) -> str:

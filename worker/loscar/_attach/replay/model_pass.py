@@ -12,7 +12,7 @@ from __future__ import annotations
 import re
 from collections import Counter, defaultdict
 from collections.abc import Callable, Hashable, Iterator
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from functools import partial
@@ -22,7 +22,6 @@ from weakref import WeakValueDictionary
 
 import torch
 from torch import Tensor
-from torch.utils import checkpoint
 
 from loscar._attach.deferred.safe_types import describe_type, flatten, is_dense_tensor, unflatten
 from loscar._attach.deferred.stand_in import (
@@ -36,7 +35,7 @@ from loscar._attach.deferred.stand_in import (
     load_stand_ins,
 )
 from loscar._attach.loops.interception import CallSite, call_site
-from loscar._attach.random_numbers import OwnRandomNumbers
+from loscar._attach.random_numbers import OwnRandomNumbers, unless_checkpointed
 from loscar._attach.replay.recording import Arguments, Recording, TensorRecord, sizes_depend_on_values
 from loscar._torch.backward_pass import release_saved_tensors
 
@@ -107,10 +106,6 @@ class ReplayContext:
             yield
         finally:
             self.is_suspended = previous
-
-    def own_generators(self, site: CallSite) -> AbstractContextManager[None]:
-        """Return `random_numbers`, except in checkpointed code, which is repeated with the script's generators."""
-        return nullcontext() if any(filename == checkpoint.__file__ for filename, _ in site) else self.random_numbers
 
 
 class PassPhase(Enum):
@@ -188,12 +183,13 @@ class ModelPass(Recorder):
     def _run_and_record(self, call: Call, recording: Recording, site: CallSite = ()) -> Any:
         """Return the result of an operation, or the tensor that it has changed."""
         context = self._context
-        states = context.random_numbers.states
+        generators = context.random_numbers.torch_only
+        states = generators.states
         arguments = Arguments.of(call)  # An operation in place may change them.
-        with context.own_generators(site):
+        with unless_checkpointed(generators, site):
             result = call.run(as_plain)
         if recording.pass_number < 0:
-            context.draws_random_numbers |= not all(map(torch.equal, states, context.random_numbers.states))
+            context.draws_random_numbers |= not all(map(torch.equal, states, generators.states))
             recording.is_dynamic = sizes_depend_on_values(call)
         result = call.target if result is None else result
         leaves = [] if call.name == "tolist" else flatten(result)[0]

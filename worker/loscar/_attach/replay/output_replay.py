@@ -30,6 +30,7 @@ from loscar._attach.deferred.safe_types import (
 from loscar._attach.deferred.stand_in import Call, StandIn, TrackedTensor, as_plain, load_stand_ins
 from loscar._attach.loops.interception import CallSite, call_site, module_depth
 from loscar._attach.loops.side_effects import ModuleState
+from loscar._attach.random_numbers import unless_checkpointed
 from loscar._attach.replay.model_pass import DeferredObject, Metric, ModelPass, PassPhase, Prediction, ReplayContext
 from loscar._attach.replay.recording import Arguments, Recording, ValueProbe, first_length
 from loscar._torch.backward_pass import iter_graph
@@ -249,7 +250,8 @@ class OutputReplay:
         started_s, identities = time.perf_counter(), _identify(call.leaves)
         is_due = known.num_computed < FIRST_STATE_CHECKS or known.num_computed % STATE_CHECK_INTERVAL == 0
         is_due &= started_s >= self._check_due_s or not known.num_computed
-        with self._context.suspend(), self._context.own_generators(site), ExitStack() as probing:
+        generators = unless_checkpointed(self._context.random_numbers, site)
+        with self._context.suspend(), generators, ExitStack() as probing:
             before = ModuleState(known.module, with_buffers=True) if is_due or known.changed_attribute else None
             if is_due:
                 self._check_due_s += 2 * (time.perf_counter() - started_s) / MAX_STATE_CHECK_FRACTION

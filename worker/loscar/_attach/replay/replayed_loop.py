@@ -17,11 +17,11 @@ from torch.optim import Optimizer
 from loscar._attach.deferred.deferred_batch import count_samples
 from loscar._attach.loops.interception import CallSite
 from loscar._attach.loops.loop import MIN_SKIPPED_PASSES, BackwardCall, LoopPhase, ScriptHistory, ScriptLoop
+from loscar._attach.loops.loop_end import find_loop_library
 from loscar._attach.loops.skipping_cost import Obstacle
 from loscar._attach.replay.model_pass import ModelPass, ReplayContext
 from loscar._attach.replay.output_replay import OutputReplay
 from loscar._attach.replay.zero_gradients import ZeroGradients
-from loscar._attach.splitting.work_splitting import ASK_REMEDY
 from loscar._torch.backward_pass import release_saved_tensors
 from loscar._torch.patches import Patches
 from loscar.session import Session
@@ -36,21 +36,16 @@ WEIGHT_CHECK_INTERVAL = 32
 class ReplayedLoop(ScriptLoop):
     """A loop that knows nothing of the run."""
 
-    skip_note = (
-        "This error occurred in a skipped micro-batch, which LOSCAR leaves to another machine. The model then returns "
-        "stand-ins, and neither its hooks nor the backward pass run. If the script needs them, "
-        f"{ASK_REMEDY} (docs/guides/split-work.md)."
-    )
     log_note = (
         "in a batch that this machine skips, the script sees the loss and metrics of its last computed batch, and no "
-        "gradient, so clip_grad_norm_ may return 0. For measured values only, log under `if loscar.should_compute():`"
+        "gradient, so clip_grad_norm_ may return 0"
     )
 
     def __init__(self, session: Session, optimizer: Optimizer, patches: Patches, history: ScriptHistory) -> None:
         super().__init__(session, optimizer, patches, history)
         if session.status.splits_work:
             self._start_at_saved_position()
-        self.skipping_cost.remedy = ASK_REMEDY
+        self._choose_advice()
         self._parameters = list(session.internals.flat_model.parameters)
         self._training_sites: set[CallSite] = set()
         self._is_decided = False  # Whether `_weight` belongs to the current pass.
@@ -74,6 +69,18 @@ class ReplayedLoop(ScriptLoop):
         )
         patches.callback(self._replay.close)
         self._zero_gradients.watch(patches, model)
+
+    def _choose_advice(self) -> None:
+        """Recommend `should_compute` only to a user who can edit the loop."""
+        self.skipping_cost.remedy = self.remedy
+        if (library := find_loop_library()) is not None:
+            self.remedy = f"turn off any option or callback of {library} that causes this"
+            self.skipping_cost.remedy = f"{self.remedy}, such as a score on the training batches"
+        self.skip_note = (
+            "This error occurred in a skipped micro-batch, which LOSCAR leaves to another machine. The model then "
+            "returns stand-ins, and neither its hooks nor the backward pass run. If the script needs them, "
+            f"{self.remedy} (docs/guides/split-work.md)."
+        )
 
     def _call_module(self, module: nn.Module, call: Callable[..., Any], args: Any, kwargs: Any) -> Any:
         self._on_read()

@@ -11,6 +11,7 @@ from functools import partial
 from hashlib import blake2b
 from pathlib import Path
 
+import numpy as np
 import torch
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import CosineAnnealingLR, LambdaLR, LRScheduler, OneCycleLR, PolynomialLR
@@ -72,7 +73,18 @@ def _iter_hyperparameters(optimizer: Optimizer) -> Iterator[tuple[str, object]]:
         for name in sorted((optimizer.defaults.keys() & group.keys()) - IMPLEMENTATION_OPTIONS):
             value = group.get("initial_lr", group[name]) if name == "lr" else group[name]
             if isinstance(value, int | float | str | tuple | torch.Tensor):
-                yield f"the optimizer's {name}" + (f" in group {index}" if index else ""), value
+                yield f"the optimizer's {name}" + (f" in group {index}" if index else ""), _normalize(value)
+
+
+def _normalize(value: object) -> object:
+    """Return a hyperparameter whose text is the same for a Python number and for a tensor on any device."""
+    if isinstance(value, torch.Tensor):
+        return _normalize(value.squeeze().tolist())
+    if isinstance(value, tuple | list):
+        return tuple(map(_normalize, value))
+    if isinstance(value, float):
+        return float(str(np.float32(value)))  # This is the shortest number that identifies its float32 value.
+    return value
 
 
 def _iter_arguments(arguments: Iterable[str]) -> Iterator[tuple[str, object]]:

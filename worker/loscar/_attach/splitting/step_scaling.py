@@ -13,6 +13,7 @@ these objects.
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Iterable
 from contextlib import ExitStack
 from itertools import islice
@@ -55,7 +56,7 @@ class OptimizerScaler:
         self._strength = 0.0  # The exponent of the scaling, from 0 for the script's own settings to 1.
         self._strength_per_update = 1 / FADE_IN_UPDATES
         self._gradient: Tensor | None = None
-        self._cosine: HostCopy | None = None
+        self._cosines: deque[HostCopy] = deque()
 
     def scale(self, optimizer: Optimizer, rate_factor: float, own_stride: float, undo: ExitStack) -> None:
         """Change the optimizer's settings until `undo` is closed.
@@ -106,15 +107,16 @@ class OptimizerScaler:
     def _back_off_if_oscillating(self, optimizer: Optimizer) -> None:
         """Raise the scaling slowly and lower it quickly, so that a script that is stable alone stays stable."""
         previous, self._gradient = self._gradient, _sample_gradient(optimizer)
-        if self._cosine is None and previous is not None and previous.shape == self._gradient.shape:
-            self._cosine = copy_to_host(torch.cosine_similarity(previous, self._gradient, 0).reshape(1))
-        if self._cosine is not None and self._cosine.is_ready:  # A GPU may need until the next step.
-            if self._cosine.values()[0] < OSCILLATION_COSINE:
+        if previous is not None and previous.shape == self._gradient.shape:
+            self._cosines.append(copy_to_host(torch.cosine_similarity(previous, self._gradient, 0).reshape(1)))
+
+        # A GPU delivers a cosine some steps later. Each of them counts, so that it follows the same rule as a CPU.
+        while self._cosines and self._cosines[0].is_ready:
+            if self._cosines.popleft().values()[0] < OSCILLATION_COSINE:
                 self._strength /= 4
                 self._strength_per_update = max(self._strength_per_update / 2, 1 / FADE_IN_UPDATES**2)
             else:
                 self._strength = min(1.0, self._strength + self._strength_per_update)
-            self._cosine = None
 
 
 def _round_factor(factor: float) -> float:

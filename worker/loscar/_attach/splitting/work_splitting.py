@@ -47,7 +47,7 @@ DRAIN_TIMEOUT_S = 20.0
 """Seconds for which a script that ends early sends its remaining progress. Kubernetes kills a process after 30."""
 
 
-def cannot_split_error(reason: str, remedy: str = ASK_REMEDY) -> LoscarError:
+def cannot_split_error(reason: str, remedy: str) -> LoscarError:
     """Return the error for a script whose work cannot be split correctly."""
     return ConfigError(f"cannot split the work of this script: {reason}").with_hint(
         f"{remedy}, or {NO_SPLIT_REMEDY} (docs/guides/split-work.md)"

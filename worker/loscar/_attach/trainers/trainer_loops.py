@@ -51,7 +51,7 @@ class _TrainerLoop(Loop):
         "the trainer logs means over this machine's batches, and omits the gradient norms and totals that would need "
         "the others. Totals that the script keeps in its training step cover only this machine's batches"
     )
-    closure_remedy = "use another optimizer"
+    remedy = "use another optimizer"
 
     def __init__(
         self, trainer: Any, session: Session, optimizer: Optimizer, patches: Patches, history: ScriptHistory
