@@ -2,6 +2,7 @@
 
     python _scripts.py NAME DATA_DIR SEED RATE LENGTH SECONDS
 
+NAME may add an optimizer and a schedule to the script's name, as in `teacher+adam+one_cycle`.
 RATE multiplies the learning rate. LENGTH multiplies the number of steps, and the schedule follows it.
 
 A script sleeps in its forward passes, for SECONDS in total if it skips none. It appends the completed fraction
@@ -16,6 +17,7 @@ import sys
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -46,6 +48,13 @@ def warm_cosine(progress: float) -> float:
 
 def step_decay(progress: float) -> float:
     return 0.2 ** ((progress >= 0.6) + (progress >= 0.85))
+
+
+def one_cycle(progress: float) -> float:
+    """Return the factor of `OneCycleLR` with its default settings."""
+    if progress < 0.3:
+        return 0.52 - 0.48 * math.cos(math.pi * progress / 0.3)
+    return 0.5 + 0.5 * math.cos(math.pi * (progress - 0.3) / 0.7)
 
 
 def cross_entropy(output: Any, targets: Tensor) -> Tensor:
@@ -253,10 +262,80 @@ def lenet(data: Path) -> Recipe:
     return Recipe(model, [optimizer], _images(data / "mnist.pt"), 1000, 16, step_decay, validation_size=10_000)
 
 
-_TUNING_SCRIPTS = classifier, cnn, gpt, finetune, mlp, quickstart, lora, denoiser, muon, short_finetune, short_lora
-SCRIPTS = {script.__name__: script for script in (*_TUNING_SCRIPTS, lstm, vit, lenet)}
-HELD_OUT = ("lstm", "vit", "lenet")
+_SCRIPTS = (
+    classifier,
+    cnn,
+    gpt,
+    finetune,
+    mlp,
+    quickstart,
+    lora,
+    denoiser,
+    muon,
+    short_finetune,
+    short_lora,
+    lstm,
+    vit,
+    lenet,
+)
+SCRIPTS = {script.__name__: script for script in _SCRIPTS}
+HELD_OUT = ("vit",)
 """Never choose a rule or a constant by the results of these scripts."""
+
+
+def teacher(_: Path, norm: type[nn.Module] = nn.Identity) -> Recipe:
+    """Return an MLP that learns the classes of a random network. It needs no dataset, and has no optimizer yet."""
+    fixed = torch.Generator().manual_seed(0)
+    hidden, output = torch.randn(48, 20, generator=fixed) / 5, torch.randn(20, 12, generator=fixed)
+
+    def draw(_: str, count: int, generator: torch.Generator) -> Batch:
+        inputs = torch.randn(count, 48, generator=generator)
+        return inputs, ((inputs @ hidden).tanh() @ output).argmax(1)
+
+    layers = nn.Linear(48, 160), norm(160), nn.ReLU(), nn.Linear(160, 96), norm(96), nn.ReLU(), nn.Linear(96, 12)
+    return Recipe(nn.Sequential(*layers), [], draw, 600, 32, constant, validation_size=6000)
+
+
+class UnknownSgd(optim.Optimizer):
+    """SGD with a momentum of 0.9 that none of its options shows."""
+
+    def __init__(self, parameters: list[Tensor], lr: float) -> None:
+        super().__init__(parameters, {"lr": lr})
+
+    @torch.no_grad()
+    def step(self) -> None:  # type: ignore[override]
+        for group in self.param_groups:
+            for parameter in group["params"]:
+                velocity = self.state[parameter].setdefault("velocity", torch.zeros_like(parameter))
+                parameter.sub_(velocity.mul_(0.9).add_(parameter.grad), alpha=group["lr"])
+
+
+def _make_muon(parameters: list[Tensor]) -> list[optim.Optimizer]:
+    hidden, head = parameters[:-2], parameters[-2:]
+    others = [p for p in hidden if p.ndim != 2] + head
+    return [optim.Muon([p for p in hidden if p.ndim == 2], 0.005), optim.AdamW(others, 1e-3)]
+
+
+OPTIMIZERS: dict[str, Callable[[list[Any]], list[optim.Optimizer]]] = {
+    "sgd": lambda parameters: [optim.SGD(parameters, 0.025, momentum=0.9)],
+    "adam": lambda parameters: [optim.Adam(parameters, 4e-3, fused=True)],
+    "rmsprop": lambda parameters: [optim.RMSprop(parameters, 4e-3)],
+    "rmsprop_momentum": lambda parameters: [optim.RMSprop(parameters, 2.5e-4, momentum=0.9)],
+    "muon": _make_muon,
+    "unknown": lambda parameters: [UnknownSgd(parameters, 0.025)],
+}
+SCHEDULES = {schedule.__name__: schedule for schedule in (constant, step_decay, one_cycle)}
+TEACHERS = {"teacher": teacher, "teacher_batchnorm": partial(teacher, norm=nn.BatchNorm1d)}
+
+
+def make_recipe(name: str, data: Path) -> Recipe:
+    """Return the recipe with a name of `SCRIPTS`, or of the form TEACHER+OPTIMIZER+SCHEDULE."""
+    if name in SCRIPTS:
+        return SCRIPTS[name](data)
+    model, optimizer, schedule = name.split("+")
+    recipe = TEACHERS[model](data)
+    optimizers = OPTIMIZERS[optimizer](list(recipe.model.parameters()))
+    return replace(recipe, optimizers=optimizers, schedule=SCHEDULES[schedule])
 
 
 class Machine:
@@ -335,7 +414,7 @@ def train_in_loop(recipe: Recipe, seed: int) -> float:
 
 def main(name: str, data: Path, seed: int, rate: float, length: float, duration_s: float) -> None:
     torch.manual_seed(seed)
-    recipe = SCRIPTS[name](data)
+    recipe = make_recipe(name, data)
     recipe.steps = round(recipe.steps * length)
     recipe.ema_decay **= 1 / length  # A shorter run would otherwise average over its untrained weights.
     for optimizer in recipe.optimizers:

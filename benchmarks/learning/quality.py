@@ -6,7 +6,7 @@ steps, and interpolates in log f. A lower loss than the script's counts as k, an
 of one machine's seeds.
 
 The first seed selects each script's rate from a grid with factors of two. Three scripts also run at a tenth of that
-rate, and three others are held out from all tuning.
+rate, and another is held out from all tuning.
 
 Machines are emulated by sleeping. Raise `--pace` if the cores are never idle: machines that wait for a core report a
 high sync overhead, so the server averages less often, and the losses rise.
@@ -16,6 +16,7 @@ MNIST, tiny Shakespeare and Pythia-14M.
 
     python benchmarks/learning/quality.py                                  an hour per seed on two cores
     python benchmarks/learning/quality.py --fleets topk unequal join50     other fleets, with a result of their own
+    python benchmarks/learning/quality.py --stability --pace 4             up to four times the best rate
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ import torch
 from torch.nn import functional
 
 from benchmarks import _bench
-from benchmarks.learning import _scripts
+from benchmarks.learning import _scripts, _stability
 from benchmarks.learning._runs import FLEETS, train_once
 from benchmarks.learning._scripts import HELD_OUT, SCRIPTS, VOCABULARY
 from loscar.tasks import load_task
@@ -197,6 +198,7 @@ def main() -> int:
     parser = _bench.parser(__doc__, seeds="0,1,2")
     parser.add_argument("--scripts", nargs="+", choices=SCRIPTS, default=list(SCRIPTS))
     parser.add_argument("--fleets", nargs="+", choices=FLEETS, default=DEFAULT_FLEETS)
+    parser.add_argument("--stability", action="store_true", help="measure the stability table instead")
     parser.add_argument("--launch-options", type=shlex.split, default=[], help="for example '--outer-step off'")
     parser.add_argument("--data-dir", type=Path, help="directory of the datasets")
     parser.add_argument("--runs", type=Path, default=Path("runs", f"quality-{_bench.commit()}"), help="%(default)s")
@@ -228,6 +230,8 @@ def main() -> int:
         runs = {fleet: [measure(script, rate, fleet, seed) for seed in seeds] for fleet in arguments.fleets}
         return Case(script, rate, is_low_rate, alone, runs)
 
+    if arguments.stability:
+        return _stability.run(arguments, tune, measure)
     with ThreadPoolExecutor(arguments.jobs) as pool:
         best_rates = dict(zip(arguments.scripts, pool.map(tune, arguments.scripts), strict=True))
         tuned = pool.map(partial(measure_case, is_low_rate=False), best_rates)

@@ -217,6 +217,8 @@ class Contribution:
         missed_steps: Steps by which the other workers have advanced the global model while this one trained alone.
         loss: Mean training loss of the worker's last `LOSS_WINDOW_STEPS` steps, or None if unknown.
         num_edits: How often the worker's training loop has changed the weights on purpose, outside of its steps.
+        has_unknown_momentum: Whether the worker cannot adapt an optimizer to the steps that it omits.
+        first_loss: The first loss of the worker's process, or None if unknown.
     """
 
     term: int
@@ -235,6 +237,8 @@ class Contribution:
     missed_steps: int = 0
     loss: float | None = None
     num_edits: int = 0
+    has_unknown_momentum: bool = False
+    first_loss: float | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -259,6 +263,7 @@ class WorkReport:
         batches: Number of computed micro-batches if the run splits a script's work, and otherwise of steps.
         amount: Their size: in the script's steps if the run splits its work, and otherwise in samples; 0 if unknown.
         alone_s: Seconds that the script would need for that amount without the run; 0 if unknown.
+        alone_error_s: Seconds by which `alone_s` may be wrong, for example because the worker has waited for a core.
         total_steps: An estimate of the number of steps in the script's loop, or 0.
         script: Name of the script's file, or an empty string.
         validation: The latest validation loss.
@@ -270,6 +275,7 @@ class WorkReport:
     total_steps: int = 0
     script: str = ""
     validation: Validation | None = None
+    alone_error_s: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)

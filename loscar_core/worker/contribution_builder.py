@@ -75,7 +75,7 @@ class ContributionBuilder:
         unsent_steps: Counts the optimizer steps that a contribution contains.
         run_steps: Places the worker's steps in the run's step count.
         bytes_up: Payload bytes of all contributions.
-        loss, num_edits: The values of these fields in the next contribution.
+        loss, first_loss, num_edits, has_unknown_momentum: The values of these fields in the next contribution.
         script_steps: In a run that splits work, the script's step count after each of the worker's own steps.
     """
 
@@ -86,7 +86,9 @@ class ContributionBuilder:
         self.run_steps = RunSteps()
         self.bytes_up = 0
         self.loss: float | None = None
+        self.first_loss: float | None = None
         self.num_edits = 0
+        self.has_unknown_momentum = False
         self.script_steps: list[int] = []
 
     def build(
@@ -131,6 +133,8 @@ class ContributionBuilder:
             missed_steps=self.run_steps.missed,
             loss=self.loss,
             num_edits=self.num_edits,
+            has_unknown_momentum=self.has_unknown_momentum,
+            first_loss=self.first_loss,
         )
         record.messages = (first, *record.messages[1:])
         self.bytes_up += sum(len(message.values) + len(message.indices) for message in record.messages)

@@ -40,6 +40,7 @@ from loscar_core.protocol.model_buffers import (
 )
 from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.selection.selectors import Indexer, indexer_size
+from loscar_core.server.aggregation.gain_control import GainController
 from loscar_core.server.aggregation.rare_rows import Progress, RowIndex, find_rare_rows
 from loscar_core.server.aggregation.update_rule import BucketWeights, aggregate
 from loscar_core.server.config import ServerLimits
@@ -130,6 +131,7 @@ class RoundAccumulator:
         rows: The rows of the model, or None to average rare rows like all others.
         momentum: The outer step's moving average, float32 of shape (num_parameters,), or None without an outer step.
             Closing a bucket updates it in place.
+        gain_controller: Observes the outer steps on ranges of coordinates, if it is not None.
 
     Attributes:
         residual_storage: Holds the residual on the selection after the round, for the closed buckets. It may be longer
@@ -150,6 +152,7 @@ class RoundAccumulator:
         reusable_array: Floats | None = None,
         rows: RowIndex | None = None,
         momentum: Floats | None = None,
+        gain_controller: GainController | None = None,
     ) -> None:
         num_parameters = replica.vector.size
         self.plan = plan
@@ -160,6 +163,7 @@ class RoundAccumulator:
         self.residual_storage = reusable_array
         self.reopened = False
         self._momentum = momentum
+        self._gain_controller = gain_controller
         self.straggler_buffers: Mapping[int, Mapping[str, tuple[float, Floats]]] = {}
         self._new_buffers: list[tuple[Bucket, Floats]] = []  # The closed buckets of buffers that have changed.
         self._sums = [
@@ -339,9 +343,13 @@ class RoundAccumulator:
             return
         assert self._momentum is not None
         momentum = self._momentum[selected]
-        state.weights.outer_step.apply(update, momentum)
-        if not isinstance(selected, slice):  # An index array has produced a copy.
-            self._momentum[selected] = momentum
+        outer_step = state.weights.outer_step
+        if isinstance(selected, slice) and self._gain_controller is not None:
+            with self._gain_controller.observe(update, selected.start, outer_step.num_steps):
+                outer_step.apply(update, momentum)
+        else:
+            outer_step.apply(update, momentum)
+            self._momentum[selected] = momentum  # An index array has produced a copy.
 
     def _progress_to_compare(self, state: BucketSum, selected: Indexer) -> dict[int, Progress]:
         """Return the updates, by slot, that show who has trained the rows at the coordinates `selected`."""

@@ -25,7 +25,7 @@ The cosine is about a₀ without any progress, and about a₁ for an update that
 M follows a decaying learning rate. A script's author has tuned how far its model moves, so D is the factor with which a
 steady update, such as weight decay, moves it as far as on one machine. A value of M then counts only where Δ has the
 same sign (Liang et al., arXiv 2411.16085). A value of Δ that is zero always stays zero. The constants were chosen by
-measurement (docs/development/design.md).
+measurement (docs/development/design.md). If the workers undo earlier updates, gain_control.py lowers b and c.
 
 Only the server computes the step, and the workers receive its result, so their replicas do not depend on it. Its last
 bits depend on the BLAS library and on the CPU, so an audit on another machine needs a tolerance.
@@ -35,7 +35,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from math import prod, sqrt
 
 import numpy as np
@@ -78,6 +78,9 @@ MAX_SPLIT_MOMENTUM_RATE, SPLIT_MOMENTUM_GAIN = 0.4, 1.5
 MIN_MOMENTUM_STEPS = 12
 """Their moving average covers at least this many steps. Over fewer, an optimizer's own momentum looks like progress."""
 
+UNKNOWN_MOMENTUM_COSINE = 0.4
+"""The lowest a₀ for an optimizer whose momentum the workers cannot shorten."""
+
 NUM_SQUARINGS = 11
 """Eigenvalues of U Uᵀ below MAX_BLOCK_ROWS / 2^NUM_SQUARINGS, which is 3% of their mean, all get about equal gains."""
 
@@ -116,6 +119,8 @@ class OuterStep:
         momentum_rate: Weight of the aggregate in the moving average (r). With 0, the step only whitens.
         noise_cosine: Cosine up to which an aggregate of split work shows no steady progress (a₀), in [0, 1).
         steady_cosine: Cosine that an update which stays the same reaches despite quantization noise (a₁), in (0, 1].
+        momentum_scale: Factor for the constant c, in (0, 1].
+        num_steps: Number of steps by which the optimizers' momentum has decayed within the update.
     """
 
     matrices: tuple[MatrixSpan, ...]
@@ -126,12 +131,18 @@ class OuterStep:
     momentum_rate: float = MOMENTUM_RATE
     noise_cosine: float = 0.0
     steady_cosine: float = 1.0
+    momentum_scale: float = 1.0
+    num_steps: float = 1.0
 
     @classmethod
     def after(cls, steps: int, sweeps: float, matrices: tuple[MatrixSpan, ...], total_speed: float = 1.0) -> OuterStep:
         """Return the step for updates of `steps` optimizer steps in total, after `sweeps` outer steps on the model."""
         max_gain = min(MAX_GAIN, max(1.0, steps / 2) ** (1 / 3))
         return cls(matrices, max_gain, min(1.0, sweeps / WARMUP_SWEEPS), total_speed)
+
+    def at_level(self, level: float) -> OuterStep:
+        """Return this step with the strength that a `GainController` has chosen. The level 1 leaves it unchanged."""
+        return replace(self, max_gain=self.max_gain ** max(0.0, level), momentum_scale=min(1.0, 1 + level))
 
     def apply(self, update: Floats, momentum: Floats) -> None:
         """Change the bucket's aggregate and its moving average in place. Both are contiguous float32 vectors."""
@@ -147,9 +158,10 @@ class OuterStep:
             momentum += extra
             if self.steady_gain is None:
                 gains = MOMENTUM_GAIN * min(max(self.total_speed, MIN_MOMENTUM_SPEED), MAX_MOMENTUM_SPEED) * cosines
+                gains *= self.momentum_scale
                 has_momentum = update != 0
             else:
-                persistence = (cosines - self.noise_cosine) / (1 - self.noise_cosine)
+                persistence = self.momentum_scale * (cosines - self.noise_cosine) / (1 - self.noise_cosine)
                 gains = self.steady_gain * (SPLIT_MOMENTUM_GAIN * persistence).clip(steadiness, 1)
                 has_momentum = np.multiply(update, momentum, out=extra) > 0
             gains *= np.fmin(safe_ratio(lengths, block_norms(momentum)), 1)

@@ -15,9 +15,11 @@ from loscar_core.protocol.model_layout import Layout
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.protocol.training_policy import MAX_SCALED_WORKERS, TrainingPolicy
 from loscar_core.server.aggregation.divergence_guard import DivergenceGuard, Verdict
+from loscar_core.server.aggregation.gain_control import GainController
 from loscar_core.server.aggregation.outer_step import (
     MAX_SPLIT_MOMENTUM_RATE,
     MIN_MOMENTUM_STEPS,
+    UNKNOWN_MOMENTUM_COSINE,
     MatrixIndex,
     MatrixSpan,
     OuterStep,
@@ -42,6 +44,7 @@ class ContributionWeighting:
 
     Attributes:
         corrects_drift: Whether the workers currently correct their gradients. The owner keeps it current.
+        gain_controller: Limits the outer step. The rounds show it their updates.
     """
 
     def __init__(self, config: RunConfig, divergence_factor: float, layout: Layout) -> None:
@@ -52,6 +55,7 @@ class ContributionWeighting:
             divergence_factor if self._policy.guards_divergence else math.inf, self.work.is_idle
         )
         self._num_parameters = layout.num_parameters
+        self.gain_controller = GainController(layout.num_parameters)
         self._seed = config.seed
         self._outer_sweeps = 0.0
         self._matrices = MatrixIndex(layout) if self._policy.whitens else None
@@ -153,14 +157,16 @@ class ContributionWeighting:
         sweeps = min(self._outer_sweeps, max(0.0, sum(record.total_steps for record in records) / sum(steps) - 1))
         self._outer_sweeps += bucket.size / self._num_parameters
         num_workers = max(1.0, total_speed)
-        outer_step = OuterStep.after(sum(steps), sweeps, matrices, total_speed)
+        level = self.gain_controller.level
+        outer_step = replace(OuterStep.after(sum(steps), sweeps, matrices, total_speed), num_steps=max(steps))
         if self.corrects_drift:  # The corrections are old gradients already. Together with momentum, they oscillate.
             outer_step = replace(outer_step, momentum_rate=0.0)
         if not self._policy.scales_optimizer:
-            return replace(outer_step, max_gain=outer_step.max_gain * min(num_workers, MAX_FLEET_GAIN))
+            return replace(outer_step, max_gain=outer_step.max_gain * min(num_workers, MAX_FLEET_GAIN)).at_level(level)
+
         # The workers' learning rates have made up for a part of the omitted steps already.
         stride = min(self.work.fastest_stride(), num_workers, MAX_SCALED_WORKERS)
-        return replace(
+        outer_step = replace(
             outer_step,
             max_gain=outer_step.max_gain * math.sqrt(min(num_workers, MAX_SCALED_WORKERS)),
             steady_gain=stride / self._policy.learning_rate_factor(num_workers, stride),
@@ -169,6 +175,11 @@ class ContributionWeighting:
             # With error feedback, an update holds the rounding errors of two rounds.
             steady_cosine=1 / math.sqrt(1 + 2 * NOISE_FRACTION.get(plan.wire_dtype, 0.0)),
         )
+        if any(record.has_unknown_momentum for record in records):
+            # Such an optimizer reacts late to an overshoot, and its momentum makes noise look like steady progress.
+            noise_cosine = max(outer_step.noise_cosine, UNKNOWN_MOMENTUM_COSINE)
+            return replace(outer_step, noise_cosine=noise_cosine).at_level(min(level, 0.0))
+        return replace(outer_step, num_steps=stride * max(steps)).at_level(level)
 
     def _relative_speeds(self, workers: Sequence[str]) -> dict[str, float]:
         """Return each worker's recent work as a fraction of the fastest worker's. An unknown speed counts as 1."""

@@ -223,6 +223,7 @@ class SyncAggregator(Aggregator):
             None if self.open_round is None else self.open_round.residual_storage,
             self.rows,
             self._momentum,
+            self.weighting.gain_controller,
         )
         accumulator.reopened = reopened
         if plan.kind is RoundKind.FINAL:
@@ -352,6 +353,7 @@ class SyncAggregator(Aggregator):
                 was_deferred=self.weighting.guard.verdict(member.name) is Verdict.DEFER,
             )
             record = self.weighting.work.records[member.name]
+            record.has_unknown_momentum = message.has_unknown_momentum
             record.record_position(message.total_steps, message.run_steps)
             # During a long step or an evaluation, a worker contributes without having read its model.
             is_current = bool(message.values or message.run_steps) and message.total_steps == record.max_steps

@@ -1,3 +1,3 @@
 """Generated from proto/loscar/v1/parameter_server.proto: `make proto`."""
 
-SHA256 = "0a0e11fbb27478f103ad5238c128d48d1a5e2f79673b327b0b146037b88a0c35"
+SHA256 = "ff8bb24d3e152684eb65c20b09fc71a2dfb01b40085a587fba0f9d2319c1ae18"

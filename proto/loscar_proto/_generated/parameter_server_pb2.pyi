@@ -346,7 +346,7 @@ class PartialSnapshot(_message.Message):
     def __init__(self, position: _Optional[_Union[Position, _Mapping]] = ..., digest: _Optional[int] = ..., stale: _Optional[_Iterable[_Union[Block, _Mapping]]] = ...) -> None: ...
 
 class Contribution(_message.Message):
-    __slots__ = ("term", "round", "bucket", "values", "checksum", "local_steps", "overlap_steps", "indices", "count", "total_steps", "update_steps", "samples_per_step", "run_steps", "missed_steps", "loss", "num_edits")
+    __slots__ = ("term", "round", "bucket", "values", "checksum", "local_steps", "overlap_steps", "indices", "count", "total_steps", "update_steps", "samples_per_step", "run_steps", "missed_steps", "loss", "num_edits", "has_unknown_momentum", "first_loss")
     TERM_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     BUCKET_FIELD_NUMBER: _ClassVar[int]
@@ -363,6 +363,8 @@ class Contribution(_message.Message):
     MISSED_STEPS_FIELD_NUMBER: _ClassVar[int]
     LOSS_FIELD_NUMBER: _ClassVar[int]
     NUM_EDITS_FIELD_NUMBER: _ClassVar[int]
+    HAS_UNKNOWN_MOMENTUM_FIELD_NUMBER: _ClassVar[int]
+    FIRST_LOSS_FIELD_NUMBER: _ClassVar[int]
     term: int
     round: int
     bucket: int
@@ -379,7 +381,9 @@ class Contribution(_message.Message):
     missed_steps: int
     loss: float
     num_edits: int
-    def __init__(self, term: _Optional[int] = ..., round: _Optional[int] = ..., bucket: _Optional[int] = ..., values: _Optional[bytes] = ..., checksum: _Optional[int] = ..., local_steps: _Optional[int] = ..., overlap_steps: _Optional[int] = ..., indices: _Optional[bytes] = ..., count: _Optional[int] = ..., total_steps: _Optional[int] = ..., update_steps: _Optional[int] = ..., samples_per_step: _Optional[int] = ..., run_steps: _Optional[int] = ..., missed_steps: _Optional[int] = ..., loss: _Optional[float] = ..., num_edits: _Optional[int] = ...) -> None: ...
+    has_unknown_momentum: bool
+    first_loss: float
+    def __init__(self, term: _Optional[int] = ..., round: _Optional[int] = ..., bucket: _Optional[int] = ..., values: _Optional[bytes] = ..., checksum: _Optional[int] = ..., local_steps: _Optional[int] = ..., overlap_steps: _Optional[int] = ..., indices: _Optional[bytes] = ..., count: _Optional[int] = ..., total_steps: _Optional[int] = ..., update_steps: _Optional[int] = ..., samples_per_step: _Optional[int] = ..., run_steps: _Optional[int] = ..., missed_steps: _Optional[int] = ..., loss: _Optional[float] = ..., num_edits: _Optional[int] = ..., has_unknown_momentum: bool = ..., first_loss: _Optional[float] = ...) -> None: ...
 
 class WorkerReport(_message.Message):
     __slots__ = ("steps", "loss", "idle_s", "elapsed_s", "sent", "included", "deferred", "bytes_up", "bytes_down", "rtt_s", "done", "overhead_s", "device", "batch_fingerprint", "step_offset", "work")
@@ -418,20 +422,22 @@ class WorkerReport(_message.Message):
     def __init__(self, steps: _Optional[int] = ..., loss: _Optional[float] = ..., idle_s: _Optional[float] = ..., elapsed_s: _Optional[float] = ..., sent: _Optional[int] = ..., included: _Optional[int] = ..., deferred: _Optional[int] = ..., bytes_up: _Optional[int] = ..., bytes_down: _Optional[int] = ..., rtt_s: _Optional[float] = ..., done: bool = ..., overhead_s: _Optional[float] = ..., device: _Optional[str] = ..., batch_fingerprint: _Optional[int] = ..., step_offset: _Optional[int] = ..., work: _Optional[_Union[WorkReport, _Mapping]] = ...) -> None: ...
 
 class WorkReport(_message.Message):
-    __slots__ = ("batches", "amount", "alone_s", "total_steps", "script", "validation")
+    __slots__ = ("batches", "amount", "alone_s", "total_steps", "script", "validation", "alone_error_s")
     BATCHES_FIELD_NUMBER: _ClassVar[int]
     AMOUNT_FIELD_NUMBER: _ClassVar[int]
     ALONE_S_FIELD_NUMBER: _ClassVar[int]
     TOTAL_STEPS_FIELD_NUMBER: _ClassVar[int]
     SCRIPT_FIELD_NUMBER: _ClassVar[int]
     VALIDATION_FIELD_NUMBER: _ClassVar[int]
+    ALONE_ERROR_S_FIELD_NUMBER: _ClassVar[int]
     batches: int
     amount: float
     alone_s: float
     total_steps: int
     script: str
     validation: Validation
-    def __init__(self, batches: _Optional[int] = ..., amount: _Optional[float] = ..., alone_s: _Optional[float] = ..., total_steps: _Optional[int] = ..., script: _Optional[str] = ..., validation: _Optional[_Union[Validation, _Mapping]] = ...) -> None: ...
+    alone_error_s: float
+    def __init__(self, batches: _Optional[int] = ..., amount: _Optional[float] = ..., alone_s: _Optional[float] = ..., total_steps: _Optional[int] = ..., script: _Optional[str] = ..., validation: _Optional[_Union[Validation, _Mapping]] = ..., alone_error_s: _Optional[float] = ...) -> None: ...
 
 class Validation(_message.Message):
     __slots__ = ("loss", "step", "is_final")

@@ -55,6 +55,8 @@ def encode_worker_message(message: m.WorkerMessage) -> bytes:
                 missed_steps=message.missed_steps,
                 loss=message.loss,
                 num_edits=message.num_edits,
+                has_unknown_momentum=message.has_unknown_momentum,
+                first_loss=message.first_loss,
             )
             return pb.WorkerMessage(contribution=contribution).SerializeToString()
         case _:
@@ -92,6 +94,8 @@ def _contribution_from_pb(message: pb.Contribution) -> m.Contribution:
         check_at_most(message.missed_steps, "number of missed steps"),
         message.loss if message.HasField("loss") else None,
         message.num_edits,
+        message.has_unknown_momentum,
+        message.first_loss if message.HasField("first_loss") else None,
     )
 
 

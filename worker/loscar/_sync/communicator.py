@@ -355,6 +355,8 @@ class Communicator:
         engine = self._engine
         engine.builder.loss = self._stats.losses.recent_mean()
         engine.builder.num_edits = self._stats.num_edits
+        engine.builder.first_loss = self._stats.losses.first
+        engine.builder.has_unknown_momentum = self._stats.has_unknown_momentum
         engine.builder.script_steps = self._stats.script_steps
         return engine.make_contribution(
             captured.announcement,

@@ -33,11 +33,13 @@ class LossMeter:
 
     Attributes:
         mean: Mean of the losses between the last two calls of `update_mean` that had any, or None before the first.
+        first: The first loss, or None until it has arrived on the host.
         steps_without_loss: Number of steps since the last loss was added.
     """
 
     def __init__(self) -> None:
         self.mean: float | None = None
+        self.first: float | None = None
         self.steps_without_loss = 0
         self._pending: deque[HostCopy | float] = deque(maxlen=MAX_PENDING_LOSSES)
         self._unreported: deque[float] = deque(maxlen=MAX_PENDING_LOSSES)
@@ -73,6 +75,8 @@ class LossMeter:
             loss = self._pending.popleft()
             self._recent.append(float(loss.values()[0]) if isinstance(loss, HostCopy) else loss)
             self._unreported.append(self._recent[-1])
+            if self.first is None:
+                self.first = self._recent[-1]
 
 
 def describe_device(device: torch.device) -> str:
@@ -98,6 +102,7 @@ class TrainingStats:
         pass_weights: In a run that splits work, the factor for the loss of each pass of the last step; 0 if skipped.
         work: Measures the worker's share of the run.
         num_edits: How often the training loop has changed the weights on purpose, outside of its steps.
+        has_unknown_momentum: Whether the worker cannot adapt an optimizer to the steps that it omits.
         batch_fingerprint: A hash of the worker's first batches, or 0 if it is unknown.
     """
 
@@ -113,6 +118,7 @@ class TrainingStats:
         self.pass_weights: tuple[float, ...] = ()
         self.work = WorkMeter(lambda: clock() - self.idle_s - self.overhead_s)
         self.num_edits = 0
+        self.has_unknown_momentum = False
         self.script_steps: list[int] = []  # See `ContributionBuilder`.
         self.batch_fingerprint = 0
         self._get_status: Callable[[], EngineStatus] | None = None  # Set when training starts.

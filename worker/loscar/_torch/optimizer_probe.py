@@ -18,7 +18,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.optim import SGD, Adam, AdamW, Optimizer
+from torch.optim import SGD, Adam, AdamW, Optimizer, RMSprop
 
 from loscar._torch.shadow_weights import is_schedule_free
 
@@ -42,11 +42,11 @@ class Momentum(Enum):
 
     NONE = auto()
     AVERAGE = auto()  # The speed does not depend on the momentum β.
-    SUM = auto()  # The speed is proportional to the gradient and to 1 / (1 - β).
+    SUM = auto()  # The speed is proportional to 1 / (1 - β).
     UNKNOWN = auto()
 
 
-KNOWN_MOMENTUM = {Adam: Momentum.AVERAGE, AdamW: Momentum.AVERAGE, SGD: Momentum.SUM}
+KNOWN_MOMENTUM = {Adam: Momentum.AVERAGE, AdamW: Momentum.AVERAGE, SGD: Momentum.SUM, RMSprop: Momentum.SUM}
 """These classes need no measurement, which would wait for the GPU. Their steps do not shrink with their count."""
 
 
@@ -90,7 +90,7 @@ def measure_momentum(optimizer: Optimizer, group: Group) -> Momentum:
             speed_with_half_memory = measure_speed(0.8)
             if is_equal(speed_with_half_memory):
                 return Momentum.AVERAGE
-            # RMSprop sums normalized gradients, and SGD's rule has shown no gain for it.
+            # A sum of normalized gradients also needs a shorter normalization, whose option is unknown.
             if is_equal(2 * speed_with_half_memory) and is_equal(2 * measure_speed(0.9, scale=0.5)):
                 return Momentum.SUM
     log.info("%s does not make up for omitted steps, because no rule suits its momentum", type(optimizer).__name__)

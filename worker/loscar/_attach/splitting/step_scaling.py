@@ -4,7 +4,7 @@ All learning rates grow by `TrainingPolicy.learning_rate_factor`, and the server
 worker that takes one in s steps, a moving average with the decay β uses β^s, so that it covers as many of the script's
 steps as on one machine (Malladi et al., arXiv 2205.10287; Busbridge et al., arXiv 2307.13813). Both changes bring an
 optimizer closer to its limit of stability, so they are reduced while its gradients oscillate. An optimizer with an
-unknown kind of momentum gets neither.
+unknown kind of momentum gets neither, and the server then takes a cautious outer step.
 
 Each change lasts for one step, so that schedulers and checkpoints see the script's own values. The training thread owns
 these objects.
@@ -21,7 +21,7 @@ from typing import Any
 
 import torch
 from torch import Tensor, nn
-from torch.optim import Optimizer
+from torch.optim import Optimizer, RMSprop
 
 from loscar._torch.host_copy import HostCopy, copy_to_host
 from loscar._torch.optimizer_probe import Momentum, map_momenta, measure_momentum, measure_shrinking_steps, read_momenta
@@ -58,6 +58,11 @@ class OptimizerScaler:
         self._gradient: Tensor | None = None
         self._cosines: deque[HostCopy] = deque()
 
+    @property
+    def has_unknown_momentum(self) -> bool:
+        """Whether a group of parameters should have been scaled, but no rule suits its momentum."""
+        return Momentum.UNKNOWN in self._momenta.values()
+
     def scale(self, optimizer: Optimizer, rate_factor: float, own_stride: float, undo: ExitStack) -> None:
         """Change the optimizer's settings until `undo` is closed.
 
@@ -83,6 +88,10 @@ class OptimizerScaler:
                 if momentum is not Momentum.NONE:
                     for name, value in map_momenta(group, lambda beta: beta**s).items():
                         _override(group, name, value, undo)
+            if isinstance(optimizer, RMSprop):
+                # RMSprop has no bias correction, so its steps are too long until its mean square has built up. That
+                # must not take a larger part of the script than on one machine, so this change does not fade in.
+                _override(group, "alpha", group["alpha"] ** _round_factor(min(own_stride, MAX_SCALED_WORKERS)), undo)
             if factor != 1 and group.get("lr") is not None:
                 _override(group, "lr", group["lr"] * factor, undo)
 

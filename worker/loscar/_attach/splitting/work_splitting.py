@@ -339,6 +339,7 @@ class WorkSplitter:
             own_stride = max(1.0, self._cursor.stride / assignment.cells_per_step)
         rate_factor = self._policy.learning_rate_factor(1 / assignment.largest_share, assignment.fastest_stride)
         self._scalers[optimizer].scale(optimizer, rate_factor, own_stride, undo)
+        self._stats.has_unknown_momentum |= self._scalers[optimizer].has_unknown_momentum
 
     def on_interrupt(self) -> None:
         """Give the remaining micro-batches back before the others pass them, and save the optimizers."""

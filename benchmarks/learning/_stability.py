@@ -1,0 +1,61 @@
+"""The stability table of `quality.py`: several machines against a script alone, at and above its best learning rate."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from statistics import fmean
+from typing import Any
+
+import numpy as np
+
+from benchmarks import _bench
+
+CASES = {
+    "teacher+sgd+constant": ("MLP, SGD, constant rate", 4),
+    "teacher+sgd+step_decay": ("MLP, SGD, step decay", 1),
+    "teacher+sgd+one_cycle": ("MLP, SGD, one cycle", 2),
+    "teacher_batchnorm+sgd+step_decay": ("MLP with BatchNorm, SGD, step decay", 4),
+    "teacher_batchnorm+sgd+one_cycle": ("MLP with BatchNorm, SGD, one cycle", 1),
+    "teacher+adam+constant": ("MLP, Adam, constant rate", 2),
+    "teacher+adam+one_cycle": ("MLP, Adam, one cycle", 4),
+    "teacher+rmsprop+step_decay": ("MLP, RMSprop, step decay", 2),
+    "teacher+rmsprop_momentum+constant": ("MLP, RMSprop with momentum, constant rate", 4),
+    "teacher+muon+constant": ("MLP, Muon, constant rate", 2),
+    "teacher+unknown+step_decay": ("MLP, unknown optimizer, step decay", 2),
+    "lenet": ("LeNet, Nesterov's SGD, step decay", 4),
+}
+"""Each script's description, and the multiple of its best rate at which it runs."""
+
+FLEETS = "two", "four"
+MAX_EXCESS = 0.05
+
+
+def run(
+    arguments: argparse.Namespace, tune: Callable[[str], float], measure: Callable[[str, float, str, int], Any]
+) -> int:
+    """Measure all cases, write the table, and return the exit status.
+
+    Args:
+        tune: Returns the best factor for a script's rate.
+        measure: Returns the result of a script, given the factor for its rate, a fleet or "alone", and a seed.
+    """
+    seeds = {"alone": [0, 1, 2]} | dict.fromkeys(FLEETS, _bench.parse_seeds(arguments))
+
+    def measure_case(script: str) -> dict[str, list[Any]]:
+        rate = tune(script) * CASES[script][1]
+        return {fleet: [measure(script, rate, fleet, seed) for seed in seeds[fleet]] for fleet in seeds}
+
+    with ThreadPoolExecutor(arguments.jobs) as pool:
+        results = dict(zip(CASES, pool.map(measure_case, CASES), strict=True))
+
+    rows, excesses = [], []
+    for script, runs in results.items():
+        alone = [result["loss"] for result in runs["alone"]]
+        losses = [fmean(result["loss"] for result in runs[fleet]) for fleet in FLEETS]
+        rows.append([*CASES[script], _bench.spread(alone), *(f"{loss / fmean(alone) - 1:+.1%}" for loss in losses)])
+        excesses += [loss / max(alone) - 1 for loss in losses]
+    target = _bench.Target("excess_over_worst_seed", float(np.max(excesses)), "at most", MAX_EXCESS)
+    headings = ["Script", "Multiple of its best rate", "Loss alone", "Two machines", "Four machines"]
+    return _bench.finish("quality_stability", arguments, {"seeds": seeds, "cases": results}, headings, rows, [target])
