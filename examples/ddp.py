@@ -22,7 +22,7 @@ optimizer = torch.optim.SGD(model.parameters(), lr=0.05, momentum=0.9)
 truth = torch.linspace(-1, 1, 20, device=device)
 
 with loscar.join(sys.argv[1], model) as session:
-    torch.manual_seed(1000 * session.slot + rank)  # Each rank draws different samples.
+    torch.manual_seed(session.seed)  # Each rank draws different samples.
     while not session.finished:
         x = torch.randn(32, 20, device=device)
         y = (x @ truth).sin().unsqueeze(1)

@@ -53,7 +53,7 @@ def finetune(args: argparse.Namespace) -> None:
     optimizer = torch.optim.SGD(trainable, lr=0.1, momentum=0.9)
 
     with loscar.join(args.server, model) as session:
-        generator = torch.Generator().manual_seed(session.slot)  # Each worker draws different samples.
+        generator = torch.Generator().manual_seed(session.seed)  # Each worker draws different samples.
         while not session.finished:
             batch = torch.randint(0, len(labels[train]), (32,), generator=generator)
             loss = nn.functional.cross_entropy(model(images[train][batch]), labels[train][batch])

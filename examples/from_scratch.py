@@ -38,6 +38,7 @@ def main() -> None:
 
     with loscar.join(args.server, model) as session:
         scheduler = loscar.lr_scheduler(optimizer, session)
+        torch.manual_seed(session.seed)  # A restarted worker shuffles its partition anew.
         partition = Subset(train, range(session.slot, 1500, args.workers))
         loader = DataLoader(partition, batch_size=32, shuffle=True, drop_last=True, num_workers=1 if args.short else 2)
         batches = 0

@@ -51,7 +51,7 @@ def main() -> None:
     optimizer = torch.optim.AdamW(groups, lr=1e-3, betas=(0.9, 0.99))
 
     with loscar.join(args.server, model) as session:
-        generator = torch.Generator().manual_seed(session.slot)  # Each worker draws different windows.
+        generator = torch.Generator().manual_seed(session.seed)  # Each worker draws different windows.
         offsets = torch.arange(context + 1)
         while not session.finished:
             starts = torch.randint(0, len(codes) - context, (BATCH_SIZE, 1), generator=generator)

@@ -288,7 +288,7 @@ class ServerLostError(LoscarError):
     exit_code = 19
     grpc_status = "UNAVAILABLE"
     retriable = True
-    hint = "repeat `loscar launch`, or restart `loscar server` with --resume or the same --run-name; then join again"
+    hint = "repeat `loscar launch`, or `loscar server` (with --resume if it has checkpoints); then join again"
 
 
 class ModelUnavailableError(LoscarError):

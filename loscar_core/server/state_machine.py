@@ -73,15 +73,24 @@ class ServerStateMachine(ServerState):
         now: Monotonic server time in seconds.
         checkpoint: A saved state to resume from, unless the workers hold a later one. Its configuration replaces
             `config`, except for the limits on the run's length.
+        adopts_run: Whether `run_id` is arbitrary, so that the unnamed run of a returning worker may replace it.
 
     Raises:
         ConfigError: If `config` conflicts with the configuration in `checkpoint`.
     """
 
     def __init__(
-        self, config: RunConfig, limits: ServerLimits, run_id: bytes, now: float, checkpoint: SavedState | None = None
+        self,
+        config: RunConfig,
+        limits: ServerLimits,
+        run_id: bytes,
+        now: float,
+        checkpoint: SavedState | None = None,
+        *,
+        adopts_run: bool = False,
     ) -> None:
         super().__init__(config, limits, run_id, now)
+        self._adopts_run = adopts_run
         self.handler = Recovery(self)
         if checkpoint is not None:
             self._resume(checkpoint)
@@ -418,6 +427,9 @@ class ServerStateMachine(ServerState):
         hello = self.members.admit(hello, self.now, insists_on_slot=is_first_join)
         if self.ending.shutdown_reason is not None:
             raise RoundMismatchError(self.ending.shutdown_reason)
+        if self._should_adopt_run(hello):
+            self.run_id = hello.run_id
+            self._adopts_run = False
         if (hello.run_id and hello.run_id != self.run_id) or self.must_discard(hello):
             hello = hello.as_new_worker()
         link_verdict.check_hello(self, hello)
@@ -439,7 +451,7 @@ class ServerStateMachine(ServerState):
                 self.warn(
                     f"the script of worker {hello.name} calls loscar.join itself, so this run does not split its work. "
                     "Machines that started before now share a seed, and draw the same batches unless the script seeds "
-                    "its sampling with session.slot. To avoid that, start the run with --no-split-work"
+                    "its sampling with session.seed. To avoid that, start the run with --no-split-work"
                 )
         if self.config.split_work and not self.config.main_worker:
             # A worker that returns to a restarted server knows the run's main worker.
@@ -474,13 +486,19 @@ class ServerStateMachine(ServerState):
                 self.warn_while(lambda: self.takes_part(member), text, member)
                 return
 
+    def _should_adopt_run(self, hello: Hello) -> bool:
+        """Return whether this server has trained nothing, and a worker returns from an earlier one without a name."""
+        holds_unnamed_run = hello.position.round > 0 and hello.config is not None and not hello.config.name
+        return self._adopts_run and holds_unnamed_run and bool(hello.run_id) and not self.has_committed_model
+
     def _check_run(self, hello: Hello) -> None:
         """Reject a worker whose protocol version, run, shard or model does not match this server's."""
         if hello.protocol_version != PROTOCOL_VERSION:
             version = hello.protocol_version
             raise VersionMismatchError(f"the worker speaks protocol {version}, this server {PROTOCOL_VERSION}")
-        if hello.run_id and hello.run_id != self.run_id and not hello.any_run:
-            raise RunMismatchError(f"this server holds run {self.run_name}, not the worker's")
+        if hello.run_id and hello.run_id != self.run_id and not (hello.any_run or self._should_adopt_run(hello)):
+            name = (hello.config and hello.config.name) or hello.run_id.hex()
+            raise RunMismatchError(f"this server holds run {self.run_name}, not the worker's (--run-name {name})")
         if hello.shard != self.config.shard:
             raise RunMismatchError(
                 f"this server is shard {self.config.shard} of the run; the worker expects shard {hello.shard}. "

@@ -88,7 +88,9 @@ def _make_machine(options: ServerOptions, run_name: str, saved: SavedState | Non
         log.info("--init-from has no effect, since the run is resumed from its checkpoint")
     run_id = run_id_from_name(run_name) if run_name else os.urandom(16)
     config = replace(options.config, name=run_name, start_id=secrets.randbits(63))
-    return ServerStateMachine(config, limits, run_id, time.monotonic(), saved)
+    return ServerStateMachine(
+        config, limits, run_id, time.monotonic(), saved, adopts_run=not run_name and saved is None
+    )
 
 
 class ServerProcess:
@@ -121,6 +123,7 @@ class ServerProcess:
             if store is not None:
                 store.close()
             raise
+        self._store = store
         self._resumed_position = None if saved is None else saved.replica.position
         self._saver = None if store is None else CheckpointSaver(store, machine, options.checkpoint_every_s)
         self.service = ParameterService(
@@ -141,6 +144,8 @@ class ServerProcess:
         if self._event_log is not None:
             self._event_log.record(effect, self.service.machine.terms.current)
         if isinstance(effect, fx.RunStarted):
+            if self._store is not None:  # The server may have adopted the run of its workers.
+                self._store.set_run_name(self.service.machine.run_name)
             if (aggregator := self.service.machine.handler.aggregator) is not None:
                 log.debug("memory policy: %s", aggregator.memory_policy.name)
             self._report_ignored_options()
@@ -282,7 +287,7 @@ class ServerProcess:
             return
         name = self.service.machine.run_name
         if self._options.checkpoint_dir is None:
-            change = "" if self._options.run_name else f" with --run-name {name}"
+            change = ""
         else:
             change = "" if self._options.resume is True else " with a plain --resume"
         is_saved = self._saver is not None and replica.position == self._saver.saved_position

@@ -12,6 +12,7 @@ import contextlib
 import logging
 import math
 import os
+import secrets
 import sys
 import time
 from collections.abc import Callable, Iterator
@@ -103,7 +104,7 @@ class Session:
 
     If several ranks form one worker, all of them must call `step`, `sync`, `global_model`, `drain`
     and `finish`, and leave the `with` block, in the same order. A rank that deviates raises ConfigError. On all ranks,
-    the properties hold the values of rank 0 as of the last such call.
+    the properties other than `seed` hold the values of rank 0 as of the last such call.
 
     Copying or pickling a session gives a placeholder that takes part in no run.
 
@@ -113,6 +114,7 @@ class Session:
 
     Example:
         >>> with loscar.join(address, model) as session:
+        ...     _ = torch.manual_seed(session.seed)
         ...     for inputs, targets in loader:
         ...         loss = loss_fn(model(inputs), targets)
         ...         loss.backward()
@@ -136,6 +138,7 @@ class Session:
     ) -> None:
         self.closed = False
         self.layout = flat_model.layout
+        self._seed = secrets.randbits(32)
         self._flat_model = flat_model
         self._ranks = ranks
         self._step_counter = StepCounter(flat_model, self._count_step, lambda: self.finished)
@@ -292,9 +295,21 @@ class Session:
         """Index that the server assigned to this worker, from 0. It is unique among the current workers.
 
         Example:
-            >>> generator = torch.Generator().manual_seed(session.slot)
+            >>> own_indices = range(session.slot, 1000, 4)  # One of four partitions of a dataset.
         """
         return self.status.slot
+
+    @property
+    def seed(self) -> int:
+        """A random number below 2³² with which to seed this process's sampling, after `loscar.join`.
+
+        It differs for each worker, each rank and each start, even if the script has seeded its generators. Workers
+        therefore repeat neither each other's batches, nor their own after a restart.
+
+        Example:
+            >>> generator = torch.Generator().manual_seed(session.seed)
+        """
+        return self._seed
 
     # --- Training -------------------------------------------------------------------------------------------
 
