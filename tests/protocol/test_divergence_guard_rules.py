@@ -107,14 +107,9 @@ def quarantine_lasts_while_the_loss_is_high() -> bool:
     return checker.is_quarantined("b")
 
 
-def ignore_edits(
-    self: DivergenceGuard, name: str, incarnation: bytes, chunk: Any, *, original: Any = DivergenceGuard.on_contribution
-) -> None:
-    original(self, name, incarnation, replace(chunk, num_edits=0))
-
-
-def ignore_peer(worker: Any, _: Any, ratio: float, *, original: Any = guard._is_harmful) -> bool:
-    return bool(original(worker, worker, ratio))
+def ignore_field(**default: Any) -> Any:
+    original = DivergenceGuard.on_contribution
+    return lambda self, name, incarnation, chunk: original(self, name, incarnation, replace(chunk, **default))
 
 
 RULES: dict[str, tuple[Callable[[], bool], object, str, object]] = {
@@ -124,13 +119,18 @@ RULES: dict[str, tuple[Callable[[], bool], object, str, object]] = {
         "_awaits_evidence",
         lambda *_, **__: False,
     ),
-    "loss of a peer": (partial(high_rate_does_no_harm, 15, start=0), guard, "_is_harmful", ignore_peer),
+    "first loss": (
+        partial(high_rate_does_no_harm, 15, start=0),
+        DivergenceGuard,
+        "on_contribution",
+        ignore_field(first_loss=None),
+    ),
     "no loss": (partial(high_rate_does_no_harm, 300, report=lambda _: None), guard, "EXTREME_SIZE_FACTOR", math.inf),
     "zero loss": (rare_reward_is_learned, guard, "ZERO_LOSS", 0.0),
     "tolerance": (unequal_rates_are_accepted, guard, "LOSS_TOLERANCE", 0.0),
     "peak size": (warm_restart_of_the_fastest_worker_is_accepted, guard, "MIN_FRACTION_OF_PEAK_SIZE", 0.0),
     "newcomer": (warm_up_of_a_newcomer_is_accepted, guard, "NEWCOMER_STEPS", 0),
-    "edit": (intended_edit_is_accepted, DivergenceGuard, "on_contribution", ignore_edits),
+    "edit": (intended_edit_is_accepted, DivergenceGuard, "on_contribution", ignore_field(num_edits=0)),
     "release": (
         common_rise_of_the_loss_is_accepted_in_the_end,
         DivergenceGuard,
@@ -178,7 +178,9 @@ def test_large_first_step_waits_for_the_loss_of_the_second(loss: float | None, i
     checker = DivergenceGuard(3.0, is_idle=lambda _: False)
     verdicts = []
     for steps, reported in ((1, None), (2, loss)):
-        chunk = Contribution(1, steps, 0, b"", 0, total_steps=steps, update_steps=steps, loss=reported)
+        chunk = Contribution(
+            1, steps, 0, b"", 0, total_steps=steps, update_steps=steps, loss=reported, first_loss=reported and 1.0
+        )
         checker.on_contribution("a", b"a", replace(chunk, total_steps=steps + 1, loss=1.0))
         checker.on_contribution("b", b"b", chunk)
         checker.check_updates({"a": 0.01, "b": 1.0}, 2, 1.0, is_last=False)

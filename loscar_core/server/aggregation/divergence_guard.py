@@ -9,8 +9,10 @@ and the fastest worker gets there first. Its size only tells the server to wait 
 3. Otherwise the worker is *quarantined*: its updates are acknowledged without any weight. Because a worker subtracts
    what it has sent from its model, this resets it to the global model. Another trial follows.
 
-A worker without a history is compared with the others, so a new server reaches the same verdict as the old one. The
-guard protects against accidents. It is no defense against a worker that reports false losses.
+Sites with different data have different losses, so only a rise above a worker's own earlier losses is evidence of harm.
+Its history begins with the loss of its first step, which it also reports to a new server.
+
+The guard protects against accidents. It is no defense against a worker that reports false losses.
 
 tests/protocol/test_divergence_guard_rules.py has a case for each rule, which fails without that rule.
 """
@@ -172,8 +174,14 @@ class DivergenceGuard:
         worker = self._workers.get(name)
         if worker is None or worker.incarnation != incarnation:
             worker = self._workers[name] = _Worker(incarnation, first_chunk)
-        if first_chunk.num_edits > worker.latest.num_edits:  # The loop may have raised its loss on purpose.
-            worker.losses.append((first_chunk.total_steps, math.inf))
+        if not worker.losses and first_chunk.first_loss is not None and math.isfinite(first_chunk.first_loss):
+            worker.losses.append((0, first_chunk.first_loss))
+
+        # The loop may have raised its loss on purpose, or the model may have forgotten the data of an absent worker.
+        # The earlier losses are then no standard for the next ones.
+        was_away = worker.verdict is Verdict.ACCEPT and (first_chunk.missed_steps > TRIAL_STEPS or self._is_idle(name))
+        if first_chunk.num_edits > worker.latest.num_edits or (was_away and first_chunk.total_steps):
+            worker.losses = deque([(first_chunk.total_steps, math.inf)])
         worker.latest = replace(first_chunk, values=b"", indices=b"")
         if first_chunk.loss is not None and abs(first_chunk.loss) < ZERO_LOSS and self._factor < math.inf:
             self._factor = math.inf
@@ -275,11 +283,9 @@ def _is_harmful(worker: _Worker, peer: _Worker, size_ratio: float) -> bool:
     """Return whether there is evidence against a worker whose updates are `size_ratio` times too large."""
     if worker.latest.loss is None:
         return size_ratio > EXTREME_SIZE_FACTOR
-    # In a quarantine, the worker's own losses are older than the model from which it starts.
-    has_own_history = worker.losses and worker.quarantine_steps is None
-    reference = worker if has_own_history else peer
-    limit = reference.loss_limit
-    if reference.losses and reference.losses[-1][0] < LOSS_WINDOW_STEPS:  # The loss of a few batches is mostly noise.
+    limit = worker.loss_limit
+    if worker.losses and worker.losses[-1][0] < LOSS_WINDOW_STEPS:
+        # The loss of a few batches may be low by chance, so a loss that is usual for another worker is excused too.
         peer_steps = peer.losses[-1][0] if peer.losses else 1
         limit = max(limit, peer.loss_limit * math.sqrt(max(1.0, LOSS_WINDOW_STEPS / max(1, peer_steps))))
     return not worker.latest.loss < limit

@@ -33,6 +33,7 @@ from loscar_core.server.membership.member import Member, OneTimeWarning
 from loscar_core.server.missing_final_updates import MissingFinalUpdateTracker, describe_missing_final_update
 from loscar_core.server.phases import link_verdict, split_run, split_run_end
 from loscar_core.server.phases.base import PhaseHandler, ServerPhase, ServerState
+from loscar_core.server.phases.stopped_workers import StoppedWorkers
 from loscar_core.server.replication.catch_up import CatchUpSender
 from loscar_core.server.rounds.barrier import AggregateBuckets, NoWorkers, RestartRound, RoundBarrier, WaitForWorkers
 from loscar_core.server.rounds.straggler_aggregator import (
@@ -126,6 +127,7 @@ class Training(PhaseHandler):
         self._opposition = OppositionDetector(replica.vector.size) if may_suggest else None
         self._has_postponed_buckets = False
         self._has_reported_counts = False
+        self._stopped_workers = StoppedWorkers(server)
         self._end_deadlines: dict[bytes, float] = {}
 
         # The server changes last, so that an error above leaves it in a phase that fits its handler.
@@ -236,6 +238,7 @@ class Training(PhaseHandler):
             self.server.emit(fx.SendToPeers(peers, reply))
         if weighting.corrects_drift != gradients.is_correcting:
             weighting.corrects_drift = gradients.is_correcting
+            self._stopped_workers.has_different_data = True
             text = CORRECTION_STARTED if gradients.is_correcting else CORRECTION_STOPPED
             self.server.log(text)
             self.server.broadcast(LogMessage(text, is_informational=True))
@@ -246,6 +249,7 @@ class Training(PhaseHandler):
         self._opposition.on_commit(plan, self.aggregator.replica.steps)
         if self._opposition.has_found_opposition:
             self._opposition = None
+            self._stopped_workers.has_different_data = True
             self.server.warn(CORRECTION_SUGGESTED, *self.members.workers())
 
     def _on_ready(self, member: Member, position: Position) -> bool:
@@ -597,6 +601,8 @@ class Training(PhaseHandler):
             self._lost_progress.on_final_round(accumulator)
         self._report_dropped_steps()
         self._suggest_drift_correction(plan)
+        if not server.config.split_work:
+            self._stopped_workers.on_commit(replica.steps)
         if (change := aggregator.autotune(self.now)) is not None:
             server.emit(fx.LogLine(change, is_debug=True))
         next_plan = self._next_plan()

@@ -1,0 +1,44 @@
+"""Notices that a run goes on without a worker that has its own data, which the global model may then forget."""
+
+from __future__ import annotations
+
+from loscar_core.server.phases.base import ServerState
+
+MIN_MISSED_STEPS = 64
+"""Number of the run's steps after which a worker's absence is reported. Equal loops never end at exactly one time."""
+
+
+class StoppedWorkers:
+    """Reports the workers that have finished or left, in a run that does not split a script's work.
+
+    Attributes:
+        has_different_data: Whether the workers' gradients or updates have differed persistently. A report is then a
+            warning, which stays in the run's status until the worker trains again.
+    """
+
+    def __init__(self, server: ServerState) -> None:
+        self.has_different_data = False
+        self._server = server
+        self._last_steps: dict[str, int] = {}  # The run's step when each unreported worker was last seen training.
+
+    def on_commit(self, run_steps: int) -> None:
+        """Record who is training, and report the workers that stopped `MIN_MISSED_STEPS` ago."""
+        for member in self._server.members.workers():
+            if member.stats.report.steps and not member.stats.report.done:
+                self._last_steps[member.name] = run_steps
+        for name in [name for name, step in self._last_steps.items() if run_steps - step >= MIN_MISSED_STEPS]:
+            self._report(name, self._last_steps.pop(name))
+
+    def _report(self, name: str, step: int) -> None:
+        server = self._server
+        text = (
+            f"worker {name} stopped training at step {step} while the others continue, so the model may forget data "
+            "that only this worker has. Let all workers train until --max-steps or --duration ends the run "
+            "(docs/guides/split-data.md)"
+        )
+        if self.has_different_data:
+            server.warn_while(
+                lambda: name not in self._last_steps, text, *server.members.workers(), topic=("stopped", name)
+            )
+        else:
+            server.log(text)
