@@ -171,4 +171,5 @@ def train(
         if fleet is not None:
             status = json.loads(commands.read("0/.loscar/run-1/metrics.jsonl").splitlines()[-1])
             result |= {"rounds": status["round"], "bytes": status["bytes_in"] + status["bytes_out"]}
+            result |= {name: status.get(name) for name in ("speedup", "alone_s", "duration_s")}
         return result

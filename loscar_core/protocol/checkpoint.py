@@ -41,7 +41,8 @@ class WorkerAccount:
         batches = min(MAX_BATCHES, sum(part.batches for part in parts))
         timed_batches = sum(part.batches for part in parts if part.alone_s)
         alone_s = sum(part.alone_s for part in parts) * batches / max(1, timed_batches)
-        return WorkReport(batches, sum(part.amount for part in parts), min(alone_s, MAX_ALONE_S))
+        error_s = min(sum(part.alone_error_s for part in parts), MAX_ALONE_S)
+        return WorkReport(batches, sum(part.amount for part in parts), min(alone_s, MAX_ALONE_S), alone_error_s=error_s)
 
 
 @dataclass(frozen=True, slots=True)

@@ -30,6 +30,9 @@ MIN_RATE_WINDOW_S = 6.0
 MIN_SAVED_FRACTION = 0.05
 """A saving below this fraction of the run's duration is within the error of the estimate."""
 
+MAX_GAIN_ERROR = 0.05
+"""A gain whose relative error may be larger is not shown."""
+
 MIN_JUDGED_S = 30.0
 """Until a run ends, a worker is called unhelpful only after it has trained beside others for this long."""
 
@@ -165,7 +168,9 @@ class Accountant:
         if old.incarnation != incarnation or work.batches < old.current.batches:  # Another process has this name.
             old = replace(old, incarnation=incarnation, earlier=old.total, current=WorkReport())
             self.progress_rate.restart()
-        new = replace(old, current=WorkReport(work.batches, work.amount, work.alone_s))
+        new = replace(
+            old, current=WorkReport(work.batches, work.amount, work.alone_s, alone_error_s=work.alone_error_s)
+        )
         if num_new := work.batches - old.current.batches:
             shared = self._shared.setdefault(name, _SharedTime(last_total_work=self._total_work))
             has_company = old.current.batches and self._total_work > shared.last_total_work
@@ -206,7 +211,14 @@ class Accountant:
         paces_s = {name: total.alone_s / amounts[name] for name, total in totals.items() if total.alone_s}
         if len(shares) < 2 or not paces_s or duration_s <= 0:
             return Gain(shares)
-        pace_s = min(paces_s.values())  # Of equal workers, the first is named, so that the name does not alternate.
+
+        # A worker that only seems slow, because it waits for a core, might be the fastest alone.
+        pace_s = min(paces_s.values())
+        best_pace_s = min(paces_s[name] - totals[name].alone_error_s / amounts[name] for name in paces_s)
+        if pace_s > (1 + MAX_GAIN_ERROR) * best_pace_s:
+            return Gain(shares)
+
+        # Of equal workers, the first is named, so that the name does not alternate.
         fastest = next(name for name in paces_s if paces_s[name] <= (1 + MIN_SAVED_FRACTION) * pace_s)
         useful_work = all_work if trained_steps is None else trained_steps
         alone_s = pace_s * useful_work

@@ -29,6 +29,14 @@ def call_in_forked_children(action: Callable[[], None]) -> None:
         os.register_at_fork(after_in_child=action)
 
 
+def read_core_wait_s() -> float:
+    """Return the seconds for which the calling thread has waited for a core. Only Linux counts them; elsewhere, 0."""
+    try:
+        return int(Path("/proc/thread-self/schedstat").read_bytes().split()[1]) / 1e9
+    except OSError:
+        return 0.0
+
+
 def start_command(
     command: Sequence[str],
     environment: Mapping[str, str],

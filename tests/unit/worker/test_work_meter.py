@@ -3,10 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from itertools import count
+from types import SimpleNamespace
 
 import pytest
 
 from loscar._sync.work_meter import WorkMeter
+from loscar._torch import script_clock
+from loscar_core.protocol.messages import WorkerReport
+from loscar_core.server.accounting import Accountant
 
 PASS_S, SKIP_S, UPDATE_S, LOADING_S, EVALUATION_S = 1.0, 0.1, 0.5, 0.05, 20.0
 STEPS = 600
@@ -50,3 +55,34 @@ def test_run_without_split_work_measures_samples() -> None:
         meter.on_step(32)
     report = meter.make_report()
     assert (report.batches, report.amount, report.alone_s) == (10, 320, 20.0)
+
+
+@pytest.mark.parametrize(
+    ("slow_wait_s", "fast_wait_s", "is_known"), [(0.5, 0.01, True), (0, 0.1, False), (1.5, 0, False)]
+)
+def test_gain_is_unknown_if_waits_for_a_core_could_change_it(
+    slow_wait_s: float, fast_wait_s: float, is_known: bool
+) -> None:
+    accountant = Accountant()
+    for name, step_s, wait_s in (("fast", 1.0, fast_wait_s), ("slow", 2.0, slow_wait_s)):
+        meter = WorkMeter(count(0, step_s).__next__, count(0, wait_s).__next__)
+        for _ in range(20):
+            meter.on_step(32)
+        accountant.record(name, b"", WorkerReport(work=meter.make_report()), elapsed_s=40)
+    assert accountant.estimate_gain(40, None, is_final=True).alone_s == (40 if is_known else None)
+
+
+def test_script_clock_counts_only_the_scripts_work_within_a_hook(monkeypatch: pytest.MonkeyPatch) -> None:
+    now_s = 0.0
+    monkeypatch.setattr(script_clock, "time", SimpleNamespace(perf_counter=lambda: now_s))
+    clock = script_clock.ScriptClock()
+    with clock.paused():
+        now_s += 1
+        with clock.running():
+            now_s += 2
+        with clock.paused():
+            now_s += 4
+        now_s += 8
+        assert clock.read() == 2
+    now_s += 16
+    assert clock.read() == 18

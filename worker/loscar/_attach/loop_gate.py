@@ -32,6 +32,7 @@ from loscar._attach.splitting.work_splitting import cannot_split_error
 from loscar._torch.backward_pass import iter_graph
 from loscar._torch.patches import Patches
 from loscar._torch.private_api import disable_dynamo, find_update_rule
+from loscar._torch.script_clock import script_clock
 from loscar._torch.shadow_weights import unwrap_optimizer
 from loscar.session import Session
 from loscar_core.errors import LoscarError
@@ -220,7 +221,8 @@ class LoopGate:
         def run(factor: float) -> None:
             self._is_in_backward = True
             try:
-                backward(scale_losses(tensors, factor), *args, **kwargs)
+                with script_clock.running():
+                    backward(scale_losses(tensors, factor), *args, **kwargs)
             finally:
                 self._is_in_backward = False
 
@@ -237,7 +239,8 @@ class LoopGate:
             run(1.0)
             self._early_pass.close()
         else:
-            self.loop.on_backward(BackwardCall(run, site, tensors, retains_graph))
+            with script_clock.paused():
+                self.loop.on_backward(BackwardCall(run, site, tensors, retains_graph))
 
     def _trains_other_model(self, losses: object) -> bool:
         """Return whether a backward pass reaches only a model that the script has created after joining."""
@@ -360,15 +363,17 @@ class LoopGate:
         if self._passes_at_update != loop.num_passes:
             self._unfinished = self._optimizers.copy()
             self._passes_at_update = loop.num_passes
-        applies = loop.on_step(optimizer)
+        with script_clock.paused():
+            applies = loop.on_step(optimizer)
         splitter = loop.splitter
         # After the end of the run, the session still has to undo what a forward pass did to the buffers.
         was_idle = not loop.has_run_model and session.internals.ranks is None
         session.internals.step_counter.is_step_skipped = not applies and (splitter is not None or was_idle)
         loop.has_run_model = False
         if applies and splitter is not None and undo is not None:
-            undo.enter_context(loop.random_numbers)  # Some update rules round stochastically.
-            splitter.scale_step(optimizer, undo)
+            with script_clock.paused():
+                undo.enter_context(loop.random_numbers)  # Some update rules round stochastically.
+                splitter.scale_step(optimizer, undo)
         return applies
 
     def _after_step(self, optimizer: Optimizer) -> None:

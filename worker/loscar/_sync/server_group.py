@@ -26,7 +26,9 @@ from loscar._sync.status import EngineStatus, SessionStatus
 from loscar._sync.thread_mailbox import MailboxVersions, wait_for_change
 from loscar._sync.training_stats import TrainingStats, describe_device
 from loscar._sync.update_observer import SyncObserver
+from loscar._sync.work_meter import UNMEASURED_OVERHEAD_S, WorkMeter
 from loscar._torch.flat_model import FlatModel
+from loscar._torch.script_clock import script_clock
 from loscar.round_record import RoundRecord
 from loscar_core.array_pool import ArrayPool
 from loscar_core.errors import ConfigError, RunFinishedError
@@ -39,6 +41,7 @@ from loscar_core.worker.run_steps import to_run_steps
 from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_core.worker.sync_schedule import TrainingAction
 from loscar_proto.system.memory import allocate_in_temp_file_or_warn, release_freed_memory
+from loscar_proto.system.processes import read_core_wait_s
 
 JOIN_POLL_INTERVAL_S = 0.1
 WELCOME_POLL_INTERVAL_S = 0.02
@@ -311,7 +314,8 @@ def make_server_group(
         ConfigError: If the model has fewer parameters than there are servers.
     """
     condition = threading.Condition()
-    stats = TrainingStats(time.perf_counter, describe_device(flat_model.storages[0].device))
+    work = WorkMeter(script_clock.read, read_core_wait_s, UNMEASURED_OVERHEAD_S)
+    stats = TrainingStats(time.perf_counter, describe_device(flat_model.storages[0].device), work)
 
     def create_io_side(
         shard: Shard, model: FlatModel, parameters: UnreadParameters | Floats, buffers: Floats

@@ -18,6 +18,7 @@ from loscar._sync.critical_section import critical_section
 from loscar._sync.status import EngineStatus
 from loscar._sync.work_meter import WorkMeter
 from loscar._torch.host_copy import HostCopy, copy_to_host
+from loscar._torch.script_clock import script_clock
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.messages import LOSS_WINDOW_STEPS, WorkerReport
 from loscar_core.worker.run_steps import to_run_steps
@@ -100,13 +101,13 @@ class TrainingStats:
         draining: Whether the worker has stopped training and waits for the end of the run.
         losses: The recent training losses.
         pass_weights: In a run that splits work, the factor for the loss of each pass of the last step; 0 if skipped.
-        work: Measures the worker's share of the run.
+        work: Measures the worker's share of the run. The default measures it by `clock`.
         num_edits: How often the training loop has changed the weights on purpose, outside of its steps.
         has_unknown_momentum: Whether the worker cannot adapt an optimizer to the steps that it omits.
         batch_fingerprint: A hash of the worker's first batches, or 0 if it is unknown.
     """
 
-    def __init__(self, clock: Callable[[], float], device: str = "") -> None:
+    def __init__(self, clock: Callable[[], float], device: str = "", work: WorkMeter | None = None) -> None:
         self.clock = clock
         self.device = device
         self.steps = 0
@@ -116,7 +117,7 @@ class TrainingStats:
         self.draining = False
         self.losses = LossMeter()
         self.pass_weights: tuple[float, ...] = ()
-        self.work = WorkMeter(lambda: clock() - self.idle_s - self.overhead_s)
+        self.work = work or WorkMeter(lambda: clock() - self.idle_s - self.overhead_s)
         self.num_edits = 0
         self.has_unknown_momentum = False
         self.script_steps: list[int] = []  # See `ContributionBuilder`.
@@ -205,7 +206,8 @@ class TrainingStats:
     def count_overhead(self) -> Iterator[None]:
         """Add the duration of the block, without its waits, to `overhead_s`."""
         started_s = self.clock() - self.idle_s
-        yield
+        with script_clock.paused():
+            yield
         self.overhead_s += self.clock() - self.idle_s - started_s
 
     def pop_waits(self) -> tuple[tuple[float, float], ...]:

@@ -18,6 +18,9 @@ MIN_TIMED_BATCHES = 3
 OUTLIER_FACTOR = 3.0
 """An interval of more than this many times the median probably contains an evaluation or a checkpoint."""
 
+UNMEASURED_OVERHEAD_S = 0.001
+"""Time that the run adds to a computed pass without pausing the script's clock, as through colder caches."""
+
 
 class _Durations:
     """A uniform random sample of the durations of one kind of interval (reservoir sampling)."""
@@ -49,6 +52,9 @@ class WorkMeter:
 
     Args:
         busy_clock: Returns seconds, and stands still while the worker waits for the run or synchronizes with it.
+        core_wait_clock: Returns the seconds for which the training thread has waited for a core. Nobody knows whether
+            the script alone would have waited too, so they count as the estimate's error.
+        pass_error_s: The further error for each computed pass.
 
     Attributes:
         total_steps: An estimate of the script's number of steps, or 0.
@@ -57,12 +63,18 @@ class WorkMeter:
         is_interval_exact: Whether the device has no queued work at either end of the current interval.
     """
 
-    def __init__(self, busy_clock: Callable[[], float]) -> None:
+    def __init__(
+        self, busy_clock: Callable[[], float], core_wait_clock: Callable[[], float] = float, pass_error_s: float = 0.0
+    ) -> None:
         self.total_steps = 0
         self.validation: Validation | None = None
         self.position: int | None = None
         self.is_interval_exact = True
         self._clock = busy_clock
+        self._core_wait_clock = core_wait_clock
+        self._pass_error_s = pass_error_s
+        self._last_core_wait_s = 0.0
+        self._core_wait_s = 0.0  # In the computed passes and updates.
         script = Path(sys.argv[0] if sys.argv else "").name
         self._script = script if script.endswith(".py") and script != "__main__.py" else ""
         self._batches = 0
@@ -98,6 +110,7 @@ class WorkMeter:
 
     def _begin_interval(self, kind: _Durations, amount: float) -> None:
         now_s = self._clock()
+        core_wait_s = self._core_wait_clock()
         if self._interval is not None:
             started_s, ended_kind, ended_amount = self._interval
             duration_s = max(0.0, now_s - started_s)
@@ -106,6 +119,9 @@ class WorkMeter:
                 ended_kind.add(duration_s)
             self._busy_s += duration_s
             self._timed_amount += ended_amount
+            if ended_kind in (self._passes[True], self._updates[True]):
+                self._core_wait_s += min(duration_s, max(0.0, core_wait_s - self._last_core_wait_s))
+        self._last_core_wait_s = core_wait_s
         self._interval = now_s, kind, amount
 
     def make_report(self) -> WorkReport | None:
@@ -119,4 +135,7 @@ class WorkMeter:
             total_s = self._busy_s + passes[False].count * (passes[True].usual_s - passes[False].usual_s)
             total_s += num_omitted * (updates[True].usual_s - updates[False].usual_s)
             alone_s = max(0.0, total_s) * (self._amount or self._batches) / self._timed_amount
-        return WorkReport(self._batches, self._amount, alone_s, self.total_steps, self._script, self.validation)
+        error_s = self._core_wait_s + self._batches * self._pass_error_s
+        return WorkReport(
+            self._batches, self._amount, alone_s, self.total_steps, self._script, self.validation, error_s
+        )

@@ -18,6 +18,7 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
 from loscar._torch.private_api import disable_dynamo
+from loscar._torch.script_clock import script_clock
 
 STEP_WRAPPER_LOCATION = "wrapper", Optimizer.profile_hook_step.__code__.co_filename
 """Name and file of the PyTorch function that calls an optimizer's `step` and the hooks."""
@@ -39,8 +40,9 @@ class OptimizerStepHook:
         def hook(optimizer: Optimizer, *_: Any) -> None:
             listeners = [reference() for reference in self._listeners.valuerefs()]
             if listeners and not _is_nested_step(optimizer):
-                for listener in filter(None, listeners):
-                    listener(optimizer)
+                with script_clock.paused():
+                    for listener in filter(None, listeners):
+                        listener(optimizer)
 
         register(hook)
 

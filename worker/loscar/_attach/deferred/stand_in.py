@@ -30,6 +30,7 @@ from loscar._attach.deferred.safe_types import (
 from loscar._attach.splitting.work_splitting import cannot_split_error
 from loscar._torch.module_calls import iter_tensors
 from loscar._torch.private_api import DisableTorchFunctionSubclass, disable_dynamo
+from loscar._torch.script_clock import script_clock
 
 TYPE_PROPERTIES = "device", "dtype", "grad_fn", "is_cuda", "is_nested", "is_sparse", "layout", "ndim", "requires_grad"
 TYPE_READERS = {getattr(Tensor, name).__get__ for name in TYPE_PROPERTIES}
@@ -80,7 +81,7 @@ class Call:
         if needs_dispatch := any(hasattr(leaf, "__torch_function__") for leaf in self.unsafe_leaves):
             leaves = list(map(as_plain, leaves))
         args, kwargs = unflatten(iter(leaves), self.structure)
-        with nullcontext() if needs_dispatch else DisableTorchFunctionSubclass():
+        with nullcontext() if needs_dispatch else DisableTorchFunctionSubclass(), script_clock.running():
             return self.function(*args, **kwargs)
 
 
@@ -114,7 +115,8 @@ class TrackedTensor(Tensor):
         recorders = [x.recorder for x in call.leaves if isinstance(x, TrackedTensor) and hasattr(x, "recorder")]
         if not recorders or function in torch.overrides.get_default_nowrap_functions():  # Such as `grad`.
             return call.run(StandIn.load)
-        return max(recorders, key=lambda recorder: recorder.priority).apply(call)
+        with script_clock.paused():
+            return max(recorders, key=lambda recorder: recorder.priority).apply(call)
 
     def backward(self, *args: Any, **kwargs: Any) -> None:
         """Call `backward` from the same frames as an ordinary tensor does, because they identify a training pass."""
@@ -271,7 +273,12 @@ class Recorder:
             call = self._calls[0]
             leaves = (x.value if isinstance(x, Slot | _BorrowedTensor) else as_plain(x) for x in call.leaves)
             args, kwargs = unflatten(leaves, call.structure)
-            with torch.inference_mode(mode=False), torch.set_grad_enabled(call.is_grad_enabled), call.autocast():
+            with (
+                torch.inference_mode(mode=False),
+                torch.set_grad_enabled(call.is_grad_enabled),
+                call.autocast(),
+                script_clock.running(),
+            ):
                 result = call.function(*args, **kwargs)
             try:
                 values = flatten_like(result, call.result_structure)

@@ -38,6 +38,7 @@ from loscar._attach.random_numbers import record_generators
 from loscar._attach.splitting.batch_fingerprint import BatchHasher, SampleSelection, digest_indices
 from loscar._torch.patches import Patches
 from loscar._torch.private_api import ExceptionWrapper, LoaderIterator, MapDatasetFetcher
+from loscar._torch.script_clock import script_clock
 
 MAX_LATE_LOADS = 8.0
 LATE_LOADS_PER_STAND_IN = 0.1
@@ -306,7 +307,8 @@ class BatchLoading:
             raise StopIteration
         if iterator._num_workers:
             return epoch.requests[-1]
-        self._seeding.enter_context(_seeded(seed))
+        with script_clock.paused():
+            self._seeding.enter_context(_seeded(seed))
         return indices
 
     def _choose_seed(self, iterator: Any, epoch: _Epoch, number: int, indices: Any) -> int:
@@ -323,9 +325,11 @@ class BatchLoading:
     def _on_next_batch(self, load: Callable[[LoaderIterator], Any], iterator: Any) -> Any:
         history, epoch, loop = self._history, self._find_epoch(iterator), self._get_loop()
         history.latest_dataset = iterator._dataset
-        request, batch = (
-            (_Request(), load(iterator)) if epoch is None else self._take_batch(load, iterator, epoch, loop)
-        )
+        if epoch is None:
+            request, batch = _Request(), load(iterator)
+        else:
+            with script_clock.paused():
+                request, batch = self._take_batch(load, iterator, epoch, loop)
         if loop is not None and torch.is_grad_enabled():
             history.loaded_batch = batch
             history.loaded_samples = history.loader_position = None
@@ -363,7 +367,8 @@ class BatchLoading:
         requests, batch = epoch.requests, None
         try:
             if not (requests and requests[0].is_deferred):
-                batch = load(iterator)
+                with script_clock.running():
+                    batch = load(iterator)
         except StopIteration:
             if not (requests and requests[0].is_deferred):
                 raise

@@ -42,6 +42,7 @@ from loscar._attach.splitting.script_settings import describe_script, scheduled_
 from loscar._attach.splitting.work_splitting import ASK_REMEDY, WorkSplitter, cannot_split_error
 from loscar._torch.patches import Patches
 from loscar._torch.private_api import pytree
+from loscar._torch.script_clock import script_clock
 from loscar._torch.shadow_weights import unwrap_optimizer
 from loscar.session import Session
 from loscar_core.data.micro_batches import behind_run_error
@@ -297,7 +298,8 @@ class Loop:
         self._is_training_mode = self._session.internals.flat_model.module.training
         self._history.loaded_batch = self._history.loaded_samples = None
         splitter = self.splitter
-        self._weight = 0.0 if splitter is None else splitter.begin_pass(batch)
+        with script_clock.paused():
+            self._weight = 0.0 if splitter is None else splitter.begin_pass(batch)
         self.num_reweighted += self._weight != 1
         if self._weight:
             self._num_computed += 1

@@ -35,6 +35,7 @@ from loscar._attach.replay.model_pass import DeferredObject, Metric, ModelPass, 
 from loscar._attach.replay.recording import Arguments, Recording, ValueProbe, first_length
 from loscar._torch.backward_pass import iter_graph
 from loscar._torch.module_wrappers import iter_wrapped_modules
+from loscar._torch.script_clock import script_clock
 
 FIRST_STATE_CHECKS, STATE_CHECK_INTERVAL = 4, 16
 """A call's side effects are checked in its first computations, and then at this interval."""
@@ -189,10 +190,12 @@ class OutputReplay:
     def call_module(self, module: nn.Module, function: Callable[..., Any], args: Any, kwargs: Any) -> Any:
         """Compute or replay a call of a trained module."""
         if self._context.is_suspended or not torch.is_grad_enabled():
-            return function(*args, **kwargs)
+            with script_clock.running():
+                return function(*args, **kwargs)
         site = call_site()
         if module_depth(site) > self._loop_depth + 1 and self._model not in iter_wrapped_modules(module):
-            return function(*args, **kwargs)  # An adapter inside of a frozen model.
+            with script_clock.running():
+                return function(*args, **kwargs)  # An adapter inside of a frozen model.
         self.has_called_model = True
         key = site, id(module), module.training
         known = self._calls.get(key) or self._calls.setdefault(key, _ModelCall(module, function))
@@ -258,7 +261,8 @@ class OutputReplay:
             if not known.num_computed and not _is_compiled(known):  # The probe would cause another compilation.
                 probing.enter_context(ValueProbe(known.recording))
             known.num_computed += 1
-            output = known.function(*call.args, **call.kwargs)
+            with script_clock.running():
+                output = known.function(*call.args, **call.kwargs)
             probing.close()
             if before is not None:
                 changes = ModuleState(known.module, with_buffers=True).changed_since(before)

@@ -24,6 +24,7 @@ from loscar._attach.replay.output_replay import OutputReplay
 from loscar._attach.replay.zero_gradients import ZeroGradients
 from loscar._torch.backward_pass import release_saved_tensors
 from loscar._torch.patches import Patches
+from loscar._torch.script_clock import script_clock
 from loscar.session import Session
 
 NUM_DISCOVERY_PASSES = 3
@@ -83,8 +84,9 @@ class ReplayedLoop(ScriptLoop):
         )
 
     def _call_module(self, module: nn.Module, call: Callable[..., Any], args: Any, kwargs: Any) -> Any:
-        self._on_read()
-        return self._replay.call_module(module, call, args, kwargs)
+        with script_clock.paused():
+            self._on_read()
+            return self._replay.call_module(module, call, args, kwargs)
 
     def _on_read(self, *, is_save: bool = False) -> None:
         if not self._context.is_suspended:  # Otherwise a deferred call uses the model.

@@ -7,6 +7,7 @@ from collections import deque
 
 from loscar._sync.training_stats import TrainingStats
 from loscar._torch.flat_model import FlatModel
+from loscar._torch.script_clock import script_clock
 from loscar_core.data.micro_batches import MAX_LOOKAHEAD_S
 
 TIMED_PASSES, TIMING_PERIOD_PASSES = 8, 61
@@ -84,7 +85,8 @@ class PassTimer:
 
     def _wait_for_device(self, *, is_needed: bool = False) -> None:
         if not self._is_synchronous and (is_needed or self._stats.work.is_interval_exact):
-            self._model.synchronize_devices()
+            with script_clock.running():
+                self._model.synchronize_devices()
 
     def _busy_s(self) -> float:
         return time.perf_counter() - self._stats.idle_s
