@@ -9,6 +9,7 @@ import secrets
 import signal
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -145,7 +146,8 @@ class ServerProcess:
             self._event_log.record(effect, self.service.machine.terms.current)
         if isinstance(effect, fx.RunStarted):
             if self._store is not None:  # The server may have adopted the run of its workers.
-                self._store.set_run_name(self.service.machine.run_name)
+                with suppress(ResourceError):  # The next checkpoint names the run too, and reports a full disk.
+                    self._store.set_run_name(self.service.machine.run_name)
             if (aggregator := self.service.machine.handler.aggregator) is not None:
                 log.debug("memory policy: %s", aggregator.memory_policy.name)
             self._report_ignored_options()

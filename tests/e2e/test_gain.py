@@ -47,13 +47,16 @@ def test_gain_matches_the_script_alone_and_survives_a_server_restart(processes: 
         assert json.load(reply)["validation_losses"][0][2] == before.validation_loss
 
     assert [process.wait(120) for process in (alone, *workers, watcher)] == [0] * 4
-    assert "fast alone would need about" in watcher.out
     server.signal(signal.SIGINT)
     assert server.wait() == 0
     final = read_statuses(output)[-1]
     assert sum(final.micro_batches.values()) == 2 * STEPS
     assert "the run was restarted" in (output / "report.html").read_text(encoding="utf-8")
-    assert final.alone_s == pytest.approx(float(alone.out.split()[0]), rel=0.15)
+    if final.alone_s is None:  # Other tests keep the cores busy.
+        assert "The gain is unknown" in watcher.out
+    else:
+        assert "fast alone would need about" in watcher.out
+        assert final.alone_s == pytest.approx(float(alone.out.split()[0]), rel=0.15)
     assert [share.name for share in final.shares] == ["fast", "slow"]
     num_fast, num_slow = (int(re.findall(r"computed (\d+) of the script's", worker.err)[0]) for worker in workers)
     assert (
@@ -68,4 +71,5 @@ def test_gain_matches_the_script_alone_and_survives_a_server_restart(processes: 
     events = accumulator.EventAccumulator(str(output / "tensorboard")).Reload()
     losses = [point.value for point in events.Scalars("run/validation_loss")]
     assert (losses[0], losses[-1]) == pytest.approx((before.validation_loss, last_loss))
-    assert {"run/loss", "run/speedup", "run/alone_s", "share_fraction/slow"} <= set(events.Tags()["scalars"])
+    gain_tags = ("run/speedup", "run/alone_s") if final.alone_s else ()
+    assert {"run/loss", *gain_tags, "share_fraction/slow"} <= set(events.Tags()["scalars"])

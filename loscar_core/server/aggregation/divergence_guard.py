@@ -78,6 +78,7 @@ class _Worker:
         verdict_steps: Step count at which `verdict` began.
         verdict_sweeps: How often its updates have covered the model since then.
         quarantine_steps: Step count at which its quarantine began, or None. A new trial does not end the quarantine.
+        run_losses: In a quarantine, all workers' losses at the time to which `losses` refers, by incarnation.
     """
 
     incarnation: bytes
@@ -92,6 +93,7 @@ class _Worker:
     verdict_steps: int = 0
     verdict_sweeps: float = 0.0
     quarantine_steps: int | None = None
+    run_losses: dict[bytes, float] = field(default_factory=dict)
 
     @property
     def steps(self) -> int:
@@ -255,6 +257,7 @@ class DivergenceGuard:
             worker.record_loss(worker.latest.loss)
         if worker.quarantine_steps is not None:
             worker.quarantine_steps = None
+            worker.run_losses.clear()
             self.notices.append((name, f"worker {name} has recovered; its updates are used again"))
 
     def _quarantine(self, name: str) -> None:
@@ -263,6 +266,13 @@ class DivergenceGuard:
         if worker.quarantine_steps is not None:
             return
         worker.quarantine_steps = worker.steps
+
+        # A new server knows only the first loss of a worker that has long been training.
+        has_old_history = len(worker.losses) == 1 and worker.steps > worker.losses[0][0] + NEWCOMER_STEPS
+        for other in self._workers.values():
+            run_loss = other.latest.first_loss if has_old_history else other.latest.loss
+            worker.run_losses[other.incarnation] = run_loss or 0.0
+
         loss = worker.latest.loss
         evidence = "it reports no loss" if loss is None else f"its loss has risen to {loss:.3g}"
         text = (
@@ -284,6 +294,10 @@ def _is_harmful(worker: _Worker, peer: _Worker, size_ratio: float) -> bool:
     if worker.latest.loss is None:
         return size_ratio > EXTREME_SIZE_FACTOR
     limit = worker.loss_limit
+    earlier_run_loss = worker.run_losses.get(peer.incarnation, 0.0)
+    if limit > 0 and 0 < peer.loss_limit < earlier_run_loss:
+        # A quarantined worker restarts from a model that has improved since its last accepted loss.
+        limit *= peer.loss_limit / earlier_run_loss
     if worker.losses and worker.losses[-1][0] < LOSS_WINDOW_STEPS:
         # The loss of a few batches may be low by chance, so a loss that is usual for another worker is excused too.
         peer_steps = peer.losses[-1][0] if peer.losses else 1

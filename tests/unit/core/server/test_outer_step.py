@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from dataclasses import replace
 from typing import Any
 
@@ -156,6 +157,8 @@ class MatrixRun(ScriptedServer):
         self.layout = layout_of(shape)
         self.vector[:] = 0
         self.start(0, 1)
+        self.gain_controller: Any = self.machine.handler.aggregator.weighting.gain_controller
+        self.has_unknown_momentum = False
 
     def play(self, *updates: Floats) -> Floats:
         """Play one round of 16 steps, and return the change of the global model."""
@@ -163,7 +166,7 @@ class MatrixRun(ScriptedServer):
         assert replica is not None
         before, message = replica.vector.copy(), self.contribution(total_steps=16 * self.round + 16, update_steps=16)
         for peer, update in enumerate(updates):
-            self.send(peer, replace(message, values=update.tobytes()))
+            self.send(peer, replace(message, values=update.tobytes(), has_unknown_momentum=self.has_unknown_momentum))
         for peer in range(len(updates)):
             self.drained(peer)
         change: Floats = (replica.vector - before).reshape(updates[0].shape)
@@ -177,14 +180,38 @@ def changes(*updates: Floats, **config: Any) -> list[Floats]:
 
 def test_server_fades_the_whitening_in_and_gives_an_oscillation_no_momentum() -> None:
     run, update = MatrixRun(), typical_update()
+    run.gain_controller.observe = lambda *_: nullcontext()
+    run.gain_controller.level = 1.0
     first, *_, last = (run.play(*[(-1) ** n * update] * 2) for n in range(WARMUP_SWEEPS + 1))
     assert relative_error(first, update) < 1e-3
     assert relative_error(last, stepped(update, max_gain=2 * MAX_GAIN)) < 1e-3
 
 
+def test_gain_rises_slowly_with_progress_and_ends_as_soon_as_the_workers_undo_it() -> None:
+    run, update = MatrixRun(), typical_update()
+    levels = []
+    for sign in [1] * 10 + [-1]:
+        run.play(*[sign * update] * 2)
+        levels.append(run.gain_controller.level)
+    assert 0 < levels[3] < levels[-2] == 1
+    assert levels[-1] < 0
+
+
+@pytest.mark.parametrize("is_unknown", [False, True])
+def test_update_of_an_unknown_optimizer_is_not_lengthened(is_unknown: bool) -> None:
+    run, update = MatrixRun(split_work=True), typical_update()
+    run.has_unknown_momentum = is_unknown
+    for _ in range(10):
+        run.play(update, update)
+    gain = np.linalg.norm(run.play(-update, -update)) / np.linalg.norm(update)
+    assert (gain < 1.01) == is_unknown
+
+
 def test_server_moves_at_least_by_the_sum_of_updates_that_persist() -> None:
     update = typical_update()
-    assert remaining_dominant_part(changes(update, update)[-1], update) > 2
+    run = MatrixRun()
+    *_, last = (run.play(update, update) for _ in range(2 * WARMUP_SWEEPS))  # The gain needs these sweeps to rise.
+    assert remaining_dominant_part(last, update) > 2
 
 
 def test_whitening_does_not_slow_the_steady_progress_of_one_worker() -> None:
