@@ -32,6 +32,9 @@ TIMEOUT_S = 1200.0
 REFERENCE_RUN_S = 20.0
 PRELOADED = "peft transformers.trainer transformers.models.gpt_neox.modeling_gpt_neox torch._dynamo"
 
+FINISHED_CODES = 0, 23
+"""With the second exit code, the model lacks some micro-batches, as after a quarantine. Its loss still counts."""
+
 
 @dataclass(frozen=True)
 class Fleet:
@@ -114,7 +117,8 @@ class Commands(ExitStack):
 
     def wait_until(self, condition: Callable[[], Any]) -> Any:
         while not (result := condition()):
-            if any(process.poll() for process in self.processes.values()) or time.monotonic() > self._deadline_s:
+            has_failed = any(process.poll() not in (None, *FINISHED_CODES) for process in self.processes.values())
+            if has_failed or time.monotonic() > self._deadline_s:
                 sys.exit(f"a run has failed; see the logs in {self._directory}")
             time.sleep(0.05)
         return result
@@ -166,10 +170,10 @@ def train(
                 commands.allow([name], fleet.joins_at)
                 commands.wait_for_progress([name], fleet.joins_at)
         commands.allow(machines)
-        commands.wait_until(lambda: all(commands.processes[name].poll() == 0 for name in machines))
+        commands.wait_until(lambda: all(commands.processes[name].poll() in FINISHED_CODES for name in machines))
         result = dict(json.loads(commands.read("0/result.json")))
         if fleet is not None:
             status = json.loads(commands.read("0/.loscar/run-1/metrics.jsonl").splitlines()[-1])
             result |= {"rounds": status["round"], "bytes": status["bytes_in"] + status["bytes_out"]}
-            result |= {name: status.get(name) for name in ("speedup", "alone_s", "duration_s")}
+            result |= {name: status.get(name) for name in ("speedup", "alone_s", "duration_s", "micro_batches")}
         return result

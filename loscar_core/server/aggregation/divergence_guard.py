@@ -273,6 +273,10 @@ class DivergenceGuard:
             run_loss = other.latest.first_loss if has_old_history else other.latest.loss
             worker.run_losses[other.incarnation] = run_loss or 0.0
 
+        # A worker copies its values in advance, so the last accepted update may have come with a later, harmed loss.
+        if len(worker.losses) > 1:
+            worker.losses.pop()
+
         loss = worker.latest.loss
         evidence = "it reports no loss" if loss is None else f"its loss has risen to {loss:.3g}"
         text = (
