@@ -34,8 +34,8 @@ class Case(NamedTuple):
 
 
 CASES = (
-    Case(Fleet("Speeds 1, ½, passes of 50 ms", (1, 0.5), rtt_ms=150), 0.05, 750),
-    Case(Fleet("Speeds 1, 1, ½, passes of 200 ms", (1, 1, 0.5), rtt_ms=150), 0.2, 240),
+    Case(Fleet("Speeds 1, ½, passes of 50 ms", (1, 0.5), rtt_ms=150), 0.05, 1200),
+    Case(Fleet("Speeds 1, 1, ½, passes of 200 ms", (1, 1, 0.5), rtt_ms=150), 0.2, 300),
     Case(Fleet("Two, passes of 5 ms"), 0.005, 600),
     Case(Fleet("Two, passes of 50 ms, busy host"), 0.05, 200, is_busy=True),
 )

@@ -26,7 +26,7 @@ from loscar._sync.status import EngineStatus, SessionStatus
 from loscar._sync.thread_mailbox import MailboxVersions, wait_for_change
 from loscar._sync.training_stats import TrainingStats, describe_device
 from loscar._sync.update_observer import SyncObserver
-from loscar._sync.work_meter import UNMEASURED_OVERHEAD_S, WorkMeter
+from loscar._sync.work_meter import UNMEASURED_JOIN_S, UNMEASURED_OVERHEAD_S, WorkMeter
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.script_clock import script_clock
 from loscar.round_record import RoundRecord
@@ -314,7 +314,9 @@ def make_server_group(
         ConfigError: If the model has fewer parameters than there are servers.
     """
     condition = threading.Condition()
-    work = WorkMeter(script_clock.read, read_core_wait_s, UNMEASURED_OVERHEAD_S)
+    work = WorkMeter(
+        script_clock.read, read_core_wait_s, pass_error_s=UNMEASURED_OVERHEAD_S, fixed_error_s=UNMEASURED_JOIN_S
+    )
     stats = TrainingStats(time.perf_counter, describe_device(flat_model.storages[0].device), work)
 
     def create_io_side(

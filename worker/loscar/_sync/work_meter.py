@@ -21,6 +21,9 @@ OUTLIER_FACTOR = 3.0
 UNMEASURED_OVERHEAD_S = 0.001
 """Time that the run adds to a computed pass without pausing the script's clock, as through colder caches."""
 
+UNMEASURED_JOIN_S = 0.7
+"""Time that a script needs to join a run and to leave it, which the run's duration omits."""
+
 
 class _Durations:
     """A uniform random sample of the durations of one kind of interval (reservoir sampling)."""
@@ -55,6 +58,7 @@ class WorkMeter:
         core_wait_clock: Returns the seconds for which the training thread has waited for a core. Nobody knows whether
             the script alone would have waited too, so they count as the estimate's error.
         pass_error_s: The further error for each computed pass.
+        fixed_error_s: The further error for the whole run.
 
     Attributes:
         total_steps: An estimate of the script's number of steps, or 0.
@@ -64,7 +68,12 @@ class WorkMeter:
     """
 
     def __init__(
-        self, busy_clock: Callable[[], float], core_wait_clock: Callable[[], float] = float, pass_error_s: float = 0.0
+        self,
+        busy_clock: Callable[[], float],
+        core_wait_clock: Callable[[], float] = float,
+        *,
+        pass_error_s: float = 0.0,
+        fixed_error_s: float = 0.0,
     ) -> None:
         self.total_steps = 0
         self.validation: Validation | None = None
@@ -73,6 +82,7 @@ class WorkMeter:
         self._clock = busy_clock
         self._core_wait_clock = core_wait_clock
         self._pass_error_s = pass_error_s
+        self._fixed_error_s = fixed_error_s
         self._last_core_wait_s = 0.0
         self._core_wait_s = 0.0  # In the computed passes and updates.
         script = Path(sys.argv[0] if sys.argv else "").name
@@ -135,7 +145,7 @@ class WorkMeter:
             total_s = self._busy_s + passes[False].count * (passes[True].usual_s - passes[False].usual_s)
             total_s += num_omitted * (updates[True].usual_s - updates[False].usual_s)
             alone_s = max(0.0, total_s) * (self._amount or self._batches) / self._timed_amount
-        error_s = self._core_wait_s + self._batches * self._pass_error_s
+        error_s = self._core_wait_s + self._batches * self._pass_error_s + self._fixed_error_s
         return WorkReport(
             self._batches, self._amount, alone_s, self.total_steps, self._script, self.validation, error_s
         )
