@@ -239,6 +239,7 @@ class MicroBatchAssignment:
         has_other_values: Whether this loop reads the run's sample indices, but always gets other values for them.
         checkpoint_step: The script's step in the server's newest checkpoint, or 0.
         continues_alone: Whether the main worker's script trains on outside of the run after `loop_end`.
+        rate_backoff: How much of their scaled learning rate SGD and RMSprop give up, from 0 for none to 1 for all.
     """
 
     frontier: int
@@ -251,9 +252,10 @@ class MicroBatchAssignment:
     has_other_values: bool = False
     checkpoint_step: int = 0
     continues_alone: bool = False
+    rate_backoff: float = 0.0
 
     def __post_init__(self) -> None:
-        if not 0 < self.largest_share <= 1 <= self.cells_per_step:
+        if not (0 < self.largest_share <= 1 <= self.cells_per_step and 0 <= self.rate_backoff <= 1):
             raise MalformedMessageError("a micro-batch assignment has values that are out of range")
 
     @property

@@ -1,8 +1,11 @@
 """Train one model on many heterogeneous machines over slow and unreliable connections.
 
+    import torch
+
     import loscar
 
     with loscar.join("loscar://...", model) as session:
+        torch.manual_seed(session.seed)  # Each worker shuffles differently, also after a restart.
         while not session.finished:
             for x, y in loader:
                 loss = loss_fn(model(x), y)

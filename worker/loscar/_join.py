@@ -302,6 +302,7 @@ def join(
 
     Example:
         >>> with loscar.join(address, model, optimizer=optimizer) as session:
+        ...     _ = torch.manual_seed(session.seed)
         ...     for inputs, targets in loader:
         ...         loss_fn(model(inputs), targets).backward()
         ...         optimizer.step()

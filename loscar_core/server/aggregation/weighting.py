@@ -64,6 +64,11 @@ class ContributionWeighting:
     def _aggregation(self) -> Aggregation:
         return self._policy.corrected_aggregation if self.corrects_drift else self._policy.aggregation
 
+    @property
+    def rate_backoff(self) -> float:
+        """The value for `MicroBatchAssignment.rate_backoff`. Only a run that whitens measures its gain's level."""
+        return 1 - max(0.0, self.gain_controller.level) if self._policy.whitens else 0.0
+
     def on_round_opened(self, plan: RoundPlan, names: Sequence[str]) -> None:
         """Advance to a new round, and forget all workers except the named ones."""
         self.work.on_round_opened(plan.count / self._num_parameters, names, is_final=plan.kind.ends_training)

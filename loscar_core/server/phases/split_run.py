@@ -99,6 +99,7 @@ def on_micro_batch_report(server: ServerState, member: Member, report: MicroBatc
     shares = scheduler.shares()
     if server.handler.aggregator is not None:
         server.handler.aggregator.on_work_assigned(member, assignment, shares.get(member.incarnation, 0.0))
+        assignment = replace(assignment, rate_backoff=server.handler.aggregator.weighting.rate_backoff)
     return replace(assignment, has_other_values=has_other_values, checkpoint_step=server.checkpoint_step)
 
 

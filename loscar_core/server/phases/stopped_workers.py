@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from loscar_core.server.phases.base import ServerState
 
 MIN_MISSED_STEPS = 64
@@ -9,7 +11,7 @@ MIN_MISSED_STEPS = 64
 
 
 class StoppedWorkers:
-    """Reports the workers that have finished or left, in a run that does not split a script's work.
+    """Reports the workers that have finished, paused or left, in a run that does not split a script's work.
 
     Attributes:
         has_different_data: Whether the workers' gradients or updates have differed persistently. A report is then a
@@ -19,20 +21,30 @@ class StoppedWorkers:
     def __init__(self, server: ServerState) -> None:
         self.has_different_data = False
         self._server = server
+        self._reported_pauses: set[tuple[str, bool]] = set()
         self._last_steps: dict[str, int] = {}  # The run's step when each unreported worker was last seen training.
 
-    def on_commit(self, run_steps: int) -> None:
+    def on_commit(self, run_steps: int, is_idle: Callable[[str], bool]) -> None:
         """Record who is training, and report the workers that stopped `MIN_MISSED_STEPS` ago."""
         for member in self._server.members.workers():
-            if member.stats.report.steps and not member.stats.report.done:
+            if member.stats.report.steps and not is_idle(member.name):
                 self._last_steps[member.name] = run_steps
         for name in [name for name, step in self._last_steps.items() if run_steps - step >= MIN_MISSED_STEPS]:
-            self._report(name, self._last_steps.pop(name))
+            del self._last_steps[name]
+            self._report(name)
 
-    def _report(self, name: str, step: int) -> None:
+    def _report(self, name: str) -> None:
+        # A worker may pause in every epoch. Its first warning returns to the status each time, without a log line.
+        member = self._server.members.names.by_name.get(name)
+        is_paused = member is not None and not member.stats.report.done
+        if is_paused and (name, self.has_different_data) in self._reported_pauses:
+            return
+        if is_paused:
+            self._reported_pauses.add((name, self.has_different_data))
+
         server = self._server
         text = (
-            f"worker {name} stopped training at step {step} while the others continue, so the model may forget data "
+            f"worker {name} stopped training while the others continue, so the model may forget data "
             "that only this worker has. Let all workers train until --max-steps or --duration ends the run "
             "(docs/guides/split-data.md)"
         )

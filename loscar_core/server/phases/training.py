@@ -602,7 +602,7 @@ class Training(PhaseHandler):
         self._report_dropped_steps()
         self._suggest_drift_correction(plan)
         if not server.config.split_work:
-            self._stopped_workers.on_commit(replica.steps)
+            self._stopped_workers.on_commit(replica.steps, aggregator.weighting.work.is_idle)
         if (change := aggregator.autotune(self.now)) is not None:
             server.emit(fx.LogLine(change, is_debug=True))
         next_plan = self._next_plan()

@@ -1,3 +1,3 @@
 """Generated from proto/loscar/v1/parameter_server.proto: `make proto`."""
 
-SHA256 = "ff8bb24d3e152684eb65c20b09fc71a2dfb01b40085a587fba0f9d2319c1ae18"
+SHA256 = "1e7a6702fa96ad75a60ec7d6741686e9e95fbd713625766a4103b2ea34ab2010"

@@ -544,7 +544,7 @@ class MicroBatchReport(_message.Message):
     def __init__(self, per_step: _Optional[int] = ..., total_steps: _Optional[int] = ..., takes_whole_steps: bool = ..., generation: _Optional[int] = ..., position: _Optional[int] = ..., frontier: _Optional[int] = ..., held: _Optional[_Iterable[int]] = ..., trained: _Optional[_Iterable[int]] = ..., ledger: _Optional[_Union[MicroBatchLedger, _Mapping]] = ..., compute_s: _Optional[float] = ..., skip_s: _Optional[float] = ..., lookahead_s: _Optional[float] = ..., steps: _Optional[_Iterable[_Union[StepFingerprint, _Mapping]]] = ..., settings: _Optional[_Iterable[_Union[ScriptSetting, _Mapping]]] = ..., is_interrupted: bool = ..., next_pause: _Optional[int] = ..., steps_per_group: _Optional[int] = ..., continues_alone: bool = ...) -> None: ...
 
 class MicroBatchAssignment(_message.Message):
-    __slots__ = ("frontier", "held", "ledger", "cells_per_step", "largest_share", "run_position", "loop_end", "has_other_values", "checkpoint_step", "continues_alone")
+    __slots__ = ("frontier", "held", "ledger", "cells_per_step", "largest_share", "run_position", "loop_end", "has_other_values", "checkpoint_step", "continues_alone", "rate_backoff")
     FRONTIER_FIELD_NUMBER: _ClassVar[int]
     HELD_FIELD_NUMBER: _ClassVar[int]
     LEDGER_FIELD_NUMBER: _ClassVar[int]
@@ -555,6 +555,7 @@ class MicroBatchAssignment(_message.Message):
     HAS_OTHER_VALUES_FIELD_NUMBER: _ClassVar[int]
     CHECKPOINT_STEP_FIELD_NUMBER: _ClassVar[int]
     CONTINUES_ALONE_FIELD_NUMBER: _ClassVar[int]
+    RATE_BACKOFF_FIELD_NUMBER: _ClassVar[int]
     frontier: int
     held: _containers.RepeatedScalarFieldContainer[int]
     ledger: MicroBatchLedger
@@ -565,7 +566,8 @@ class MicroBatchAssignment(_message.Message):
     has_other_values: bool
     checkpoint_step: int
     continues_alone: bool
-    def __init__(self, frontier: _Optional[int] = ..., held: _Optional[_Iterable[int]] = ..., ledger: _Optional[_Union[MicroBatchLedger, _Mapping]] = ..., cells_per_step: _Optional[int] = ..., largest_share: _Optional[float] = ..., run_position: _Optional[int] = ..., loop_end: _Optional[int] = ..., has_other_values: bool = ..., checkpoint_step: _Optional[int] = ..., continues_alone: bool = ...) -> None: ...
+    rate_backoff: float
+    def __init__(self, frontier: _Optional[int] = ..., held: _Optional[_Iterable[int]] = ..., ledger: _Optional[_Union[MicroBatchLedger, _Mapping]] = ..., cells_per_step: _Optional[int] = ..., largest_share: _Optional[float] = ..., run_position: _Optional[int] = ..., loop_end: _Optional[int] = ..., has_other_values: bool = ..., checkpoint_step: _Optional[int] = ..., continues_alone: bool = ..., rate_backoff: _Optional[float] = ...) -> None: ...
 
 class Heartbeat(_message.Message):
     __slots__ = ("timestamp_ns", "round", "report", "micro_batches")

@@ -181,7 +181,7 @@ def message(cls: type) -> st.SearchStrategy[Any]:
         special = {"idle_s": TIMES, "elapsed_s": TIMES, "rtt_s": st.none() | TIMES, "overhead_s": TIMES}
         special["device"] = LINES
     if cls is m.WorkReport:
-        special = {"amount": st.floats(1, 1e12), "alone_s": TIMES, "script": LINES}
+        special = {"amount": st.floats(1, 1e12), "alone_s": TIMES, "alone_error_s": TIMES, "script": LINES}
     if cls is m.SnapshotHeader:
         special = {"elapsed_s": TIMES}
     if cls is m.OpenRound:
@@ -201,6 +201,7 @@ def message(cls: type) -> st.SearchStrategy[Any]:
         special |= dict.fromkeys(("compute_s", "skip_s", "lookahead_s"), st.floats(0, MAX_LOOKAHEAD_S))
     if cls is MicroBatchAssignment:
         special = {"largest_share": st.floats(0.01, 1), "loss": st.none() | TIMES, "cells_per_step": st.integers(1, 9)}
+        special["rate_backoff"] = st.floats(0, 1)
     if cls is StepFingerprint:
         special = {"digest": U32, "first_sample": U32}
     if cls is ScriptSetting:

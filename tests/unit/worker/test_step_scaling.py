@@ -135,3 +135,16 @@ def test_share_of_a_step_is_exact_once_the_whole_step_is_assigned(held: Any, fro
     ticks = tuple((start * quarter, stop * quarter) for start, stop in held)
     cursor.on_assignment(MicroBatchAssignment(frontier * quarter, ticks))
     assert cursor.share_of_step(0) == share
+
+
+@pytest.mark.parametrize(("cls", "expected_rate"), [(optim.SGD, 1.0), (optim.Adam, 2.0)])
+def test_backoff_of_the_server_returns_only_sgd_to_the_rate_of_the_script(cls: type, expected_rate: float) -> None:
+    weight = torch.ones(4, requires_grad=True)
+    weight.grad = torch.ones(4)
+    optimizer = cls([weight], 1.0)
+    scaler = OptimizerScaler(optimizer, missed_steps=0)
+    for _ in range(16):
+        with ExitStack() as undo:
+            scaler.scale(optimizer, rate_factor=2.0, own_stride=4.0, undo=undo, rate_backoff=1.0)
+            rate = optimizer.param_groups[0]["lr"]
+    assert rate == expected_rate

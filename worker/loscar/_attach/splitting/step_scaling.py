@@ -63,12 +63,15 @@ class OptimizerScaler:
         """Whether a group of parameters should have been scaled, but no rule suits its momentum."""
         return Momentum.UNKNOWN in self._momenta.values()
 
-    def scale(self, optimizer: Optimizer, rate_factor: float, own_stride: float, undo: ExitStack) -> None:
+    def scale(
+        self, optimizer: Optimizer, rate_factor: float, own_stride: float, undo: ExitStack, rate_backoff: float = 0.0
+    ) -> None:
         """Change the optimizer's settings until `undo` is closed.
 
         Args:
             rate_factor: Factor for the learning rates once the scaling has faded in, at least 1.
             own_stride: Number of the script's steps for each update of this worker (s), at least 1.
+            rate_backoff: How much of `rate_factor` an optimizer with a summed momentum gives up, from 0 to 1.
         """
         self._num_updates += 1
         if max(rate_factor, own_stride) > 1:
@@ -83,6 +86,9 @@ class OptimizerScaler:
             if is_scaled and (momentum := self._find_momentum(optimizer, group)) is not Momentum.UNKNOWN:
                 factor *= rate_factor
                 if momentum is Momentum.SUM:
+                    # Such an optimizer already gets a higher rate for its shorter momentum. If the script's own rate is
+                    # high, both factors together can overflow the weights before the gradients oscillate.
+                    factor /= _round_factor(rate_factor**rate_backoff)
                     beta = max(read_momenta(group).values(), default=0.0)
                     factor *= (1 - beta**s) / (1 - beta)
                 if momentum is not Momentum.NONE:

@@ -338,7 +338,7 @@ class WorkSplitter:
             assignment = self._cursor.assignment
             own_stride = max(1.0, self._cursor.stride / assignment.cells_per_step)
         rate_factor = self._policy.learning_rate_factor(1 / assignment.largest_share, assignment.fastest_stride)
-        self._scalers[optimizer].scale(optimizer, rate_factor, own_stride, undo)
+        self._scalers[optimizer].scale(optimizer, rate_factor, own_stride, undo, assignment.rate_backoff)
         self._stats.has_unknown_momentum |= self._scalers[optimizer].has_unknown_momentum
 
     def on_interrupt(self) -> None:
