@@ -71,7 +71,7 @@ def test_the_readme_shows_the_loop_of_the_docstring() -> None:
     source = (ROOT / "worker" / "loscar" / "__init__.py").read_text(encoding="utf-8")
     docstring = ast.get_docstring(ast.parse(source))
     assert docstring is not None
-    loop = textwrap.dedent(docstring[docstring.index("    import loscar") : docstring.index("Importing")]).strip()
+    loop = textwrap.dedent(docstring[docstring.index("    import torch") : docstring.index("Importing")]).strip()
     blocks = [body.strip() for language, body in fences(ROOT / "README.md") if language == "python"]
     assert loop in blocks
 

@@ -427,7 +427,10 @@ def test_mismatched_worker_is_rejected(processes: Processes, monkeypatch: pytest
             "where this worker's have 0.weight float32[17x12]"
         )
         other = "00112233445566778899aabbccddeeff"
-        assert rejection(7, run_name=other) == f"this server holds run {server.run_id}, not the worker's"
+        assert (
+            rejection(7, run_name=other)
+            == f"this server holds run {server.run_id}, not the worker's (--run-name {other})"
+        )
         assert rejection(3, slot=5000) == "--slot 5000 is outside 0..99"
         assert "a worker's name must be 1 to 200 printable" in rejection(3, name="x" * 201)
         with monkeypatch.context() as patch:

@@ -19,7 +19,7 @@ def test_only_the_default_method_raises_the_rate_for_omitted_steps(
     server = processes.server("--min-workers", "1", "--split-work", "--method", method)
     model = torch.nn.Linear(4, 1)
     with loscar.attach(server.address):
-        optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+        optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
         for _ in range(30):
             optimizer.zero_grad()
             model(torch.ones(2, 4)).mean().backward()

@@ -131,7 +131,7 @@ def format_gain(status: RunStatus) -> list[str]:
             f"{status.fastest_worker} alone would need about {format_estimate(status.alone_s)} for {work}.",
             f"The run does {status.speedup:.2f}× as much work per second (throughput, not time to equal loss).",
         ]
-    else:
+    elif status.phase == "finished":
         lines.append("The gain is unknown: workers had to wait for a core, or their steps are too short or too few.")
     shares = status.shares[:MAX_LISTED_SHARES]
     width = max(len(share.name) for share in shares)

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, nullcontext
 
 import numpy as np
 import torch
 from torch.utils import checkpoint
-
-from loscar._attach.loops.interception import CallSite
 
 
 class _OwnStates:
@@ -84,7 +82,9 @@ class OwnRandomNumbers(_OwnStates):
         super().__exit__()
 
 
-def unless_checkpointed(generators: AbstractContextManager[None], site: CallSite) -> AbstractContextManager[None]:
+def unless_checkpointed(
+    generators: AbstractContextManager[None], site: Iterable[tuple[str, int]]
+) -> AbstractContextManager[None]:
     """Return `generators`, except in checkpointed code, which PyTorch repeats with the states that it has saved."""
     return nullcontext() if any(filename == checkpoint.__file__ for filename, _ in site) else generators
 
