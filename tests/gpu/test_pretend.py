@@ -121,7 +121,6 @@ def test_launched_script_keeps_its_memory_and_rarely_waits(
     assert float(re.findall(r"computing one took (\S+) s", launch.err)[0]) >= 0.1
 
 
-@pytest.mark.ci
 def test_gpu_beside_a_cpu_shuffles_alike_and_ends_with_the_same_model(
     build: Build, processes: Processes, tmp_path: Path
 ) -> None:

@@ -13,7 +13,7 @@ from processes import Processes, status_of
 import loscar
 from loscar.tasks import load_task
 
-pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.timeout(150)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(150)]
 
 STEP_S = 0.008
 FORGETTING = "the model may forget data"
@@ -76,6 +76,7 @@ def train(num_steps: int, *sites: Site) -> None:
             site.step()
 
 
+@pytest.mark.ci
 def test_site_that_joins_a_trained_run_adds_its_classes(run: Run) -> None:
     old = run.join("old")
     train(500, old)
