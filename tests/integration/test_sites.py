@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
 
 import pytest
@@ -96,7 +97,10 @@ def test_site_that_returns_restores_its_classes(restarts: bool, run: Run) -> Non
 def test_site_that_finishes_early_causes_a_warning_with_the_remedy(run: Run) -> None:
     old, new = run.join("old"), run.join("new")
     run.assert_all_digits_are_learned(old, new)
-    new.session.drain(30)
-    train(400, old)
+    with ThreadPoolExecutor(1) as pool:
+        waiting = pool.submit(new.session.finish)
+        train(400, old)
+        old.session.finish()
+        waiting.result()
     assert "worker new stopped training" in run.read_warnings()
     assert "--max-steps or --duration" in run.read_warnings()
