@@ -116,7 +116,6 @@ nav:
           - loscar fetch: reference/cli/fetch.md
           - loscar stop: reference/cli/stop.md
           - loscar server: reference/cli/server.md
-          - loscar plan: reference/cli/plan.md
           - loscar doctor: reference/cli/doctor.md
           - loscar invite: reference/cli/invite.md
           - loscar run: reference/cli/run.md

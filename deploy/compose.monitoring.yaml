@@ -1,4 +1,4 @@
-# Overlay for compose.yaml that adds Prometheus, which scrapes every server and worker, and a Grafana dashboard at
+# Overlay for compose.yaml that adds Prometheus, which scrapes every server, and a Grafana dashboard at
 # http://127.0.0.1:3000 on this host. See docs/reference/metrics.md for the metrics.
 
 x-monitoring: &monitoring
@@ -10,21 +10,10 @@ x-monitoring: &monitoring
   cap_drop:
     - ALL
 
-x-worker: &worker
-  environment:
-    LOSCAR_METRICS: 0.0.0.0:9501
-
 services:
   server:
     environment:
       LOSCAR_METRICS: 0.0.0.0:9500
-
-  worker:
-    <<: *worker
-  worker-slow:
-    <<: *worker
-  worker-slower:
-    <<: *worker
 
   prometheus:
     <<: *monitoring

@@ -17,7 +17,7 @@ ENV PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_NO_CACHE_DIR=1
 RUN python3 -m venv --without-pip /opt/loscar
 WORKDIR /build
 COPY pyproject.toml constraints.txt deploy/docker/requirements.py wheels* /build/
-RUN python3 requirements.py worker metrics > requirements.txt \
+RUN python3 requirements.py worker > requirements.txt \
     && python3 -m pip --python /opt/loscar/bin/python install --find-links /build \
         ${TORCH_INDEX_URL:+--extra-index-url "$TORCH_INDEX_URL"} -c constraints.txt -r requirements.txt
 

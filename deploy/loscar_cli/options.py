@@ -347,11 +347,9 @@ def add_json_option(parser: ArgumentParser, text: str = "print the result as JSO
     parser.add_argument("--json", action="store_true", help=text)
 
 
-def add_monitoring_options(parser: ArgumentParser) -> None:
-    group = parser.add_argument_group("logging and metrics")
-    group.add_argument("--metrics", metavar="HOST:PORT", help="serve Prometheus metrics here; port 0 picks a free port")
+def add_log_format_option(parser: ArgumentParser) -> None:
     text = "auto means text on a terminal and JSON lines otherwise (default: $LOSCAR_LOG_FORMAT)"
-    group.add_argument("--log-format", choices=LOG_FORMATS, help=text)
+    parser.add_argument("--log-format", choices=LOG_FORMATS, help=text)
 
 
 def add_dashboard_option(parser: ArgumentParser) -> None:

@@ -15,14 +15,6 @@ scrape_configs:
         type: A
         port: 9500
         refresh_interval: 5s
-    relabel_configs: &names
+    relabel_configs:
       - source_labels: [__meta_dns_name]
         target_label: service
-
-  - job_name: loscar-worker
-    dns_sd_configs:
-      - names: [worker, worker-slow, worker-slower]
-        type: A
-        port: 9501
-        refresh_interval: 5s
-    relabel_configs: *names

@@ -2,7 +2,7 @@
 
 A scrape arrives on another thread but reads the state machine on the event loop that owns it, so its values are
 consistent. Every label has a fixed set of values and there are no per-worker series, so the number of series is
-constant. Per-worker values are available in the run's status and from each worker's own `--metrics` endpoint.
+constant. Per-worker values are available in the run's status.
 
 This module is imported only with `--metrics`, because prometheus_client is part of the extra `loscar[metrics]`.
 """

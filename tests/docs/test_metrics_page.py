@@ -9,7 +9,6 @@ from paths import ROOT
 from prometheus_client import CollectorRegistry, Metric, ProcessCollector
 
 from loscar._sync.log_handler import EXTRA_FIELDS, JsonFormatter
-from loscar.metrics import WorkerMetrics
 from loscar_core.errors import LoscarError
 from loscar_core.server.status import MemberStatus, RunStatus, numeric_fields
 from loscar_server.metrics import ServerMetrics, _metric_name
@@ -41,7 +40,7 @@ def exported_metrics(families: Iterable[Metric]) -> Described:
 
 def all_families() -> list[Metric]:
     process = ProcessCollector(registry=CollectorRegistry())
-    return [*ServerMetrics().collect(), *WorkerMetrics().collect(), *process.collect()]
+    return [*ServerMetrics().collect(), *process.collect()]
 
 
 def test_page_lists_exactly_the_exported_metrics() -> None:
@@ -55,17 +54,10 @@ def test_page_lists_exactly_the_exported_metrics() -> None:
     assert described == {name: spec for name, spec in metrics.items() if name not in by_rule - described.keys()}
 
 
-def test_server_and_worker_metrics_have_distinct_prefixes() -> None:
-    for prefix, collector in (("loscar_server_", ServerMetrics()), ("loscar_worker_", WorkerMetrics())):
-        names = list(exported_metrics(collector.collect()))
-        assert len(names) > 15
-        assert all(name.startswith(prefix) for name in names)
-
-
 def test_mentioned_metrics_and_labels_exist() -> None:
     kinds = exported_metrics(all_families())
     samples = {name + suffix for name, (kind, _) in kinds.items() for suffix in ("", *SAMPLES.get(kind, ()))}
-    mentioned = set(re.findall(r"\b(?:loscar_(?:server|worker)|process)_[a-z_]+\b", PAGE))
+    mentioned = set(re.findall(r"\b(?:loscar_server|process)_[a-z_]+\b", PAGE))
     assert mentioned - {"loscar_server_mean_", "loscar_server_max_"} <= samples
     queries = re.findall(r"^\| .+ \| `(.*loscar_.*)` \|$", PAGE, re.MULTILINE)
     assert len(queries) > 5

@@ -48,7 +48,6 @@ def test_server_keeps_to_its_limit_with_several_workers(processes: Processes) ->
     for _ in range(2):
         processes.python("-c", WORKER, server.address, "25000", "")
     assert max(rates_at_server(server.address)) < 1.1 * LIMIT_BYTES_PER_S
-    assert "expected traffic per day" in server.err
 
 
 def test_worker_keeps_to_its_limit(processes: Processes) -> None:

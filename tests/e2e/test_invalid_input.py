@@ -126,7 +126,6 @@ def test_invalid_run_option_is_rejected(run_failing: RunFailing, command: str, o
 BASE_ARGUMENTS = {
     "run": ["--task", "tiny_task:Tiny"],
     "simulate": ["--task", "tiny_task:Tiny"],
-    "plan": ["--params", "1M", "--step-time", "1"],
     "compare": ["--task", "tiny_task:Tiny"],
     "server": [],
     "launch": [],
@@ -358,7 +357,6 @@ def test_invalid_options_of_other_commands_are_rejected(run_failing: RunFailing,
     [
         ("torch", "simulate", "worker"),
         ("prometheus-client", "server --metrics 127.0.0.1:0", "metrics"),
-        ("prometheus-client", "join --task digits --metrics 127.0.0.1:0", "metrics"),
         ("tensorboard", "run --report-to tensorboard", "tensorboard"),
         ("wandb", "run --report-to wandb", "wandb"),
     ],

@@ -7,11 +7,9 @@ import sys
 from importlib.util import find_spec
 from pathlib import Path
 
-import numpy as np
 import pytest
 from doc_pages import ROOT
 from processes import Processes
-from safetensors.numpy import load_file
 
 EXAMPLES_DIR = ROOT / "examples" / "libraries"
 SCRIPTS = sorted(path.stem for path in EXAMPLES_DIR.glob("*.py"))
@@ -36,17 +34,6 @@ def test_both_workers_save_the_same_model(name: str, processes: Processes, tmp_p
     first, second = (re.findall("^saved .*", worker.out, re.MULTILINE) for worker in started)
     assert len(first) == 1
     assert first == second
-    saved = tmp_path / "first" / ("model" if name.startswith("se") else "")
-    if any((saved / config).exists() for config in ("config.json", "adapter_config.json", "modules.json")):
-        fetched = tmp_path / "fetched"
-        fetch = processes.loscar("fetch", server.address, "--config-from", str(saved), "--output", str(fetched))
-        assert fetch.wait() == 0, fetch.err
-        files = [file.relative_to(fetched) for file in fetched.rglob("*.safetensors")]
-        assert files
-        for file in files:
-            theirs, ours = load_file(saved / file), load_file(fetched / file)
-            assert theirs.keys() == ours.keys()
-            assert all(np.array_equal(theirs[tensor], ours[tensor]) for tensor in theirs)
 
 
 def test_page_lists_each_example_with_its_tested_version() -> None:

@@ -69,7 +69,7 @@ def prometheus(tmp_path: Path, processes: Processes) -> Iterator[tuple[Prometheu
     """Start a server, two workers and Prometheus, which uses static targets in place of container names."""
     if shutil.which("prometheus") is None:
         pytest.skip("no prometheus here (Debian: apt-get install prometheus)")
-    metrics = [f"127.0.0.1:{free_port()}" for _ in range(3)]
+    metrics = f"127.0.0.1:{free_port()}"
     flags = [
         "--min-workers",
         "2",
@@ -82,21 +82,15 @@ def prometheus(tmp_path: Path, processes: Processes) -> Iterator[tuple[Prometheu
         "--worker-timeout",
         "2s",
     ]
-    server = processes.server(*flags, "--metrics", metrics[0])
+    server = processes.server(*flags, "--metrics", metrics)
     train = ["--task", "digits", server.address, "--step-time", "5ms"]
-    workers = [
-        processes.loscar("join", *train, "--name", f"w{i}", "--metrics", address)
-        for i, address in enumerate(metrics[1:])
-    ]
-    for worker in workers:
-        worker.wait_for_output("metrics at http://")
-    targets = iter((metrics[:1], metrics[1:]))
+    workers = [processes.loscar("join", *train, "--name", name) for name in ("w0", "w1")]
     text, count = re.subn(
         r"dns_sd_configs:\n(?: {6,}.*\n)+",
-        lambda _: f"static_configs:\n      - targets: {json.dumps(next(targets))}\n",
+        lambda _: f"static_configs:\n      - targets: {json.dumps([metrics])}\n",
         (MONITORING / "prometheus.yml").read_text(encoding="utf-8"),
     )
-    assert count == 2
+    assert count == 1
     text = text.replace("scrape_interval: 5s", "scrape_interval: 1s").replace("timeout: 4s", "timeout: 1s")
     config = tmp_path / "prometheus.yml"
     config.write_text(text, encoding="utf-8")
@@ -121,8 +115,8 @@ def test_every_dashboard_query_returns_data(
 ) -> None:
     """A worker stalls and a malformed message is sent, so that the panels for failures have data too."""
     client, server, victim = prometheus
-    up = "sum(up) == 3 and sum(loscar_server_rounds_total) > 20 and on () count(loscar_worker_info) == 2"
-    wait_until(lambda: client.query(up), "all three targets are scraped and rounds advance")
+    up = "sum(up) == 1 and sum(loscar_server_rounds_total) > 20"
+    wait_until(lambda: client.query(up), "the server is scraped and rounds advance")
     # Some series exist only before the failures and others only afterwards, so the results are accumulated.
     queries = {(panel["title"], target["expr"]): False for panel in panels() for target in panel["targets"]}
     assert len(queries) >= 25
@@ -227,8 +221,6 @@ def test_overlay_ports_match_the_scrape_configuration() -> None:
     overlay = OVERLAY.read_text(encoding="utf-8")
     config = (MONITORING / "prometheus.yml").read_text(encoding="utf-8")
     assert set(re.findall(r"LOSCAR_METRICS: 0\.0\.0\.0:(\d+)", overlay)) == set(re.findall(r"port: (\d+)", config))
-    services = set(re.findall(r"^  ([\w-]+):$", overlay, re.MULTILINE))
-    assert {"worker", "worker-slow", "worker-slower"} <= services
     dashboard = json.loads(DASHBOARD.read_text(encoding="utf-8"))
     source = (MONITORING / "grafana/provisioning/datasources/prometheus.yaml").read_text(encoding="utf-8")
     used = {t["datasource"]["uid"] for panel in dashboard["panels"] for t in panel["targets"]}

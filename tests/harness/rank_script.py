@@ -19,7 +19,6 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel as Ddp
 
 import loscar
-from loscar.metrics import WorkerMetrics
 from loscar.optim.mixvr import LossClosure, MixVR
 from loscar_lab.trainer import choose_device
 
@@ -90,8 +89,8 @@ def join_first(server: str) -> None:
 
 
 def mixvr(server: str) -> None:
-    """Train with MixVR, whose two gradients per batch DDP does not average, and check the worker's metrics."""
-    model, metrics = Ddp(model_of(RANK)), WorkerMetrics()
+    """Train with MixVR, whose two gradients per batch DDP does not average."""
+    model = Ddp(model_of(RANK))
     data = torch.Generator().manual_seed(RANK)
 
     def minibatch() -> LossClosure:
@@ -99,15 +98,10 @@ def mixvr(server: str) -> None:
         return lambda: (model(x) - x[:, :1].sin()).square().mean()
 
     optimizer = MixVR(model, lr=0.05, minibatch=minibatch)
-    with loscar.join(server, model, on_round=metrics.record_round) as session:
-        metrics.session = session
+    with loscar.join(server, model) as session:
         while optimizer.synchronize(session):
             session.step(loss=optimizer.step(minibatch()))
             assert same_on_all_ranks(zlib.crc32(session.copy_local_values()[: session.layout.num_parameters].tobytes()))
-    samples = {sample.name: sample.value for metric in metrics.collect() for sample in metric.samples}
-    assert samples["loscar_worker_round"] == session.round
-    assert samples["loscar_worker_term"] == 1
-    assert samples["loscar_worker_steps_total"] == session.steps > 0
     print(zlib.crc32(session.copy_local_values().tobytes()))
 
 

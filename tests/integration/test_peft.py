@@ -1,9 +1,8 @@
-"""Tests of LoRA adapters in a run, and of the exported directories that PEFT and transformers load."""
+"""Tests of LoRA adapters in a run."""
 
 from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -55,13 +54,8 @@ def train(server: Server, model: nn.Module, name: str) -> None:
             session.step()
 
 
-def fetch(processes: Processes, server: Server, source: Path, out: Path) -> str:
-    process = processes.loscar("fetch", server.address, "--config-from", str(source), "--output", str(out))
-    return "" if process.wait() == 0 else process.err
-
-
 @pytest.mark.parametrize("frozen", [False, True], ids=["both", "only B"])
-def test_adapters_are_averaged_and_fetched(processes: Processes, tmp_path: Path, frozen: bool) -> None:
+def test_adapters_are_averaged(processes: Processes, frozen: bool) -> None:
     import peft
 
     from loscar.integrations.peft import freeze_lora_a
@@ -82,69 +76,6 @@ def test_adapters_are_averaged_and_fetched(processes: Processes, tmp_path: Path,
         if "lora" not in name and "score" not in name:
             assert torch.equal(value, before[name.replace(".base_layer", "")]), name
 
-    models[1].save_pretrained(tmp_path / "worker")
-    assert fetch(processes, server, tmp_path / "worker", tmp_path / "fetched") == ""
-    loaded = peft.PeftModel.from_pretrained(make_base_model(), tmp_path / "fetched")
-    for name, value in peft.get_peft_model_state_dict(loaded).items():
-        assert torch.equal(value, expected[name]), name
-    # Without the worker's weights file, only the trained tensors are available.
-    (tmp_path / "worker" / "adapter_model.safetensors").unlink()
-    error = fetch(processes, server, tmp_path / "worker", tmp_path / "again")
-    assert ("the run does not train" in error) == frozen, error
-    assert (tmp_path / "again").exists() != frozen
-
-
-@pytest.mark.parametrize("kind", ["DoRA with frozen A", "biases", "VeRA", "a prompt", "a computed prompt"])
-def test_other_adapters_are_written_as_peft_does(tmp_path: Path, kind: str) -> None:
-    import peft
-
-    from loscar.integrations.peft import freeze_lora_a
-    from loscar_cli.export.huggingface import save_pretrained
-
-    adapter: Any
-    if kind == "a prompt":
-        adapter = peft.PromptTuningConfig(task_type="SEQ_CLS", num_virtual_tokens=2)
-    elif kind == "a computed prompt":
-        adapter = peft.PromptEncoderConfig(task_type="SEQ_CLS", num_virtual_tokens=2, encoder_hidden_size=4)
-    elif kind == "VeRA":  # VeRA has buffers, and the file stores one copy for all layers.
-        adapter = peft.VeraConfig(task_type="SEQ_CLS", r=2, target_modules=["c_attn"], fan_in_fan_out=True)
-    else:
-        more = {"lora_bias": True} if kind == "biases" else {"use_dora": True}
-        adapter = peft.LoraConfig(task_type="SEQ_CLS", r=2, target_modules=["c_attn"], fan_in_fan_out=True, **more)
-    model = peft.get_peft_model(make_base_model(), adapter)
-    if "frozen" in kind:
-        freeze_lora_a(model)
-    model.save_pretrained(tmp_path / "worker")
-    with torch.no_grad():
-        for parameter in model.parameters():
-            parameter += parameter.requires_grad
-    view = FlatModel(model)
-    save_pretrained(tmp_path / "worker", tmp_path / "fetched", view.layout, view.read_parameters(), view.read_buffers())
-    loaded = peft.PeftModel.from_pretrained(make_base_model(), tmp_path / "fetched")
-    expected, others = map(peft.get_peft_model_state_dict, (model, loaded))
-    assert expected.keys() == others.keys()
-    for name, value in expected.items():
-        assert torch.equal(value, others[name]), name
-
-
-def test_partly_frozen_model_is_fetched_completely(processes: Processes, tmp_path: Path) -> None:
-    import transformers
-
-    server = processes.server("--min-workers", "1", "--rounds", "3", "--local-steps", "2", "--linger", "1h")
-    model = make_base_model().bfloat16()
-    model.save_pretrained(tmp_path / "base", max_shard_size="1KB")
-    model.transformer.requires_grad_(False)
-    train(server, model, "only")
-    assert fetch(processes, server, tmp_path / "base", tmp_path / "fetched") == ""
-    loaded = transformers.AutoModelForSequenceClassification.from_pretrained(tmp_path / "fetched", dtype="auto")
-    assert loaded.dtype is torch.bfloat16
-    for name, value in model.state_dict().items():
-        assert torch.equal(loaded.state_dict()[name], value), name
-    assert "has no config.json" in fetch(processes, server, tmp_path, tmp_path / "no")
-    assert "is the --config-from directory" in fetch(processes, server, tmp_path / "base", tmp_path / "base")
-    next((tmp_path / "base").glob("model-00001-*")).unlink()
-    assert "the run does not train transformer." in fetch(processes, server, tmp_path / "base", tmp_path / "no")
-
 
 def test_new_adapters_get_the_same_a_and_trained_ones_keep_theirs() -> None:
     from loscar.integrations.peft import freeze_lora_a
@@ -164,55 +95,6 @@ def test_new_adapters_get_the_same_a_and_trained_ones_keep_theirs() -> None:
             assert torch.equal(trained.state_dict()[name], initial[name])
     with pytest.raises(ConfigError, match="no LoRA adapter"):
         freeze_lora_a(make_base_model())
-
-
-def test_adapters_within_a_sentence_transformer_are_exported(tmp_path: Path) -> None:
-    """The adapter file uses PEFT's names, without the prefix of the enclosing module."""
-    import peft
-    from safetensors.torch import load_file, save_file
-
-    from loscar_cli.export.huggingface import save_pretrained
-
-    body = peft.inject_adapter_in_model(
-        peft.LoraConfig(r=2, target_modules=["c_attn"], fan_in_fan_out=True), make_base_model()
-    )
-    expected = {
-        f"base_model.model.{name.replace('.default', '')}": value.detach().clone()
-        for name, value in body.named_parameters()
-        if "lora" in name
-    }
-    source, out = tmp_path / "worker", tmp_path / "fetched"
-    source.mkdir()
-    (source / "modules.json").write_text('[{"name": "0", "path": ""}]')
-    save_file({name: torch.zeros_like(value) for name, value in expected.items()}, source / "adapter_model.safetensors")
-    view = FlatModel(nn.ModuleDict({"0": nn.ModuleDict({"model": body})}))
-    save_pretrained(source, out, view.layout, view.read_parameters(), view.read_buffers())
-    written = load_file(out / "adapter_model.safetensors")
-    assert all(torch.equal(written[name], value) for name, value in expected.items())
-
-
-def test_sentence_transformer_of_another_size_is_rejected(tmp_path: Path) -> None:
-    """Its additional layers would keep their old weights."""
-    from safetensors.torch import load_file, save_file
-
-    from loscar_cli.export.huggingface import save_pretrained
-
-    body = make_base_model()
-    view = FlatModel(nn.ModuleDict({"0": nn.ModuleDict({"model": body})}))
-    expected = {name: value.detach().clone() for name, value in body.named_parameters()}
-    source = tmp_path / "source"
-    source.mkdir()
-    (source / "modules.json").write_text('[{"name": "0", "path": ""}]')
-    more = {name.replace("h.0", "h.1"): torch.zeros_like(value) for name, value in expected.items()}
-    assert more.keys() != expected.keys()
-    save_file(expected | more, source / "model.safetensors")
-    fetched = view.layout, view.read_parameters(), view.read_buffers()
-    with pytest.raises(ConfigError, match=r"the run's model has no 0\..*h\.1"):
-        save_pretrained(source, tmp_path / "out", *fetched)
-    save_file({name: torch.zeros_like(value) for name, value in expected.items()}, source / "model.safetensors")
-    save_pretrained(source, tmp_path / "out", *fetched)
-    written = load_file(tmp_path / "out" / "model.safetensors")
-    assert all(torch.equal(written[name], value) for name, value in expected.items())
 
 
 def test_settings_that_change_the_meaning_of_adapters_are_compared(processes: Processes) -> None:

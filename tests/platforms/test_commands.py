@@ -152,7 +152,7 @@ def test_all_kinds_of_workers_end_with_the_model_of_the_server(machine: Machine)
     command = ("join", "@url.txt", "--exit-on-finish")
     workers = [
         Machine(machine.processes, machine.directory, False).loscar(*task, "--save-model", "host.safetensors"),
-        machine.loscar(*task, "--save-model", "task.safetensors", "--output", "run", "--metrics", "127.0.0.1:0"),
+        machine.loscar(*task, "--save-model", "task.safetensors", "--output", "run"),
         machine.loscar(*command, "--save-model", "command.safetensors", "--", "python", "train.py"),
         machine.python("joining.py", url),
     ]
@@ -286,7 +286,6 @@ def test_every_command_has_help(machine: Machine) -> None:
 
 
 def test_commands_without_processes_work(machine: Machine) -> None:
-    machine.run("plan", "--params", "1M", "--step-time", "100ms")
     machine.run("simulate", "--task", "tiny_task:Tiny", "--workers", "2", "--duration", "2s", "--output", "run")
     machine.run("evaluate", "run/model.safetensors", "--task", "tiny_task:Tiny")
     machine.run("report", "run", "--output", "report.html")

@@ -55,7 +55,7 @@ COMMAND_GROUPS = {
         ),
         "fetch": Command(
             "download the current global model",
-            main_options=("--output", "--config-from", "--json"),
+            main_options=("--output", "--json"),
             examples=("loscar fetch loscar://... --output model.safetensors",),
             arguments="[JOIN_URL] [OPTIONS]",
         ),
@@ -84,12 +84,6 @@ COMMAND_GROUPS = {
             ),
             examples=("loscar server --listen 0.0.0.0:50051 --min-workers 2 --split-work",),
             reads_environment=True,
-        ),
-        "plan": Command(
-            "estimate bandwidth and memory",
-            main_options=("--params", "--step-time", "--workers", "--link"),
-            examples=("loscar plan --params 124M --step-time 500ms --link rtt=50ms,rate=20mbit",),
-            arguments="--params N --step-time TIME [OPTIONS]",
         ),
         "doctor": Command(
             "check the installation and the connection",
@@ -169,7 +163,7 @@ COMMAND_GROUPS = {
 }
 """The commands by group and name. A command's name is also the name of its module."""
 
-LAB_COMMANDS = frozenset({"run", "simulate", "plan", "compare", "report", "link", "loadtest", "evaluate"})
+LAB_COMMANDS = frozenset({"run", "simulate", "compare", "report", "link", "loadtest", "evaluate"})
 """The commands whose modules are in `loscar_lab.commands`."""
 
 UNIX_COMMANDS = frozenset({"launch", "server", "run", "loadtest", "link"})

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 from argparse import ArgumentParser, Namespace
-from functools import partial
 from pathlib import Path
 
 from loscar_cli import options
 from loscar_cli.commands import silence_grpc_log
-from loscar_cli.extras import require_package
 from loscar_cli.strict_json import print_json
-from loscar_core.errors import ConfigError, RunMismatchError
+from loscar_core.errors import RunMismatchError
 from loscar_core.server.status import RunStatus
 from loscar_proto.system.atomic_files import check_writable, explain_write_error
 
@@ -18,12 +16,6 @@ from loscar_proto.system.atomic_files import check_writable, explain_write_error
 def add_arguments(parser: ArgumentParser) -> None:
     options.add_server_address(parser)
     parser.add_argument("--output", metavar="FILE", type=Path, default=Path("model.safetensors"), help="output file")
-    parser.add_argument(
-        "--config-from",
-        metavar="DIR|NAME",
-        help="write --output as a directory for Hugging Face's from_pretrained, copying the configuration and "
-        "tokenizer from this directory (such as a worker's latest checkpoint) or Hub model",
-    )
     options.add_json_option(parser)
     options.add_client_security(parser)
 
@@ -32,7 +24,7 @@ def run(args: Namespace) -> int:
     """Save the global model of the last committed round. Shards are concatenated, each as of its own last round.
 
     Raises:
-        ConfigError: If `--output` is not writable or `--config-from` does not exist. This is checked first.
+        ConfigError: If `--output` is not writable. This is checked first.
         ModelUnavailableError: If the run has not started or is being recovered.
         RunMismatchError: If the servers are not the shards of one run, in order.
     """
@@ -58,16 +50,7 @@ def run(args: Namespace) -> int:
     security = options.read_client_security(args)
     shards = parse_servers(args.server)
     output = args.output
-    save = save_model
-    if args.config_from is not None:
-        require_package("transformers", "huggingface", "--config-from")
-        from loscar_cli.export.huggingface import resolve_config_directory, save_pretrained
-
-        source = resolve_config_directory(args.config_from)
-        if output.exists() and output.samefile(source):
-            raise ConfigError(f"--output {output} is the --config-from directory: choose another one")
-        save = partial(save_pretrained, source)
-    check_writable("--output", output, is_directory=args.config_from is not None)
+    check_writable("--output", output)
     fetched = event_loops.run(fetch_shards())
     status, first = fetched[0]
     for (other, _), address in zip(fetched, shards, strict=True):
@@ -76,13 +59,13 @@ def run(args: Namespace) -> int:
     layout = concat_shard_layouts([model.layout for _, model in fetched])
     vector = first.vector if len(fetched) == 1 else np.concatenate([model.vector for _, model in fetched])
     with explain_write_error(f"--output {output}"):
-        save(output, layout, vector, first.buffers)
+        save_model(output, layout, vector, first.buffers)
     size = model_file_bytes(layout)
     if args.json:
         result = {"file": str(output), "run_id": status.run_id, "phase": status.phase, "bytes": size}
         print_json({**result, "term": first.position.term, "round": first.position.round})
     else:
         print(f"{output}: {size:,} bytes from round {first.position.round} of run {status.run_name} ({status.phase})")
-        if args.config_from is None and layout.has_unsaved_state:
+        if layout.has_unsaved_state:
             print("the file lacks frozen tensors or extra state: load it with strict=False into a model that has them")
     return 0

@@ -30,7 +30,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("--run-name", metavar="NAME", help="join only the run with this name")
     text = "terminate COMMAND when the run finishes; for loops that never end by themselves"
     parser.add_argument("--exit-on-finish", action="store_true", help=text)
-    options.add_monitoring_options(parser)
+    options.add_log_format_option(parser)
     group = parser.add_argument_group(f"arguments of `python -m {TASK_SCRIPT}`, which --task runs as COMMAND")
     options.add_dataclass_options(group, TaskOptions)
     parser.set_defaults(task=None, download=None)  # A worker must never train the demo by accident.
@@ -83,8 +83,7 @@ def run(args: Namespace) -> int:
         from loscar_cli.launch.script import ScriptOptions, ScriptWorkers
         from loscar_cli.monitor.traffic_log import TrafficLog
         from loscar_core.protocol.config import run_id_from_name
-        from loscar_proto.prometheus import open_metrics_endpoint
-        from loscar_proto.rpc.address import LAUNCH_DIR, find_default_server, parse_address, parse_servers
+        from loscar_proto.rpc.address import LAUNCH_DIR, find_default_server, parse_servers
         from loscar_proto.system import event_loops
 
     command = _read_command(args)
@@ -101,8 +100,6 @@ def run(args: Namespace) -> int:
     servers = args.server or find_default_server() or DEFAULT_SERVER
     if servers.startswith("@"):  # The script may change its directory.
         servers = f"@{Path(servers[1:]).absolute()}"
-    with open_metrics_endpoint(options.read_metrics_address(args)) as probe:
-        metrics = None if probe is None else parse_address(probe.address, "--metrics")
     is_single_worker = worker.slot is not None or args.device != "auto"
     script = ScriptOptions(
         command=command,
@@ -114,7 +111,6 @@ def run(args: Namespace) -> int:
         environment={"LOSCAR_JOIN": servers, "LOSCAR_TOKEN": options.read_token(args) or ""},
         join=join,
         network=_read_network_options(args),
-        metrics=metrics,
         exit_on_finish=args.exit_on_finish,
     )
     workers = ScriptWorkers(script)

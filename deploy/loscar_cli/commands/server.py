@@ -32,7 +32,10 @@ def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("--output", metavar="DIR", type=Path, help="directory for the metrics, model and report.html")
     options.add_tracker_options(parser)
     options.add_dashboard_option(parser)
-    options.add_monitoring_options(parser)
+    parser.add_argument(
+        "--metrics", metavar="HOST:PORT", help="serve Prometheus metrics here; port 0 picks a free port"
+    )
+    options.add_log_format_option(parser)
     options.add_run_config(parser)
     options.add_timeout_options(parser)
     options.add_dataclass_options(parser.add_argument_group("checkpoints"), ServerOptions, *_CHECKPOINT_OPTIONS)
@@ -64,11 +67,11 @@ def run(args: Namespace) -> int:
             format_private_address_note,
             issue_server_join_url,
         )
-        from loscar_proto.prometheus import open_metrics_endpoint
         from loscar_proto.rpc.join_url import JoinUrlIssuer
         from loscar_proto.system import event_loops
         from loscar_proto.system.memory import tune_malloc_for_server
         from loscar_server.process import ServerProcess, serve
+        from loscar_server.prometheus import open_metrics_endpoint
 
     # Few users read the server's log, so the status also shows problems such as a full disk.
     log.addHandler(warnings := log_format.WarningRelay())

@@ -63,7 +63,6 @@ class ScriptOptions:
         environment: Additional environment variables. LOSCAR_JOIN must be among them.
         join: Keyword arguments of `loscar.join`.
         network: Keyword arguments of `NetworkOptions`.
-        metrics: Host and port of the first worker's Prometheus metrics, or None. Further workers use the next ports.
         starts_only_first: Whether the other workers are left out, because the run has nothing to train anymore.
         is_background: Whether the caller owns the terminal, its signals and the final model. All output then goes to
             NAME.log in `log_dir`.
@@ -78,7 +77,6 @@ class ScriptOptions:
     environment: Mapping[str, str]
     join: Mapping[str, Any] = field(default_factory=dict)
     network: Mapping[str, Any] = field(default_factory=dict)
-    metrics: tuple[str, int] | None = None
     exit_on_finish: bool = False
     starts_only_first: bool = False
     is_background: bool = False
@@ -225,7 +223,6 @@ class ScriptWorkers:
             "exit_on_finish": options.exit_on_finish,
             "options": {**options.join, "name": name},
             "network": options.network,
-            "metrics": options.metrics and (options.metrics[0], options.metrics[1] + len(self._workers)),
             "report_dir": str(report_dir),
             "final_model": {"path": self._model_path, "directory": str(Path.cwd())} if has_terminal else None,
             "gpus": variables.get(VISIBLE_DEVICES),

@@ -8,8 +8,10 @@ from typing import NamedTuple
 from loscar_core.server.membership.member import MemberState
 from loscar_core.server.phases.base import ServerPhase
 from loscar_core.server.status import RunStatus
-from loscar_core.server.traffic_estimate import REPORT_CHANGE_FACTOR
 from loscar_core.units import format_bytes
+
+REPORT_CHANGE_FACTOR = 1.5
+"""A new estimate is printed if it differs from the last one by this factor, as it does after auto-tuning."""
 
 HOUR_S = 3600.0
 FIRST_WINDOW_S, MAX_WINDOW_S = 5.0, 600.0

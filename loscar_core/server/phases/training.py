@@ -44,7 +44,6 @@ from loscar_core.server.rounds.straggler_aggregator import (
 from loscar_core.server.rounds.straggler_table import StragglerTable
 from loscar_core.server.rounds.sync_aggregator import Pace, SyncAggregator
 from loscar_core.server.run_clock import RunClock
-from loscar_core.server.traffic_estimate import TrafficEstimator
 
 MIN_LATE_WORKER_WAIT_S = 10.0
 """Minimum seconds that round 1 waits for the remaining workers once a majority is ready."""
@@ -121,7 +120,6 @@ class Training(PhaseHandler):
         self._majority_ready_s: float | None = None  # Server time at which a majority was ready for round 1.
         self._last_wait_message = ""  # The last log line about the workers that the final round waits for.
         self._lost_progress = MissingFinalUpdateTracker(self.aggregator)
-        self._traffic = TrafficEstimator()
         self._gradients = GradientAverager(replica.vector.size) if run_config.drift_correction else None
         may_suggest = self.aggregator.policy.suggests_drift_correction
         self._opposition = OppositionDetector(replica.vector.size) if may_suggest else None
@@ -632,9 +630,6 @@ class Training(PhaseHandler):
                 roster=roster,
             )
         )
-        num_bytes = accumulator.aggregate_bytes
-        if (estimate := self._traffic.on_commit(plan, num_bytes, duration_s, len(self.members.by_peer))) is not None:
-            server.log(estimate)
         self._handle_faulty_workers()
         self._open(next_plan)
         for straggler in self.stragglers.connected:

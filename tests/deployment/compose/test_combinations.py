@@ -46,7 +46,6 @@ def test_overlay_combination_is_consistent(chosen: tuple[str, ...], engine: Engi
         assert "50051" not in str(server.get("ports"))
     for worker in workers.values():
         settings = worker["environment"]
-        assert bool(settings.get("LOSCAR_METRICS")) == ("monitoring" in chosen)
         assert bool(settings.get("LOSCAR_LINK")) == ("links" in chosen)
         assert settings["LOSCAR_JOIN"].split(";") == [f"{name}:50051" for name in sorted(servers)]
     if "monitoring" in chosen:

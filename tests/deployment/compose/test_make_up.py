@@ -56,7 +56,7 @@ def host(engine: Engine, processes: Processes, tmp_path: Path) -> Iterator[Host]
 
 @pytest.mark.ci
 def test_script_trains_with_delay_unequal_cpus_an_added_worker_and_a_killed_server(host: Host) -> None:
-    settings = {"LINK": "200ms", "METRICS": "0.0.0.0:9501"}
+    settings = {"LINK": "200ms", "METRICS": "0.0.0.0:9500"}
     (host.project / "slow").touch()
     (dashboard,) = re.findall("Dashboard: .*", output_of(host.make_up("--detach --scale worker-slower=0", **settings)))
     call("docker", "kill", host.stack.container("server"))  # The workers are still starting.
@@ -79,8 +79,8 @@ def test_script_trains_with_delay_unequal_cpus_an_added_worker_and_a_killed_serv
     denied.value.close()
     slow = host.stack.container("worker-slow")
     assert inspect(slow)["HostConfig"]["NanoCpus"] == 5e8
-    with urllib.request.urlopen(f"http://{address_of(slow)}:9501/metrics") as reply:
-        assert re.search(rb"^loscar_worker_steps_total [1-9]", reply.read(), re.MULTILINE)
+    with urllib.request.urlopen(f"http://{address_of(host.stack.container('server'))}:9500/metrics") as reply:
+        assert re.search(rb"^loscar_server_round [1-9]", reply.read(), re.MULTILINE)
 
     (host.project / "slow").unlink()
     output, run_dir = output_of(up), host.project / ".loscar/run-1"

@@ -26,8 +26,7 @@ def metric_values(stack: Stack, service: str, metric: str) -> list[float]:
     The port is the one that deploy/monitoring/prometheus.yml scrapes. Prometheus and Grafana are not started,
     because their images are not part of this project.
     """
-    port = "9501" if service.startswith("worker") else "9500"
-    result = stack.execute(stack.containers("worker")[0], "python3", "-c", SCRAPE_SCRIPT, service, port)
+    result = stack.execute(stack.containers("worker")[0], "python3", "-c", SCRAPE_SCRIPT, service, "9500")
     return [float(line.split()[1]) for line in result.stdout.splitlines() if line.startswith(f"{metric} ")]
 
 
@@ -64,7 +63,7 @@ def test_sharded_run_survives_a_killed_shard(stacks: Callable[..., Stack]) -> No
     stack.wait_for_rounds("shard")
     workers = [stack.container(service) for service in ("worker", "worker-slow")]
     assert all(f", to {name}:50051" in stack.logs(workers[0]) for name in ("server", "shard"))
-    assert [steps > 0 for steps in metric_values(stack, "worker", "loscar_worker_steps_total")] == [True]
+    assert [rounds > 0 for rounds in metric_values(stack, "server", "loscar_server_round")] == [True]
     assert stack.execute(workers[0], "loscar-entry", "health").returncode == 0
     stack.end_run()
     assert [stack.wait_for_exit(c) for c in (stack.container("server"), stack.container("shard"), *workers)] == [

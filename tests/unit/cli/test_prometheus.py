@@ -17,9 +17,9 @@ from prometheus_client.registry import Collector
 from scraping import scrape
 
 from loscar_core.errors import ConfigError, PortInUseError
-from loscar_proto import prometheus
-from loscar_proto.prometheus import open_metrics_endpoint
 from loscar_proto.rpc.address import parse_address
+from loscar_server import prometheus
+from loscar_server.prometheus import open_metrics_endpoint
 
 
 class GaugeCollector(Collector):
@@ -129,7 +129,7 @@ def test_command_line_does_not_import_prometheus_client() -> None:
 import sys
 from loscar_cli.main import build_parser
 build_parser().parse_args(["server", "--metrics", "127.0.0.1:0"])
-import loscar_server.process, loscar_proto.prometheus
+import loscar_server.process, loscar_server.prometheus
 assert "prometheus_client" not in sys.modules
 """
     subprocess.run([sys.executable, "-c", code], check=True, timeout=60)

@@ -21,11 +21,10 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from enum import Enum, auto
-from functools import partial
 from pathlib import Path
 from traceback import walk_stack
 from types import FrameType, TracebackType
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import torch
 
@@ -48,15 +47,9 @@ from loscar._sync.critical_section import is_in_critical_section
 from loscar._sync.log_handler import JsonFormatter, TqdmLogHandler
 from loscar._torch.patches import Patches
 from loscar.network_options import NetworkOptions
-from loscar.round_record import RoundRecord
 from loscar.session import Session
 from loscar_core.errors import ConfigError, LoscarError, SessionFailedError
-from loscar_proto.prometheus import start_metrics_endpoint
-from loscar_proto.rpc.address import format_address
 from loscar_proto.system.processes import terminate_when_unlocked
-
-if TYPE_CHECKING:
-    from loscar.metrics import WorkerMetrics
 
 log = logging.getLogger("loscar.worker")
 
@@ -89,7 +82,6 @@ class ScriptProcess:
         self._stop_signal: int | None = None
         self._first_signal_s = math.inf
         self._shutdown = _Shutdown.NONE
-        self._metrics: WorkerMetrics | None = None
         self._script_owns_session = False  # Whether the script has called `loscar.join`.
         self._json_formatter = self._configure_log()
         self._wait_for_server()
@@ -166,8 +158,6 @@ class ScriptProcess:
         given["metadata"] = {**(arguments.get("metadata") or {}), **given.get("metadata", {})}
         given["extra_buffers"] = sorted({*arguments.get("extra_buffers", ()), *given.get("extra_buffers", ())})
         given["network"] = replace(arguments.get("network") or NetworkOptions(), **self._settings["network"])
-        if self._settings["metrics"]:
-            given["on_round"] = partial(self._on_round, arguments.get("on_round"))
         return {**arguments, **given, "servers": None}
 
     def _adopt(self, session: Session, model: torch.nn.Module) -> None:
@@ -185,8 +175,6 @@ class ScriptProcess:
                 "the script sets CUDA_VISIBLE_DEVICES, so its copies share a GPU; remove that, or add --workers 1"
             )
         servers = session.internals.servers  # Of several ranks, only the first has them.
-        if servers is not None and self._settings["metrics"]:
-            self._serve_metrics(session, *self._settings["metrics"])
         if servers is not None and (model_file := self._settings["final_model"]) is not None:
             path = model_file["path"] and Path(model_file["path"])
             writer = FinalModelWriter(servers, path, Path(model_file["directory"]), self._report_dir)
@@ -194,22 +182,6 @@ class ScriptProcess:
         FailureRecord.file_in(self._report_dir).unlink(missing_ok=True)  # The command may have made an earlier attempt.
         (self._report_dir / JOINED_FILE).touch()
         share_role(self._report_dir)
-
-    def _serve_metrics(self, session: Session, host: str, port: int) -> None:
-        from loscar.metrics import WorkerMetrics
-
-        if self._metrics is None:
-            self._metrics = WorkerMetrics()
-            start_metrics_endpoint(host, port).registry.register(self._metrics)
-        self._metrics.session = session
-        session.internals.step_listeners.append(self._metrics.record_step)
-        log.info("metrics at http://%s/metrics", format_address(host, port))
-
-    def _on_round(self, script_callback: Callable[[RoundRecord], None] | None, record: RoundRecord) -> None:
-        if self._metrics is not None:
-            self._metrics.record_round(record)
-        if script_callback is not None:
-            script_callback(record)
 
     # --- Leaving --------------------------------------------------------------------------------------------
 

@@ -1,4 +1,4 @@
-"""`--metrics`: serves a process's metrics to Prometheus from the background threads of prometheus_client.
+"""`--metrics`: serves the server's metrics to Prometheus from the background threads of prometheus_client.
 
 That package comes with the extra `loscar[metrics]` and is imported only if the option is given.
 """
@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any
 
@@ -26,11 +26,10 @@ IDLE_TIMEOUT_S = 10.0
 
 @dataclass(frozen=True, slots=True)
 class MetricsEndpoint:
-    """A running Prometheus endpoint: its HOST:PORT address, the registry that it serves, and how to stop it."""
+    """A running Prometheus endpoint: its HOST:PORT address and the registry that it serves."""
 
     address: str
     registry: CollectorRegistry
-    stop: Callable[[], None]
 
 
 @contextlib.contextmanager
@@ -44,15 +43,7 @@ def open_metrics_endpoint(listen: str | None) -> Iterator[MetricsEndpoint | None
     if listen is None:
         yield None
         return
-    endpoint = start_metrics_endpoint(*parse_address(listen, OPTION_FLAG))
-    try:
-        yield endpoint
-    finally:
-        endpoint.stop()
-
-
-def start_metrics_endpoint(host: str, port: int) -> MetricsEndpoint:
-    """Serve Prometheus metrics from a daemon thread. Raises PortInUseError if the address cannot be bound."""
+    host, port = parse_address(listen, OPTION_FLAG)
     from prometheus_client import CollectorRegistry, ProcessCollector, disable_created_metrics, start_http_server
 
     disable_created_metrics()  # type: ignore[no-untyped-call]  # Omit the *_created series.
@@ -67,12 +58,12 @@ def start_metrics_endpoint(host: str, port: int) -> MetricsEndpoint:
     server.handle_error = _log_request_error
     server.set_app(_catch_collector_errors(server.get_app()))
 
-    def stop() -> None:
+    try:
+        yield MetricsEndpoint(format_address(host, server.server_port), registry)
+    finally:
         server.shutdown()
         server.server_close()
         thread.join()
-
-    return MetricsEndpoint(format_address(host, server.server_port), registry, stop)
 
 
 def _catch_collector_errors(app: WSGIApplication) -> WSGIApplication:
