@@ -1,4 +1,4 @@
-"""Tests that only the main worker's trainer evaluates, saves and reports, and that the other scripts still work."""
+"""Tests that only the main worker's trainer evaluates, saves and reports, and that the other scripts exit after training."""
 
 from __future__ import annotations
 
@@ -13,7 +13,6 @@ from typing import Any
 import pytest
 from paths import HARNESS
 from processes import Process, Processes, status_of
-from safetensors.torch import load_file
 from trainer_script import Net, Samples
 
 import loscar
@@ -47,15 +46,15 @@ def read_record(process: Process, path: Path) -> Any:
 
 def check_roles(kind: str, main: Any, other: Any) -> None:
     omits_last = kind == "trainer" and version("transformers").startswith("4.")  # Version 5 evaluates its last step.
-    assert (main["evaluations_in_training"], other["evaluations_in_training"]) == (EVALUATIONS[kind] - omits_last, 0)
+    assert (main["evaluations_in_training"], other["evaluations"]) == (EVALUATIONS[kind] - omits_last, 0)
     assert main["orders"] == other["orders"]
-    assert other["score"] == "nan" != main["score"]
-    assert main["saved"] == main["best"] != other["best"]
+    assert other.keys() == {"evaluations", "orders"}, "the code after the training has run"
+    assert main["saved"] == main["best"]
 
 
 @pytest.mark.ci
 @pytest.mark.parametrize("kind", EVALUATIONS)
-def test_joined_machine_only_trains_and_its_script_ends_with_the_final_model(
+def test_joined_machine_only_trains_and_exits_with_the_final_model(
     kind: str, processes: Processes, tmp_path: Path
 ) -> None:
     first, second = tmp_path / "first", tmp_path / "second"
@@ -69,30 +68,28 @@ def test_joined_machine_only_trains_and_its_script_ends_with_the_final_model(
     other, main = read_record(join, second / "other.json"), read_record(launch, first / "main.json")
 
     check_roles(kind, main, other)
-    final_model = load_file(first / ".loscar/run-1/model.safetensors")
-    assert [other["best"]] == [other["saved"]] == [v.item() for name, v in final_model.items() if "bias" in name]
+    assert (second / "loscar-model.safetensors").read_bytes() == (
+        first / ".loscar/run-1/model.safetensors"
+    ).read_bytes()
     assert list(first.rglob("*tfevents*"))
     assert len(list(first.glob("wandb/offline-run-*"))) == 1
     names = {path.name for path in second.glob("[!.]*")}
-    assert names <= {"other.json", "loscar-model.safetensors", "final", "out"}
-    # `Trainer.push_to_hub` begins with `save_model`.
-    assert {path.name for path in second.glob("out/*")} <= {"model.safetensors", "training_args.bin"}
+    assert names <= {"other.json", "loscar-model.safetensors", "out"}
+    assert not list(second.glob("out/*"))
 
 
 @pytest.mark.parametrize("kind", EVALUATIONS)
-def test_main_worker_keeps_its_paths_although_another_callback_starts_first_and_saves_last(
+def test_main_worker_keeps_its_paths_although_another_callback_starts_first(
     kind: str, processes: Processes, tmp_path: Path
 ) -> None:
     server = processes.server("--split-work", "--main-worker", "main", "--min-workers", "2")
-    (tmp_path / "shared").touch()
     second = processes.python(SCRIPT, kind, "other", server.address, cwd=tmp_path)
     second.wait_for_output("waiting until the main worker", WAIT_S)
     first = processes.python(SCRIPT, kind, "main", server.address, cwd=tmp_path)
     main, other = read_record(first, tmp_path / "main.json"), read_record(second, tmp_path / "other.json")
 
     check_roles(kind, main, other)
-    assert other["saved"] == main["best"]
-    assert not [*tmp_path.rglob("_worker-*"), *tmp_path.rglob("version_1"), *tmp_path.rglob(".loscar-*")]
+    assert not [*tmp_path.rglob("version_1"), *tmp_path.rglob(".loscar-*")]
     assert len(list(tmp_path.glob("wandb/offline-run-*"))) == 1
     assert {int(path.name.split(".")[-2]) for path in tmp_path.rglob("*tfevents*")} == {first.pid}
 

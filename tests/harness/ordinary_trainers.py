@@ -1,8 +1,7 @@
 """Scripts for one machine that use their evaluations, checkpoints and trackers in the usual ways.
 
 Usage: `ordinary_trainers.py trainer|lightning NAME [ADDRESS]`. With an address, the script adds the callback itself. It
-writes what it has seen to NAME.json. The worker "other" resumes from a checkpoint that does not exist, and saves its
-results only after the main worker, if the file `shared` exists.
+writes what it has seen to NAME.json. The worker "other" resumes from a checkpoint that does not exist.
 """
 
 from __future__ import annotations
@@ -59,10 +58,8 @@ def evaluate(step: int) -> Tensor:
     return torch.tensor(float(step))
 
 
-def after_training(name: str) -> None:
+def after_training() -> None:
     record["evaluations_in_training"] = record["evaluations"]
-    while name == "other" and Path("shared").exists() and not Path("main.json").exists():
-        time.sleep(0.02)
 
 
 def trainer(name: str, address: str | None) -> None:
@@ -98,15 +95,12 @@ def trainer(name: str, address: str | None) -> None:
     fitter = Trainer(model, arguments, train_dataset=samples, eval_dataset=samples[:1], callbacks=callbacks)
     fitter.log({"before": 1})
     fitter.train(resume_from_checkpoint=name == "other")
-    after_training(name)
+    after_training()
     record["score"] = f"{fitter.state.best_metric:.1f}"
     record["best"] = load_file(f"{fitter.state.best_model_checkpoint}/model.safetensors")["bias"].item()
     fitter.save_metrics("eval", fitter.evaluate())
     fitter.save_model("final")
     record["saved"] = load_file("final/model.safetensors")["bias"].item()
-    if name == "other":
-        fitter.push_to_hub()  # Without a network, an upload would fail.
-        hf.PreTrainedModel(hf.PretrainedConfig()).push_to_hub("repository")
 
 
 def lightning(name: str, address: str | None) -> None:
@@ -152,7 +146,7 @@ def lightning(name: str, address: str | None) -> None:
     fitter = pl.Trainer(max_epochs=EPOCHS, logger=loggers, callbacks=callbacks, log_every_n_steps=1)
     training, validation = DataLoader(samples, BATCH_SIZE, sampler=Sampler()), DataLoader(samples[:1])
     fitter.fit(module, training, validation, ckpt_path="out/earlier.ckpt" if name == "other" else None)
-    after_training(name)
+    after_training()
     record["score"] = f"{saver.best_model_score:.1f}"
     record["last_loss"] = f"{fitter.callback_metrics.get('val_loss'):.1f}"
     Module.load_from_checkpoint(saver.best_model_path)
@@ -161,16 +155,15 @@ def lightning(name: str, address: str | None) -> None:
     for checkpoint in ("last", "best"):
         fitter.test(dataloaders=validation, ckpt_path=checkpoint)
     record["saved"] = Module.load_from_checkpoint("final/model.ckpt").model.bias.item()
-    if address:  # A later trainer without the callback must log again.
-        pl.Trainer(max_epochs=0, logger=pl.loggers.CSVLogger(name)).fit(Module(), validation)
-        assert list(Path(name).rglob("version_0"))
 
 
 def main(kind: str, name: str, address: str | None = None) -> None:
     logging.basicConfig()
     logging.getLogger("loscar").setLevel(logging.INFO)
-    {"trainer": trainer, "lightning": lightning}[kind](name, address)
-    Path(f"{name}.json").write_text(json.dumps(record))
+    try:
+        {"trainer": trainer, "lightning": lightning}[kind](name, address)
+    finally:
+        Path(f"{name}.json").write_text(json.dumps(record))
 
 
 if __name__ == "__main__":

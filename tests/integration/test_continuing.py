@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import gc
 import os
-import shutil
 import signal
 import sys
-import time
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
 from pathlib import Path
@@ -18,13 +16,11 @@ import pytest
 import torch
 from continued_script import EPOCH_STEPS, STEPS, Script
 from processes import Processes, status_of
-from safetensors.torch import save_file
 from torch import nn
 from torch.optim import SGD, Adam
 from torch.utils.data import DataLoader, default_collate
 
 import loscar
-from loscar._attach.loops.file_guard import FileGuard
 from loscar_core.errors import ConfigError
 
 pytestmark = [pytest.mark.timeout(150), pytest.mark.usefixtures("no_earlier_optimizers")]
@@ -37,6 +33,11 @@ TRAINERS = [pytest.param(kind, marks=IN_CI) for kind in ("trainer", "lightning")
 def address(processes: Processes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
     monkeypatch.chdir(tmp_path)
     return processes.server("--min-workers", "1", "--split-work").address
+
+
+def read_versions(name: str) -> list[bytes]:
+    """Return the contents of a script's file and of its copies."""
+    return [path.read_bytes() for path in Path().rglob(name)]
 
 
 def run(address: str | None, kind: str = "plain", **settings: Any) -> Script:
@@ -77,7 +78,7 @@ def test_hooks_of_a_continued_trainer_find_their_metrics_and_destroy_no_file(kin
     run(address, kind, best_epoch=4, has_epoch_hook=True, interrupt_at=6 * EPOCH_STEPS + 2)
     snapshot = Path("snapshot-10.pt").read_bytes()
     assert run(address, kind, best_epoch=4, has_epoch_hook=True).steps == 7 * EPOCH_STEPS
-    assert Path("snapshot-10.pt").read_bytes() == snapshot
+    assert snapshot in read_versions("snapshot-10.pt")
 
 
 @pytest.mark.slow
@@ -166,7 +167,7 @@ def test_loop_that_deviates_while_it_skips_is_stopped_and_the_run_can_continue(
     files = {path: path.read_bytes() for path in Path().glob("*.pt")}
     with pytest.raises(ConfigError, match=message):
         run(address, asks=False, **settings)
-    assert files == {path: path.read_bytes() for path in files}
+    assert all(content in read_versions(path.name) for path, content in files.items())
     assert run(address).model.marks.all()
 
 
@@ -174,8 +175,28 @@ def test_best_checkpoint_that_a_continued_loop_replaces_is_kept(address: str, ca
     run(address, best_epoch=2, patience=99, interrupt_at=32)
     best = Path("best.pt").read_bytes()
     run(address, best_epoch=2, patience=99)
-    [message] = (message for message in caplog.messages if "replaces" in message)
-    assert Path(message.split()[-1]).read_bytes() == best
+    [message] = (message for message in caplog.messages if "copies are in" in message)
+    assert Path(message.split()[-1], "best.pt").read_bytes() == best
+
+
+def test_files_beside_checkpoints_outside_of_the_project_are_kept(
+    address: str, tmp_path_factory: pytest.TempPathFactory
+) -> None:
+    output = tmp_path_factory.mktemp("elsewhere")
+    for start, last_step in (("first", 5), ("second", 8)):
+        with suppress(KeyboardInterrupt), loscar.attach(address, name="w"):
+            model = nn.Linear(4, 1)
+            optimizer = SGD(model.parameters())
+            for step in range(10):
+                model(torch.ones(1, 4)).sum().backward()
+                optimizer.step()
+                torch.save(model.state_dict(), output / "model.pt")
+                (output / "notes.txt").write_text(start)
+                if step == last_step:
+                    raise KeyboardInterrupt
+        del model, optimizer
+    assert read_versions("notes.txt") == [b"first"]
+    assert len(read_versions("model.pt")) == 1
 
 
 def flip_a_stored_bit(path: Path) -> None:
@@ -280,55 +301,6 @@ def test_own_checkpoint_restores_the_variables_of_a_loop(
     assert history == pytest.approx(expected_history, abs=1e-6)
     assert ("skips forward from step 12" in caplog.text) == (interrupt_at > 12)
     torch.testing.assert_close(average, expected_average, rtol=0, atol=1e-6 if interrupt_at == 12 else 1e-3)
-
-
-CHANGES: dict[str, Callable[[Path], object]] = {
-    "torch": lambda path: torch.save(1, f=path),
-    "safetensors": lambda path: save_file({"x": torch.ones(1)}, str(path)),
-    "numpy": lambda path: np.save(path, 1),
-    "text": lambda path: path.write_text("new"),
-    "copy": lambda path: shutil.copy(__file__, path),
-    "replace": lambda path: os.replace(shutil.copy(__file__, path.parent), path),
-    "rename": lambda path: path.rename(path.with_name("previous")),
-    "truncate": lambda path: os.truncate(path, 0),
-    "in place": lambda path: np.memmap(path, mode="r+").fill(0),
-    "unlink": lambda path: path.unlink(),
-    "imported by name": os.unlink,
-    "rmtree": lambda path: shutil.rmtree(path.parent),
-}
-
-
-@pytest.mark.parametrize("change", CHANGES)
-def test_file_that_a_skipping_loop_destroys_is_put_back(change: str, tmp_path: Path) -> None:
-    path = tmp_path / "checkpoint" / "model.npy"
-    path.parent.mkdir()
-    path.write_text("old")
-    SGD([torch.zeros(1)])  # As in every script, this imports the compiler, which the patches need.
-    with FileGuard((0, time.time()), tmp_path / "backups", lambda: True):
-        CHANGES[change](path)
-        assert not path.exists() or path.read_bytes() != b"old"
-    assert path.read_bytes() == b"old"
-
-
-@pytest.mark.parametrize("change", CHANGES)
-def test_file_that_a_loop_destroys_after_skipping_survives_once(change: str, tmp_path: Path) -> None:
-    path = tmp_path / "checkpoint" / "model.npy"
-    path.parent.mkdir()
-    path.write_text("old")
-    SGD([torch.zeros(1)])
-    with FileGuard((0, time.time()), tmp_path / "backups", lambda: False):
-        CHANGES[change](path)
-    assert [file.read_bytes() for file in tmp_path.rglob("*") if file.is_file()].count(b"old") == 1
-
-
-def test_file_that_a_skipping_loop_keeps_open_is_copied_instead_of_put_back(tmp_path: Path) -> None:
-    path = tmp_path / "log.txt"
-    path.write_text("old")
-    SGD([torch.zeros(1)])
-    with FileGuard((0, time.time()), tmp_path / "backups", lambda: True) as guard, path.open("w") as file:
-        guard.restore()
-        file.write("new")
-    assert [file.read_text() for file in (path, *tmp_path.glob("backups/*/*"))] == ["new", "old"]
 
 
 def fit(model: nn.Module, batches: Any, epochs: range = range(2)) -> None:

@@ -109,7 +109,7 @@ def run(args: Namespace) -> int:
     invocation = Invocation.describe(args.command, run_options)
     selected = history.claim(history.select(invocation, args.run_name))
     settings = _make_server_settings(args, selected.name, history)
-    history.record(selected.name, invocation)
+    invocation = history.record(selected.name, invocation)
     run_dir = args.output / selected.name
     may_discard = selected.is_new
     try:

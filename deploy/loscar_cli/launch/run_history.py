@@ -14,7 +14,7 @@ import shutil
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from itertools import count, pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -60,14 +60,9 @@ class Invocation:
     @classmethod
     def describe(cls, command: Sequence[str], options: Mapping[str, Any]) -> Invocation:
         checksums = {}
-        words = [*command, *" ".join(command).split()]  # The argument of `bash -c` names files too.
-        paths = [Path(word.rpartition("=")[2]) for word in dict.fromkeys(words)]
-        for module in (word.replace(".", "/") for option, word in pairwise(command) if option == "-m"):
-            paths += [Path(f"{module}.py"), Path(module, "__main__.py")]
-        for path in paths:
-            if path.suffix in SOURCE_SUFFIXES:
-                with suppress(OSError):
-                    checksums[str(path)] = hashlib.sha256(path.read_bytes()).hexdigest()
+        for path in _find_named_files(command):
+            with suppress(OSError):
+                checksums[path] = hashlib.sha256(Path(path).read_bytes()).hexdigest()
         redacted = redact_command(command)
         if redacted != list(command):  # What looks like a secret may be a setting, so a change must still be noticed.
             checksums[HIDDEN_ARGUMENT] = hashlib.sha256(ascii(list(command)).encode()).hexdigest()
@@ -81,6 +76,15 @@ class Invocation:
             return f"it was launched with {' '.join(redact_command(earlier.options)) or 'other options'}"
         changed = (path for path, checksum in earlier.checksums.items() if self.checksums.get(path) != checksum)
         return next((f"{path} has changed" for path in changed), None)
+
+
+def _find_named_files(command: Sequence[str]) -> list[str]:
+    """Return the paths in a command that look like scripts or configuration files, whether or not they exist."""
+    words = [*command, *" ".join(command).split()]  # The argument of `bash -c` names files too.
+    paths = [Path(word.rpartition("=")[2]) for word in dict.fromkeys(words)]
+    for module in (word.replace(".", "/") for option, word in pairwise(command) if option == "-m"):
+        paths += [Path(f"{module}.py"), Path(module, "__main__.py")]
+    return [str(path) for path in paths if path.suffix in SOURCE_SUFFIXES]
 
 
 def advise_restart(name: str, started: Invocation, status: int, goal: str, *, is_named: bool) -> str:
@@ -191,11 +195,19 @@ class RunHistory:
             self._is_claimed = try_claim(self._directory, "launch")
         return selected
 
-    def record(self, name: str, invocation: Invocation) -> None:
-        """Make `name` the latest run."""
+    def record(self, name: str, invocation: Invocation) -> Invocation:
+        """Make `name` the latest run, and return its invocation without the checksums of the script's output."""
+        # A command may name an output that looks like a configuration, as in `--log log.json`. A run cannot have
+        # depended on a file that did not exist when it began.
+        checksums = dict(invocation.checksums)
+        for earlier in self._runs.values():
+            for output in _find_named_files(earlier.command) - earlier.checksums.keys():
+                checksums.pop(output, None)
+
         self._runs.pop(name, None)
-        self._runs[name] = invocation
+        self._runs[name] = replace(invocation, checksums=checksums)
         self._save()
+        return self._runs[name]
 
     def discard(self, name: str) -> None:
         """Remove a new run that no worker has joined."""

@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Any
 
 from loscar._attach import script_report, startup
-from loscar_cli.launch.earlier_files import keep_earlier_files
+from loscar._attach.earlier_files import keep_earlier_files
 from loscar_cli.launch.gpus import VISIBLE_DEVICES, plan_worker_environments
 from loscar_cli.launch.processes import module_command
 from loscar_cli.launch.run_monitor import RunMonitor
@@ -148,8 +148,8 @@ class ScriptWorkers:
         is_first_command = self._options.is_background or try_claim(Path.cwd(), repr(self._options.command))
         if not is_first_command or len(self._environments) > 1:
             log.info(
-                "several workers run this command in the same directory. Transformers and Lightning keep their files "
-                "apart; write other files only `if loscar.is_main_worker()`, or give each worker its own path"
+                "several workers run this command in the same directory. Let your own code write files only "
+                "`if loscar.is_main_worker()`, or give each worker its own path"
             )
         base = self._options.name or socket.gethostname().partition(".")[0]
         names_in_order = chain([base], (f"{base}-{number}" for number in count(2)))

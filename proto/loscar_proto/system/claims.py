@@ -37,14 +37,6 @@ def try_claim(directory: Path, key: str) -> bool:
     return True
 
 
-def find_claim_time(directory: Path, key: str) -> float | None:
-    """Return the `time.time()` at which a running or killed process has claimed `key` in `directory`, or None."""
-    try:
-        return _lock_path(directory, key).stat().st_mtime
-    except OSError:
-        return None
-
-
 def _lock_path(directory: Path, key: str) -> Path:
     digest = hashlib.sha256(os.fsencode(key)).hexdigest()[:8]
     return directory.resolve() / f".loscar-{digest}.lock"

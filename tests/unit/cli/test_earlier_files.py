@@ -3,36 +3,41 @@
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
 from pathlib import Path
 
 import pytest
 
-from loscar._attach.script_report import PLAIN_LOOP_FILE
-from loscar_cli.launch import earlier_files
+from loscar._attach import earlier_files
+from loscar._attach.script_report import FIRST_START_FILE
+from loscar_core.errors import ResourceError
 
 
-@pytest.mark.parametrize(
-    ("command", "is_large", "is_kept"),
-    [
-        ("echo new > out/log", False, True),
-        ("rm -r out", False, True),
-        ("rm -r out", True, True),
-        ("echo new >> out/log", False, False),
-        ("echo new > out/log; rm out/log", True, False),
-        ("rm data", False, False),
-    ],
-)
-def test_only_lost_files_of_the_run_keep_a_copy(
-    command: str, is_large: bool, is_kept: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    if is_large:
-        monkeypatch.setattr(earlier_files, "MAX_COPIED_BYTES", 0)
-    for modified_at, name in enumerate(["data", f"run/state-1/{PLAIN_LOOP_FILE}", "out/log"]):
+@pytest.fixture(autouse=True)
+def unfinished_run(tmp_path: Path) -> None:
+    for modified_at, name in enumerate(["data", f"run/state-1/{FIRST_START_FILE}", "out/log"]):
         path = tmp_path / name
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text("old")
         os.utime(path, (modified_at, modified_at))
+
+
+@pytest.mark.parametrize(
+    ("command", "is_kept"),
+    [("echo new > out/log", True), ("rm -r out", True), ("echo new >> out/log", False), ("rm data", False)],
+)
+def test_only_lost_files_of_the_run_keep_a_copy(command: str, is_kept: bool, tmp_path: Path) -> None:
     with earlier_files.keep_earlier_files(tmp_path, tmp_path / "run"):
         subprocess.run(["sh", "-c", command], cwd=tmp_path, check=True)
     assert [(copies / "out/log").read_text() for copies in tmp_path.glob("run/earlier-*")] == ["old"] * is_kept
+
+
+def test_script_does_not_start_if_its_files_cannot_be_copied(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(shutil, "copy2", lambda source, _: shutil.copyfile(source, "/dev/full"))
+    with (
+        pytest.raises(ResourceError, match=r"out/log.*No space"),
+        earlier_files.keep_earlier_files(tmp_path, tmp_path / "run"),
+    ):
+        pass
+    assert not list(tmp_path.glob("run/earlier-*"))

@@ -162,3 +162,17 @@ def test_large_log_of_a_worker_is_rotated(tmp_path: Path) -> None:
     with workers.started(seed=None):
         asyncio.run(supervise())
     assert (tmp_path / "w.log").stat().st_size == 0
+
+
+def test_json_file_that_the_script_writes_does_not_begin_a_new_run(tmp_path: Path) -> None:
+    log, config = tmp_path / "log.json", tmp_path / "config.json"
+    names = []
+    for start, settings in enumerate(["old", "old", "old", "new", "new"]):
+        config.write_text(settings)
+        history = RunHistory(tmp_path / "runs")
+        invocation = Invocation.describe(["python", "train.py", str(config), f"--log={log}"], {})
+        names.append(history.select(invocation, None).name)
+        history.record(names[-1], invocation)
+        (tmp_path / "runs" / names[-1]).mkdir(exist_ok=True)
+        log.write_text(str(start))
+    assert names == ["run-1", "run-1", "run-1", "run-2", "run-2"]

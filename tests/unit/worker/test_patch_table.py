@@ -18,19 +18,18 @@ from loscar._attach.attach import TRAINERS
 from loscar._attach.loops.loop import MODEL_READERS
 from loscar._torch.patch_table import PATCHES, TESTED_VERSIONS, Patch
 
-MAX_PATCHES = 44
+MAX_PATCHES = 40
 
 DATA_ATTRIBUTES = {
-    "_shared_paths": "best_k_models best_model_path best_model_score dirpath kth_best_model_path last_model_path",
     "base": "training",
     "batch_loading": "_num_yielded _sampler_iter _tasks_outstanding",
     "buffers": "self.key",
     "connection": "call_number id",
     "ddp_ranks": "__cause__",
     "flat_model": "buffers is_enabled",
-    "huggingface": "best_metric best_model_checkpoint callbacks eval_on_start is_world_process_zero output_dir "
+    "huggingface": "best_model_checkpoint callbacks eval_on_start is_world_process_zero "
     "should_evaluate should_log should_save should_training_stop",
-    "lightning_hooks": "_current_fx_name best_model_path best_model_score dirpath last_model_path should_stop",
+    "lightning_hooks": "_current_fx_name dirpath should_stop",
     "local_state": "param_groups",
     "loop_gate": "__notes__ broadcast_buffers",
     "model_pass": "__class__",

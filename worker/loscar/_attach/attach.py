@@ -8,12 +8,14 @@ from __future__ import annotations
 
 import gc
 import logging
+import os
 import sys
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, ExitStack, suppress
 from enum import Enum, auto
 from functools import cache, partial
 from importlib import import_module
+from pathlib import Path
 from types import ModuleType, TracebackType
 from typing import Any
 from weakref import WeakKeyDictionary, WeakSet, WeakValueDictionary
@@ -25,6 +27,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 from typing_extensions import Self
 
+from loscar._attach.earlier_files import keep_earlier_files
 from loscar._attach.loop_gate import LoopFactory, LoopGate
 from loscar._attach.loops.interception import is_tuning
 from loscar._attach.loops.loop import Loop
@@ -40,9 +43,9 @@ from loscar._attach.model_discovery import (
 )
 from loscar._attach.random_numbers import record_generators
 from loscar._attach.schedule_check import ScheduleCutOffCheck
-from loscar._attach.script_report import no_optimizer_step_error
+from loscar._attach.script_report import ATTACH_ENV_VAR, no_optimizer_step_error
 from loscar._attach.splitting.batch_fingerprint import BatchFingerprinter
-from loscar._attach.splitting.local_state import POSITION_KEY, find_saved_position
+from loscar._attach.splitting.local_state import POSITION_KEY, find_saved_position, state_root
 from loscar._attach.splitting.work_splitting import DRAIN_TIMEOUT_S
 from loscar._attach.unfreezing import find_followed
 from loscar._join import check_join_arguments, join, override_arguments
@@ -156,6 +159,8 @@ class AttachContext:
         if attached_blocks and attached_blocks[0]._spans_process and attached_blocks[0].session is None:
             attached_blocks[0].close()  # The script's own block takes its place.
         self._patches = Patches()
+        if ATTACH_ENV_VAR not in os.environ:  # Otherwise the supervisor has copied the files before the script started.
+            self._patches.enter_context(keep_earlier_files(Path.cwd(), state_root()))
         self._patches.before_step(self._before_step)
         watch_optimizers(self._patches)
         set_observing(self._record_call, observing=True)
@@ -253,8 +258,6 @@ class AttachContext:
             return
         assert session.internals.servers is not None
         if session.finished and session.internals.servers.final_model() is not None:
-            if self.loop is not None:
-                self.loop.hand_over_file_guard(self._patches)
             self._close_gate()
             self.phase = Phase.ENDED
             session.internals.release_model()

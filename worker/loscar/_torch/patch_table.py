@@ -35,9 +35,6 @@ _CONNECTOR = "lightning.pytorch.trainer.connectors.logger_connector"
 
 PATCHES = (
     # Python
-    Patch("builtins:open", "main_files", "Diverts writes to the main worker's files. An audit hook only sees them."),
-    Patch("io:open", "main_files", "Diverts the writes of `pathlib` and `zipfile` to the main worker's files."),
-    Patch("io:IOBase.close", "main_files", "Gives a diverted file its real name once it is complete."),
     Patch("builtins:SystemExit.code", "script_process", "Finds the exit status, which exit handlers do not receive."),
     Patch("sys:exit", "sitecustomize", "Creates the `SystemExit` that Python omits before version 3.12."),
     Patch("sys:excepthook", "script_process sitecustomize", "Shows refusals and Ctrl+C without a traceback."),
@@ -60,8 +57,8 @@ PATCHES = (
     Patch("torch.nn:Module.named_children", "loop", "Ends the run before a plain loop evaluates or casts its model."),
     Patch(f"{_LOADER}._next_index", "batch_loading", "Withholds the indices of other workers' batches."),
     Patch(f"{_LOADER}.__next__", "batch_loading", "Records each batch, or yields its stand-in."),
-    Patch("torch:save", "loop file_guard main_files", "Observes a native write, which raises no audit event."),
-    Patch("safetensors.torch:serialize_file", "loop file_guard main_files", "Observes a native write of weights."),
+    Patch("torch:save", "loop", "Records the step and the directory of a checkpoint."),
+    Patch("safetensors.torch:serialize_file", "loop", "Records the step and the directory of a checkpoint."),
     # Transformers
     Patch("transformers:Trainer.train", "attach", "Adds the callback, and finds the role before trackers open."),
     Patch("transformers:Trainer.training_step", "trainer_loops", "Skips the micro-batches of other workers."),
@@ -70,7 +67,6 @@ PATCHES = (
     Patch("transformers:Trainer.evaluate", "huggingface", "Lets the others train on, and keeps the shuffles equal."),
     Patch("transformers:Trainer.is_world_process_zero", "trackers", "Leaves the trackers to the main worker."),
     Patch("transformers.trainer:CallbackHandler.call_event", "huggingface", "Holds callbacks to the worker's role."),
-    Patch("transformers.utils:PushToHubMixin.push_to_hub", "huggingface", "Leaves uploads to the main worker."),
     # Lightning
     Patch("lightning:Trainer.fit", "attach", "Adds the callback, and finds the role before loggers open."),
     Patch("lightning.pytorch.strategies:Strategy.training_step", "trainer_loops", "Skips others' micro-batches."),

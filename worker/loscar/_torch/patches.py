@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import sys
 import threading
 from collections.abc import Callable
 from contextlib import ExitStack
@@ -11,14 +10,6 @@ from typing import Any
 
 from loscar._torch.optimizer_hooks import StepListener, post_step_hook, pre_step_hook
 from loscar._torch.private_api import disable_dynamo
-
-_audit_listeners: dict[str, list[Callable[..., None]]] = {}
-
-
-def _dispatch_audit_event(event: str, arguments: tuple[Any, ...]) -> None:
-    if event in _audit_listeners:
-        for listener in _audit_listeners[event].copy():
-            listener(*arguments)
 
 
 def _call_original(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
@@ -29,7 +20,7 @@ class Patches(ExitStack):
     """Replaces functions and listens to optimizer steps until it is closed, so its users need no cleanup of their own.
 
     Attributes:
-        thread_id: The only thread in which functions are replaced and audit events are reported, or None for all.
+        thread_id: The only thread in which functions are replaced, or None for all.
     """
 
     thread_id: int | None = None
@@ -42,18 +33,6 @@ class Patches(ExitStack):
     def after_step(self, listener: StepListener) -> None:
         """Call `listener` after each step of any optimizer, in any thread."""
         self.enter_context(post_step_hook.listening(listener))
-
-    def before_event(self, event: str, listener: Callable[..., None]) -> None:
-        """Call `listener` with the arguments of one of Python's audit events. An exception prevents the operation."""
-
-        def listen(*arguments: Any) -> None:
-            if self.thread_id in (None, threading.get_ident()):
-                listener(*arguments)
-
-        if not _audit_listeners:  # The hook cannot be removed, so only a process that needs it gets it.
-            sys.addaudithook(_dispatch_audit_event)
-        _audit_listeners.setdefault(event, []).append(listen)
-        self.callback(_audit_listeners[event].remove, listen)
 
     def replace(self, owner: Any, name: str, handler: Callable[..., Any]) -> None:
         """Make the attribute `name` of `owner` call `handler(original, ...)`. `patch_table` must list it."""

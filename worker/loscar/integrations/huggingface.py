@@ -14,17 +14,16 @@ from pathlib import Path
 from types import ModuleType, TracebackType
 from typing import Any
 
-from transformers import PreTrainedModel, Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
+from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 from transformers.trainer import TRAINER_STATE_NAME
 from transformers.trainer_utils import TrainOutput, get_last_checkpoint
 from typing_extensions import Self
 
 from loscar._attach.attach import attached_blocks
-from loscar._attach.trainers.trackers import disable_wandb, mute_transformers, save_temporarily
+from loscar._attach.trainers.trackers import disable_wandb, mute_transformers
 from loscar._attach.trainers.trainer_integration import JoinPhase, Role, TrainerIntegration, is_early_stopping
 from loscar._attach.trainers.trainer_loops import TransformersLoop
 from loscar._attach.trainers.transformers_logs import TransformersLogs
-from loscar._shared_paths import WORKER_DIR_PREFIX, claim_output_dir
 from loscar._torch.model_metadata import dataset_metadata, tokenizer_metadata
 from loscar._torch.patches import Patches
 from loscar_core.errors import ConfigError
@@ -51,12 +50,12 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
 
     If the server was started with `--split-work`, the workers share the trainer's own steps, data order and schedule,
     and each computes only some of the micro-batches. Only the main worker evaluates, saves checkpoints, stops early and
-    reports to trackers and the Hub. On the others, `is_world_process_zero` is False, and the final model takes the
-    place of the best one.
+    reports to trackers and the Hub. On the others, `is_world_process_zero` is False, and `train()` ends the script
+    with `SystemExit(0)`.
 
     Otherwise give each worker its own data or `data_seed`, and use `loscar.lr_scheduler` for a schedule that spans the
-    run; equal batches and a schedule that is cut off cause warnings. If another worker uses the same `output_dir`, the
-    callback then changes it to a subdirectory such as `_worker-2`. A trainer with several processes is one worker.
+    run; equal batches and a schedule that is cut off cause warnings. Each worker also needs its own `output_dir`.
+    A trainer with several processes is one worker.
 
     An exception that leaves `Trainer.train` closes the session and is reported to the server. As a context manager,
     the callback does the same for a subclass that has replaced that method.
@@ -71,7 +70,8 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
         progress: The completed fraction of the run: 0 before joining, and None if the run has no fixed length.
 
     Raises:
-        ConfigError: From `train()`, if the trainer uses DeepSpeed or FSDP, or another thread trains with a callback.
+        ConfigError: From `train()`, if the trainer uses DeepSpeed or FSDP, another thread trains with a callback,
+            or another worker saves checkpoints in the same directory.
         LoscarError: From `train()`, for the same reasons as in `loscar.join` and `Session.step`.
 
     Example:
@@ -90,8 +90,6 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
     def __init__(self, servers: str | None, **options: Any) -> None:
         super().__init__(servers, **options)
         self._stoppers: list[Any] = []
-        self._own_dirs: dict[str | None, str] = {}  # This worker's directory for each one that it may resume from.
-        self._given_dirs: dict[str | None, str | None] = {}  # The script's own choice for each of those.
 
     def __enter__(self) -> Self:
         return self
@@ -105,16 +103,6 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
         self._predict_role(args.world_size)
         if self._role is Role.TRAINS_ONLY:
             _mute(_find_trainer())
-        if self._role is not Role.EQUAL:
-            return
-        # `train` looks for a checkpoint before the next callback. A worker that has none starts from another worker's.
-        own = claim_output_dir(args, self._run.options.get("name"))
-        shared = Path(args.output_dir or ".")
-        directories = filter(Path.is_dir, (Path(own), shared, *sorted(shared.glob(f"{WORKER_DIR_PREFIX}*"))))
-        source = next(filter(get_last_checkpoint, directories), Path(own))
-        args.output_dir = own if source == Path(own) else str(source)
-        self._own_dirs[args.output_dir] = own
-        self._given_dirs[args.output_dir] = str(shared)
 
     def run_training(
         self, train: Callable[..., Any], trainer: Any, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any
@@ -185,16 +173,14 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
         if self._phase is not JoinPhase.JOINING or self.session is None:
             return
         trainer = _find_trainer()
-        given_dir = self._given_dirs.get(args.output_dir, args.output_dir)
         callbacks = trainer.callback_handler.callbacks
         earlier_callbacks = [] if self._joins_before_trackers(callbacks) else callbacks[: callbacks.index(self)]
         is_logging = state.is_world_process_zero and any(map(_is_tracker, earlier_callbacks))
-        lasting_patches = self._take_role([given_dir], has_open_trackers=is_logging)
+        saves_checkpoints = args.should_save and args.save_strategy != "no"
+        self._take_role([(args.output_dir, "")] if saves_checkpoints else [], has_open_trackers=is_logging)
         if self._role is Role.EQUAL:
-            name = self._run.options.get("name")
-            args.output_dir = self._own_dirs.get(args.output_dir) or claim_output_dir(args, name)
             return
-        args.output_dir = given_dir
+
         self._patches.replace(trainer, "evaluate", self._evaluate)
         if isinstance(loop := self._run.loop, TransformersLoop):
             self._patches.replace(trainer, "log", loop.logs.log)
@@ -204,9 +190,6 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
         if self._role is Role.TRAINS_ONLY:
             _mute(trainer)
             state.best_model_checkpoint = None  # A resumed trainer would load it at its end, and delete the others.
-            for cls in {PreTrainedModel, type(trainer.model), type(trainer.processing_class)}:
-                if hasattr(cls, "push_to_hub"):
-                    lasting_patches.replace(cls, "push_to_hub", _skip_upload)
         elif (results := self._load_results()) is not None:
             for owner, values in zip([state, *self._stoppers], json.loads(results), strict=False):
                 vars(owner).update(values)
@@ -226,7 +209,6 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
 
     def on_step_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
         self._take_role_if_joined(args, state)
-        self._guard_main_files()
         if self._must_stop(state.global_step):  # Evaluate and save as the trainer does after its last step.
             control.should_training_stop = True
             control.should_evaluate |= args.eval_strategy == "steps"
@@ -260,11 +242,6 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
     ) -> None:
         self._finish()
-        if self._role is Role.TRAINS_ONLY and args.metric_for_best_model is not None:
-            state.best_metric = math.nan
-            if args.save_strategy != "no":
-                save = partial(_find_trainer().save_model, _internal_call=True)
-                state.best_model_checkpoint = save_temporarily(save, f"checkpoint-{state.global_step}")
 
 
 class _LogFilter(TrainerCallback):
@@ -312,10 +289,6 @@ def _mute(trainer: Trainer) -> None:
         mute_transformers(Patches(), trainer)
     trainer.state.is_world_process_zero = False
     disable_wandb()
-
-
-def _skip_upload(*_: Any, **__: Any) -> None:
-    log.warning("skipping push_to_hub, because only the main worker uploads the run's model")
 
 
 def install(trainer: Trainer, _: ModuleType) -> LoscarCallback | None:

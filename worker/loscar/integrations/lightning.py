@@ -22,8 +22,7 @@ class LoscarCallback(LightningHooks, Callback):
 
     If the server was started with `--split-work`, each worker computes only some of the micro-batches, and only the
     main worker validates, saves checkpoints, stops early and writes to its loggers. On the others, a missing metric is
-    NaN, and the final model takes the place of the best checkpoint. In other runs, a worker's checkpoints go to a
-    subdirectory such as `_worker-2` if another worker writes the same files.
+    NaN, and `fit` ends the script with `SystemExit(0)`. In other runs, each worker needs its own checkpoint files.
 
     Args:
         servers: The server address, in any form that `loscar.join` accepts. None uses the environment variable
@@ -35,8 +34,8 @@ class LoscarCallback(LightningHooks, Callback):
         progress: The completed fraction of the run: 0 before joining, and None if the run has no fixed length.
 
     Raises:
-        ConfigError: From `fit`, if several processes use a strategy other than DDP, or another thread trains with a
-            callback.
+        ConfigError: From `fit`, if several processes use a strategy other than DDP, another thread trains with a
+            callback, or another worker writes the same checkpoint files.
         LoscarError: From `fit`, for the same reasons as in `loscar.join` and `Session.step`.
 
     Example:

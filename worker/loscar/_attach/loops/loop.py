@@ -23,20 +23,20 @@ from itertools import islice
 from types import FrameType
 from typing import Any, NamedTuple
 
+import safetensors.torch
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from loscar._attach.deferred.stand_in import has_stand_ins, load_stand_ins
-from loscar._attach.loops.file_guard import MODEL_WRITERS, FileGuard
 from loscar._attach.loops.interception import CallSite, ModuleInterceptor, iter_frames
 from loscar._attach.loops.loop_end import Line, TrainingLoops
 from loscar._attach.loops.skipping_cost import SkippingCost
 from loscar._attach.model_discovery import has_stepped, live_instances
 from loscar._attach.random_numbers import OwnRandomNumbers
 from loscar._attach.splitting.batch_fingerprint import MicroBatch, SampleSelection, has_tensors
-from loscar._attach.splitting.local_state import POSITION_KEY, LocalState, state_root
+from loscar._attach.splitting.local_state import POSITION_KEY, LocalState
 from loscar._attach.splitting.repeated_cell import has_begun_at, rewind_schedules
 from loscar._attach.splitting.script_settings import describe_script, scheduled_steps
 from loscar._attach.splitting.work_splitting import ASK_REMEDY, WorkSplitter, cannot_split_error
@@ -52,9 +52,9 @@ log = logging.getLogger("loscar.worker")
 
 CATCHING_UP_WARNING = (
     "catching up: the script skips forward from step %d with the run's latest model. Its own variables, such as a "
-    "moving average or a history, are not restored, so what it computes and logs for the skipped steps is wrong. Its "
-    "earlier files are kept. Leave out such updates and evaluations while `loscar.is_catching_up()`. To keep the "
-    "variables, save them with the model in a checkpoint of your own, and resume from that (docs/guides/runs.md)"
+    "moving average or a history, are not restored, so what it computes and logs for the skipped steps is wrong. Copies "
+    "of its earlier files are kept. Leave out such updates and evaluations while `loscar.is_catching_up()`. To "
+    "keep the variables, save them with the model in your own checkpoint, and resume from that (docs/guides/runs.md)"
 )
 
 ESTIMATE_INTERVAL_STEPS = 16
@@ -62,6 +62,9 @@ ESTIMATE_INTERVAL_STEPS = 16
 
 MODEL_READERS = "state_dict", "__getstate__", "load_state_dict", "eval", "named_modules", "named_children"
 """The methods of `nn.Module` through which scripts save, replace, search, evaluate, cast or move their model."""
+
+MODEL_WRITERS = (torch, "save"), (safetensors.torch, "serialize_file")
+"""The functions through which scripts write their weights. The second argument is the file."""
 
 MIN_SKIPPED_PASSES, MIN_COMPUTED_PASSES = 16, 4
 """The cost of skipping is known after so many passes."""
@@ -155,8 +158,6 @@ class Loop:
         self._patches = patches
         self._history = history
         self._splitter: WorkSplitter | None = None
-        self._files: FileGuard | None = None
-        self._forgets_results = False  # Whether the script, if restarted, does not know its best checkpoint.
         self._schedulers: list[LRScheduler] = []
         self._step = 0  # The script's current step, counting those before it was resumed.
         self._index = 0  # Of the next pass in its step.
@@ -270,8 +271,7 @@ class Loop:
         self._splitter = WorkSplitter(
             self._session, internals.servers, internals.flat_model, internals.finish_loop, first_step, description
         )
-        if (created_at := self._splitter.local_state.created_at) is not None:
-            self._files = FileGuard((created_at, self._history.started_at), state_root(), lambda: self.is_behind)
+        self._splitter.local_state.record_first_start(self._history.started_at)
         return self._splitter
 
     def refuse(self, reason: str, remedy: str = "") -> None:
@@ -312,7 +312,6 @@ class Loop:
         # A worker that repeats the forward passes may fall behind, and get no further batch.
         if splitter is not None and is_timed and (self._weight or self.skipping_cost.forward):
             self.skipping_cost.report_once(splitter.timer)
-        self._restore_files()
 
     def on_backward(self, call: BackwardCall) -> None:
         """Run or skip a backward call that is part of no other one, and of no forward pass."""
@@ -351,14 +350,7 @@ class Loop:
     def after_step(self) -> None:
         """Prepare for the end of the script's training, which may follow any step."""
 
-    def _restore_files(self) -> None:
-        if self._files is not None:
-            self._files.restore()
-            if not (self._forgets_results or self.is_behind):
-                self._files.close()
-
     def on_interrupt(self) -> None:
-        self._restore_files()
         if self.splitter is not None:
             self.splitter.on_interrupt()
 
@@ -379,18 +371,8 @@ class Loop:
         self.phase = LoopPhase.ENDED
         self._session.internals.step_counter.is_step_skipped = False
         self._patches.close()
-        self._restore_files()
-
-    def hand_over_file_guard(self, owner: Patches) -> None:
-        """Let `owner` protect the files from now on, because the script's last saves follow the end of its loop."""
-        if self._files is not None:
-            owner.callback(self._files.close)
-            self._files.is_behind = lambda: False  # The old function refers to this loop and its model.
-            self._files = None
 
     def close(self) -> None:
-        if self._files is not None:
-            self._files.close()
         if self._splitter is not None and self._session.finished:
             self._splitter.local_state.remove()
 
@@ -444,9 +426,7 @@ class ScriptLoop(Loop):
         splitter = self._start_splitting(first_step, {"the loop": epochs} if epochs else {})
         self._step = first_step + self._history.num_omitted_steps
         is_behind = splitter.is_behind(first_step + 1)
-        self._forgets_results = is_behind or not first_step
-        splitter.local_state.record_plain_loop(self._history.started_at)
-        if is_behind and (splitter.is_main or self._files is not None):
+        if is_behind and (splitter.is_main or splitter.local_state.created_at is not None):
             log.warning(CATCHING_UP_WARNING, first_step)
         elif is_behind:
             log.info("catching up: the script skips the steps that the run has already trained")
@@ -534,8 +514,10 @@ class ScriptLoop(Loop):
                 self.finish()
             self._history.on_training_end()
 
-    def _on_write(self, write: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    def _on_write(self, write: Callable[..., Any], obj: object, f: object, *args: Any, **kwargs: Any) -> Any:
         self._on_read(is_save=True)
+        if self.local_state is not None:
+            self.local_state.record_output(f)
         splitter = self.splitter
         if splitter is not None and not self.is_behind and os.getpid() == self._owner[0]:
             if self._step > 1:  # After a first step with a learning rate of 0, the weights are those of a new start.
@@ -543,7 +525,7 @@ class ScriptLoop(Loop):
             if splitter.has_peers and self._saved_at_step is None:
                 log.info("checkpoints before the last step hold this machine's local model, which is near the run's")
             self._saved_at_step = self._step if splitter.has_peers else self._saved_at_step
-        return write(*args, **kwargs)
+        return write(obj, f, *args, **kwargs)
 
     def finish(self) -> None:
         self._advance(LoopPhase.BETWEEN_PASSES, LoopPhase.TRAINING)

@@ -23,7 +23,13 @@ import torch
 from torch.optim import Optimizer
 
 from loscar._attach.model_discovery import has_stepped
-from loscar._attach.script_report import OBSOLETE_STATE_FILE, PLAIN_LOOP_FILE, SCRIPT_PENDING_FILE, STATE_DIR_ENV_VAR
+from loscar._attach.script_report import (
+    FIRST_START_FILE,
+    OBSOLETE_STATE_FILE,
+    OUTPUT_DIRS_FILE,
+    SCRIPT_PENDING_FILE,
+    STATE_DIR_ENV_VAR,
+)
 from loscar._attach.splitting.batch_fingerprint import digest_weights
 from loscar._torch.private_api import pytree
 from loscar._torch.shadow_weights import is_schedule_free
@@ -145,14 +151,23 @@ class LocalState:
             log.warning("cannot load %s (%s), so that state starts afresh", path, type(error).__name__)
             return None
 
-    def record_plain_loop(self, started_at: float) -> None:
+    def record_first_start(self, started_at: float) -> None:
         """Let the next start of the script protect the files that were written since the `time.time()` given."""
-        marker = self._directory / PLAIN_LOOP_FILE
+        marker = self._directory / FIRST_START_FILE
         with suppress(OSError):
             marker.touch(exist_ok=False)
             os.utime(marker, (started_at, started_at))
-            for abandoned in set(self._directory.parent.glob(f"state-*/{PLAIN_LOOP_FILE}")) - {marker}:
+            for abandoned in set(self._directory.parent.glob(f"state-*/{FIRST_START_FILE}")) - {marker}:
                 abandoned.unlink()
+
+    def record_output(self, file: object) -> None:
+        """Let the next start protect the directory of a path or an open file, which may be outside of the project."""
+        with suppress(OSError, TypeError):  # A buffer in memory has no name.
+            directory = (
+                Path(file if isinstance(file, str | os.PathLike) else getattr(file, "name", None)).resolve().parent
+            )  # type: ignore[arg-type]
+            with (self._directory / OUTPUT_DIRS_FILE).open("ab") as listing:
+                listing.write(os.fsencode(directory) + b"\n")
 
     def record_position(self, optimizer: Optimizer, position: str) -> None:
         with suppress(OSError):

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator
 from enum import Enum, auto
 from functools import partial
 from importlib import import_module
@@ -21,10 +20,9 @@ from loscar._attach.attach import attached_blocks
 from loscar._attach.loops.interception import is_tuning
 from loscar._attach.splitting.repeated_cell import rewind_lightning
 from loscar._attach.trainers.lightning_logs import LightningLogs
-from loscar._attach.trainers.trackers import disable_wandb, mute_lightning, save_temporarily, scratch_directory
+from loscar._attach.trainers.trackers import disable_wandb, mute_lightning, scratch_directory
 from loscar._attach.trainers.trainer_integration import JoinPhase, Role, TrainerIntegration, is_early_stopping
 from loscar._attach.trainers.trainer_loops import LightningLoop, has_epoch_hook
-from loscar._shared_paths import separate_lightning_checkpoints
 from loscar._torch.model_metadata import dataset_metadata, tokenizer_metadata
 from loscar._torch.patches import Patches
 from loscar._torch.private_api import pytree
@@ -40,9 +38,6 @@ SUMMARY_HOOKS = "on_train_epoch_end", "on_train_end", "on_fit_end"
 
 MONITOR_HOOKS = *SUMMARY_HOOKS, "on_train_batch_end", "on_validation_end", "on_exception"
 """The hooks in which callbacks save checkpoints or stop early."""
-
-_muting = ExitStack()
-"""Mutes the loggers of a worker that only trains until its next `fit`, because scripts test their model in between."""
 
 
 class ExtraValidation(Enum):
@@ -70,7 +65,7 @@ class LightningHooks(TrainerIntegration):
         if self._role is not Role.EQUAL:
             rewind_lightning(trainer)
         if self._role is Role.TRAINS_ONLY:
-            _mute_loggers(trainer)
+            _mute_loggers(trainer, self._patches)
             path = str(kwargs.get("ckpt_path"))
             if Path(path).suffix and "://" not in path and not Path(path).exists():
                 kwargs["ckpt_path"] = None  # This worker has saved none, so it skips forward instead.
@@ -114,9 +109,8 @@ class LightningHooks(TrainerIntegration):
         if self._phase is not JoinPhase.JOINING or self.session is None:
             return
         is_logging = bool(trainer.loggers) and not _import_from_lightning(trainer, "utilities").rank_zero_only.rank
-        self._take_role((saver.dirpath for saver in _savers(trainer)), has_open_trackers=is_logging)
+        self._take_role(_list_outputs(trainer), has_open_trackers=is_logging)
         if self._role is Role.EQUAL:
-            separate_lightning_checkpoints(trainer, self._run.options.get("name"))
             trainer.should_stop = trainer.should_stop or self.session.finished
             return
         if self._run.loop is not None:
@@ -124,7 +118,7 @@ class LightningHooks(TrainerIntegration):
         for cls in set(map(type, trainer.loggers)):  # An instance's attribute would be pickled.
             self._patches.replace(cls, "log_metrics", partial(self._log_metrics, trainer))
         if self._role is Role.TRAINS_ONLY:
-            _mute_loggers(trainer)
+            _mute_loggers(trainer, self._patches)
             if trainer.enable_validation:
                 trainer._logger_connector._callback_metrics = _PartialMetrics(trainer.callback_metrics)
             return
@@ -145,7 +139,6 @@ class LightningHooks(TrainerIntegration):
             return call(trainer, name, *args, **kwargs)
         if name == "on_train_batch_end":
             self._take_role_if_joined(trainer)
-            self._guard_main_files()
             self._is_batch_quiet = super()._is_quiet(trainer.global_step)
             trainer.should_stop = trainer.should_stop or self._must_stop(trainer.global_step)
         if not self._ignores_results(trainer.global_step):
@@ -236,8 +229,6 @@ class LightningHooks(TrainerIntegration):
 
     def on_train_end(self, trainer: Any, pl_module: Any) -> None:
         self._finish()  # Before the last checkpoint is written.
-        if self._role is Role.TRAINS_ONLY and not is_tuning():
-            _substitute_final_model(trainer)
 
     def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:
         self._logs = self._shared_random_state = None
@@ -264,31 +255,19 @@ def _import_from_lightning(trainer: Any, name: str) -> ModuleType:
     return import_module(type(trainer.state).__module__.replace("trainer.states", name))
 
 
-def _mute_loggers(trainer: Any) -> None:
-    mute_lightning(_muting.enter_context(Patches()))
+def _mute_loggers(trainer: Any, patches: Patches) -> None:
+    mute_lightning(patches)
     disable_wandb()
     for logger in trainer.loggers:
         if hasattr(logger, "_get_next_version"):  # Scripts write to `log_dir`, whose last part is the version.
             logger._version = scratch_directory().name
 
 
-def _substitute_final_model(trainer: Any) -> None:
-    """Give the script the final model if it asks for the best or last checkpoint, which only the main worker has."""
-    savers = _savers(trainer)
-
-    def save(path: str) -> None:
-        for saver in savers:  # Loading the checkpoint restores these attributes, so they are set first.
-            saver.best_model_path = saver.last_model_path = path
-            saver.best_model_score = torch.tensor(math.nan) if saver.monitor else None
-        trainer.save_checkpoint(path, weights_only=all(saver.save_weights_only for saver in savers))
-
-    if savers:
-        save_temporarily(save, "final.ckpt")
-
-
-def _savers(trainer: Any) -> list[Any]:
-    """Return the trainer's instances of `ModelCheckpoint`."""
-    return [callback for callback in trainer.checkpoint_callbacks if hasattr(callback, "save_last")]
+def _list_outputs(trainer: Any) -> Iterator[tuple[str, str]]:
+    """Yield the directory and the pattern of the file names of each `ModelCheckpoint` that saves in this process."""
+    for callback in trainer.checkpoint_callbacks:
+        if trainer.is_global_zero and hasattr(callback, "save_last"):
+            yield callback.dirpath, "" if callback.save_last else callback.filename or ""
 
 
 def _monitors(trainer: Any) -> list[Any]:
@@ -303,7 +282,6 @@ def _make_automatic_callback(base: type) -> LightningHooks:
 
 def install(trainer: Any, module: ModuleType) -> LightningHooks | None:
     """Return the trainer's callback, and add one for `loscar.attach` if it has none. `module` defines its class."""
-    _muting.close()
     callback = next((other for other in trainer.callbacks if isinstance(other, LightningHooks)), None)
     if callback is None and attached_blocks:
         callback = _make_automatic_callback(module.Callback)

@@ -1,4 +1,4 @@
-"""Provides substitutes for the trackers and the best checkpoint, which only the main worker has.
+"""Provides substitutes for the trackers, which only the main worker has.
 
 The script was written for one machine, so it may use its trackers anywhere. They stay in place and do nothing.
 """
@@ -9,16 +9,14 @@ import logging
 import os
 import sys
 import tempfile
-from collections.abc import Callable, Iterator
-from contextlib import nullcontext, suppress
+from collections.abc import Iterator
+from contextlib import nullcontext
 from functools import cache
-from pathlib import Path
 from types import ModuleType
 from typing import Any
 
 import wrapt
 
-from loscar._attach.splitting.local_state import state_root
 from loscar._torch.patches import Patches
 
 log = logging.getLogger("loscar.worker")
@@ -29,22 +27,7 @@ LOGGER_MODULES = "lightning.fabric.loggers.logger", "lightning_fabric.loggers.lo
 @cache
 def scratch_directory() -> tempfile.TemporaryDirectory[str]:
     """Return a directory for files that the script expects but nobody keeps. It is removed when the process exits."""
-    with suppress(OSError):  # The system's temporary directory is often too small for a model.
-        state_root().mkdir(parents=True, exist_ok=True)
-        return tempfile.TemporaryDirectory(prefix="scratch-", dir=state_root(), ignore_cleanup_errors=True)
     return tempfile.TemporaryDirectory(prefix="loscar-", ignore_cleanup_errors=True)
-
-
-def save_temporarily(save: Callable[[str], object], name: str) -> str | None:
-    """Save the final model for a script that loads its best checkpoint. Return the path, or None after a failure."""
-    try:
-        path = str(Path(scratch_directory().name) / name)
-        save(path)
-    except Exception as error:  # Each writer has its own error for a full disk, and most scripts never read the file.
-        log.warning("this worker has no best checkpoint, because it cannot write a temporary file: %s", error)
-        return None
-    log.info("the final model is this trainer's best checkpoint. Other checkpoint paths exist only on the main worker")
-    return path
 
 
 def mute_future_trackers(patches: Patches) -> None:

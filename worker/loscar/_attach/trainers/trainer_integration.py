@@ -20,7 +20,6 @@ from loscar._attach.main_worker import is_main_worker
 from loscar._attach.random_numbers import record_generators
 from loscar._attach.script_report import ATTACH_ENV_VAR, no_optimizer_step_error
 from loscar._attach.splitting.work_splitting import WorkSplitter
-from loscar._attach.trainers.main_files import MainWorkerFiles
 from loscar._join import preview_join
 from loscar._torch.patches import Patches
 from loscar._torch.shadow_weights import unwrap_optimizer
@@ -36,9 +35,6 @@ LOSS_NAME = re.compile(r"(e?val|valid|validation|dev)[\W_](.*[\W_])?loss|loss[\W
 
 _block_owners: set[TrainerIntegration] = set()
 """The callback that has opened an `attach` block itself and not closed it yet, if any."""
-
-_lasting_patches = Patches()
-"""The patches for the code that follows a training on a worker that only trains. They end when another one joins."""
 
 
 class Role(Enum):
@@ -74,7 +70,6 @@ class TrainerIntegration:
         self._patches = Patches()
         self._role = Role.EQUAL
         self._phase = JoinPhase.ALONE
-        self._main_files: MainWorkerFiles | None = None
         self._has_new_results = False  # Whether the trainer has evaluated or saved since `_save_results`.
         self._evaluated_until = 0  # The step up to which an earlier process has evaluated and saved.
         watch_trainings()
@@ -119,36 +114,35 @@ class TrainerIntegration:
         else:
             self._role = Role.MAIN if status.main_worker == name else Role.TRAINS_ONLY
 
-    def _take_role(self, output_dirs: Iterable[str | None], *, has_open_trackers: bool) -> Patches:
-        """Adopt the role that the join has settled, and return the patches that last until another training joins."""
+    def _take_role(self, outputs: Iterable[tuple[str, str]], *, has_open_trackers: bool) -> None:
+        """Adopt the role that the join has settled.
+
+        Args:
+            outputs: The directory and the pattern of the file names for each kind of checkpoint that this process saves.
+            has_open_trackers: Whether the trainer has already started a run in a tracker.
+
+        Raises:
+            ConfigError: If every worker of the run saves checkpoints, and another worker writes the same files.
+        """
         assert self.session is not None
         status = self.session.status
-        _lasting_patches.close()
-        patches = _lasting_patches.enter_context(Patches())
-        directories = [Path.cwd(), *(Path(name) for name in output_dirs if name and "://" not in str(name))]
-        claim = f"main worker of {status.run_id}"
-        self._main_files = None
         self._phase = JoinPhase.JOINED
         if not status.splits_work:
             self._role = Role.EQUAL
+            _claim_outputs(outputs)
         elif status.is_main_worker:
             self._role = Role.MAIN
-            for directory in directories:
-                try_claim(directory, claim)
         else:
             self._role = Role.TRAINS_ONLY
-            self._main_files = MainWorkerFiles(patches, directories, claim)
-            self._main_files.find_claims()
             log.info(
-                "this worker only trains, and the main worker evaluates, saves checkpoints and reports to trackers. "
-                "Code that needs these results belongs under `if loscar.is_main_worker():`"
+                "this worker only trains, and its script exits when the training ends. The main worker evaluates, "
+                "saves checkpoints, reports to trackers and runs the rest of the script"
             )
             if has_open_trackers:
                 log.warning(
                     "this worker learned only when it joined that it is not the main worker, so its trackers may have "
                     "an empty run. To avoid that, start the server first, and give it --main-worker"
                 )
-        return patches
 
     @contextmanager
     def _own_random_numbers(self) -> Iterator[None]:
@@ -219,10 +213,6 @@ class TrainerIntegration:
         """Return whether the run has finished before the trainer."""
         return self._training_session is not None and self._training_session.finished and not self._is_quiet(step)
 
-    def _guard_main_files(self) -> None:
-        if self._main_files is not None:
-            self._main_files.find_claims()
-
     def _load_global_model(self) -> bool:
         """Load the global model until its scope is closed, and return False if the local model stays instead."""
         session = self._training_session
@@ -258,6 +248,7 @@ class TrainerIntegration:
 
         Raises:
             ConfigError: If this callback has opened the block, and the trainer has ended without joining.
+            SystemExit: With the status 0, on a worker that only trains.
         """
         has_missed_run = self in _block_owners and self.session is None
         self._run.finish_training()
@@ -265,10 +256,26 @@ class TrainerIntegration:
         if has_missed_run:
             raise no_optimizer_step_error()
 
+        # The rest of the script loads the best checkpoint, evaluates, saves and uploads. This worker has no checkpoints,
+        # and in a shared directory it would replace the main worker's files.
+        if self._phase is JoinPhase.JOINED and self._role is Role.TRAINS_ONLY:
+            log.info("the training has ended, and only the main worker runs the rest of the script")
+            raise SystemExit(0)
+
     def _close_own_block(self) -> None:
         if self in _block_owners:
             _block_owners.remove(self)
             self._run.close()
+
+
+def _claim_outputs(outputs: Iterable[tuple[str, str]]) -> None:
+    for directory, file_pattern in outputs:
+        is_remote = "://" in str(directory)
+        if not is_remote and not try_claim(Path(directory), file_pattern):
+            raise ConfigError(f"another worker saves its checkpoints in {directory} too").with_hint(
+                "give each worker its own output directory. For several GPUs, start one command for each GPU, or one "
+                "`torchrun` for all of them (docs/guides/gpus.md)"
+            )
 
 
 def is_early_stopping(callback: object) -> bool:
