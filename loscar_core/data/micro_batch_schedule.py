@@ -330,11 +330,6 @@ class MicroBatchScheduler:
         """The tick at which the run's training ends, or 0 while the script's loop goes on."""
         return 0 if self.ended_worker is None else self.ended_worker.report.position
 
-    @property
-    def continues_alone(self) -> bool:
-        """Whether the main worker's script trains on outside of the run after `loop_end`."""
-        return self.ended_worker is not None and self.ended_worker.report.continues_alone
-
     def _run_position(self, now: float) -> int:
         """Return the position of the main worker's loop, or that of the furthest loop while the main one is away."""
         if self.main is not None and self.main.has_trained and self.main.is_running(now):
@@ -587,9 +582,7 @@ class MicroBatchScheduler:
         run_position = self._run_position(now)
         if self.has_given_up(worker) and not (self.main is not None and self.main.is_running(now)):
             run_position = worker.report.position + TICKS_PER_STEP  # The worker leaves, and the run waits for others.
-        return replace(
-            assignment, run_position=run_position, loop_end=self.loop_end, continues_alone=self.continues_alone
-        )
+        return replace(assignment, run_position=run_position, loop_end=self.loop_end)
 
     def _release_delayed_ticks(self, position: int, now: float) -> None:
         """Free the ticks from `position` on that lagging or silent workers hold, before another loop skips them."""

@@ -189,7 +189,6 @@ class MicroBatchReport:
         is_interrupted: Whether the loop has ended through an error or a signal, and is sending its last updates.
         next_pause: The tick at which the loop is expected to evaluate or save next, or 0 while it catches up.
         steps_per_group: If above 1, each group of this many steps should go to one worker.
-        continues_alone: Whether the loop ends because the script now trains parameters that the run does not average.
     """
 
     per_step: int
@@ -209,7 +208,6 @@ class MicroBatchReport:
     is_interrupted: bool = False
     next_pause: int = 0
     steps_per_group: int = 0
-    continues_alone: bool = False
 
     @property
     def has_ended(self) -> bool:
@@ -238,7 +236,6 @@ class MicroBatchAssignment:
         loop_end: The tick at which the run's training ends, or 0 while the script's loop goes on.
         has_other_values: Whether this loop reads the run's sample indices, but always gets other values for them.
         checkpoint_step: The script's step in the server's newest checkpoint, or 0.
-        continues_alone: Whether the main worker's script trains on outside of the run after `loop_end`.
         rate_backoff: How much of their scaled learning rate SGD and RMSprop give up, from 0 for none to 1 for all.
     """
 
@@ -251,7 +248,6 @@ class MicroBatchAssignment:
     loop_end: int = 0
     has_other_values: bool = False
     checkpoint_step: int = 0
-    continues_alone: bool = False
     rate_backoff: float = 0.0
 
     def __post_init__(self) -> None:

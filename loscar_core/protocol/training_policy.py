@@ -32,7 +32,6 @@ class TrainingPolicy:
         merge: The value of `--merge`, or the method's name if that has a merge of its own.
         aggregation: The aggregation rule, with `auto` resolved.
         corrected_aggregation: The rule while drift correction is active, which needs the slow workers' data too.
-        suggests_drift_correction: Whether the server checks if the run would gain from that option.
         weighs_by_batch_size: Whether a worker's work is measured in samples, and not in assigned micro-batches.
         needs_every_update: Whether no other worker trains the same micro-batches, so that even the last update of an
             idle worker must reach the model.
@@ -56,7 +55,6 @@ class TrainingPolicy:
     merge: str
     aggregation: Aggregation
     corrected_aggregation: Aggregation
-    suggests_drift_correction: bool
     weighs_by_batch_size: bool
     needs_every_update: bool
     guards_divergence: bool
@@ -81,7 +79,6 @@ class TrainingPolicy:
         is_paper = method == PaperLoscarSgd.name
         splits_work = config.split_work
         scales_optimizer = splits_work and not is_paper
-        has_last_layer = config.shard.index == config.shard.count - 1
         merge = config.merge.value if is_default or is_paper else method
 
         limited_by = _find_setting_without_outer_step(config, method)
@@ -97,7 +94,6 @@ class TrainingPolicy:
             merge=merge,
             aggregation=config.aggregation or (Aggregation.ADAPTIVE if is_default else Aggregation.MEAN),
             corrected_aggregation=config.aggregation or (Aggregation.EQUAL if is_default else Aggregation.MEAN),
-            suggests_drift_correction=is_default and has_last_layer and not (splits_work or config.drift_correction),
             weighs_by_batch_size=not splits_work,
             needs_every_update=splits_work,
             guards_divergence=not is_paper,

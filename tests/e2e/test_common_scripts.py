@@ -17,7 +17,7 @@ from processes import Process, Processes
 from safetensors.torch import load_file
 from staged_script import NUM_SAMPLES
 
-from loscar_core.errors import ConfigError
+from loscar_core.errors import ConfigError, ModelChangedError
 
 WAIT_S = 150.0
 RUN_MODEL = "a/.loscar/run-1/model.safetensors"
@@ -35,14 +35,17 @@ def launch(processes: Processes, directory: Path, *arguments: str) -> Process:
     return processes.loscar("launch", *options, *arguments, cwd=directory / "a")
 
 
-def train_on_two_machines(processes: Processes, directory: Path, script: list[str]) -> tuple[Process, Process]:
+def train_on_two_machines(
+    processes: Processes, directory: Path, script: list[str], status: int = 0
+) -> tuple[Process, Process]:
     main = launch(processes, directory, "--min-workers", "2", *script)
     main.wait_for_output("Dashboard:")
     (directory / "b").mkdir()
     url = re.findall(r"loscar://[^\s']+", main.err)[0]
     other = processes.loscar("join", url, "--name", "b", *script, cwd=directory / "b")
-    assert [main.wait(WAIT_S), other.wait(WAIT_S)] == [0, 0], main.err + other.err
-    assert "The model lacks" not in main.err
+    assert main.wait(WAIT_S) == status, main.err + other.err
+    assert other.wait(WAIT_S) in {0, status}, other.err  # A lagging trainer stops before it reaches the fault.
+    assert status or "The model lacks" not in main.err
     return main, other
 
 
@@ -75,7 +78,7 @@ def test_run_follows_layers_that_the_optimizer_has_from_the_start(processes: Pro
     ],
     ids=str,
 )
-def test_main_worker_trains_alone_what_the_run_cannot_follow(
+def test_script_that_unfreezes_layers_is_refused_and_its_training_is_saved(
     loop: str, arguments: dict[str, Any], processes: Processes, tmp_path: Path
 ) -> None:
     """Transformers 5.23.0 gives its optimizer only the trainable parameters (`Trainer.create_optimizer`).
@@ -83,39 +86,20 @@ def test_main_worker_trains_alone_what_the_run_cannot_follow(
     Lightning 2.6.6 adds a parameter group at the start of an epoch (`BackboneFinetuning` in callbacks/finetuning.py).
     """
     pytest.importorskip({"plain": "torch", "trainer": "transformers"}.get(loop, loop))
-    for machine in train_on_two_machines(processes, tmp_path, command(loop, **arguments)):
-        assert machine.err.count("the script now trains parameters") == 1
-        assert "trains again" not in machine.err
-        assert "The run's model lacks the later steps" in machine.err
-    assert_samples_are_shared(tmp_path, num_epochs=2, num_repeated=staged_script.BATCH_SIZE * (loop == "plain"))
-    saved = torch.load(tmp_path / "a/model.pt")
-    assert saved["backbone.bias"].any()
-    assert not torch.equal(saved["head.weight"], load_file(tmp_path / RUN_MODEL)["head.weight"])
-    assert not (tmp_path / "b/model.pt").exists()
+    main, _ = train_on_two_machines(processes, tmp_path, command(loop, **arguments), ModelChangedError.exit_code)
+    assert main.err.count("the script now trains parameters") == 1
+    summary = json.loads((tmp_path / RUN_MODEL).with_name("summary.json").read_text())
+    assert summary["micro_batches"]["trained"] == NUM_SAMPLES // staged_script.BATCH_SIZE
+    assert "head.weight" in load_file(tmp_path / RUN_MODEL)
+    assert not list(tmp_path.glob("*/model.pt"))
 
 
 def test_only_the_main_worker_runs_a_second_training_with_unfrozen_layers(processes: Processes, tmp_path: Path) -> None:
     pytest.importorskip("transformers")
     main, _ = train_on_two_machines(processes, tmp_path, command("trainer", trains_twice=True))
-    assert main.err.count("the main worker does that alone") == 1
+    assert main.err.count("trains again after the end of the run") == 1
     assert torch.load(tmp_path / "a/model.pt")["backbone.bias"].any()
     assert not (tmp_path / "b/model.pt").exists()
-
-
-@pytest.mark.parametrize("asks", [False, True])
-def test_restarted_main_worker_repeats_its_lone_stage(asks: bool, processes: Processes, tmp_path: Path) -> None:
-    script = command("plain", how="new group", asks=asks)
-    (tmp_path / "a").mkdir()
-    (tmp_path / "a/crash").touch()
-    crashed = launch(processes, tmp_path, *script)
-    assert crashed.wait(WAIT_S) == 1
-    assert "To continue after the shared steps" in crashed.err
-    assert "final model is" not in crashed.err
-    (tmp_path / "a/crash").unlink()
-    main = launch(processes, tmp_path, *script)
-    assert main.wait(WAIT_S) == 0, main.err
-    assert "Resuming run-1" in main.err
-    assert torch.load(tmp_path / "a/model.pt")["backbone.bias"].any()
 
 
 @pytest.mark.long

@@ -1,4 +1,4 @@
-"""Tests that only the main worker's trainer evaluates, saves and reports, and that the other scripts exit after training."""
+"""Tests that only the main worker's trainer evaluates, saves and reports, and that the others exit after training."""
 
 from __future__ import annotations
 

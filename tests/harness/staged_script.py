@@ -69,8 +69,6 @@ def plain(how: str, *, asks: bool = False) -> nn.Module:
                 for optimizer in optimizers:
                     optimizer.step()
                     optimizer.zero_grad()
-        if epoch == 1 and Path("crash").exists():
-            raise RuntimeError("crash")
     return model
 
 

@@ -103,18 +103,24 @@ TRAINERS = "trainer", "trainer_with_own_schedule", "lightning", "same_lightning_
 
 
 @pytest.mark.parametrize("kind", ["plain", *(pytest.param(kind, marks=IN_CI) for kind in TRAINERS)])
-def test_cell_that_runs_again_ends_with_the_model_of_an_uninterrupted_one(
+def test_repeated_cell_is_refused_and_new_objects_continue_the_run(
     kind: str, processes: Processes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
     address = processes.server("--min-workers", "1", "--split-work").address
-    notebook = Notebook(10, 18)
+    notebook = Notebook(18)
     cell = getattr(notebook, kind)()
     handler = signal.getsignal(signal.SIGINT)  # Lightning ignores the signal after an interrupt.
-    for _ in range(3):
-        with suppress(KeyboardInterrupt, SystemExit), loscar.attach(address):
-            cell()
-        signal.signal(signal.SIGINT, handler)
+    with suppress(KeyboardInterrupt, SystemExit), loscar.attach(address):
+        cell()
+    signal.signal(signal.SIGINT, handler)
+
+    with pytest.raises(loscar.ConfigError, match="has already trained in the run"), loscar.attach(address):
+        cell()
+
+    notebook = Notebook()
+    with loscar.attach(address):
+        getattr(notebook, kind)()()
     assert status_of(address).micro_batches == {"trained": STEPS, "repeated": 0, "never_trained": 0}
     alone = Notebook()
     getattr(alone, kind)()()

@@ -15,7 +15,7 @@ from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol.gradient_blocks import GRADIENT_DTYPE
 from loscar_core.protocol.messages import GradientBlock
 from loscar_core.server import effects as fx
-from loscar_core.server.phases.training import CORRECTION_STARTED, CORRECTION_SUGGESTED
+from loscar_core.server.phases.training import CORRECTION_STARTED
 from loscar_lab.commands.simulate import simulation_plan
 from loscar_lab.simulator.result import summarize
 from loscar_lab.simulator.simulator import Simulation
@@ -40,7 +40,7 @@ simulate = cache(Run)
 
 @pytest.mark.slow
 @pytest.mark.ci
-def test_correction_closes_half_of_the_gap_and_is_suggested_only_where_it_is_missing() -> None:
+def test_correction_closes_half_of_the_gap() -> None:
     shuffled = simulate("--partition iid")
     plain = simulate("--partition by-label")
     corrected = simulate("--partition by-label --drift-correction")
@@ -48,7 +48,6 @@ def test_correction_closes_half_of_the_gap_and_is_suggested_only_where_it_is_mis
     assert corrected.loss < (shuffled.loss + plain.loss) / 2
     assert corrected.traffic < 1.3 * plain.traffic
     assert all(np.array_equal(vector, corrected.result.vectors[0]) for vector in corrected.result.vectors)
-    assert [run.log.count(CORRECTION_SUGGESTED) for run in (shuffled, plain, corrected)] == [0, 1, 0]
     assert corrected.log.count(CORRECTION_STARTED) == 1
 
 
@@ -58,14 +57,8 @@ def test_correction_does_not_harm_shuffled_data() -> None:
 
 
 @pytest.mark.slow
-def test_workers_that_memorize_shuffled_data_get_no_suggestion() -> None:
-    assert CORRECTION_SUGGESTED not in simulate("--partition iid --slowdown 1,1,1,1 --step-time 2ms --duration 5s").log
-
-
-@pytest.mark.slow
-def test_top_k_runs_get_the_suggestion_and_the_correction() -> None:
+def test_top_k_runs_get_the_correction() -> None:
     flags = "--partition by-label --selection topk --density 0.2"
-    assert CORRECTION_SUGGESTED in simulate(flags).log
     assert simulate(f"{flags} --drift-correction").loss < simulate(flags).loss
 
 

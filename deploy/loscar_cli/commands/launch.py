@@ -218,9 +218,7 @@ async def _launch(args: Namespace, selected: SelectedRun, settings: dict[str, An
             (run_dir / VACANCY_FILE).unlink(missing_ok=True)
     if monitor.is_finished:
         announce(f"Report: {run_dir / 'report.html'}")
-        if pending.exists() and monitor.has_lone_stage:
-            announce("The script has not reached its end.", advise(status, "To continue after the shared steps"))
-        elif pending.exists():
+        if pending.exists():
             announce(
                 f"The script has not reached its end, but the final model is {run_dir / 'model.safetensors'}.",
                 advise(status, "To give it to the script without training again"),

@@ -15,7 +15,6 @@ from loscar_cli.monitor.status_text import format_summary
 from loscar_cli.monitor.traffic_log import TrafficLog
 from loscar_core.errors import LoscarError
 from loscar_core.server.phases.base import ServerPhase
-from loscar_core.server.phases.split_run_end import CONTINUES_ALONE
 from loscar_core.server.status import RunStatus
 from loscar_proto.rpc.admin_client import AdminClient
 from loscar_proto.rpc.auth import ClientSecurity
@@ -54,11 +53,6 @@ class RunMonitor:
     @property
     def is_finished(self) -> bool:
         return self.status.phase == ServerPhase.FINISHED.value
-
-    @property
-    def has_lone_stage(self) -> bool:
-        """Whether the main worker's script trains on after the run, so that the run's model is not the result."""
-        return self.status.stop_reason == CONTINUES_ALONE
 
     def try_claim_name(self, name: str, *, was_main: bool = False) -> bool:
         """Reserve a worker's name if it is free. The status lacks workers that another command is still starting.

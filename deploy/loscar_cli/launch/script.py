@@ -197,10 +197,7 @@ class ScriptWorkers:
             log.error("each copy of the script saw only some of the GPUs; if it needs them all, add --workers 1")
         await monitor.summarize()
         record = script_report.FinalModelRecord.read(first.report_dir)
-        if monitor.has_lone_stage and record is not None and record.path:
-            log.info("the model after the shared steps is in %s", record.path)
-        else:
-            _log_final_model(record, succeeded=status == 0 and self.stop_signal is None)
+        _log_final_model(record, succeeded=status == 0 and self.stop_signal is None)
         return status
 
     def _remove_finished_state(self) -> None:

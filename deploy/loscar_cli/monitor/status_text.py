@@ -7,7 +7,7 @@ from dataclasses import fields
 from typing import Any
 
 from loscar_core.protocol.messages import LeaveReason
-from loscar_core.server.phases.split_run_end import ALL_WORKERS_DONE, CONTINUES_ALONE, LOOP_HAS_ENDED
+from loscar_core.server.phases.split_run_end import ALL_WORKERS_DONE, LOOP_HAS_ENDED
 from loscar_core.server.status import DepartureStatus, MemberStatus, RunStatus, ShareStatus, is_fraction
 from loscar_core.units import format_bytes, format_duration
 
@@ -93,12 +93,7 @@ def format_summary(status: RunStatus) -> str:
     is_finished = status.phase == "finished"
     outcome = f"Finished in {duration}." if is_finished else f"Reached step {_format_step(status)} in {duration}."
     has_script_ended = status.stop_reason in (ALL_WORKERS_DONE, LOOP_HAS_ENDED) or status.step == status.total_steps
-    if is_finished and status.stop_reason == CONTINUES_ALONE:
-        outcome = (
-            f"Shared the first {status.step:,} steps, in {duration}. Then the main worker continued alone with further "
-            "parameters. The run's model lacks the later steps, so use the model that the script saves there."
-        )
-    elif is_finished and status.config.get("split_work") and not has_script_ended:
+    if is_finished and status.config.get("split_work") and not has_script_ended:
         count = "" if status.total_steps is None else f"{status.total_steps - status.step:,} "
         outcome = (
             f"Ended early at step {_format_step(status)}, after {duration}: {status.stop_reason}. "

@@ -15,14 +15,10 @@ import numpy as np
 
 from loscar_core.compression.dtypes import Payload, encode, validated_norms
 from loscar_core.errors import MalformedMessageError
-from loscar_core.protocol.global_model_replica import Floats, slice_indexer
+from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.gradient_blocks import GRADIENT_DTYPE, make_gradient_blocks
-from loscar_core.protocol.messages import Contribution, GradientBlock
+from loscar_core.protocol.messages import GradientBlock
 from loscar_core.protocol.model_buffers import MAX_MAGNITUDE
-from loscar_core.protocol.round_plan import RoundPlan
-from loscar_core.protocol.sparse_buckets import decode_sparse_indices
-from loscar_core.selection.selectors import as_indices, coordinate_span
-from loscar_core.server.aggregation.accumulator import RoundAccumulator
 
 NUM_SAMPLED_VALUES, MAX_SAMPLED_WORKERS = 2048, 8
 
@@ -32,11 +28,6 @@ START_DRIFT, STOP_DRIFT = 0.5, 0.25
 FIRST_WINDOW_DISCOUNT = 0.6
 """A single window cannot tell noise from drift, so its result is multiplied by this factor."""
 
-NUM_OPPOSING_WINDOWS = 3
-"""The server suggests the correction if the drift of the updates exceeds `START_DRIFT` in so many windows in a row."""
-
-MIN_UPDATE_WINDOW_STEPS = 64
-"""In a shorter window, an optimizer's momentum would make noise look like drift."""
 
 MAX_USES = 4
 """A slow worker's gradient counts in at most this many averages."""
@@ -146,54 +137,3 @@ class GradientAverager:
         corrected_peers = set(samples) if self.is_correcting and len(block.gradients) > 1 else set()
         replies = (corrected_peers, encode(mean, GRADIENT_DTYPE)), (waiting_peers - corrected_peers, b"")
         return [(tuple(peers), GradientBlock(index, payload)) for peers, payload in replies if peers]
-
-
-class OppositionDetector:
-    """Notices in a run without drift correction that the workers' updates keep opposing each other.
-
-    It follows a few workers at the model's last coordinates, which usually belong to the output layer. Workers that
-    have once agreed do not count as opposing later: with shuffled data, they drift too as they memorize their samples.
-    """
-
-    def __init__(self, num_parameters: int) -> None:
-        self._num_parameters = num_parameters
-        self._first_coordinate = max(0, num_parameters - NUM_SAMPLED_VALUES)
-        self._sums: dict[int, Floats] = {}  # Of the window's updates, by slot.
-        self._meter = DriftMeter()
-        self._window_start_step = 0
-        self._num_selected = 0  # In the window's rounds.
-        self._num_opposing_windows = 0
-        self._agreeing_slots: set[int] = set()
-
-    @property
-    def has_found_opposition(self) -> bool:
-        return self._num_opposing_windows >= NUM_OPPOSING_WINDOWS
-
-    def on_contribution(self, slot: int, message: Contribution, open_round: RoundAccumulator) -> None:
-        """Record a message that `open_round` has accepted."""
-        bucket = open_round.buckets[message.bucket]
-        if slot >= MAX_SAMPLED_WORKERS or bucket.is_buffer or not message.values:
-            return
-        selected = slice_indexer(open_round.indexer, slice(bucket.start, bucket.stop))
-        if coordinate_span(selected)[1] <= self._first_coordinate:
-            return
-        coordinates = decode_sparse_indices(message, bucket) if open_round.plan.is_top_k else as_indices(selected)
-        start = int(np.searchsorted(coordinates, self._first_coordinate))
-        values = open_round.plan.wire_dtype.codec.values(message.values, coordinates.size)
-        sums = self._sums.setdefault(slot, np.zeros(NUM_SAMPLED_VALUES, np.float32))
-        sums[coordinates[start:] - self._first_coordinate] += values[start:]
-
-    def on_commit(self, plan: RoundPlan, run_steps: int) -> None:
-        """End the window once it has a sweep and enough steps."""
-        self._num_selected += plan.count
-        if self._num_selected < self._num_parameters or run_steps < self._window_start_step + MIN_UPDATE_WINDOW_STEPS:
-            return
-        self._meter.add_window(self._sums)
-        drift = self._meter.drift if len(self._sums) > 1 else None
-        if drift is not None and drift < STOP_DRIFT:
-            self._agreeing_slots |= self._meter.compared_keys
-        is_opposing = drift is not None and drift > START_DRIFT and not self._agreeing_slots.issuperset(self._sums)
-        self._num_opposing_windows = self._num_opposing_windows + 1 if is_opposing else 0
-        self._sums = {}
-        self._window_start_step = run_steps
-        self._num_selected = 0

@@ -17,8 +17,6 @@ from loscar_core.server.rounds.sync_aggregator import SyncAggregator
 ALL_WORKERS_DONE, LOOP_HAS_ENDED = "all workers have finished training", "the script's loop has ended"
 """The stop reasons of a run that has ended with its script."""
 
-CONTINUES_ALONE = "the script has unfrozen or added parameters, and continues on the main worker alone"
-"""The stop reason of a run that covers only the first stage of its script."""
 
 GRACE_HEARTBEATS, GRACE_RUN_FRACTION = 1.25, 0.025
 """Every worker may show no progress for this many heartbeat intervals plus this fraction of the run's time."""

@@ -13,15 +13,12 @@ MIN_MISSED_STEPS = 64
 class StoppedWorkers:
     """Reports the workers that have finished, paused or left, in a run that does not split a script's work.
 
-    Attributes:
-        has_different_data: Whether the workers' gradients or updates have differed persistently. A report is then a
-            warning, which stays in the run's status until the worker trains again.
+    A warning stays in the run's status until the worker trains again.
     """
 
     def __init__(self, server: ServerState) -> None:
-        self.has_different_data = False
         self._server = server
-        self._reported_pauses: set[tuple[str, bool]] = set()
+        self._reported_pauses: set[str] = set()
         self._last_steps: dict[str, int] = {}  # The run's step when each unreported worker was last seen training.
 
     def on_commit(self, run_steps: int, is_idle: Callable[[str], bool]) -> None:
@@ -37,10 +34,10 @@ class StoppedWorkers:
         # A worker may pause in every epoch. Its first warning returns to the status each time, without a log line.
         member = self._server.members.names.by_name.get(name)
         is_paused = member is not None and not member.stats.report.done
-        if is_paused and (name, self.has_different_data) in self._reported_pauses:
+        if is_paused and name in self._reported_pauses:
             return
         if is_paused:
-            self._reported_pauses.add((name, self.has_different_data))
+            self._reported_pauses.add(name)
 
         server = self._server
         text = (
@@ -48,9 +45,6 @@ class StoppedWorkers:
             "that only this worker has. Let all workers train until --max-steps or --duration ends the run "
             "(docs/guides/split-data.md)"
         )
-        if self.has_different_data:
-            server.warn_while(
-                lambda: name not in self._last_steps, text, *server.members.workers(), topic=("stopped", name)
-            )
-        else:
-            server.log(text)
+        server.warn_while(
+            lambda: name not in self._last_steps, text, *server.members.workers(), topic=("stopped", name)
+        )

@@ -28,7 +28,7 @@ from loscar_core.protocol.term_history import Position
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server import effects as fx
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
-from loscar_core.server.aggregation.drift import GradientAverager, OppositionDetector
+from loscar_core.server.aggregation.drift import GradientAverager
 from loscar_core.server.membership.member import Member, OneTimeWarning
 from loscar_core.server.missing_final_updates import MissingFinalUpdateTracker, describe_missing_final_update
 from loscar_core.server.phases import link_verdict, split_run, split_run_end
@@ -60,10 +60,6 @@ MAX_VALUES_PER_EVENT = 1 << 18
 Buckets normally close one by one as they arrive, but all of them can close at once when a worker is late or leaves.
 """
 
-CORRECTION_SUGGESTED = (
-    "the workers' updates keep opposing each other. If their data differ, a new run with --drift-correction may give "
-    "a better model (docs/guides/split-data.md)"
-)
 CORRECTION_STARTED = (
     "drift correction is active, because the workers' gradients differ. Meanwhile, the outer step has no momentum, and "
     "`--aggregation auto` weights all workers equally"
@@ -121,8 +117,6 @@ class Training(PhaseHandler):
         self._last_wait_message = ""  # The last log line about the workers that the final round waits for.
         self._lost_progress = MissingFinalUpdateTracker(self.aggregator)
         self._gradients = GradientAverager(replica.vector.size) if run_config.drift_correction else None
-        may_suggest = self.aggregator.policy.suggests_drift_correction
-        self._opposition = OppositionDetector(replica.vector.size) if may_suggest else None
         self._has_postponed_buckets = False
         self._has_reported_counts = False
         self._stopped_workers = StoppedWorkers(server)
@@ -236,19 +230,9 @@ class Training(PhaseHandler):
             self.server.emit(fx.SendToPeers(peers, reply))
         if weighting.corrects_drift != gradients.is_correcting:
             weighting.corrects_drift = gradients.is_correcting
-            self._stopped_workers.has_different_data = True
             text = CORRECTION_STARTED if gradients.is_correcting else CORRECTION_STOPPED
             self.server.log(text)
             self.server.broadcast(LogMessage(text, is_informational=True))
-
-    def _suggest_drift_correction(self, plan: RoundPlan) -> None:
-        if self._opposition is None:
-            return
-        self._opposition.on_commit(plan, self.aggregator.replica.steps)
-        if self._opposition.has_found_opposition:
-            self._opposition = None
-            self._stopped_workers.has_different_data = True
-            self.server.warn(CORRECTION_SUGGESTED, *self.members.workers())
 
     def _on_ready(self, member: Member, position: Position) -> bool:
         """Handle a member's report that it has caught up, and return whether it is now available for rounds.
@@ -393,8 +377,6 @@ class Training(PhaseHandler):
             if straggler.ended:
                 self._advance_rounds()  # The final round may have been waiting for this straggler.
             return False
-        if self._opposition is not None and self.aggregator.open_round is not None:
-            self._opposition.on_contribution(member.slot, message, self.aggregator.open_round)
         if (barrier := self.aggregator.barrier) is not None and not barrier.is_waiting_for_contributions(self.now):
             self._advance_rounds(message.bucket)
         return False
@@ -598,7 +580,6 @@ class Training(PhaseHandler):
         if plan.kind is RoundKind.FINAL:
             self._lost_progress.on_final_round(accumulator)
         self._report_dropped_steps()
-        self._suggest_drift_correction(plan)
         if not server.config.split_work:
             self._stopped_workers.on_commit(replica.steps, aggregator.weighting.work.is_idle)
         if (change := aggregator.autotune(self.now)) is not None:
@@ -673,12 +654,10 @@ class Training(PhaseHandler):
         scheduler = self.server.micro_batches
         is_cut_short = any(map(scheduler.has_given_up, scheduler.workers.values()))
         if all(member.stats.report.done for member in self.members.workers()) and not is_cut_short:
-            reason = split_run_end.ALL_WORKERS_DONE
-        elif split_run_end.are_last_batches_trained(self.server, self.aggregator):
-            reason = split_run_end.LOOP_HAS_ENDED
-        else:
-            return None
-        return split_run_end.CONTINUES_ALONE if scheduler.continues_alone else reason
+            return split_run_end.ALL_WORKERS_DONE
+        if split_run_end.are_last_batches_trained(self.server, self.aggregator):
+            return split_run_end.LOOP_HAS_ENDED
+        return None
 
     def finish(self, reason: str) -> None:
         self._end(reason)

@@ -1,3 +1,3 @@
 """Generated from proto/loscar/v1/parameter_server.proto: `make proto`."""
 
-SHA256 = "1e7a6702fa96ad75a60ec7d6741686e9e95fbd713625766a4103b2ea34ab2010"
+SHA256 = "ebddf9657569f03248fec827a2d0f3a9a616342f3c050be5de8f30948a57c588"

@@ -41,7 +41,6 @@ from loscar._attach.model_discovery import (
     trainable_parameters,
     watch_optimizers,
 )
-from loscar._attach.random_numbers import record_generators
 from loscar._attach.schedule_check import ScheduleCutOffCheck
 from loscar._attach.script_report import ATTACH_ENV_VAR, no_optimizer_step_error
 from loscar._attach.splitting.batch_fingerprint import BatchFingerprinter
@@ -58,7 +57,7 @@ from loscar._torch.patches import Patches
 from loscar._torch.private_api import check_private_api
 from loscar._torch.shadow_weights import find_exact_copies, unwrap_optimizer
 from loscar.session import Session
-from loscar_core.errors import ConfigError, LoscarError
+from loscar_core.errors import ConfigError, LoscarError, ModelChangedError
 
 log = logging.getLogger("loscar.worker")
 
@@ -86,7 +85,6 @@ class Phase(Enum):
     WAITING = auto()  # For the first optimizer step, or for a trainer.
     JOINING = auto()  # The current call of `loscar.join` is the block's and not the script's.
     TRAINING = auto()
-    LAST_STEP = auto()  # The current step trains parameters that the run lacks, so the run ends after it.
     ENDED = auto()
     ONE_STEP_LATE = auto()  # A single step after the end may be the unused last one of the loop.
     ALONE = auto()  # The script trains on outside of the run, and has been warned.
@@ -165,7 +163,6 @@ class AttachContext:
         watch_optimizers(self._patches)
         set_observing(self._record_call, observing=True)
         self._patches.callback(set_observing, self._record_call, observing=False)
-        self._rewind_generators = record_generators()
         self.gate = LoopGate()
         self._first_loss_inputs = self.gate.early_leaves
         attached_blocks.append(self)
@@ -180,10 +177,7 @@ class AttachContext:
         run_finished = exc_type is RunFinishedExit
         if error is not None and not isinstance(error, LoscarError):  # A refused script must not change the model.
             self.send_remaining_progress()
-        may_run_again = error is not None and self.loop is not None and self.loop.splitter is not None
         self._exit_session(None if run_finished else error)
-        if may_run_again:
-            self._rewind_generators()
         if self.session is None and error is None:
             raise no_optimizer_step_error()
         return run_finished
@@ -269,58 +263,31 @@ class AttachContext:
             self.phase = Phase.ONE_STEP_LATE
             return
         self.phase = Phase.ALONE
-        is_next_stage = any(id(p) in self._frozen for p in trainable_parameters(optimizer))
         log.warning(
-            "the script trains again after the end of the run, and %s does that alone, so the run's model lacks these "
-            "steps. Launch one run for each model. If plain loops train one model in stages, give --steps for all "
-            "stages together",
-            "the main worker" if is_next_stage and session.status.splits_work else "each machine",
+            "the script trains again after the end of the run, and each machine does that alone, so the run's model "
+            "lacks these steps. Launch one run for each model. If plain loops train one model in stages, give --steps "
+            "for all stages together"
         )
-        if is_next_stage and not session.status.is_main_worker:
-            raise RunFinishedExit
 
-    def _has_outgrown_run(self, optimizer: Optimizer | None, session: Session) -> bool:
-        """Return whether the script has unfrozen or added parameters that the run does not average."""
-        if optimizer is None or self.phase is not Phase.TRAINING:
-            return False
+    def _refuse_new_parameters(self, optimizer: Optimizer, session: Session) -> None:
+        """Raise ModelChangedError if the script has unfrozen or added parameters that the run does not average."""
         if self.loop is not None and not self.loop.is_within_run and session.status.is_main_worker:
-            return False  # The run was stopped earlier, so all remaining steps are skipped.
+            return  # The run was stopped earlier, so all remaining steps are skipped.
         trained = set(map(id, trainable_parameters(optimizer)))
         unsynced = trained.difference(map(id, session.internals.flat_model.parameters))
-        return 0 < len(unsynced) < len(trained) or any(key in self._frozen for key in unsynced)
+        if not (0 < len(unsynced) < len(trained) or any(key in self._frozen for key in unsynced)):
+            return
 
-    def _continue_alone(self, session: Session) -> None:
-        """End the run at the current step. Only the main worker's script goes on, from the run's final model."""
-        is_main = session.status.is_main_worker
-        log.warning(
-            "the script now trains parameters that the run does not average, so the run ends here and %s. To share all "
-            "steps, give these layers a learning rate of 0 instead of freezing them (docs/guides/split-work.md)",
-            "this worker continues alone" if is_main else "only the main worker continues",
-        )
-        self.phase = Phase.ALONE
+        # The corrected script has other parameters, so it cannot resume this run. Finishing the run saves its model.
         session.internals.flat_model.stop_checks()
-        if self.loop is not None and self.loop.splitter is not None:
-            self.loop.splitter.continues_alone = True
         (self.loop or session).finish()
-        session.close()
-        if not is_main:  # Its script would save an unfinished model.
-            raise RunFinishedExit
-
-    def _before_question(self, session: Session) -> None:
-        """Check the parameters in a loop that may skip its optimizer steps."""
-        if not self.has_training_ended and self._has_outgrown_run(session.internals.step_counter.optimizer, session):
-            self._continue_alone(session)
-
-    def _after_step(self, session: Session) -> None:
-        if self.phase is Phase.LAST_STEP:
-            # An optimizer of only the new parameters may precede the one that completes the step.
-            if self.loop is None or not self.loop.awaits_update:
-                self.phase = Phase.ALONE  # Further optimizers may step within the same backward pass.
-                after_backward(partial(self._continue_alone, session))
-        elif self.phase is Phase.TRAINING and session.finished and not session.status.is_main_worker:
-            assert session.internals.servers is not None
-            if session.internals.servers.primary_connection.micro_batches.cursor.assignment.continues_alone:
-                self._continue_alone(session)  # A lagging trainer would stop before it reaches the new parameters.
+        raise ModelChangedError(
+            "the script now trains parameters that were frozen or missing when it joined, which the run cannot average"
+        ).with_hint(
+            "give these layers to the optimizer from the start, unfrozen and with a learning rate of 0. Or load the "
+            "run's final model, which has all steps so far, and launch the next stage as a new run "
+            "(docs/guides/split-work.md#unfreezing-layers)"
+        )
 
     def _record_call(self, module: torch.nn.Module, _: object) -> AbstractContextManager[None] | None:
         self._called_ids.add(id(module))
@@ -343,16 +310,13 @@ class AttachContext:
             self._on_late_step(optimizer, self.session)
 
     def _before_training_step(self, optimizer: Optimizer, session: Session) -> None:
-        if self._has_outgrown_run(optimizer, session):
-            # Another worker may have computed this step's micro-batches, so it still belongs to the run.
-            self.phase = Phase.LAST_STEP
-            session.internals.flat_model.stop_checks()
+        self._refuse_new_parameters(optimizer, session)
         step_counter = session.internals.step_counter
         if optimizer in self._unrelated:
             # An evaluation that fits a model of its own ends before the next step, whereas a part of the training
             # takes turns with the model's optimizer.
             takes_turns = session.steps != self._last_step_of[optimizer]
-            if takes_turns and self.phase is Phase.TRAINING and trainable_parameters(optimizer):
+            if takes_turns and trainable_parameters(optimizer):
                 raise _partial_average_error(optimizer)
         elif optimizer is not step_counter.optimizer:
             self._on_other_optimizer(optimizer, session)
@@ -380,7 +344,6 @@ class AttachContext:
             return
         elif session.status.splits_work:
             self.gate.history.on_training_end = self._release_model
-            self.gate.before_question = partial(self._before_question, session)
             self.gate.start(session, optimizer, make_loop)
         else:
             self._close_gate()  # Training runs without any patches until the run has finished.
@@ -398,7 +361,7 @@ class AttachContext:
         if previous_step is None:
             trained_ids = set(map(id, trainable_parameters(optimizer)))
             synced_ids = set(map(id, session.internals.flat_model.parameters))
-            if self.phase is Phase.TRAINING and not trained_ids <= synced_ids:
+            if not trained_ids <= synced_ids:
                 if any(key in self._first_loss_inputs for key in trained_ids - synced_ids):
                     raise _partial_average_error(optimizer)
                 log.warning(
@@ -431,13 +394,12 @@ class AttachContext:
         self, optimizer: Optimizer, metadata: Mapping[str, Any], make_loop: LoopFactory | None
     ) -> Session:
         """Find the model that `optimizer` and the script's other optimizers train, and join the run with it."""
-        is_repeated = optimizer in _optimizer_groups  # Its weights are from an earlier block, not from a file.
         others = _group_with_live_optimizers(optimizer)
         if any(is_in_open_session(other, optimizer) for other in live_instances(Session)):
             raise ConfigError("this model has joined a run already through an explicit call").with_hint(
                 "use only one of loscar.join, loscar.attach and LoscarCallback"
             )
-        if make_loop is None and not is_repeated and (position := find_saved_position(optimizer)):
+        if make_loop is None and (position := find_saved_position(optimizer)):
             optimizer.param_groups[0].setdefault(POSITION_KEY, position)
         # A GAN's critic may be frozen while the generator takes the first step.
         frozen = [p for other in others if not trainable_parameters(other) for p in parameters_of(other)]
@@ -467,7 +429,6 @@ class AttachContext:
         if servers is not None and not servers.status.splits_work:
             BatchFingerprinter(servers, self._patches)
         self._start_gate_if_needed(session, optimizer, make_loop)
-        self._patches.after_step(lambda _: self._after_step(session))  # The session and the gate see each step first.
         splitter = self.loop.splitter if self.loop else None
         if own_checkpoint and splitter is not None and splitter.try_advance_run():
             log.info("continuing from the script's own checkpoint, because the server has no later one")

@@ -7,7 +7,7 @@ import logging
 import re
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, MutableMapping
 from contextlib import AbstractContextManager, ExitStack, suppress
 from functools import cached_property
 from typing import Any
@@ -18,6 +18,7 @@ from torch.amp import GradScaler
 from torch.nn.modules.module import register_module_parameter_registration_hook
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
+from torch.utils.weak import WeakTensorKeyDictionary
 
 from loscar._attach.loading.batch_loading import BatchLoading
 from loscar._attach.loops.asking_loop import AskingLoop
@@ -35,7 +36,7 @@ from loscar._torch.private_api import disable_dynamo, find_update_rule
 from loscar._torch.script_clock import script_clock
 from loscar._torch.shadow_weights import unwrap_optimizer
 from loscar.session import Session
-from loscar_core.errors import LoscarError
+from loscar_core.errors import ConfigError, LoscarError
 
 log = logging.getLogger("loscar.worker")
 
@@ -52,6 +53,20 @@ MACHINE_ERROR_TEXT = re.compile(r"out of memory|allocate memory|CUDA error|DataL
 LoopFactory = Callable[[Session, Optimizer, Patches, ScriptHistory], Loop]
 
 _open_gates: list[LoopGate] = []
+
+_joined_runs: MutableMapping[torch.Tensor, str] = WeakTensorKeyDictionary()  # type: ignore[no-untyped-call]
+"""The `start_id` of the run in which a model has last trained, by the model's first parameter."""
+
+
+def repeated_training_error(kind: str) -> LoscarError:
+    """Return the error for a notebook cell that runs again with the "model" or the "trainer" of its first attempt.
+
+    Its loop would begin anew, but its optimizer, its schedule and its random numbers have advanced.
+    """
+    return ConfigError(f"this {kind} has already trained in the run, so its training cannot start again").with_hint(
+        "first run the code again that sets the seed and creates the model, the optimizer and the trainer. The run "
+        "then continues at the step at which it was interrupted"
+    )
 
 
 class _SkippedStepError(Exception):
@@ -88,13 +103,11 @@ class LoopGate:
 
     Attributes:
         loop: The loop, or None before `start`.
-        before_question: Called at each call of `should_compute`. It may end the loop.
         early_leaves: The tensors to which the backward calls before `start` have given a gradient, by ID.
     """
 
     def __init__(self) -> None:
         self.loop: Loop | None = None
-        self.before_question: Callable[[], None] = lambda: None
         self.early_leaves: WeakValueDictionary[int, torch.Tensor] = WeakValueDictionary()
         self._session: Session | None = None
         self.history = ScriptHistory([current_stack()])
@@ -151,6 +164,7 @@ class LoopGate:
         self._session = session
         self._patches.thread_id = threading.get_ident()
         splits_work = session.status.splits_work
+        first_parameter = session.internals.flat_model.parameters[0]
         if splits_work and session.finished:
             log.warning("the run has already finished, so the script skips its training and gets the final model")
         elif session.finished:
@@ -158,6 +172,8 @@ class LoopGate:
                 "the run has finished, so the script's remaining training steps are skipped; "
                 "`loscar join --exit-on-finish` would end the script now, without its own evaluation and saving"
             )
+        elif _joined_runs.get(first_parameter) == session.status.start_id:
+            raise repeated_training_error("model")
         elif self._is_in_backward:
             raise cannot_split_error(*STEP_IN_BACKWARD)
         elif session.internals.ranks is not None:
@@ -170,6 +186,7 @@ class LoopGate:
         history.backward_sites[:] = [site for site in history.backward_sites if module_depth(site) <= self._step_depth]
         make_loop = make_loop or (AskingLoop if history.num_questions and splits_work else ReplayedLoop)
         self.loop = make_loop(session, optimizer, self._patches, history)
+        _joined_runs[first_parameter] = session.status.start_id
         self._patch_step(optimizer)
         self._patches.before_step(self._patch_step)
         self._patches.after_step(self._after_step)
@@ -194,7 +211,6 @@ class LoopGate:
 
     def should_compute(self, batch: object) -> bool:
         self.history.num_questions += 1
-        self.before_question()
         self._early_pass.close()
         if self.loop is None:
             self._early_pass.enter_context(self._early_random_numbers)

@@ -23,8 +23,8 @@ MAX_FOLLOWED_VALUES = 1 << 25
 def find_followed(model: nn.Module, optimizers: Sequence[Optimizer], options: Mapping[str, Any]) -> list[Tensor]:
     """Return the optimizers' frozen parameters if the run should average them, in case the script unfreezes them.
 
-    They cost traffic and memory even if they stay frozen. A wrong choice costs only time: without them, the main worker
-    continues alone once they are trained. `options` are the keyword arguments of `loscar.join`.
+    They cost traffic and memory even if they stay frozen. Without them, the script is refused once it trains them.
+    `options` are the keyword arguments of `loscar.join`.
     """
     named = {unwrapped_name(model, name): p for name, p in model.named_parameters()}
     buffers = {named.get(name) for name in options.get("extra_buffers", ())}

@@ -37,7 +37,6 @@ from loscar._attach.model_discovery import has_stepped, live_instances
 from loscar._attach.random_numbers import OwnRandomNumbers
 from loscar._attach.splitting.batch_fingerprint import MicroBatch, SampleSelection, has_tensors
 from loscar._attach.splitting.local_state import POSITION_KEY, LocalState
-from loscar._attach.splitting.repeated_cell import has_begun_at, rewind_schedules
 from loscar._attach.splitting.script_settings import describe_script, scheduled_steps
 from loscar._attach.splitting.work_splitting import ASK_REMEDY, WorkSplitter, cannot_split_error
 from loscar._torch.patches import Patches
@@ -52,9 +51,9 @@ log = logging.getLogger("loscar.worker")
 
 CATCHING_UP_WARNING = (
     "catching up: the script skips forward from step %d with the run's latest model. Its own variables, such as a "
-    "moving average or a history, are not restored, so what it computes and logs for the skipped steps is wrong. Copies "
-    "of its earlier files are kept. Leave out such updates and evaluations while `loscar.is_catching_up()`. To "
-    "keep the variables, save them with the model in your own checkpoint, and resume from that (docs/guides/runs.md)"
+    "moving average or a history, are not restored, so what it computes, logs and saves for the skipped steps is "
+    "wrong. Copies of its earlier files are kept. Leave out such code while `loscar.is_catching_up()`. To keep the "
+    "variables, save them with the model in a checkpoint of your own, and resume from that (docs/guides/runs.md)"
 )
 
 ESTIMATE_INTERVAL_STEPS = 16
@@ -262,9 +261,6 @@ class Loop:
                 "Opacus is not supported, because each machine would count only a part of the privacy cost"
             )
         has_begun = first_step + self._history.num_omitted_steps > 0  # Only some machines may have had overflows.
-        position = f"{self._session.status.start_id}:{first_step}"
-        has_begun |= has_begun_at(self._optimizer, position)
-        rewind_schedules(self._optimizer, self._schedulers, position)
         description = describe_script(self._optimizer, self._schedulers, settings, has_begun=has_begun)
         internals = self._session.internals
         assert internals.servers is not None
@@ -414,8 +410,7 @@ class ScriptLoop(Loop):
     def _start_at_saved_position(self) -> WorkSplitter:
         """Start splitting at the step that the optimizer's loaded state shows, or else at the script's first step."""
         start_id, _, position = self._optimizer.param_groups[0].get(POSITION_KEY, "").partition(":")
-        is_known = start_id == self._start_id or has_begun_at(self._optimizer, f"{self._start_id}:0")
-        if not is_known and has_stepped(self._optimizer):
+        if start_id != self._start_id and has_stepped(self._optimizer):
             raise cannot_split_error(
                 "it resumes from a checkpoint that this run did not write, so its step is unknown",
                 "start the script from its first step with a new optimizer, and it will skip forward",

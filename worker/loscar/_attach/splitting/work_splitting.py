@@ -77,7 +77,6 @@ class WorkSplitter:
         total_steps: Number of steps that the script is expected to take, or 0 if it is unknown.
         takes_whole_steps: Whether the loop can only compute or skip all micro-batches of a step together.
         steps_per_group: If above 1, each group of this many steps should go to one worker.
-        continues_alone: Whether the loop ends because the script now trains parameters that the run does not average.
         owns_next_step: Whether this worker computes at least a whole step after the current pass.
         local_state: The files with which this machine continues after a restart.
     """
@@ -97,7 +96,6 @@ class WorkSplitter:
         self.total_steps = config.steps or 0
         self.takes_whole_steps = False
         self.steps_per_group = 0
-        self.continues_alone = False
         self.owns_next_step = False
         self.local_state = LocalState(session, config.generation)
         self._model = model
@@ -299,7 +297,6 @@ class WorkSplitter:
             total_steps=self.total_steps,
             takes_whole_steps=self.takes_whole_steps,
             steps_per_group=self.steps_per_group,
-            continues_alone=self.continues_alone,
             generation=self._generation,
             compute_s=self.timer.computed.mean_s,
             skip_s=self.timer.skipped.mean_s,

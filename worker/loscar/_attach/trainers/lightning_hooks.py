@@ -17,8 +17,8 @@ from torch import Tensor
 from torch.nn.parameter import is_lazy
 
 from loscar._attach.attach import attached_blocks
+from loscar._attach.loop_gate import repeated_training_error
 from loscar._attach.loops.interception import is_tuning
-from loscar._attach.splitting.repeated_cell import rewind_lightning
 from loscar._attach.trainers.lightning_logs import LightningLogs
 from loscar._attach.trainers.trackers import disable_wandb, mute_lightning, scratch_directory
 from loscar._attach.trainers.trainer_integration import JoinPhase, Role, TrainerIntegration, is_early_stopping
@@ -62,8 +62,8 @@ class LightningHooks(TrainerIntegration):
     def run_training(self, train: Callable[..., Any], trainer: Any, *args: Any, **kwargs: Any) -> Any:
         """Call the trainer's `fit`, after preparing a worker that only trains."""
         self._predict_role(trainer.world_size)
-        if self._role is not Role.EQUAL:
-            rewind_lightning(trainer)
+        if self._role is not Role.EQUAL and trainer.interrupted and kwargs.get("ckpt_path") is None:
+            raise repeated_training_error("trainer")  # It would keep its step, but begin its epoch and schedule anew.
         if self._role is Role.TRAINS_ONLY:
             _mute_loggers(trainer, self._patches)
             path = str(kwargs.get("ckpt_path"))

@@ -118,7 +118,7 @@ class TrainerIntegration:
         """Adopt the role that the join has settled.
 
         Args:
-            outputs: The directory and the pattern of the file names for each kind of checkpoint that this process saves.
+            outputs: The directory and the pattern of the file names of each checkpoint that this process saves.
             has_open_trackers: Whether the trainer has already started a run in a tracker.
 
         Raises:
@@ -256,8 +256,8 @@ class TrainerIntegration:
         if has_missed_run:
             raise no_optimizer_step_error()
 
-        # The rest of the script loads the best checkpoint, evaluates, saves and uploads. This worker has no checkpoints,
-        # and in a shared directory it would replace the main worker's files.
+        # The rest of the script loads the best checkpoint, evaluates, saves and uploads. This worker has no
+        # checkpoints, and in a shared directory it would replace the main worker's files.
         if self._phase is JoinPhase.JOINED and self._role is Role.TRAINS_ONLY:
             log.info("the training has ended, and only the main worker runs the rest of the script")
             raise SystemExit(0)
