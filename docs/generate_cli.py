@@ -78,7 +78,7 @@ Add `eval "$(loscar --print-completion bash)"` to `~/.bashrc`. Completion is als
 
 | Command | First SIGINT (Ctrl+C) or SIGTERM | Second signal |
 |---|---|---|
-| `loscar run` | Finishes the run, writes all output files and exits with 0 | Kills the server and the workers, and exits with 130 |
+| `loscar run` | Stops the workers and the server without finishing the run | Exits without waiting for them |
 | `loscar server`, SIGTERM | Pauses the run: writes a checkpoint and exits with 143. The workers wait for the next server | Exits with 130 |
 | `loscar server`, SIGINT | Pauses the run after 5 seconds | Finishes the run on all workers. A third SIGINT pauses the run instead |
 | `loscar join` | Leaves the run after the current step and exits with 0. The run continues | Exits immediately with 130, or with 143 after SIGTERM |

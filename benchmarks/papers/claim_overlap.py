@@ -53,7 +53,7 @@ def measure(task: str, workers: int, target: float, overlap: str, seed: int, ext
 
 
 class GlobalModelSimulation(Simulation):
-    """Evaluates the server's model in place of the mean of the local models, as `loscar run` does."""
+    """Evaluates the server's model in place of the mean of the local models."""
 
     def run(self) -> SimulationResult:
         evaluator: Any = self._evaluator
@@ -68,14 +68,9 @@ def compare_evaluated_models() -> dict[str, Any]:
     def simulate(cls: type[Simulation], flags: list[str]) -> Any:
         return cls(simulation_plan(build_parser().parse_args(["simulate", *flags]))).run().seconds_to_target
 
-    def run(flags: list[str]) -> Any:
-        with tempfile.TemporaryDirectory(prefix="loscar-bench-") as scratch:
-            return _bench.run_summary(flags, Path(scratch) / "run")["seconds_to_target"]
-
     case = f"--workers 4 --density {DENSITY} --local-steps {LOCAL} --step-time {STEP_MS}ms --link rtt={ROUND_TRIP_MS}ms"
     flags = f"{case} --task digits --seed 1 --target-loss 0.25 --eval-every 1 --duration 180s --overlap-steps".split()
     ways: dict[str, Callable[[list[str]], float]] = {
-        "Global model, real processes": run,
         "Global model, simulated": partial(simulate, GlobalModelSimulation),
         "Mean of the local models, simulated": partial(simulate, Simulation),
     }

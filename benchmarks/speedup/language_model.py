@@ -64,7 +64,7 @@ DEFAULTS = {
     "small": {"batch": 8, "steps": 1200, "lr": 2e-3, "megabytes": 20},
     "large": {"batch": 16, "steps": 20_000, "lr": 6e-4, "megabytes": 100},
     "pretrained": {"batch": 2, "steps": 24, "lr": 1e-4, "megabytes": 2, "tested": 1 << 12, "diloco_steps": 12}
-    | {"link": "rtt=50ms,rate=100mbit", "eval_every": 0, "size": "pretrained"},
+    | {"link": "rtt=50ms,rate=100mbit", "size": "pretrained"},
 }
 PROSE = re.compile(r'^[ \t]*(#.*|[rR]?"""[\s\S]*?""")[ \t]*\n|  #.*', re.MULTILINE)
 """Matches comments and docstrings. It also matches some code after a string that ends on its own line."""
@@ -232,15 +232,14 @@ def ring_all_reduce_cost(size: int, times: int, links: Sequence[LinkSpec]) -> di
 def train_loscar(directory: Path, options: argparse.Namespace) -> dict[str, Any]:
     """Train with `loscar run`, which writes to the subdirectory `run`, and return the metrics."""
     flags = {"task": "benchmarks.speedup.language_model:Text", "data-dir": directory, "max-steps": options.steps}
-    flags |= {"slowdown": 1, "step-time": 0, "eval-every": options.eval_every, "batch-size": options.batch}
+    flags |= {"slowdown": 1, "step-time": 0, "batch-size": options.batch}
     flags |= {name: getattr(options, name) for name in ("workers", "link", "device", "lr")}
     summary = _bench.run_summary([f"--{name}={value}" for name, value in flags.items()], directory / "run")
     per_step = options.batch * SIZES[options.size]["context"]
-    lines = [json.loads(line) for path in directory.glob("run/evaluations.jsonl") for line in path.open()]
     waiting_s = statistics.fmean(summary["idle_fraction"]) * summary["wall_seconds"]
     tokens = per_step * sum(summary["steps"])
     return {
-        "curve": [*((per_step * sum(line["steps"]), line["loss"]) for line in lines), (tokens, summary["loss"])],
+        "curve": [(tokens, summary["loss"])],
         "loss": summary["loss"],
         "tokens": tokens,
         "busy_s": summary["wall_seconds"] - waiting_s,
@@ -286,7 +285,6 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--megabytes", type=float, help="amount of source code to train on")
     parser.add_argument("--tested", type=int, default=1 << 14, help="number of test tokens")
     parser.add_argument("--diloco-steps", type=int, default=50, help="steps between DiLoCo's averages (default 50)")
-    parser.add_argument("--eval-every", type=int, default=100, help="rounds between evaluations (default 100)")
     parser.add_argument("--price", type=float, default=0.0, help="price per device hour")
     parser.add_argument("--price-gb", type=float, default=0.0, help="price per gigabyte of traffic")
     options = parser.parse_args()

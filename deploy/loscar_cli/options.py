@@ -357,8 +357,8 @@ def add_dashboard_option(parser: ArgumentParser) -> None:
     parser.add_argument("--dashboard", metavar="HOST:PORT", help=text)
 
 
-def add_emulated_worker_options(parser: ArgumentParser, *, eval_every: str | None = None) -> None:
-    """Declare the number, speed and devices of emulated workers, their network links, and the evaluations."""
+def add_emulated_worker_options(parser: ArgumentParser) -> None:
+    """Declare the number, speed and devices of emulated workers, and their network links."""
     group = parser.add_argument_group("workers")
     group.add_argument("--workers", metavar="N", default="4", help="number of workers")
     text = "emulated link for all workers, or one per worker separated by ;"
@@ -368,6 +368,11 @@ def add_emulated_worker_options(parser: ArgumentParser, *, eval_every: str | Non
     group.add_argument("--step-time", metavar="TIME", default=DefaultOptionValue("10ms"), help=text)
     text = "device for all or for each worker: cpu, cuda, cuda:1 or auto"
     group.add_argument("--device", metavar="NAME[,NAME…]", default=DefaultOptionValue("cpu"), help=text)
+
+
+def add_evaluation_options(parser: ArgumentParser, *, eval_every: str | None = None) -> None:
+    """Declare when a simulation tests its model, and at which loss it stops."""
+    group = parser.add_argument_group("evaluation")
     group.add_argument("--target-loss", metavar="L", help="stop when the model reaches this test loss")
     text = "test the model every N rounds; 0 disables this"
     if eval_every is None:

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 from argparse import Namespace
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 from loscar_cli.options import parse_float, parse_int, split_per_worker, to_flag
+from loscar_cli.worker_options import TaskOptions
 from loscar_core.errors import ConfigError
 from loscar_lab.netem.link_spec import LinkSpec, parse_links
 
@@ -30,6 +31,11 @@ class EmulatedMachines:
     batch_sizes: tuple[int, ...] | None
     schedules: tuple[dict[str, Any], ...]
     server_args: Namespace
+
+    def adapt_task(self, task: TaskOptions, index: int) -> TaskOptions:
+        """Return `task` with the speed, the device and the batch size of one worker."""
+        batch_size = None if self.batch_sizes is None else self.batch_sizes[index]
+        return replace(task, slowdown=self.slowdown[index], device=self.devices[index], batch_size=batch_size)
 
 
 def read_machines(args: Namespace) -> EmulatedMachines:

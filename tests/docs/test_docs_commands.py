@@ -83,7 +83,7 @@ SCENARIOS = {
             {"--workers 4": "--workers 2", "30s": "3s"},
         ),
         Step(
-            "loscar compare --simulate --method paper,overwrite,local-sgd --slowdown 1,1,1,2 --local-steps 8,8,8,4 "
+            "loscar compare --method paper,overwrite,local-sgd --slowdown 1,1,1,2 --local-steps 8,8,8,4 "
             "--overlap-steps 10,10,10,5",
             more="--duration 2s --lr 0.1 --seeds 1 --task spirals:Spirals",
         ),

@@ -15,7 +15,7 @@ import pytest
 from event_log_reader import read_events
 from paths import HARNESS
 from PIL import Image
-from processes import Processes
+from processes import Processes, free_port
 from safetensors.numpy import load_file
 
 from loscar.tasks.tiny_imagenet import _load_pixels
@@ -98,40 +98,31 @@ def test_memory_mapped_file_is_preallocated(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_unwritable_logs_do_not_end_the_run(processes: Processes, tmp_path: Path) -> None:
-    """Some logs are unwritable from the start and one fills up, but the run finishes and saves its model."""
+    """One log is unwritable from the start and two fill up, but the run finishes and saves its model."""
     out, events = tmp_path / "out", tmp_path / "events"
     metrics, rounds = out / "metrics.jsonl", out / "workers" / "w0.rounds.jsonl"
-    rounds.parent.mkdir(parents=True)
-    for path in (metrics, events):
-        path.symlink_to("/dev/full")
-    options = f"--task tiny_task:Tiny --workers 1 --link none --rounds 60 --eval-every 20 --output {out}"
-    run = processes.shell(f"ulimit -f 8; exec loscar run {options}", cwd=HARNESS)  # Limit files to 8 KiB.
-    assert run.wait() == 0, run.err
+    events.symlink_to("/dev/full")
+    address = f"127.0.0.1:{free_port()}"
+    limited = "ulimit -f 8; exec loscar"  # Limit files to 8 KiB.
+    options = f"--min-workers 1 --rounds 60 --sync-interval 100ms --linger 0s --output {out}"
+    run = processes.shell(f"{limited} server --listen {address} {options}")
+    worker = processes.shell(
+        f"{limited} join {address} --task tiny_task:Tiny --name w0 --output {out}",
+        cwd=tmp_path,
+        PYTHONPATH=str(HARNESS),
+    )
+    assert [worker.wait(), run.wait()] == [0, 0], worker.err + run.err
     assert load_file(out / "model.safetensors")
     assert json.loads((out / "summary.json").read_text())["rounds"] == 60
-    assert f"{metrics} cannot be written: No space left on device; continuing without it" in run.err
+    assert f"{metrics} cannot be written: File too large; continuing without it" in run.err
     message = f"{rounds} cannot be written: File too large; continuing without it"
-    assert (out / "logs" / "w0.log").read_text().count(message) == 1
+    assert worker.err.count(message) == 1
     assert 0 < len(rounds.read_text().splitlines()) < 60
     server = processes.server("--event-log", str(events))
     server.signal(signal.SIGTERM)
     assert server.wait() == 128 + signal.SIGTERM
     assert f"--event-log {events} cannot be written: No space left on device; continuing without it" in server.err
     assert Path("/dev/full").is_char_device()
-
-
-@pytest.mark.slow
-def test_run_retries_saving_its_model(processes: Processes, tmp_path: Path) -> None:
-    """The model exists nowhere else, because the processes that held it exit when the run ends."""
-    model = tmp_path / "out" / "model.safetensors"
-    model.parent.mkdir()
-    model.symlink_to("/dev/full")
-    options = ["--task", "tiny_task:Tiny", "--workers", "1", "--link", "none", "--rounds", "5"]
-    run = processes.loscar("run", *options, "--output", str(model.parent), cwd=HARNESS)
-    run.wait_for_output(f"{model} cannot be written: No space left on device; retrying for 10 minutes")
-    model.unlink()
-    assert run.wait() == 0, run.err
-    assert load_file(model)
 
 
 def test_full_disk_at_startup_is_a_resource_error(tmp_path: Path) -> None:

@@ -271,7 +271,7 @@ def test_invalid_server_address_is_rejected(run_failing: RunFailing, address: st
 
 @pytest.mark.parametrize(
     "command",
-    ["simulate --json", "doctor --json", "run --json", "compare --json", "compare --json --simulate"],
+    ["simulate --json", "doctor --json", "run --json", "compare --json"],
 )
 @pytest.mark.parametrize(
     ("task", "message"),

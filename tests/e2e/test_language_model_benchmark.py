@@ -26,7 +26,7 @@ def run_benchmark(out: Path, *flags: str) -> dict[str, Any]:
 @pytest.mark.timeout(600)
 def test_all_three_methods_reduce_the_loss(tmp_path: Path) -> None:
     out = tmp_path / "language_model.json"
-    result = run_benchmark(out, "--eval-every", "2", "--price", "3600", "--price-gb", "1000")
+    result = run_benchmark(out, "--price", "3600", "--price-gb", "1000")
     ours, joint, diloco = result["ways"].values()
     for method in (ours, joint, diloco):
         assert method["loss"] < 6.5, "an untrained model has ln 1024 = 6.9"

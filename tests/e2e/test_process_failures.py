@@ -20,7 +20,6 @@ from processes import Process, Processes, alive, departures, descendants, free_a
 import loscar
 from loscar.tasks import load_task
 from loscar_cli.run_dir.reader import read_statuses
-from loscar_core.errors import WorkerFailedError
 
 pytestmark = pytest.mark.timeout(120)
 
@@ -119,14 +118,11 @@ def wait_for_children(run: Process, count: int) -> list[psutil.Process]:
 def test_run_exits_with_the_code_of_its_failed_worker(processes: Processes, tmp_path: Path) -> None:
     missing = ["--task", "a9a", "--data-dir", str(tmp_path)]
     runs = [start_run(processes, tmp_path / "a", "--workers", "1", *missing)]
-    runs.append(start_run(processes, tmp_path / "b", "--workers", "1", "--device", "abacus"))
+    runs.append(start_run(processes, tmp_path / "b", "--workers", "2", "--device", "cpu,abacus"))
     children = [child for run in runs for child in wait_for_children(run, 2)]
     assert [run.wait() for run in runs] == [9, 3]
-    causes = [run.err.splitlines()[-2] for run in runs]
-    assert causes[0].startswith(
-        f"loscar: worker w0 exited with status 9: {tmp_path}/a9a is missing; put it there from "
-    )
-    assert causes[1].startswith("loscar: worker w0 exited with status 3: --device abacus: ")
+    assert f"loscar: {tmp_path}/a9a is missing; put it there from " in runs[0].err
+    assert "worker w1 exited with status 3: --device abacus: " in runs[1].err
     for run in runs:
         assert run.out == ""
         assert "Traceback" not in run.err
@@ -134,12 +130,10 @@ def test_run_exits_with_the_code_of_its_failed_worker(processes: Processes, tmp_
 
 
 @pytest.mark.slow
-def test_second_ctrl_c_forces_a_run_to_exit(processes: Processes, tmp_path: Path) -> None:
+def test_ctrl_c_ends_a_run_and_all_of_its_processes(processes: Processes, tmp_path: Path) -> None:
     run = start_run(processes, tmp_path / "out", "--workers", "1", "--duration", "10m")
-    run.wait_for_output("the run is running")
+    run.wait_for_output("w0 joined run")
     children = wait_for_children(run, 2)
-    run.signal(signal.SIGINT)
-    run.wait_for_output("stopping the run after this round; interrupt again to stop immediately")
     run.signal(signal.SIGINT)
     assert run.wait() == 130
     assert run.out == ""
@@ -150,34 +144,11 @@ def test_second_ctrl_c_forces_a_run_to_exit(processes: Processes, tmp_path: Path
 
 
 @pytest.mark.slow
-def test_signal_during_the_final_evaluation_does_not_change_the_result(processes: Processes, tmp_path: Path) -> None:
-    """The test also checks that a run works with a token in the environment."""
-    gate = tmp_path / "gate"
-    run = start_run(
-        processes,
-        tmp_path / "out",
-        *("--workers", "1", "--rounds", "5"),
-        task="tiny_task:Gated",
-        GATE=str(gate),
-        LOSCAR_TOKEN="secret",
-    )
-    wait_until(gate.with_suffix(".reached").exists, "the evaluation has begun")
-    assert not descendants(run.pid)
-    run.signal(signal.SIGTERM)
-    run.wait_for_output("writing the run directory; interrupt again to stop immediately")
-    gate.with_suffix(".open").touch()
-    assert run.wait() == 0
-    summary = json.loads((tmp_path / "out" / "summary.json").read_text())
-    assert summary == json.loads(run.out)
-    assert summary["stopped"] == "all rounds are done"
-
-
-@pytest.mark.slow
 def test_run_survives_a_killed_worker_and_leaves_no_processes_when_killed(processes: Processes, tmp_path: Path) -> None:
-    run = start_run(processes, tmp_path / "out", "--workers", "2", "--duration", "10m", "--eval-every", "5")
-    run.wait_for_output("the run is running")
-    children = wait_for_children(run, 4)
-    next(c for c in children if "loscar_lab.train_task" in c.cmdline()).kill()
+    run = start_run(processes, tmp_path / "out", "--workers", "2", "--duration", "10m")
+    run.wait_for_output("w0 joined run")
+    children = wait_for_children(run, 3)
+    next(c for c in children if '"name": "w1"' in c.environ().get("LOSCAR_ATTACH", "")).kill()
     run.wait_for_output("exited with status 137; see ")
     metrics = tmp_path / "out" / "metrics.jsonl"
 
@@ -204,8 +175,8 @@ def test_run_restarts_a_killed_server_and_fails_without_workers(processes: Proce
     server.kill()
     wait_until(lambda: any(s.term > 1 and s.phase == "running" for s in read_statuses(tmp_path)), "the run continues")
     script.kill()
-    assert run.wait() == WorkerFailedError.exit_code
-    assert "no worker is left: worker w0 exited with status 137" in run.err
+    assert run.wait() == 137
+    assert "The run has not finished" in run.err
 
 
 # --- Standalone servers and workers ---

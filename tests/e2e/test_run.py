@@ -3,13 +3,7 @@
 from __future__ import annotations
 
 import json
-import os
-import pty
 import re
-import select
-import subprocess
-import sys
-import time
 from collections.abc import Iterator
 from dataclasses import dataclass
 from itertools import combinations
@@ -22,7 +16,7 @@ import pseudo_terminal
 import pytest
 import selections
 from paths import HARNESS
-from processes import DEADLINE_S, Process, Processes, alive, descendants, kill_tree, token_flags, wait_until
+from processes import Process, Processes, token_flags
 from safetensors.numpy import load_file
 
 import loscar
@@ -77,8 +71,8 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Run]:
 
 def test_run_directory_is_complete(run: Run) -> None:
     names = {str(p.relative_to(run.directory)) for p in run.directory.rglob("*") if p.is_file()}
-    expected = {"config.toml", "metrics.jsonl", "model.safetensors", "summary.json"}
-    expected |= {f"logs/{name}" for name in ("server.log", "server.toml", "w0.log", "w1.log")}
+    expected = {"config.toml", "metrics.jsonl", "model.safetensors", "summary.json", "report.html"}
+    expected |= {f"logs/{name}" for name in ("server.log", "server.toml", "worker-2.log")}
     expected |= {f"workers/w{i}{suffix}" for i in (0, 1) for suffix in (".json", ".rounds.jsonl")}
     assert names == expected
     config = tomllib.loads((run.directory / "config.toml").read_text())
@@ -120,7 +114,7 @@ def test_standard_output_contains_only_json(run: Run) -> None:
 
 def test_progress_is_plain_text_without_a_terminal(run: Run) -> None:
     assert "\x1b" not in run.process.err
-    assert re.search(r"^the run is finished: ", run.process.err, re.MULTILINE)
+    assert re.search(r"^Finished in ", run.process.err, re.MULTILINE)
     assert "Traceback" not in run.process.err
 
 
@@ -240,9 +234,8 @@ def test_run_works_in_a_small_ascii_terminal(tmp_path: Path) -> None:
     ]
     plain = {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONIOENCODING": "ascii", "PYTHONPATH": str(HARNESS)}
     with pseudo_terminal.Terminal("run", *flags, columns=80, lines=24, **plain) as terminal:
-        terminal.read_until("w1 +active")
-        terminal.read_until(r"after 5 \+ 1 final rounds in \S+ s; no worker waited more than")
-        terminal.read_until("the run directory is")
+        terminal.read_until("Global model: test accuracy")
+        terminal.read_until("Report: .*report.html")
         assert terminal.wait() == 0, terminal.text
 
 
@@ -266,88 +259,3 @@ def test_status_of_a_live_server(processes: Processes) -> None:
     without = processes.loscar("status", server.address)
     assert without.wait() == 11
     assert "requires a token" in without.err
-
-
-class Terminal:
-    """Runs `loscar` with a pseudo-terminal as its controlling terminal, so that Ctrl+C can be typed."""
-
-    def __init__(self, *arguments: str) -> None:
-        self._master, slave = pty.openpty()
-        environment = dict(os.environ, TERM="xterm", COLUMNS="140", LINES="40", OMP_NUM_THREADS="1")
-        self.popen = subprocess.Popen(
-            [sys.executable, str(HARNESS / "on_terminal.py"), sys.executable, "-m", "loscar_cli", *arguments],
-            stdin=slave,
-            stdout=slave,
-            stderr=slave,
-            cwd=HARNESS,
-            env=environment,
-            start_new_session=True,
-        )
-        os.close(slave)
-        self.text = ""
-
-    def read_until(self, pattern: str, deadline_s: float = DEADLINE_S) -> None:
-        end = time.monotonic() + deadline_s
-        while not re.search(pattern, self.text):
-            assert time.monotonic() < end, f"{pattern!r} is not in {self.text[-3000:]!r}"
-            if not self._read():
-                assert re.search(pattern, self.text), self.text[-3000:]
-
-    def _read(self) -> bool:
-        ready, _, _ = select.select([self._master], [], [], 0.2)
-        try:
-            data = os.read(self._master, 1 << 16) if ready else b"\0"
-        except OSError:  # Linux raises EIO when the other side is closed.
-            return False
-        self.text += data.decode(errors="replace").replace("\0", "")
-        return bool(data)
-
-    def press_ctrl_c(self) -> None:
-        os.write(self._master, b"\x03")
-
-    def close(self) -> None:
-        kill_tree(self.popen)
-        os.close(self._master)
-
-
-@pytest.mark.slow
-def test_a_terminal_gets_a_live_table_and_ctrl_c_drains(tmp_path: Path) -> None:
-    flags = ["--task", "tiny_task:Tiny", "--workers", "2", "--duration", "10m", "--link", "none", "--step-time", "2ms"]
-    terminal = Terminal("run", *flags, "--sync-interval", "50ms", "--output", str(tmp_path / "out"))
-    try:
-        terminal.read_until(r"w1[ │┃]+active[^\n]*\n")
-        # The table is redrawn in place by moving the cursor up.
-        terminal.read_until(r"\x1b\[\d*A")
-        terminal.read_until(r"step\x1b\[0m \x1b\[1m[1-9]")
-        assert "device" in terminal.text, "the table's header is missing"
-        children = descendants(terminal.popen.pid)
-        terminal.press_ctrl_c()
-        terminal.read_until("the run directory is ")
-        assert terminal.popen.wait(DEADLINE_S) == 0
-    finally:
-        terminal.close()
-    assert "stopping the run after this round; interrupt again to stop immediately" in terminal.text
-    assert "global model: test accuracy 0." in terminal.text
-    assert "Traceback" not in terminal.text
-    summary = json.loads((tmp_path / "out" / "summary.json").read_text())
-    last_phase = re.findall(r"phase\x1b\[0m \x1b\[1m(\w+)", terminal.text)[-1]
-    assert f"after {summary['rounds']} + 1 final rounds" in terminal.text
-    assert last_phase == "finished", "the table must end with the final status"
-    assert summary["stopped"] == "interrupted"
-    assert summary["final"] == "dense"
-    assert (tmp_path / "out" / "model.safetensors").is_file()
-    assert len(children) >= 3
-    wait_until(lambda: not any(alive(c) for c in children), "no process is left behind")
-
-
-@pytest.mark.slow
-def test_run_shows_a_progress_bar_and_ends_with_accuracy_and_report(tmp_path: Path) -> None:
-    flags = ["--task", "tiny_task:Tiny", "--workers", "1", "--duration", "1s", "--link", "none"]
-    with pseudo_terminal.Terminal(
-        "run", *flags, "--output", str(tmp_path), columns=80, lines=24, PYTHONPATH=str(HARNESS)
-    ) as terminal:
-        terminal.read_until("━")
-        terminal.read_until("global model: test accuracy")
-        terminal.read_until("the report is")
-        assert terminal.wait() == 0, terminal.text
-    assert (tmp_path / "report.html").is_file()

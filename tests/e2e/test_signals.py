@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import signal
 import subprocess
@@ -59,12 +58,12 @@ def test_processes_survive_a_closed_log_pipe(processes: Processes, tmp_path: Pat
         run.send_signal(signal.SIGHUP)
         assert worker.wait(DEADLINE_S) == 128 + signal.SIGHUP
         assert departures(server, "w")[-1].reason == "left"
-        assert run.wait(DEADLINE_S) == 0
+        assert run.wait(DEADLINE_S) == 128 + signal.SIGHUP
     finally:
         for process in (worker, run):
             process.kill()
             process.wait()
-    assert json.loads((directory / "summary.json").read_text())["stopped"] == "interrupted"
+    assert (directory / "report.html").exists()
 
 
 @pytest.mark.parametrize("closed", ["2>&-", "<&- 2>&-"])

@@ -62,10 +62,8 @@ def fork_first_worker() -> None:
     os.close(read_end)
     start_command = script.start_command
 
-    def start_in_fork(
-        command: Sequence[str], environment: Mapping[str, str], output: IO[bytes] | None, *, is_background: bool
-    ) -> AdoptedChild:
-        assert (output, is_background) == (None, False), "the fork shares the command's terminal"
+    def start_in_fork(command: Sequence[str], environment: Mapping[str, str], output: IO[bytes] | None) -> AdoptedChild:
+        assert output is None, "the fork shares the command's terminal"
         script.start_command = start_command
         with open(write_end, "w", encoding="utf-8") as pipe:
             json.dump([command, environment], pipe)

@@ -125,10 +125,9 @@ COMMAND_GROUPS = {
                 "--target-loss",
                 "--lr",
                 "--seeds",
-                "--simulate",
                 "--output",
             ),
-            examples=("loscar compare --simulate --method paper,dppf --slowdown 1,1,2,4",),
+            examples=("loscar compare --method paper,dppf --slowdown 1,1,2,4",),
         ),
         "report": Command(
             "save the dashboard of a recorded run as an HTML file",

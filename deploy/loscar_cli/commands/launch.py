@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
 import os
 import shlex
-import signal
 import socket
 import time
 from argparse import ArgumentParser, Namespace
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -18,14 +17,13 @@ from loscar_cli import options
 from loscar_cli.commands import silence_grpc_log
 from loscar_cli.extras import require_torch
 from loscar_cli.launch.local_server import LocalServer, find_free_port, make_launch_settings
-from loscar_cli.launch.run_history import VACANCY_FILE, Invocation, RunHistory, SelectedRun, advise_restart
+from loscar_cli.launch.run_history import Invocation, RunHistory, SelectedRun, advise_restart
 from loscar_cli.log_format import announce
 from loscar_cli.run_dir.writer import RunDirectory
 from loscar_cli.worker_options import WorkerOptions
 from loscar_core.errors import ConfigError, IncompleteRunError, LoscarError, PortInUseError
 from loscar_core.options import DEFAULT_SERVER
 from loscar_core.protocol.config import RunConfig
-from loscar_core.protocol.messages import LeaveReason
 from loscar_core.redaction import PLACEHOLDER, redact_command
 from loscar_core.server.config import ServerLimits
 from loscar_proto.rpc.address import (
@@ -33,30 +31,22 @@ from loscar_proto.rpc.address import (
     check_port_free,
     format_address,
     parse_address,
-    parse_server,
 )
-from loscar_proto.rpc.auth import ClientSecurity
 from loscar_proto.rpc.join_url import JoinUrlIssuer
 from loscar_proto.system import event_loops
-from loscar_proto.system.signals import ShutdownSignalHandler
 from loscar_server.config import ServerOptions, StreamLimits
 
 if TYPE_CHECKING:
-    from loscar_cli.launch.run_monitor import RunMonitor
-    from loscar_cli.launch.script import ScriptWorkers
+    from loscar_core.server.status import RunStatus
 
 DASHBOARD_PORT = 8080
 PORT_WAIT_S = 12.0
 """After `launch` was killed, its server may hold the port for this long while it saves the run."""
 
-OUTAGE_REASONS = LeaveReason.STREAM_CLOSED, LeaveReason.LEASE_EXPIRED
-MAX_ABSENCE_S = 120.0
-"""The server waits this long for the return of its last worker."""
 
 RECONNECT_WAIT_S = 20.0
 """After `launch` has taken a run over, the other machines need up to this long to find its new server."""
 
-QUIET_STOP_S = 3.0
 POLL_INTERVAL_S = 0.1
 
 _OWN_OPTIONS = frozenset(
@@ -166,12 +156,10 @@ def _has_checkpoint(run_dir: Path) -> bool:
 
 async def _launch(args: Namespace, selected: SelectedRun, settings: dict[str, Any], invocation: Invocation) -> int:
     """Run the server and the workers, and return the exit status of the training command."""
-    from loscar_cli.launch.run_monitor import monitor_run
     from loscar_cli.launch.script import ScriptOptions, ScriptWorkers
-    from loscar_core.data.micro_batch_schedule import MicroBatchCounts
+    from loscar_cli.launch.supervisor import supervise
 
     run_dir = args.output / selected.name
-    pending = run_dir / SCRIPT_PENDING_FILE
     server = LocalServer(settings, run_dir / "logs" / "server.log")
     local_url = f"@{args.output.absolute() / JoinUrlIssuer.LOCAL_URL_FILE}"
     script = ScriptOptions(
@@ -188,52 +176,52 @@ async def _launch(args: Namespace, selected: SelectedRun, settings: dict[str, An
     workers = ScriptWorkers(script)
     advise = partial(advise_restart, selected.name, invocation, is_named=args.run_name is not None)
     seed = None if args.no_split_work else options.read_dataclass_options(RunConfig, args)["seed"]
-    with workers.started(seed):  # The script imports PyTorch while the server starts.
-        starting = asyncio.create_task(server.start())
-        while not starting.done():
-            if workers.stop_signal:
-                return 128 + workers.stop_signal  # The server exits with this process.
-            await asyncio.wait([starting], timeout=POLL_INTERVAL_S)
-        addresses = starting.result()
-        supervision = asyncio.create_task(server.supervise(), name="server")
-        supervision.add_done_callback(lambda _: workers.stop(signal.SIGTERM))
-        try:
-            async with monitor_run(parse_server(local_url), ClientSecurity(), PORT_WAIT_S) as monitor:
-                if (run_seed := int(monitor.status.config["seed"])) != seed and seed is not None:
-                    raise ConfigError(f"--seed must be {run_seed} to continue {selected.name}, got {seed}")
-                _announce_start(args, selected, addresses)
-                reconnected_s = time.monotonic() + (RECONNECT_WAIT_S if selected.is_taken_over else 0.0)
-                training = asyncio.create_task(workers.train(monitor))
-                while not (training.done() or workers.status_before_others):
-                    await asyncio.wait([training], timeout=POLL_INTERVAL_S)
-                status = workers.status_before_others or await training
-                advice = advise(status, "To train here again from another terminal")
-                if await _serve_other_workers(monitor, workers, run_dir / VACANCY_FILE, advice, reconnected_s):
-                    announce(f"Another `loscar launch` continues {selected.name}.")
-                    workers.stop(signal.SIGTERM)
-                    return await training
-                status = await training
-        finally:
-            await _stop_server(server, supervision)
-            (run_dir / VACANCY_FILE).unlink(missing_ok=True)
-    if monitor.is_finished:
+
+    def on_ready(addresses: dict[str, str], status: RunStatus) -> None:
+        if (run_seed := int(status.config["seed"])) != seed and seed is not None:
+            raise ConfigError(f"--seed must be {run_seed} to continue {selected.name}, got {seed}")
+        _announce_start(args, selected, addresses)
+
+    outcome = await supervise(
+        server,
+        workers,
+        address=local_url,
+        run_dir=run_dir,
+        seed=seed,
+        on_ready=on_ready,
+        advise=lambda status: [advise(status, "To train here again from another terminal")],
+        reconnect_wait_s=RECONNECT_WAIT_S if selected.is_taken_over else 0.0,
+    )
+    if outcome.run is not None:
+        _announce_end(outcome.run, outcome.exit_status, run_dir, advise)
+    return outcome.exit_status
+
+
+def _announce_end(run: RunStatus, status: int, run_dir: Path, advise: Callable[[int, str], str]) -> None:
+    """Say where the run's results are, and how to continue if the script has exited early with `status`.
+
+    Raises:
+        IncompleteRunError: If the script has succeeded, but the final model lacks too many micro-batches.
+    """
+    from loscar_core.data.micro_batch_schedule import MicroBatchCounts
+
+    if run.phase == "finished":
         announce(f"Report: {run_dir / 'report.html'}")
-        if pending.exists():
+        if (run_dir / SCRIPT_PENDING_FILE).exists():
             announce(
                 f"The script has not reached its end, but the final model is {run_dir / 'model.safetensors'}.",
                 advise(status, "To give it to the script without training again"),
                 "To train again, choose a new --run-name.",
             )
-        counts = monitor.status.micro_batches
+        counts = run.micro_batches
         num_missing = counts.get("never_trained", 0)
         if not status and counts and MicroBatchCounts(counts["trained"], never_trained=num_missing).is_incomplete:
             raise IncompleteRunError(f"the final model lacks {num_missing:,} micro-batches")
     elif _has_checkpoint(run_dir):
         announce(
-            f"Saved {selected.name} in {run_dir}. {advise(status, 'To continue it')}",
+            f"Saved {run_dir.name} in {run_dir}. {advise(status, 'To continue it')}",
             "Other machines wait ten minutes for this run. Later, run their command again too.",
         )
-    return status
 
 
 def _announce_start(args: Namespace, selected: SelectedRun, addresses: dict[str, str]) -> None:
@@ -256,51 +244,3 @@ def _announce_start(args: Namespace, selected: SelectedRun, addresses: dict[str,
     if (note := format_private_address_note(addresses["join"])) is not None:
         announce(note)
     announce(f"Dashboard: {addresses['dashboard']}")
-
-
-async def _serve_other_workers(
-    monitor: RunMonitor, workers: ScriptWorkers, vacancy: Path, advice: str, reconnected_s: float
-) -> bool:
-    """After this machine's command has failed, wait until the others have finished or left, or a signal arrives.
-
-    Args:
-        reconnected_s: The `time.monotonic()` until which workers of an earlier server may still appear.
-
-    Returns:
-        Whether another `launch` has asked for the run meanwhile, by deleting the file `vacancy`.
-    """
-
-    def has_other_workers() -> bool:
-        if workers.status_before_others:
-            return True
-        last_departures = {left.name: left for left in monitor.status.departures}.values()
-        absent = [left.name for left in last_departures if left.reason in OUTAGE_REASONS and left.ago_s < MAX_ABSENCE_S]
-        return not {*absent, *(member.name for member in monitor.status.members)} <= set(monitor.own_names)
-
-    def is_over() -> bool:
-        return monitor.is_finished or workers.stop_signal is not None  # The server's exit stops the workers too.
-
-    while not (is_over() or has_other_workers()) and time.monotonic() < reconnected_s:  # noqa: ASYNC110
-        await asyncio.sleep(POLL_INTERVAL_S)
-    if is_over() or not has_other_workers():
-        return False
-    vacancy.touch()
-    announce(
-        "The script has ended here, and the other workers continue. Ctrl+C saves the run and pauses it.",
-        advice,
-    )
-    while has_other_workers() and not is_over():
-        if not vacancy.exists():
-            return True
-        await asyncio.sleep(POLL_INTERVAL_S)
-    await monitor.summarize()
-    return False
-
-
-async def _stop_server(server: LocalServer, supervision: asyncio.Task[None]) -> None:
-    with ShutdownSignalHandler(lambda *_: server.stop()):
-        server.stop()
-        done, _ = await asyncio.wait([supervision], timeout=QUIET_STOP_S)
-        if not done:
-            announce("Waiting until the run is saved and the other machines have what they need. Ctrl+C skips this.")
-        await supervision

@@ -109,7 +109,3 @@ class LocalServer:
         self._is_stopping = True
         with suppress(ProcessLookupError):
             self._child.process.send_signal(number)
-
-    async def close(self) -> None:
-        """Terminate the server, and wait for its exit. `supervise` must have been cancelled."""
-        await self._stack.aclose()

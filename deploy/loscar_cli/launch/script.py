@@ -64,8 +64,6 @@ class ScriptOptions:
         join: Keyword arguments of `loscar.join`.
         network: Keyword arguments of `NetworkOptions`.
         starts_only_first: Whether the other workers are left out, because the run has nothing to train anymore.
-        is_background: Whether the caller owns the terminal, its signals and the final model. All output then goes to
-            NAME.log in `log_dir`.
     """
 
     command: Sequence[str]
@@ -79,7 +77,6 @@ class ScriptOptions:
     network: Mapping[str, Any] = field(default_factory=dict)
     exit_on_finish: bool = False
     starts_only_first: bool = False
-    is_background: bool = False
 
 
 @dataclass
@@ -110,6 +107,10 @@ class _Worker:
 class ScriptWorkers:
     """The workers that run a command on this machine.
 
+    Args:
+        options: The command of the first worker, and of its copies.
+        further: Workers with options of their own, which the run needs in order to start. `loscar run` uses them.
+
     Attributes:
         stop_signal: The first signal that asked the workers to stop, or None.
 
@@ -117,9 +118,10 @@ class ScriptWorkers:
         ConfigError: If the model file cannot be written, or the number of workers does not suit the GPUs.
     """
 
-    def __init__(self, options: ScriptOptions) -> None:
+    def __init__(self, options: ScriptOptions, further: Sequence[ScriptOptions] = ()) -> None:
         self.stop_signal: signal.Signals | None = None
         self._options = options
+        self._further = further
         self._model_path = _resolve_model_path(options.model_path)
         self._environments = plan_worker_environments(options.command, options.num_workers)
         if options.starts_only_first:
@@ -145,7 +147,7 @@ class ScriptWorkers:
             seed: The seed of a run that splits the work. Other workers must read different batches, and get None.
             monitor: Shows which names are taken. It is needed unless the options give a name.
         """
-        is_first_command = self._options.is_background or try_claim(Path.cwd(), repr(self._options.command))
+        is_first_command = try_claim(Path.cwd(), repr(self._options.command))
         if not is_first_command or len(self._environments) > 1:
             log.info(
                 "several workers run this command in the same directory. Let your own code write files only "
@@ -158,12 +160,13 @@ class ScriptWorkers:
             was_main = is_first_command and self._pending_file.exists()
             names = (name for name in names_in_order if monitor.try_claim_name(name, was_main=was_main))
         with ExitStack() as stack:
-            if not self._options.is_background:
-                stack.enter_context(ShutdownSignalHandler(lambda number, _: self.stop(number)))
-            if is_first_command and not self._options.is_background:
+            stack.enter_context(ShutdownSignalHandler(lambda number, _: self.stop(number)))
+            if is_first_command:
                 stack.enter_context(keep_earlier_files(Path.cwd(), self._state_root))
             for environment, name in zip(self._environments, names, strict=False):
-                self._workers.append(self._start(name, environment, seed and seed % 2**32, stack))
+                self._workers.append(self._start(self._options, name, environment, seed and seed % 2**32, stack))
+            for options in self._further:
+                self._workers.append(self._start(options, str(options.name), {}, seed, stack))
             yield
 
     async def train(self, monitor: RunMonitor) -> int:
@@ -208,14 +211,15 @@ class ScriptWorkers:
             self._pending_file.unlink()
             self._state_root.rmdir()
 
-    def _start(self, name: str, variables: Mapping[str, str], seed: int | None, stack: ExitStack) -> _Worker:
-        options = self._options
+    def _start(
+        self, options: ScriptOptions, name: str, variables: Mapping[str, str], seed: int | None, stack: ExitStack
+    ) -> _Worker:
         report_dir = Path(
             stack.enter_context(tempfile.TemporaryDirectory(prefix="loscar-", ignore_cleanup_errors=True))
         )
         with suppress(OSError):
             lock_exclusively(stack.enter_context((report_dir / script_report.PARENT_LOCK_FILE).open("wb")).fileno())
-        has_terminal = not (self._workers or options.is_background)
+        has_terminal = not self._workers
         settings = {
             "exit_on_finish": options.exit_on_finish,
             "options": {**options.join, "name": name},
@@ -239,22 +243,14 @@ class ScriptWorkers:
         log_file = output = None
         if not has_terminal:
             options.log_dir.mkdir(parents=True, exist_ok=True)
-            if options.is_background:
-                log_file = options.log_dir / f"{name}.log"
-            else:
-                log_file = options.log_dir / f"worker-{len(self._workers) + 1}.log"
-                announce(f"The output of worker {name} goes to {log_file}.")
+            log_file = options.log_dir / f"worker-{len(self._workers) + 1}.log"
+            announce(f"The output of worker {name} goes to {log_file}.")
             output = stack.enter_context(log_file.open("ab"))
         try:
-            process = start_command(options.command, environment, output, is_background=options.is_background)
+            process = start_command(options.command, environment, output)
         except OSError as error:
             raise ConfigError(f"{options.command[0]}: {error.strerror}") from None
-        # These calls do nothing once the process has exited.
-        if options.is_background:  # Its server is gone too, so it could not send its remaining progress.
-            stack.callback(process.wait)
-            stack.callback(process.kill)
-        else:
-            stack.callback(process.terminate)
+        stack.callback(process.terminate)  # This does nothing once the process has exited.
         return _Worker(name, process, report_dir, log_file)
 
     def stop(self, number: signal.Signals) -> None:
@@ -263,10 +259,6 @@ class ScriptWorkers:
             receipt = None if self.stop_signal else worker.report_dir / script_report.INTERRUPT_RECEIPT_FILE
             forward_signal(worker.process, number, receipt)
         self.stop_signal = self.stop_signal or number
-
-    def describe_exit(self) -> str:
-        """Return how the first worker has ended, and why."""
-        return self._workers[0].describe_exit()
 
     async def wait(self) -> int:
         """Let the workers join, wait for all of them, and return the exit status of the first that failed, or 0."""
@@ -281,18 +273,28 @@ class ScriptWorkers:
                     rotate_if_large(log_file)
             for worker in [worker for worker in running if worker.process.poll() is not None]:
                 running.remove(worker)
-                status = worker.read_exit_status()
-                if worker is not self._workers[0] and status in (RunFinishedError.exit_code, SlowLinkError.exit_code):
-                    continue  # The run has not needed this copy.
+                status = self._on_exit(worker, running)
                 first_failure = first_failure or status
-                if running and worker is self._workers[0] and not worker.joined_marker.exists():
-                    self.stop(signal.SIGTERM)  # The others would wait for the main worker forever.
-                if worker is self._workers[0] and not status:
-                    for other in running:
-                        (other.report_dir / script_report.FIRST_EXITED_FILE).touch()
-                if status and worker is not self._workers[0] and self.stop_signal is None:
-                    log.error("%s", worker.describe_exit())
         return first_failure
+
+    def _on_exit(self, worker: _Worker, running: Sequence[_Worker]) -> int:
+        """Tell the user and the `running` workers about a worker's exit, and return its status, or 0 if harmless."""
+        status = worker.read_exit_status()
+        is_first = worker is self._workers[0]
+        if not is_first and status in (RunFinishedError.exit_code, SlowLinkError.exit_code):
+            return 0  # The run has not needed this copy.
+        if status and not is_first and self.stop_signal is None:
+            log.error("%s", worker.describe_exit())
+
+        # If the run cannot start without this worker, the others would wait for it forever.
+        is_needed = is_first or self._further
+        if running and is_needed and not worker.joined_marker.exists():
+            self.stop(signal.SIGTERM)
+
+        if is_first and not status:
+            for other in running:
+                (other.report_dir / script_report.FIRST_EXITED_FILE).touch()
+        return status
 
 
 def _resolve_model_path(path: Path | None) -> str | None:

@@ -1,4 +1,4 @@
-"""Shows the status of a run for `loscar run` and `loscar status`: as a table on a terminal, and otherwise as lines."""
+"""Shows the status of a run for `loscar status`: as a table on a terminal, and otherwise as lines."""
 
 from __future__ import annotations
 

@@ -49,11 +49,10 @@ def open_trackers(names: Sequence[str], directory: Path, settings: Mapping[str, 
 
 
 class ExperimentTrackerGroup:
-    """Sends a run's status, evaluations and result to several trackers, dropping any tracker that raises an error."""
+    """Sends a run's status to several trackers, dropping any tracker that raises an error."""
 
     def __init__(self, trackers: Mapping[str, TensorBoard | WeightsAndBiases]) -> None:
         self._trackers = dict(trackers)
-        self._round = 0
         self._recorded_s = 0.0
 
     def settings(self, values: Mapping[str, Any]) -> None:
@@ -61,19 +60,10 @@ class ExperimentTrackerGroup:
 
     def record(self, status: RunStatus) -> None:
         """Record the numeric fields of `status`, unless the previous record is too recent."""
-        self._round = status.round
         is_too_soon = 0 <= status.elapsed_s - self._recorded_s < MIN_LOG_INTERVAL_FRACTION * status.elapsed_s
         if not is_too_soon or status.phase == "finished":
             self._recorded_s = status.elapsed_s
-            self._write(status_scalars(status), self._round)
-
-    def evaluation(self, line: Mapping[str, Any]) -> None:
-        """Record the loss and accuracy from one line of evaluations.jsonl."""
-        self._write({f"evaluation/{name}": line[name] for name in ("loss", "accuracy")}, line["round"])
-
-    def result(self, summary: Mapping[str, Any]) -> None:
-        """Record the final model's loss and accuracy from the run's summary."""
-        self._write({f"result/{name}": summary[name] for name in ("loss", "accuracy")}, self._round)
+            self._write(status_scalars(status), status.round)
 
     def close(self) -> None:
         self._call_all(lambda tracker: tracker.close())

@@ -1,7 +1,6 @@
-"""`loscar compare`: trains a task with several methods on emulated machines, and on the fastest of them alone.
+"""`loscar compare`: trains a task with several methods on simulated machines, and on the fastest of them alone.
 
-A shared learning rate would favor the methods that amplify their updates, so each method gets its own. The search for
-these rates is always simulated, because starting the processes of a real run takes longer than a short run itself.
+A shared learning rate would favor the methods that amplify their updates, so each method gets its own.
 """
 
 from __future__ import annotations
@@ -22,13 +21,11 @@ from loscar_cli.strict_json import print_json
 from loscar_core.errors import ConfigError, DivergedError, InterruptedRunError
 from loscar_core.options import iter_options
 from loscar_core.protocol.config import RunConfig
-from loscar_lab.commands.run import prepare_run, read_run_plan
 from loscar_lab.commands.simulate import simulation_plan
 from loscar_lab.comparison import BASELINE, RunResult, Trial, draw_comparison, format_comparison, make_row
 from loscar_lab.emulated_machines import read_machines
 from loscar_lab.lr_search import LrSearch, initial_grid
 from loscar_lab.output import can_draw_charts
-from loscar_proto.system import require_unix
 from loscar_proto.system.atomic_files import write_json
 from loscar_proto.system.plugins import load_method
 
@@ -46,9 +43,6 @@ DEFAULT_DURATION = "5s"
 """Length of a run. It is shorter than that of `loscar run`, because a comparison has about a hundred runs."""
 
 MAX_SEEDS = 1000
-
-TIMING_LR = "1e-9"
-"""Learning rate of the run that only measures step times, and must not diverge."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,19 +64,16 @@ def add_arguments(parser: ArgumentParser) -> None:
     text = "learning rates to try for each method (default: the task's, doubled or halved while that helps)"
     parser.add_argument("--lr", metavar="RATE[,…]", help=text)
     parser.add_argument("--seeds", metavar="N", default="3", help="number of seeds, which count up from --seed")
-    text = "simulate all runs under a virtual clock, not only those that tune the learning rates"
-    parser.add_argument("--simulate", action="store_true", help=text)
     text = "directory for the chart, the results and the runs (default: a new one under runs/)"
     parser.add_argument("--output", metavar="DIR", type=Path, help=text)
     options.add_json_option(parser, "print the results as JSON")
-    options.add_emulated_worker_options(parser, eval_every="1")
+    options.add_emulated_worker_options(parser)
+    options.add_evaluation_options(parser, eval_every="1")
     options.add_task_options(parser, "lr")
     options.add_run_config(parser, "method", "merge", "drift_correction", *options.SERVER_ONLY_OPTIONS)
 
 
 def run(args: Namespace) -> int:
-    if not args.simulate:
-        require_unix("`loscar compare` without --simulate")
     require_torch()
 
     if args.rounds is None and args.duration is None and args.max_steps is None:
@@ -97,19 +88,12 @@ def run(args: Namespace) -> int:
     first_seed = options.parse_int("--seed", args.seed)
     seeds = range(first_seed, first_seed + options.parse_int("--seeds", args.seeds, 1, MAX_SEEDS))
     grid = _read_grid(args)
-    grids = dict.fromkeys([*plans, BASELINE], grid)
 
-    compare = partial(_compare, seeds=seeds, target=options.read_target_loss(args))
-    if args.simulate or len(grid) == 1:
-        final = tuning = compare(plans, grids, output, may_extend=args.lr is None)
-    else:
-        speeds = _measure_speeds(plans[names[0]], output / "timing")
-        simulated = {name: _replace(plan, simulate=True, **speeds) for name, plan in plans.items()}
-        tuning = compare(simulated, grids, output / "tuning", may_extend=args.lr is None)
-        final = compare(plans, {trial.method: [trial.lr] for trial in tuning.best}, output, may_extend=False)
-
-    _report(final, tuning, seeds, args, output)
-    if diverged := [trial.method for trial in final.best if trial.has_diverged]:
+    comparison = _compare(
+        plans, grid, output, seeds=seeds, target=options.read_target_loss(args), may_extend=args.lr is None
+    )
+    _report(comparison, seeds, args, output)
+    if diverged := [trial.method for trial in comparison.best if trial.has_diverged]:
         raise DivergedError(f"training has diverged with {', '.join(diverged)}").with_hint("give lower rates with --lr")
     return 0
 
@@ -154,7 +138,7 @@ def _method_options(name: str, args: Namespace) -> Namespace:
             log.warning("--selection %s does not apply to %s, which keeps its own", given["selection"], name)
             values["selection"] = None
     plan = Namespace(**values)
-    read_run_plan(plan)
+    options.read_run_config(read_machines(plan).server_args)
     return plan
 
 
@@ -187,18 +171,9 @@ def fastest_machine_options(fleet_args: Namespace, fleet: RunResult) -> Namespac
 # --- Training ---
 
 
-def _measure_speeds(plan: Namespace, output: Path) -> dict[str, str]:
-    """Run real workers once, and return the options that give simulated workers the same step times."""
-    log.info("measuring the workers' step times, to tune the learning rates in a simulation")
-    step_s = _execute(_replace(plan, lr=TIMING_LR, target_loss=None, output=output))["step_seconds_median"]
-    if not all(step_s):
-        raise ConfigError("a worker took too few steps to measure its speed").with_hint("raise --duration")
-    return {"step_time": f"{min(step_s)}s", "slowdown": ",".join(str(seconds / min(step_s)) for seconds in step_s)}
-
-
 def _compare(
     plans: dict[str, Namespace],
-    grids: dict[str, list[float]],
+    grid: list[float],
     output: Path,
     *,
     seeds: range,
@@ -215,8 +190,8 @@ def _compare(
     searches: dict[str, LrSearch] = {}
 
     def tune(name: str, plan: Namespace) -> Trial:
-        log.info("%s %s (%d of %d)", "simulating" if plan.simulate else "training", name, len(searches) + 1, len(grids))
-        searches[name] = LrSearch(partial(_train, name, plan, seeds, output), grids[name], may_extend=may_extend)
+        log.info("simulating %s (%d of %d)", name, len(searches) + 1, len(plans) + 1)
+        searches[name] = LrSearch(partial(_train, name, plan, seeds, output), grid, may_extend=may_extend)
         return searches[name].find_best(target)
 
     trials = [tune(name, plan) for name, plan in plans.items()]
@@ -253,17 +228,13 @@ def _train(name: str, plan: Namespace, seeds: range, output: Path, lr: float) ->
 
 
 def _execute(plan: Namespace) -> dict[str, Any]:
-    """Perform one run as `loscar simulate` or `loscar run` would, and return its summary."""
-    from loscar_lab.demo.local import execute_run
+    """Perform one run as `loscar simulate` would, and return its summary."""
     from loscar_lab.simulator.simulator import execute
 
     # The run's config.toml must have only the options of the command that repeats it.
-    values = {name: value for name, value in vars(plan).items() if name not in ("simulate", "seeds")}
-    if plan.simulate:
-        args = Namespace(**values, churn="0", keep_models=False)
-        summary = execute(simulation_plan(args), args)
-    else:
-        summary = execute_run(prepare_run(Namespace(**values, dashboard=None, report_to=None)))
+    values = {name: value for name, value in vars(plan).items() if name != "seeds"}
+    args = Namespace(**values, churn="0", keep_models=False)
+    summary = execute(simulation_plan(args), args)
     if summary["stopped"] == "interrupted":
         raise InterruptedRunError(f"interrupted during the run {plan.output}")
     return summary
@@ -272,38 +243,34 @@ def _execute(plan: Namespace) -> dict[str, Any]:
 # --- Results ---
 
 
-def _report(final: _Comparison, tuning: _Comparison, seeds: range, args: Namespace, output: Path) -> None:
-    """Write the JSON file, the chart and the reports of the `final` runs, and print the results."""
+def _report(comparison: _Comparison, seeds: range, args: Namespace, output: Path) -> None:
+    """Write the JSON file, the chart and the reports of the best runs, and print the results."""
     from loscar_cli.run_dir.report import write_report
 
     rows = []
-    for trial in final.best:
-        search = tuning.searches[trial.method]
-        row = make_row(trial, final.best[-1], final.level)
+    for trial in comparison.best:
+        search = comparison.searches[trial.method]
+        row = make_row(trial, comparison.best[-1], comparison.level)
         row["lr_at_edge"] = search.is_at_edge(trial.lr)
-        row["grid"] = [search.trials[lr].summarize(tuning.level) for lr in sorted(search.trials)]
+        row["grid"] = [search.trials[lr].summarize(comparison.level) for lr in sorted(search.trials)]
         rows.append(row)
         for finished in (run for run in trial.runs if run.curve):
             write_report(Path(finished.directory))
-    result = {"simulated": args.simulate, "compared_loss": final.level, "tuning_loss": tuning.level, "runs": rows}
+    result = {"compared_loss": comparison.level, "runs": rows}
     write_json(output / "comparison.json", result)
     has_chart = can_draw_charts()
     if has_chart:
-        title = f"{args.task}, {args.workers} {'simulated ' if args.simulate else ''}workers, link: {args.link}\n"
+        title = f"{args.task}, {args.workers} simulated workers, link: {args.link}\n"
         title += f"mean and range of {len(seeds)} seeds" if len(seeds) > 1 else f"seed {seeds[0]}"
-        draw_comparison(final.best, final.level, title, output / "comparison.png")
+        draw_comparison(comparison.best, comparison.level, title, output / "comparison.png")
     if args.json:
         print_json(result)
         return
-    print(format_comparison(rows, final.level), end="\n\n")
+    print(format_comparison(rows, comparison.level), end="\n\n")
     if len(seeds) > 1:
         print(f"Mean±standard deviation (range) of {len(seeds)} seeds.")
     if len(rows[0]["grid"]) == 1:
         print("All methods share one learning rate, which may favor some. Omit --lr to tune it for each.")
-    if tuning is not final:
-        print(f"The learning rates were tuned in a simulation, for the time to loss {tuning.level:.3g}.")
-    if not args.simulate:
-        print("The times are those of the global model, which sparse rounds delay. --simulate tests the workers' mean.")
     if at_edge := [row["method"] for row in rows if row["lr_at_edge"]]:
         print(f"The best rate is at the edge of the grid for {', '.join(at_edge)}. Try further rates with --lr.")
     print("Chart and reports:" if has_chart else "Reports:", output)

@@ -1,29 +1,41 @@
-"""`loscar run`: runs a server and its workers on this machine."""
+"""`loscar run`: trains a task as `loscar launch --no-split-work` would, on emulated machines and links."""
 
 from __future__ import annotations
 
+import os
+import sys
 from argparse import ArgumentParser, Namespace
+from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
+from loscar._attach.script_report import STATE_DIR_ENV_VAR
 from loscar_cli import options
+from loscar_cli.commands import silence_grpc_log
 from loscar_cli.extras import require_torch
 from loscar_cli.interrupts import exit_on_interrupt
+from loscar_cli.launch.local_server import LocalServer, find_free_port
+from loscar_cli.log_format import announce
+from loscar_cli.run_dir.writer import RunDirectory
+from loscar_cli.stdio import best_effort_stream
 from loscar_cli.strict_json import print_json
 from loscar_cli.worker_options import TaskOptions
 from loscar_core.protocol.config import RunConfig
-from loscar_lab.emulated_machines import read_machines
-from loscar_lab.netem.link_spec import LinkSpec
+from loscar_lab.emulated_machines import EmulatedMachines, read_machines
+from loscar_proto.system import event_loops
 
 if TYPE_CHECKING:
-    from loscar_lab.demo.local import LocalRunConfig
+    from loscar_cli.launch.supervisor import Outcome
+    from loscar_lab.netem.proxy import LinkProxyGroup
+
+HOST = "127.0.0.1"
 
 
 def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("--output", metavar="DIR", type=Path, help="run directory (default: a new one under runs/)")
     options.add_dashboard_option(parser)
     options.add_tracker_options(parser)
-    options.add_json_option(parser, "print the summary as JSON, progress on standard error")
+    options.add_json_option(parser, "print the summary as JSON")
     options.add_emulated_worker_options(parser)
     options.add_task_options(parser)
     options.add_run_config(parser, *options.SERVER_ONLY_OPTIONS)
@@ -31,73 +43,113 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(args: Namespace) -> int:
+    # Reject bad options before any file or process exists.
     with exit_on_interrupt():
         require_torch()
-        from loscar_cli.run_dir.saved_model import check_final_loss
-        from loscar_lab.demo.local import execute_run
+        silence_grpc_log()
+        from loscar.tasks import load_task, task_names
+        from loscar_cli.monitor.trackers import check_trackers
+        from loscar_lab.netem.proxy import LinkProxyGroup
 
-    summary = execute_run(prepare_run(args))
-    if args.json:
-        print_json(summary)
-    check_final_loss(summary, args.task, args.data_dir)
+        machines = read_machines(args)
+        config = options.read_run_config(machines.server_args)
+        limits = options.read_server_limits(args)
+        task = options.read_dataclass_options(TaskOptions, args, *options.TASK_OPTIONS, "step_time")
+        check_trackers(args.report_to or ())
+        if args.download or args.task not in task_names():  # The workers report a built-in task's missing data.
+            load_task(args.task, args.data_dir, args.download, lr=task["lr"])
+
+    os.environ.pop("LOSCAR_TOKEN", None)  # The server listens only on this machine.
+    run_dir = RunDirectory(args.output)
+    port = find_free_port(HOST)
+    links = LinkProxyGroup(HOST, port, machines.links, seed=config.seed)
+    server = {
+        **options.explicit_options(RunConfig, machines.server_args),
+        **options.to_settings(limits),
+        "listen": f"{HOST}:{port}",
+        "dashboard": options.reject_empty("--dashboard", args.dashboard) or f"{HOST}:{find_free_port(HOST)}",
+        "report_to": args.report_to or [],
+        "run_name": "demo",
+        "output": str(run_dir.path),
+        "linger": "1000h",  # The supervisor ends the server.
+    }
+    shared = TaskOptions(**task, num_partitions=machines.count, seed=config.seed, threads=1, output=run_dir.path)
+    outcome = event_loops.run(_launch(server, shared, machines, links, run_dir, args.log_level))
+
+    run_dir.write_options(args)  # The server has written only its own options.
+    if not RunDirectory.is_complete(run_dir.path):
+        announce(f"The run has not finished. Its logs are in {run_dir.path}.")
+        return outcome.exit_status
+    _report(args, config, links, run_dir)
     return 0
 
 
-def prepare_run(args: Namespace) -> LocalRunConfig:
-    """Return the plan of a run, after checking everything that can fail before a process starts.
+async def _launch(
+    server: dict[str, Any],
+    task: TaskOptions,
+    machines: EmulatedMachines,
+    links: LinkProxyGroup,
+    run_dir: RunDirectory,
+    log_level: str,
+) -> Outcome:
+    """Run the server, and the task's script for each machine behind that machine's link."""
+    from loscar_cli.launch.script import ScriptOptions, ScriptWorkers, task_command
+    from loscar_cli.launch.supervisor import supervise
 
-    Raises:
-        LoscarError: If an option is invalid, a custom task cannot be loaded, or a download fails.
-    """
-    with exit_on_interrupt():
-        from loscar.tasks import download_task, load_task, task_names
-        from loscar_cli.monitor.trackers import check_trackers
-
-        plan = read_run_plan(args)
-        check_trackers(args.report_to or ())
-        worker = plan.workers[0]
-        if worker.task not in task_names():  # A built-in task can only lack data, which the workers report.
-            load_task(worker.task, worker.data_dir, batch_size=worker.batch_size, lr=worker.lr)
-    if args.download:
-        download_task(args.task, args.data_dir)
-    return plan
-
-
-def read_run_plan(args: Namespace) -> LocalRunConfig:
-    """Validate the options of `loscar run` as far as possible without loading the task, and return the plan.
-
-    This also fills in the defaults in `args` that depend on other options (see `read_machines`).
-
-    Raises:
-        ConfigError: If a value is invalid.
-    """
-    from loscar_lab.demo.local import LocalRunConfig
-
-    machines = read_machines(args)
-    config = options.read_run_config(machines.server_args)
-    shared = options.read_dataclass_options(TaskOptions, args, *options.TASK_OPTIONS, "step_time")
-    shared |= {"num_partitions": machines.count, "seed": config.seed, "threads": 1}
-    workers = tuple(
-        TaskOptions(
-            **shared,
-            slowdown=machines.slowdown[i],
-            device=machines.devices[i],
-            batch_size=None if machines.batch_sizes is None else machines.batch_sizes[i],
+    first, *further = (
+        ScriptOptions(
+            command=task_command(machines.adapt_task(task, slot)),
+            name=f"w{slot}",
+            num_workers=1,
+            model_path=run_dir.worker_model("w0") if server.get("final_round") == "none" else run_dir.model,
+            log_dir=run_dir.path / "logs",
+            log_level=log_level,
+            environment={"LOSCAR_JOIN": f"{HOST}:{port}", "OMP_NUM_THREADS": "1", STATE_DIR_ENV_VAR: str(run_dir.path)},
+            join={"slot": slot, **machines.schedules[slot]},
         )
-        for i in range(machines.count)
+        for slot, port in enumerate(await links.start())
     )
-    server = {
-        **options.explicit_options(RunConfig, machines.server_args),
-        **options.to_settings(options.read_server_limits(args)),
-    }
-    links = None if all(link == LinkSpec() for link in machines.links) else machines.links
-    return LocalRunConfig(
-        args=args,
-        config=config,
-        server=server,
-        workers=workers,
-        schedules=machines.schedules,
-        links=links,
-        target_loss=options.read_target_loss(args),
-        eval_every=options.read_eval_every(args),
+    try:
+        return await supervise(
+            LocalServer(server, run_dir.log("server")),
+            ScriptWorkers(first, further),
+            address=server["listen"],
+            run_dir=run_dir.path,
+            seed=None,
+            on_ready=lambda addresses, _: announce(f"Dashboard: {addresses['dashboard']}"),
+            advise=lambda _: [],
+        )
+    finally:
+        await links.close()
+
+
+def _report(args: Namespace, config: RunConfig, links: LinkProxyGroup, run_dir: RunDirectory) -> None:
+    """Test the final model, add the result to the server's summary and report, and print it.
+
+    Raises:
+        DivergedError: If the final model is much worse than an untrained one.
+    """
+    from loscar_cli.run_dir.reader import read_statuses
+    from loscar_cli.run_dir.report import write_report
+    from loscar_cli.run_dir.saved_model import check_final_loss, evaluate_model
+    from loscar_cli.run_dir.summary import format_test_result, summarize_directory
+
+    # A worker that was killed has written no result, so the summary needs its last status.
+    statuses = read_statuses(run_dir.path)
+    members = {member.name: member for status in statuses for member in status.members}
+    names = [f"w{slot}" for slot in range(len(links.links))]
+    summary = summarize_directory(config, replace(statuses[-1], members=tuple(members.values())), names, run_dir)
+    summary.update(
+        evaluate_model(run_dir.model, args.task, args.data_dir),
+        task=args.task,
+        bytes_wire_up=[link.up.forwarded_bytes for link in links.links],
+        bytes_wire_down=[link.down.forwarded_bytes for link in links.links],
     )
+    run_dir.write_summary(summary)
+    report = write_report(run_dir.path)
+
+    if args.json:
+        print_json(summary)
+    else:
+        print(f"Global model: {format_test_result(summary)}\nReport: {report}", file=best_effort_stream(sys.stdout))
+    check_final_loss(summary, args.task, args.data_dir)

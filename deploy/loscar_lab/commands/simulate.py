@@ -26,6 +26,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("--keep-models", action="store_true", help=text)
     options.add_json_option(parser, "print the summary as JSON")
     options.add_emulated_worker_options(parser)
+    options.add_evaluation_options(parser)
     options.add_task_options(parser)
     options.add_run_config(parser, *options.SERVER_ONLY_OPTIONS)
 

@@ -41,13 +41,10 @@ def start_command(
     command: Sequence[str],
     environment: Mapping[str, str],
     output: IO[bytes] | None = None,
-    *,
-    is_background: bool = False,
 ) -> subprocess.Popen[bytes]:
     """Start the program that a shell would find for a command line. Raises `OSError` if that fails.
 
-    With `output`, the program writes to that file instead of the terminal, and has no input. With `is_background`, the
-    terminal's signals do not reach it.
+    With `output`, the program writes to that file instead of the terminal, and has no input.
     """
     program, *arguments = command
     if sys.platform == "win32":
@@ -61,7 +58,6 @@ def start_command(
         stdin=stdin,
         stdout=output,
         stderr=output,
-        start_new_session=is_background,
     )
 
 
@@ -123,12 +119,6 @@ def terminate_self(timeout_s: float) -> None:
     if sys.platform != "win32":
         time.sleep(timeout_s)
         os.kill(os.getpid(), signal.SIGKILL)
-
-
-def lower_priority() -> None:
-    """Give this process the lowest CPU priority. Does nothing on Windows."""
-    if sys.platform != "win32":
-        os.nice(19)
 
 
 class ProcessUsage(NamedTuple):

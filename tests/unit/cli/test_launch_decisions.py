@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import shutil
+import signal
 import socket
 import subprocess
 import sys
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -150,18 +152,18 @@ def test_large_log_of_a_worker_is_rotated(tmp_path: Path) -> None:
         log_dir=tmp_path,
         log_level="info",
         environment={},
-        is_background=True,
     )
-    workers = ScriptWorkers(script)
+    workers = ScriptWorkers(replace(script, command=["sleep", "1000"]), further=[script])
 
     async def supervise() -> None:
         waiting = asyncio.create_task(workers.wait())
-        await asyncio.to_thread(wait_until, (tmp_path / "w.log.1").exists, "the log is rotated")
-        waiting.cancel()
+        await asyncio.to_thread(wait_until, (tmp_path / "worker-2.log.1").exists, "the log is rotated")
+        workers.stop(signal.SIGTERM)
+        await waiting
 
     with workers.started(seed=None):
         asyncio.run(supervise())
-    assert (tmp_path / "w.log").stat().st_size == 0
+    assert (tmp_path / "worker-2.log").stat().st_size == 0
 
 
 def test_json_file_that_the_script_writes_does_not_begin_a_new_run(tmp_path: Path) -> None:

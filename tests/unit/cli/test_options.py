@@ -21,7 +21,6 @@ from loscar_core.protocol.config import FinalRound, RunConfig
 from loscar_core.protocol.shard import Shard
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits
-from loscar_lab.commands.run import read_run_plan
 from loscar_server.config import ServerOptions
 
 CHANGED: dict[type, dict[str, Any]] = {
@@ -168,7 +167,7 @@ def test_run_can_be_repeated_from_its_directory(method: str, tmp_path: Path) -> 
     directory = RunDirectory(tmp_path)
     directory.write_options(first)
     again = build_parser("run").parse_args(["run", "--config", str(directory.config)])
-    assert read_run_plan(again).config == read_run_plan(first).config
+    assert options.read_run_config(again) == options.read_run_config(first)
 
 
 @pytest.mark.parametrize("number", [0.0, 1.5, float("nan")])

@@ -112,13 +112,13 @@ def points_match(read: list[Point], written: list[Point]) -> bool:
 def test_both_trackers_record_metrics_of_local_run(processes: Processes, tmp_path: Path) -> None:
     out = tmp_path / "out"
     flags = ["--workers", "2", "--link", "none", "--sync-interval", "20ms", "--duration", "3s", "--json"]
-    flags += ["--eval-every", "20", "--output", str(out), *BOTH]
+    flags += ["--output", str(out), *BOTH]
     run = processes.loscar("run", *TINY, *flags, cwd=HARNESS, **OFFLINE)
     assert run.wait(150) == 0, run.err
     assert "the run continues without it" not in run.err
     assert json.loads(run.out) == json.loads((out / "summary.json").read_text()), "wandb must not write to stdout"
     written = expected_scalars(out)
-    assert {"loss/w0", "loss/w1", "evaluation/loss", "result/accuracy"} <= set(written)
+    assert {"loss/w0", "loss/w1"} <= set(written)
     scalars, text = read_tensorboard(out / "tensorboard")
     assert "| sync_interval | 20ms |" in text
     logged, settings = read_wandb(out)
@@ -137,10 +137,9 @@ def test_wandb_without_login_fails_before_run_starts(processes: Processes, tmp_p
     run = processes.loscar("run", *TINY, *flags, cwd=HARNESS, **online)
     assert run.wait() == 3, run.err
     last = run.err.strip().splitlines()[-2]
-    assert last.startswith("loscar: --report-to wandb cannot start: ")
+    assert "--report-to wandb cannot start: " in last
     assert "login" in last
     assert "Traceback" not in run.err
-    assert not (tmp_path / "out" / "logs" / "server.log").exists()
 
 
 @pytest.mark.parametrize(
@@ -180,15 +179,14 @@ def test_failing_tracker_is_dropped_and_others_continue(caplog: pytest.LogCaptur
     good, bad = RecordingTracker(), RecordingTracker(broken=True)
     trackers = ExperimentTrackerGroup({"bad": bad, "good": good})
     with caplog.at_level(logging.WARNING, "loscar"):
-        trackers.evaluation({"round": 3, "loss": None, "accuracy": 0.5})
-        trackers.result({"loss": 1.0, "accuracy": 0.5})
+        trackers.settings({"seed": 1})
+        trackers.settings({"seed": 2})
         trackers.close()
     assert [r.getMessage() for r in caplog.records] == [
         "--report-to bad: [Errno 28] No space left on device; the run continues without it"
     ]
     assert len(bad.calls) == 1
-    assert good.calls[0] == ("scalars", ({"evaluation/accuracy": 0.5}, 3))
-    assert [method for method, _ in good.calls] == ["scalars", "scalars", "close"]
+    assert good.calls == [("settings", {"seed": 1}), ("settings", {"seed": 2}), ("close", None)]
 
 
 def test_status_scalars_include_only_numeric_fields() -> None:

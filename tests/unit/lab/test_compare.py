@@ -15,7 +15,7 @@ from safetensors.numpy import load_file
 from loscar.tasks import load_task
 from loscar.tasks.partition import BatchIterator, partition
 from loscar_cli.main import build_parser, main
-from loscar_cli.run_dir.reader import LossPoint, read_loss_curve, read_summary
+from loscar_cli.run_dir.reader import LossPoint, read_summary
 from loscar_core.errors import DivergedError
 from loscar_core.methods import parse_method
 from loscar_lab.commands.compare import fastest_machine_options
@@ -89,7 +89,7 @@ def test_search_prefers_the_fastest_rate_at_which_all_seeds_arrive(level: float,
 def test_method_and_baseline_each_get_their_best_rate_over_three_seeds(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    command = ["compare", "--simulate", *TINY, "--method", "loscar", "--duration", "0.5s", "--output", str(tmp_path)]
+    command = ["compare", *TINY, "--method", "loscar", "--duration", "0.5s", "--output", str(tmp_path)]
     assert main(command) == 0
     table = capsys.readouterr().out.splitlines()[1:3]
     for row, line in zip(json.loads((tmp_path / "comparison.json").read_text())["runs"], table, strict=True):
@@ -106,7 +106,7 @@ def test_given_rates_and_seeds_are_kept_and_a_diverging_rate_is_skipped(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     flags = ["--method", "paper", "--lr", "1e9,0.1", "--seed", "7", "--seeds", "2", "--rounds", "2"]
-    assert main(["compare", "--simulate", *TINY, *flags, "--output", str(tmp_path)]) == 0
+    assert main(["compare", *TINY, *flags, "--output", str(tmp_path)]) == 0
     assert "at the edge of the grid for paper, alone" in capsys.readouterr().out
     for row in json.loads((tmp_path / "comparison.json").read_text())["runs"]:
         assert [(trial["lr"], trial["diverged"]) for trial in row["grid"]] == [(0.1, False), (1e9, True)]
@@ -115,7 +115,7 @@ def test_given_rates_and_seeds_are_kept_and_a_diverging_rate_is_skipped(
 
 def test_every_method_trains_with_its_defaults(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     flags = [*UNTUNED, "--workers", "2", "--duration", "2s", "--link", "20ms", "--eval-every", "5"]
-    assert main(["compare", "--simulate", *flags, "--output", str(tmp_path)]) == 0
+    assert main(["compare", *flags, "--output", str(tmp_path)]) == 0
     table, notes = capsys.readouterr().out.split("\n\n")
     assert "All methods share one learning rate" in notes
     _, *rows = (line.split() for line in table.splitlines())
@@ -131,11 +131,10 @@ def test_every_method_trains_with_its_defaults(tmp_path: Path, capsys: pytest.Ca
     )
 
 
-@pytest.mark.parametrize("mode", [["--simulate"], pytest.param([], marks=pytest.mark.slow)], ids=["simulated", "real"])
-def test_each_worker_takes_its_own_step_counts(mode: list[str], tmp_path: Path, processes: Processes) -> None:
+def test_each_worker_takes_its_own_step_counts(tmp_path: Path, processes: Processes) -> None:
     flags = ["--method", "paper,local-sgd", "--local-steps", "3,6", "--overlap-steps", "1,2", "--rounds", "10"]
     process = processes.loscar(
-        "compare", *mode, *TINY, *UNTUNED, *flags, "--output", "out", cwd=tmp_path, PYTHONPATH=str(HARNESS)
+        "compare", *TINY, *UNTUNED, *flags, "--output", "out", cwd=tmp_path, PYTHONPATH=str(HARNESS)
     )
     assert process.wait(100) == 0, process.err
     assert "--overlap-steps does not apply to local-sgd" in process.err
@@ -147,7 +146,7 @@ def test_top_k_applies_where_it_can_and_every_output_names_it(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     flags = [*TINY, "--selection", "topk", "--rounds", "3"]
-    assert main(["compare", "--simulate", "--method", "paper,dppf", *UNTUNED, *flags, "--output", str(tmp_path)]) == 0
+    assert main(["compare", "--method", "paper,dppf", *UNTUNED, *flags, "--output", str(tmp_path)]) == 0
     _, paper, dppf, *_ = (line.split() for line in capsys.readouterr().out.splitlines())
     assert (paper[-2:], dppf[-2:]) == (["topk", "delay-corrected"], ["all", "dppf"])
     line = "Method: paper, selection: topk, merge: delay-corrected."
@@ -159,7 +158,7 @@ def test_top_k_applies_where_it_can_and_every_output_names_it(
 def test_diverged_method_is_reported_and_fails_the_command(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     unstable, flags = "mixvr:schedule=theory,budget=8", ["--workers", "1", "--duration", "1s", "--link", "none"]
     assert main(["simulate", "--method", unstable, *flags]) == DivergedError.exit_code
-    flags += ["--simulate", *UNTUNED, "--output", str(tmp_path)]
+    flags += [*UNTUNED, "--output", str(tmp_path)]
     assert main(["compare", "--method", f"{unstable},paper", *flags]) == DivergedError.exit_code
     _, first, second, *_ = (line.split() for line in capsys.readouterr().out.splitlines())
     assert (first[:3], second[0]) == ([unstable, "0.1", "diverged"], "paper")
@@ -179,7 +178,7 @@ def test_diverged_method_is_reported_and_fails_the_command(tmp_path: Path, capsy
 def test_bad_option_is_rejected_before_any_method_trains(
     flags: str, message: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert main(["compare", "--simulate", *flags.split(), "--output", str(tmp_path)]) == 3
+    assert main(["compare", *flags.split(), "--output", str(tmp_path)]) == 3
     assert message in capsys.readouterr().err
     assert not list(tmp_path.iterdir())
 
@@ -189,7 +188,7 @@ def test_comparison_on_different_data_includes_drift_correction(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     flags = [*UNTUNED, "--workers", "2", "--duration", "2s", "--link", "20ms", "--partition", "by-label", "--json"]
-    assert main(["compare", "--simulate", *flags, "--output", str(tmp_path)]) == 0
+    assert main(["compare", *flags, "--output", str(tmp_path)]) == 0
     rows = {row["method"]: row for row in json.loads(capsys.readouterr().out)["runs"]}
     assert rows["drift-correction"]["bytes_up"] > rows["loscar"]["bytes_up"]
     assert rows["drift-correction"]["loss"] != rows["loscar"]["loss"]
@@ -205,7 +204,7 @@ def test_baseline_has_the_settings_of_the_fastest_machine() -> None:
 
 def test_baseline_is_plain_training_whatever_the_fleet_uses(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     flags = [*UNTUNED, "--method", "dppf", "--partition", "by-label", "--step-time", "50ms", "--duration", "2s"]
-    assert main(["compare", "--simulate", *TINY, *flags, "--output", str(tmp_path), "--json"]) == 0
+    assert main(["compare", *TINY, *flags, "--output", str(tmp_path), "--json"]) == 0
     result = {run["method"]: run for run in json.loads(capsys.readouterr().out)["runs"]}
     fleet, alone = read_summary(tmp_path / "dppf" / ONLY_RUN), read_summary(tmp_path / "alone" / ONLY_RUN)
     assert fleet is not None
@@ -236,35 +235,5 @@ def test_interrupted_run_ends_the_comparison(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(simulator, "execute", lambda *_: {"stopped": "interrupted"})
-    assert main(["compare", "--simulate", *TINY, "--output", str(tmp_path)]) == 130
+    assert main(["compare", *TINY, "--output", str(tmp_path)]) == 130
     assert f"interrupted during the run {tmp_path / 'loscar' / ONLY_RUN}" in capsys.readouterr().err
-
-
-@pytest.mark.slow
-def test_real_runs_stop_when_the_global_model_reaches_the_target(tmp_path: Path, processes: Processes) -> None:
-    flags = ["--duration", "1m", "--target-loss", "0.6", "--link", "none", "--output", str(tmp_path / "out")]
-    process = processes.loscar("compare", "--method", "loscar", *TINY, *UNTUNED, *flags, PYTHONPATH=str(HARNESS))
-    assert process.wait() == 0, process.err
-    assert "time to loss 0.6" in process.out
-    for name, workers in (("loscar", 2), ("alone", 1)):
-        summary = read_summary(tmp_path / "out" / name / ONLY_RUN)
-        assert summary is not None
-        assert (summary["workers"], summary["stopped"]) == (workers, "the target loss is reached")
-        reached = next(point for point in read_loss_curve(tmp_path / "out" / name / ONLY_RUN) if point.loss <= 0.6)
-        assert summary["seconds_to_target"] == reached.elapsed_s
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(300)
-def test_real_runs_use_the_rates_of_a_simulation_with_their_step_times(tmp_path: Path, processes: Processes) -> None:
-    flags = ["--method", "paper", "--lr", "1e-6,0.1", "--seeds", "1", "--duration", "2s", "--json", "--output", "out"]
-    process = processes.loscar("compare", *TINY, *flags, cwd=tmp_path, PYTHONPATH=str(HARNESS))
-    assert process.wait(280) == 0, process.err
-    assert [(row["lr"], len(row["grid"])) for row in json.loads(process.out)["runs"]] == [(0.1, 2), (0.1, 2)]
-    timing, simulated, real = (
-        read_summary(tmp_path / "out" / path) or {}
-        for path in ("timing", f"tuning/paper/{ONLY_RUN}", f"paper/{ONLY_RUN}")
-    )
-    assert simulated["step_seconds_median"] == pytest.approx(timing["step_seconds_median"])
-    assert "virtual_seconds" in simulated
-    assert "wall_seconds" in real

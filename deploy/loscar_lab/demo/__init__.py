@@ -1,1 +1,0 @@
-"""The implementation of `loscar run`, which trains a task on emulated machines."""
