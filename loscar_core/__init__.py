@@ -7,5 +7,5 @@ schedules of failures.
 
 __all__ = ["PROTOCOL_VERSION"]
 
-PROTOCOL_VERSION = 7
+PROTOCOL_VERSION = 8
 """Version of the wire protocol. Increase it with every change that a released worker or server would misunderstand."""

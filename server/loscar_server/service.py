@@ -45,8 +45,8 @@ from loscar_proto.convert.status_json import to_json
 from loscar_proto.rpc.channel import MAX_MESSAGE_BYTES, MAX_PROBE_BYTES, SERVICE_NAME
 from loscar_proto.rpc.errors import to_status
 from loscar_proto.rpc.join_url import JoinUrlIssuer, revoked_error
-from loscar_proto.rpc.outbox import Outbox, encode_frame
-from loscar_proto.rpc.stream import RESUME_TIMEOUT_S, parse_resume_header
+from loscar_proto.rpc.outbox import Outbox
+from loscar_proto.rpc.stream import RECEIPTS_HEADER
 from loscar_proto.system.kernel_loader import start_loading_kernels
 from loscar_proto.system.memory import release_freed_memory
 from loscar_proto.system.processes import read_usage
@@ -151,29 +151,17 @@ class ParameterService:
     # --- streams --------------------------------------------------------------------------------------------
 
     async def handle_train_stream(self, _: AsyncIterator[bytes], context: Context) -> None:
-        """Serve one `Train` call, which begins or resumes a worker's stream, until it ends."""
+        """Serve one `Train` call until it ends."""
         async with self.admission.admit_member(context):
             caller = await self.admission.identify_caller(context)
-            try:
-                stream = self._open_stream(caller, parse_resume_header(context.invocation_metadata()))
-            except LoscarError as error:
-                await self.admission.reject(context, error)
-            await self._serve_call(stream, context)
+            uses_receipts = RECEIPTS_HEADER in map(tuple, context.invocation_metadata())
+            await self._serve_call(self._open_stream(caller, uses_receipts=uses_receipts), context)
 
-    def _open_stream(self, caller: CallerIdentity, resume: pb.Resume | None) -> WorkerStream:
-        """Return the stream that `resume` continues. If the server does not have it, begin a new one."""
-        stream = None if resume is None else self.streams.find_resumable(resume, caller)
-        if resume is not None and stream is not None and stream.peer in self.machine.members.by_peer:
-            if stream.outbox.resume(resume.received_bytes):
-                self.machine.on_transfer(stream.peer, self.clock())
-            stream.call_number = resume.call_number
-            stream.cancel_timeout()
-            stream.detach()  # The server may not have noticed that the previous call has broken.
-            log.debug("worker %s has resumed its stream", stream.name)
-            return stream
-        outbox = Outbox(self.clock, self.admission.bandwidth, uses_receipts=resume is not None)
+    def _open_stream(self, caller: CallerIdentity, *, uses_receipts: bool) -> WorkerStream:
+        """Create a stream that is rejected unless its hello arrives in time."""
+        outbox = Outbox(self.clock, self.admission.bandwidth, uses_receipts=uses_receipts)
         outbox.batch_messages = _batch_cached
-        stream = self.streams.add(caller, outbox, is_resumable=resume is not None)
+        stream = self.streams.add(caller, outbox)
         timeout_s = self.admission.limits.hello_timeout_s
         # The network is a likelier cause than the worker, so the error is one that the worker retries.
         error = ConnectError(f"the server received no Hello message within {timeout_s:g} s")
@@ -182,19 +170,20 @@ class ParameterService:
 
     async def _serve_call(self, stream: WorkerStream, context: Context) -> None:
         outbox = stream.outbox
-        writer = asyncio.create_task(self._write(stream, context, stream.make_resume()), name=f"write {stream.peer}")
+        writer = asyncio.create_task(self._write(stream, context), name=f"write {stream.peer}")
         reader = asyncio.create_task(self._read(stream, context), name=f"read {stream.peer}")
         # A silent peer blocks both tasks, so closing its stream needs a separate event.
         closing = asyncio.create_task(stream.closing.wait(), name=f"closing {stream.peer}")
-        tasks = stream.tasks = (reader, writer, closing)
+        tasks = (reader, writer, closing)
         try:
             await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             if outbox.closing and outbox.error is None and not writer.done():
                 await asyncio.wait({writer}, timeout=GOODBYE_FLUSH_TIMEOUT_S)
         finally:
             # Clean up before the next await, where this coroutine ends if the peer has canceled the call.
-            if stream.tasks is tasks:  # Otherwise a newer call has taken over.
-                self._on_call_ended(stream)
+            for task in tasks:
+                task.cancel()
+            self._end_stream(stream)
             results = await asyncio.gather(*tasks, return_exceptions=True)
         for result in results:
             if isinstance(result, Exception) and not isinstance(result, (grpc.RpcError, asyncio.InvalidStateError)):
@@ -202,16 +191,6 @@ class ParameterService:
         if outbox.error is not None:
             code, details = to_status(outbox.error)
             await context.abort(code, details)
-
-    def _on_call_ended(self, stream: WorkerStream) -> None:
-        """End the stream, unless it belongs to a member that may resume it."""
-        stream.detach()
-        if stream.id and stream.peer in self.machine.members.by_peer:
-            # Well before the lease expires, so that the departure has the right reason.
-            timeout_s = min(RESUME_TIMEOUT_S, self.machine.limits.worker_timeout_s / 3)
-            stream.set_timeout(timeout_s, partial(self._end_stream, stream))
-        else:
-            self._end_stream(stream)
 
     def _end_stream(self, stream: WorkerStream) -> None:
         self.streams.remove(stream)
@@ -254,12 +233,10 @@ class ParameterService:
     def _reject(self, peer: int, error: LoscarError) -> None:
         self._apply_effects(self.machine.reject(peer, error, self.clock()))
 
-    async def _write(self, stream: WorkerStream, context: Context, resume: pb.Resume) -> None:
+    async def _write(self, stream: WorkerStream, context: Context) -> None:
         def on_drained() -> None:
             self._apply_effects(self.machine.on_outbox_empty(stream.peer, self.clock()))
 
-        if stream.id:
-            await context.write(encode_frame(pb.Frame(resume=resume)))
         await stream.outbox.write_all(context.write, self.streams.count_sent, on_drained)
 
     def _apply_effects(self, effects: list[fx.ServerEffect]) -> None:
@@ -316,7 +293,6 @@ class ParameterService:
                 last_check_s = now
                 self._drop_stalled(now)
                 self._drop_revoked()
-                self._downloads.release_abandoned()
             if now >= last_release_s + MEMORY_RELEASE_INTERVAL_S:
                 last_release_s = now
                 release_freed_memory()
@@ -359,10 +335,10 @@ class ParameterService:
         if linger_skipped and self.clock() < self._last_status_call_s + MAX_STATUS_POLL_INTERVAL_S:
             await asyncio.sleep(max(0.0, self._finished_s + MAX_STATUS_POLL_INTERVAL_S - self.clock()))
         # The download of a large model can take longer than `--linger`.
-        if self._downloads.is_busy:
+        if self.admission.num_fetches:
             log.info("waiting for model downloads to finish")
         deadline_s = self.clock() + MAX_FETCH_WAIT_S
-        while self._downloads.is_busy and self.clock() < deadline_s:  # noqa: ASYNC110
+        while self.admission.num_fetches and self.clock() < deadline_s:  # noqa: ASYNC110
             await asyncio.sleep(DELIVERY_POLL_INTERVAL_S)
 
     # --- other calls ----------------------------------------------------------------------------------------

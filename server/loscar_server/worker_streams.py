@@ -1,21 +1,17 @@
-"""The streams of a server's workers, including those that wait to be resumed on another call."""
+"""The streams of a server's workers."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-import secrets
 from collections.abc import Callable, Sequence
 
 from loscar_core.protocol.messages import AggregateChunk, HeartbeatReply, SnapshotChunk
 from loscar_core.server import effects as fx
 from loscar_core.server.membership.member import CallerIdentity
-from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.convert.messages import encode_server_message
 from loscar_proto.rpc.outbox import MAX_BATCH_BYTES, Outbox
 from loscar_proto.rpc.stream import Stream
-
-STREAM_ID_BYTES = 16
 
 BATCH_DELAY_PER_STREAM_S = 3e-4
 """Time per recipient for which a small aggregate waits for the round's next message, so that both share one write. It
@@ -27,35 +23,26 @@ class WorkerStream(Stream):
 
     Attributes:
         peer: The number by which the state machine knows the stream. Numbers are never reused.
-        caller: The origin of the stream's first call.
+        caller: The origin of the call.
         name: Name from the worker's `Hello`; empty until then.
-        tasks: The tasks of the call that carries the stream; empty between two calls.
         closing: Set when the server closes the stream.
     """
 
-    def __init__(self, peer: int, caller: CallerIdentity, outbox: Outbox, stream_id: bytes) -> None:
-        super().__init__(outbox, stream_id)
+    def __init__(self, peer: int, caller: CallerIdentity, outbox: Outbox) -> None:
+        super().__init__(outbox)
         self.peer = peer
         self.caller = caller
         self.name = ""
-        self.tasks: Sequence[asyncio.Task[object]] = ()
         self.closing = asyncio.Event()
         self._timeout: asyncio.TimerHandle | None = None
 
     def set_timeout(self, delay_s: float, on_timeout: Callable[[], None]) -> None:
-        """Call `on_timeout` unless the hello or the next call arrives in time. This replaces any earlier timeout."""
-        self.cancel_timeout()
+        """Call `on_timeout` unless the hello arrives in time."""
         self._timeout = asyncio.get_running_loop().call_later(delay_s, on_timeout)
 
     def cancel_timeout(self) -> None:
         if self._timeout is not None:
             self._timeout.cancel()
-
-    def detach(self) -> None:
-        """Stop reading from and writing to the current call."""
-        for task in self.tasks:
-            task.cancel()
-        self.tasks = ()
 
 
 class StreamTable:
@@ -70,32 +57,20 @@ class StreamTable:
         self.by_peer: dict[int, WorkerStream] = {}
         self.bytes_in = 0
         self.bytes_out = 0
-        self._by_id: dict[bytes, WorkerStream] = {}
         self._last_peer = 0
         self._empty = asyncio.Event()
         self._empty.set()
 
-    def add(self, caller: CallerIdentity, outbox: Outbox, *, is_resumable: bool) -> WorkerStream:
+    def add(self, caller: CallerIdentity, outbox: Outbox) -> WorkerStream:
         """Create and return a stream."""
         self._last_peer += 1
-        stream_id = secrets.token_bytes(STREAM_ID_BYTES) if is_resumable else b""
-        stream = self.by_peer[self._last_peer] = WorkerStream(self._last_peer, caller, outbox, stream_id)
-        if is_resumable:
-            self._by_id[stream_id] = stream
+        stream = self.by_peer[self._last_peer] = WorkerStream(self._last_peer, caller, outbox)
         self._empty.clear()
         return stream
-
-    def find_resumable(self, resume: pb.Resume, caller: CallerIdentity) -> WorkerStream | None:
-        """Return the open stream that `resume` names, unless a later call has it or `caller` has other credentials."""
-        stream = self._by_id.get(resume.stream_id)
-        if stream is None or stream.outbox.closing or resume.call_number <= stream.call_number:
-            return None
-        return stream if stream.caller.join_url_name == caller.join_url_name else None
 
     def remove(self, stream: WorkerStream) -> None:
         stream.cancel_timeout()
         del self.by_peer[stream.peer]
-        self._by_id.pop(stream.id, None)
         if not self.by_peer:
             self._empty.set()
 
@@ -130,8 +105,6 @@ class StreamTable:
                 stream.outbox.put(encode_server_message(effect.goodbye))
             stream.outbox.close(effect.error)
             stream.closing.set()
-            if not stream.tasks:
-                self.remove(stream)
 
     async def wait_until_empty(self, timeout_s: float) -> None:
         """Wait until no stream is open or the timeout expires."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import re
 import sys
@@ -12,11 +13,13 @@ from typing import Any
 import pytest
 import staged_script
 import torch
+from cutting_relay import cutting_relay
 from doc_pages import ROOT
 from processes import Process, Processes
 from safetensors.torch import load_file
 from staged_script import NUM_SAMPLES
 
+from loscar_cli.run_dir.reader import read_statuses
 from loscar_core.errors import ConfigError, ModelChangedError
 
 WAIT_S = 150.0
@@ -57,6 +60,27 @@ def assert_samples_are_shared(directory: Path, *, num_epochs: int, num_repeated:
     assert (main + other).total() == num_epochs * NUM_SAMPLES + num_repeated
 
 
+@pytest.mark.ci
+def test_machine_behind_a_proxy_that_ends_every_call_trains_its_share(processes: Processes, tmp_path: Path) -> None:
+    script = command("plain", how="from the start", num_epochs=10)
+    main = launch(processes, tmp_path, "--min-workers", "2", *script)
+    main.wait_for_output("Dashboard:")
+    [(port, secret)] = re.findall(r"loscar://[\d.]+:(\d+)([^\s']+)", main.err)
+    (tmp_path / "b").mkdir()
+
+    async def join() -> Process:
+        async with cutting_relay(int(port), max_age_s=3.0) as address:
+            other = processes.loscar("join", f"loscar://{address}{secret}", *script, cwd=tmp_path / "b")
+            assert await asyncio.to_thread(other.wait, WAIT_S) == 0, other.err
+        return other
+
+    assert asyncio.run(join()).err.count("connected again") >= 2
+    assert main.wait(WAIT_S) == 0, main.err
+    assert_samples_are_shared(tmp_path, num_epochs=10, num_repeated=staged_script.BATCH_SIZE)
+    assert len((tmp_path / "b/samples.txt").read_text().split()) > 3 * NUM_SAMPLES
+    torch.testing.assert_close(*(torch.load(tmp_path / name / "model.pt") for name in "ab"), rtol=0, atol=0)
+
+
 def test_run_follows_layers_that_the_optimizer_has_from_the_start(processes: Processes, tmp_path: Path) -> None:
     train_on_two_machines(processes, tmp_path, command("plain", how="from the start"))
     assert_samples_are_shared(tmp_path, num_epochs=2, num_repeated=staged_script.BATCH_SIZE)
@@ -88,8 +112,10 @@ def test_script_that_unfreezes_layers_is_refused_and_its_training_is_saved(
     pytest.importorskip({"plain": "torch", "trainer": "transformers"}.get(loop, loop))
     main, _ = train_on_two_machines(processes, tmp_path, command(loop, **arguments), ModelChangedError.exit_code)
     assert main.err.count("the script now trains parameters") == 1
-    summary = json.loads((tmp_path / RUN_MODEL).with_name("summary.json").read_text())
-    assert summary["micro_batches"]["trained"] == NUM_SAMPLES // staged_script.BATCH_SIZE
+    assert (
+        read_statuses((tmp_path / RUN_MODEL).parent)[-1].micro_batches["trained"]
+        == NUM_SAMPLES // staged_script.BATCH_SIZE
+    )
     assert "head.weight" in load_file(tmp_path / RUN_MODEL)
     assert not list(tmp_path.glob("*/model.pt"))
 

@@ -10,7 +10,13 @@ from collections.abc import AsyncIterator
 
 @contextlib.asynccontextmanager
 async def cutting_relay(
-    port: int, *, up: float = math.inf, down: float = math.inf, stalls: bool = False, max_cuts: float = math.inf
+    port: int,
+    *,
+    up: float = math.inf,
+    down: float = math.inf,
+    stalls: bool = False,
+    max_cuts: float = math.inf,
+    max_age_s: float | None = None,
 ) -> AsyncIterator[str]:
     """Forward connections to a local port, and yield the relay's address.
 
@@ -20,6 +26,7 @@ async def cutting_relay(
         down: Number of bytes to the client after which a connection is cut.
         stalls: Whether the connection stays open at the limit and discards all further bytes of that direction.
         max_cuts: Number of connections after which the limits no longer apply.
+        max_age_s: Seconds after which every connection is cut.
     """
     handlers: set[asyncio.Task[object] | None] = set()
     writers: list[asyncio.StreamWriter] = []
@@ -43,7 +50,7 @@ async def cutting_relay(
                 asyncio.create_task(forward(server_reader, client_writer, down if is_limited else math.inf)),
             ]
             try:
-                await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+                await asyncio.wait(tasks, timeout=max_age_s, return_when=asyncio.FIRST_COMPLETED)
             finally:
                 for task in tasks:
                     task.cancel()

@@ -51,10 +51,10 @@ def make_loader() -> DataLoader[Any]:
     return DataLoader(range(NUM_SAMPLES), BATCH_SIZE, shuffle=True)  # type: ignore[arg-type]
 
 
-def plain(how: str, *, asks: bool = False) -> nn.Module:
+def plain(how: str, *, asks: bool = False, num_epochs: int = 2) -> nn.Module:
     model, loader = Net(), make_loader()
     optimizers = [AdamW((model if how == "from the start" else model.head).parameters())]
-    for epoch in range(2):
+    for epoch in range(num_epochs):
         if epoch == 1:
             model.requires_grad_(True)
             if how == "new group":

@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import os
-import time
-from pathlib import Path
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-from loscar.tasks.base import ArrayDataset, Evaluation, Task
+from loscar.tasks.base import ArrayDataset, Task
 
 
 class PlainSgd:
@@ -73,17 +70,6 @@ class Diverging(Tiny):
 
 def broken() -> Tiny:
     raise OSError("the factory's own trouble")
-
-
-class Gated(Tiny):
-    """A variant whose evaluation creates the file $GATE.reached and then waits for the file $GATE.open."""
-
-    def evaluate(self, model: nn.Module) -> Evaluation:
-        gate = os.environ["GATE"]
-        Path(gate + ".reached").touch()
-        while not Path(gate + ".open").exists():
-            time.sleep(0.01)
-        return super().evaluate(model)
 
 
 class Regression(Tiny):

@@ -22,8 +22,9 @@ from raw_client import NO_BUFFERS, make_layout
 
 from loscar._sync import retry_policy
 from loscar._sync.connection import Connection, ConnectionOptions
+from loscar._sync.train_call import TrainCall
 from loscar_core.compression.dtypes import WireDtype
-from loscar_core.errors import ConnectError
+from loscar_core.errors import ConnectError, ServerLostError
 from loscar_core.protocol.config import Aggregation, RunConfig
 from loscar_core.protocol.messages import LeaveReason, WorkerReport
 from loscar_core.selection.selectors import SelectionKind
@@ -32,15 +33,11 @@ from loscar_core.server.config import ServerLimits
 from loscar_core.server.state_machine import ServerStateMachine
 from loscar_core.worker.effects import RoundOpened, RunEnded, WorkerEffect
 from loscar_core.worker.state_machine import WorkerStateMachine
-from loscar_proto._generated import parameter_server_pb2 as pb
-from loscar_proto.convert.fields import layout_to_pb
-from loscar_proto.rpc import admin_client, stream_cuts
+from loscar_proto.rpc import admin_client
 from loscar_proto.rpc.admin_client import AdminClient
 from loscar_proto.rpc.auth import ClientSecurity
 from loscar_proto.rpc.call_status import CallStatus
 from loscar_proto.rpc.channel import FETCH_MODEL_METHOD, SERVER_OPTIONS
-from loscar_proto.rpc.flow_control import BandwidthLimit
-from loscar_proto.rpc.stream_cuts import DOWNLOAD_ADVICE, MTU_ADVICE
 from loscar_server.service import ParameterService
 
 SIZE = 100_000
@@ -91,28 +88,20 @@ async def run_worker(address: str, seed: int, step: float = 1.0, **options: floa
     return engine
 
 
-@pytest.mark.parametrize("direction", ["up", pytest.param("down", marks=pytest.mark.slow)])
-def test_run_finishes_although_no_stream_carries_a_model_or_a_round(
-    direction: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+def test_model_arrives_although_no_call_carries_it_and_the_worker_names_the_limit(
+    caplog: pytest.LogCaptureFixture,
 ) -> None:
-    monkeypatch.setattr(retry_policy, "INITIAL_BACKOFF_S", 0.01)
-
-    events: list[fx.ServerEffect] = []
+    """A contribution begins again on each call, so the run cannot get further through this proxy."""
 
     async def main() -> None:
-        async with serve(rounds=1, on_effect=events.append, min_workers=2) as (service, port):
-            async with cutting_relay(port, **{direction: LIMIT}) as address:  # type: ignore[arg-type]
-                engines = await asyncio.gather(run_worker(address, 0), run_worker(address, 1))
+        async with serve(min_workers=1) as (service, port), cutting_relay(port, up=LIMIT) as address:
+            with pytest.raises(ServerLostError, match="no progress with") as raised:
+                await run_worker(address, 0, server_timeout_s=2.0)
             assert service.machine.replica is not None
-            assert service.machine.ending.lost_progress == {}
-            for engine in engines:
-                np.testing.assert_array_equal(engine.replica.vector, service.machine.replica.vector)
-                assert engine.contribution_log.records[2].subtracted_mask == 0b1111  # All buckets of the final round.
+            assert "limits the size" in raised.value.hint
 
     asyncio.run(main())
-    assert sum(isinstance(event, fx.MemberJoined) for event in events) == 2
-    assert "lost before training began" in caplog.text
-    assert caplog.text.count("connected again") <= 2 * retry_policy.MAX_LOGGED_RECONNECTS
+    assert caplog.text.count("connected again") <= retry_policy.MAX_LOGGED_RECONNECTS
 
 
 @pytest.mark.slow
@@ -129,7 +118,7 @@ def test_worker_gives_up_and_names_the_mtu_if_large_messages_never_arrive(direct
             async with cutting_relay(port, stalls=True, **{direction: 8000}) as address:
                 with pytest.raises(ConnectError, match="no progress with") as raised:
                     await run_worker(address, 1, connect_timeout_s=3.0)
-            assert MTU_ADVICE in raised.value.hint
+            assert "MTU" in raised.value.hint
 
     asyncio.run(main())
 
@@ -139,71 +128,15 @@ async def wait_for_model(service: ParameterService) -> None:
         await asyncio.sleep(0.01)
 
 
-def test_fetch_returns_one_round_although_rounds_pass_between_its_streams(
-    caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    # How much of a stream's last bytes arrives depends on timing, so any sizes count as similar here.
-    for name, value in {"SIZE_TOLERANCE": 1e9, "MIN_SIZE_LIMIT_BYTES": 1, "MIN_AGE_LIMIT_S": 1e9}.items():
-        monkeypatch.setattr(stream_cuts, name, value)
-    continue_download = AdminClient._continue_download
-
-    async def main() -> None:
-        async with serve(min_workers=1) as (service, port), cutting_relay(port, down=LIMIT) as address:
-            worker = asyncio.create_task(run_worker(f"127.0.0.1:{port}", 0))
-            await wait_for_model(service)
-            replica = service.machine.replica
-            assert replica is not None
-            initial = replica.vector - replica.position.round
-
-            async def continue_after_a_round(client: AdminClient, download: Any) -> None:
-                position = replica.position
-                while replica.position == position:  # noqa: ASYNC110
-                    await asyncio.sleep(0.001)
-                await continue_download(client, download)
-
-            monkeypatch.setattr(AdminClient, "_continue_download", continue_after_a_round)
-            client = AdminClient(address, ClientSecurity())
-            model = await client.fetch_model()
-            await client.close()
-            worker.cancel()
-            await asyncio.gather(worker, return_exceptions=True)
-            np.testing.assert_array_equal(model.vector, initial + model.position.round)
-
-    asyncio.run(main())
-    assert caplog.text.count(DOWNLOAD_ADVICE) == 1
-
-
-def test_fetch_retries_a_stream_that_is_cut_before_its_first_chunk(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(admin_client, "RESUME_INTERVAL_S", 0.0)
-
+def test_fetch_starts_again_after_a_cut() -> None:
     async def main() -> None:
         async with serve(rounds=1, min_workers=1) as (service, port):
             await run_worker(f"127.0.0.1:{port}", 0)
-            relay = cutting_relay(port, down=1000, max_cuts=2)
+            relay = cutting_relay(port, down=2 * LIMIT, max_cuts=2)
             async with relay as address, AdminClient(address, ClientSecurity()) as client:
                 model = await client.fetch_model()
             assert service.machine.replica is not None
             np.testing.assert_array_equal(model.vector, service.machine.replica.vector)
-
-    asyncio.run(main())
-
-
-def test_fetch_starts_over_if_the_server_has_lost_its_copy_and_releases_the_copy() -> None:
-    async def main() -> None:
-        async with serve(rounds=1, min_workers=1) as (service, port):
-            engine = await run_worker(f"127.0.0.1:{port}", 0)
-            download = admin_client._ModelDownload()
-            client = AdminClient(f"127.0.0.1:{port}", ClientSecurity())
-            async with grpc.aio.insecure_channel(f"127.0.0.1:{port}") as channel:
-                first = pb.ModelChunk.FromString(await channel.unary_stream(FETCH_MODEL_METHOD)(b"").read())
-            first.values = bytes(len(first.values))  # The prefix of another model.
-            download.add(first)
-            await client._continue_download(download)
-            assert download.model is not None
-            np.testing.assert_array_equal(download.model.vector, engine.replica.vector)
-            await client.fetch_model()
-            await client.close()
-            assert list(service._downloads._downloads) == [download.id]
 
     asyncio.run(main())
 
@@ -261,39 +194,11 @@ def test_write_that_is_pending_when_the_reader_gives_up_leaves_the_error_to_the_
                 asyncio.get_running_loop().call_soon(call.cancel)
                 await call.write(bytes(32 << 20))  # It exceeds the window of a server that does not read.
 
-            connection: Any = SimpleNamespace(_outbox=SimpleNamespace(write_all=write_all), _send_snapshot_chunk=print)
-            may_write = asyncio.Event()
-            may_write.set()
-            outcomes = await asyncio.gather(Connection._write(connection, call, may_write), return_exceptions=True)
+            sender: Any = SimpleNamespace(outbox=SimpleNamespace(write_all=write_all), _send_snapshot_chunk=print)
+            outcomes = await asyncio.gather(TrainCall._write(sender, call), return_exceptions=True)
         assert not any(outcomes)
 
     asyncio.run(main())
-
-
-@pytest.mark.slow
-def test_fetch_keeps_its_stream_while_growing_chunks_arrive(monkeypatch: pytest.MonkeyPatch) -> None:
-    """On this line, the last chunks take longer than the timeout, but little longer than the ones before them."""
-    monkeypatch.setattr(admin_client, "CHUNK_TIMEOUT_S", 1.5)
-    num_calls = 0
-    continue_download = AdminClient._continue_download
-
-    async def count_calls(client: AdminClient, download: Any) -> None:
-        nonlocal num_calls
-        num_calls += 1
-        await continue_download(client, download)
-
-    monkeypatch.setattr(AdminClient, "_continue_download", count_calls)
-
-    async def main() -> None:
-        async with serve(rounds=1, min_workers=1) as (service, port):
-            await run_worker(f"127.0.0.1:{port}", 0)
-            service.admission.bandwidth = BandwidthLimit(20_000)
-            client = AdminClient(f"127.0.0.1:{port}", ClientSecurity())
-            await client.fetch_model()
-            await client.close()
-
-    asyncio.run(main())
-    assert num_calls == 1
 
 
 def test_chunks_of_a_download_stay_small_under_a_low_limit_of_the_server() -> None:
@@ -324,24 +229,18 @@ def test_system_does_not_break_the_connection_of_a_worker_while_a_tunnel_is_full
     asyncio.run(main())
 
 
-def test_fetch_from_a_stuck_server_fails_soon_after_the_last_chunk(monkeypatch: pytest.MonkeyPatch) -> None:
-    clock = SimpleNamespace(monotonic=lambda: 0.0)
-    monkeypatch.setattr(admin_client, "time", clock)
-    monkeypatch.setattr(admin_client, "RESUME_INTERVAL_S", 0.0)
-    layout = layout_to_pb(make_layout(SIZE))
+def test_fetch_from_a_stuck_server_fails(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(admin_client, "CHUNK_TIMEOUT_S", 0.1)
 
-    async def fall_silent(_: AdminClient, download: Any) -> None:
-        if download.model is None:
-            download.add(pb.ModelChunk(layout=layout, total=SIZE, values=bytes(1 << 14)))
-        end_s = clock.monotonic() + admin_client.CHUNK_TIMEOUT_S
-        clock.monotonic = lambda: end_s
-        raise ConnectError("no message from the server")
+    async def main() -> None:
+        async with serve(rounds=1, min_workers=1) as (_, port):
+            await run_worker(f"127.0.0.1:{port}", 0)
+            relay = cutting_relay(port, down=2 * LIMIT, stalls=True)
+            async with relay as address, AdminClient(address, ClientSecurity()) as client:
+                with pytest.raises(ConnectError, match="no message from the server"):
+                    await client.fetch_model()
 
-    monkeypatch.setattr(AdminClient, "_continue_download", fall_silent)
-    with pytest.raises(ConnectError, match="made no progress") as raised:
-        asyncio.run(AdminClient("127.0.0.1:1", ClientSecurity()).fetch_model())
-    assert clock.monotonic() == 2 * admin_client.CHUNK_TIMEOUT_S
-    assert MTU_ADVICE not in raised.value.hint
+    asyncio.run(main())
 
 
 RECONNECTING_WORKER = """

@@ -15,9 +15,9 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
-from loscar._sync.connection import may_retry
 from loscar._sync.drift_correction import DriftCorrection
 from loscar._sync.model_sync import SyncScheduleOverrides
+from loscar._sync.retry_policy import may_retry
 from loscar._torch.flat_model import FlatModel
 from loscar.round_record import RoundRecord
 from loscar.tasks.partition import BatchIterator, split_indices

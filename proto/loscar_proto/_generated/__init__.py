@@ -1,3 +1,3 @@
 """Generated from proto/loscar/v1/parameter_server.proto: `make proto`."""
 
-SHA256 = "ebddf9657569f03248fec827a2d0f3a9a616342f3c050be5de8f30948a57c588"
+SHA256 = "dfd12fff60dc7cd3f2e3aed11e52aa8e97f1e830743e92e49055f6f20fb109b1"

@@ -90,14 +90,12 @@ class ServerMessage(_message.Message):
     def __init__(self, aggregate_chunk: _Optional[_Union[AggregateChunk, _Mapping]] = ..., commit: _Optional[_Union[Commit, _Mapping]] = ..., heartbeat_reply: _Optional[_Union[HeartbeatReply, _Mapping]] = ..., welcome: _Optional[_Union[Welcome, _Mapping]] = ..., snapshot_chunk: _Optional[_Union[SnapshotChunk, _Mapping]] = ..., catch_up: _Optional[_Union[CatchUp, _Mapping]] = ..., open_round: _Optional[_Union[OpenRound, _Mapping]] = ..., roster_change: _Optional[_Union[RosterChange, _Mapping]] = ..., snapshot_request: _Optional[_Union[SnapshotRequest, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., stop_run: _Optional[_Union[StopRun, _Mapping]] = ..., log_message: _Optional[_Union[LogMessage, _Mapping]] = ..., gradient_block: _Optional[_Union[GradientBlock, _Mapping]] = ..., frame: _Optional[_Union[Frame, _Mapping]] = ..., batched: _Optional[_Iterable[_Union[ServerMessage, _Mapping]]] = ...) -> None: ...
 
 class Frame(_message.Message):
-    __slots__ = ("receipt", "fragment", "resume")
+    __slots__ = ("receipt", "fragment")
     RECEIPT_FIELD_NUMBER: _ClassVar[int]
     FRAGMENT_FIELD_NUMBER: _ClassVar[int]
-    RESUME_FIELD_NUMBER: _ClassVar[int]
     receipt: Receipt
     fragment: Fragment
-    resume: Resume
-    def __init__(self, receipt: _Optional[_Union[Receipt, _Mapping]] = ..., fragment: _Optional[_Union[Fragment, _Mapping]] = ..., resume: _Optional[_Union[Resume, _Mapping]] = ...) -> None: ...
+    def __init__(self, receipt: _Optional[_Union[Receipt, _Mapping]] = ..., fragment: _Optional[_Union[Fragment, _Mapping]] = ...) -> None: ...
 
 class Receipt(_message.Message):
     __slots__ = ("received_bytes", "timestamp_ns")
@@ -116,16 +114,6 @@ class Fragment(_message.Message):
     is_first: bool
     is_last: bool
     def __init__(self, data: _Optional[bytes] = ..., is_first: bool = ..., is_last: bool = ...) -> None: ...
-
-class Resume(_message.Message):
-    __slots__ = ("stream_id", "received_bytes", "call_number")
-    STREAM_ID_FIELD_NUMBER: _ClassVar[int]
-    RECEIVED_BYTES_FIELD_NUMBER: _ClassVar[int]
-    CALL_NUMBER_FIELD_NUMBER: _ClassVar[int]
-    stream_id: bytes
-    received_bytes: int
-    call_number: int
-    def __init__(self, stream_id: _Optional[bytes] = ..., received_bytes: _Optional[int] = ..., call_number: _Optional[int] = ...) -> None: ...
 
 class TensorSpec(_message.Message):
     __slots__ = ("name", "shape", "dtype", "non_persistent", "fingerprint", "aliases")
@@ -816,12 +804,8 @@ class StatusReply(_message.Message):
     def __init__(self, json: _Optional[str] = ...) -> None: ...
 
 class FetchModelRequest(_message.Message):
-    __slots__ = ("download_id", "offset")
-    DOWNLOAD_ID_FIELD_NUMBER: _ClassVar[int]
-    OFFSET_FIELD_NUMBER: _ClassVar[int]
-    download_id: bytes
-    offset: int
-    def __init__(self, download_id: _Optional[bytes] = ..., offset: _Optional[int] = ...) -> None: ...
+    __slots__ = ()
+    def __init__(self) -> None: ...
 
 class ModelChunk(_message.Message):
     __slots__ = ("layout", "position", "total", "offset", "values")

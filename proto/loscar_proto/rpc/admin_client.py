@@ -5,8 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-import os
-import time
 from dataclasses import dataclass
 from typing import Any
 
@@ -14,7 +12,7 @@ import grpc
 import numpy as np
 from google.protobuf.message import Message
 
-from loscar_core.errors import ConnectError, MalformedMessageError, ModelUnavailableError, RejectedError
+from loscar_core.errors import ConnectError, MalformedMessageError
 from loscar_core.protocol.blocks import BlockReceiver
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.model_layout import Layout
@@ -26,23 +24,15 @@ from loscar_proto.convert.status_json import from_json
 from loscar_proto.rpc.auth import ClientSecurity
 from loscar_proto.rpc.channel import FETCH_MODEL_METHOD, STATUS_METHOD, STOP_METHOD, connect
 from loscar_proto.rpc.errors import from_rpc_error, release_calls
-from loscar_proto.rpc.stream_cuts import CutHistory, StreamCut
 
 log = logging.getLogger("loscar")
 
 CALL_TIMEOUT_S = 10.0
 
-CHUNK_TIMEOUT_S = 20.0
-"""Time without a chunk after which a download that has begun continues on a new connection."""
+CHUNK_TIMEOUT_S = 60.0
+"""Time without a chunk after which a download that has begun counts as broken."""
 
-CHUNK_TIMEOUT_FACTOR = 4.0
-"""On a slow line, that time is this multiple of the longest wait for a chunk so far, because the chunks grow."""
-
-RESUME_TIMEOUT_S = 30.0
-"""Time without progress after which a download fails."""
-
-RESUME_INTERVAL_S = 1.0
-"""Time between two attempts to continue a download, unless the last one made progress."""
+MAX_DOWNLOAD_ATTEMPTS = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,47 +43,6 @@ class FetchedModel:
     position: Position
     vector: Floats
     buffers: Floats
-
-
-class _ModelDownload:
-    """The received prefix of the global model.
-
-    Attributes:
-        id: Random bytes under which the server keeps the model's copy.
-        model: The model that the values are written to, or None before the first chunk.
-        received_bytes: Payload bytes of all calls.
-        received_s: Monotonic time at which the last chunk arrived.
-    """
-
-    def __init__(self) -> None:
-        self.id = os.urandom(16)
-        self.model: FetchedModel | None = None
-        self.received_bytes = 0
-        self.received_s = 0.0
-        self._blocks: BlockReceiver | None = None
-
-    @property
-    def offset(self) -> int:
-        """Number of values that have arrived."""
-        return 0 if self._blocks is None else self._blocks.offset
-
-    @property
-    def is_complete(self) -> bool:
-        return self._blocks is not None and not self._blocks.stale
-
-    def add(self, chunk: pb.ModelChunk) -> None:
-        """Store the next chunk. A chunk with a layout begins another model, because the server has lost the first."""
-        if self._blocks is None or chunk.HasField("layout"):
-            layout = layout_from_pb(chunk.layout)
-            if chunk.total != layout.num_parameters + layout.buffer_size:
-                raise MalformedMessageError(f"the model has {chunk.total} values, which does not match its layout")
-            self._blocks = BlockReceiver(np.empty(chunk.total, np.float32), layout.num_parameters)
-            position = Position(chunk.position.term, chunk.position.round)
-            self.model = FetchedModel(layout, position, self._blocks.parameters, self._blocks.buffers)
-        values = np.frombuffer(chunk.values, "<f4")
-        self._blocks.add(chunk.offset, chunk.total, values)
-        self.received_bytes += values.nbytes
-        self.received_s = time.monotonic()
 
 
 class AdminClient(contextlib.AbstractAsyncContextManager["AdminClient"]):
@@ -135,73 +84,53 @@ class AdminClient(contextlib.AbstractAsyncContextManager["AdminClient"]):
         await self._call_unary(STOP_METHOD, pb.StopRequest(reason=reason), pb.StopReply)
 
     async def fetch_model(self) -> FetchedModel:
-        """Download the global model of one round. If the stream is cut, continue it in another call.
+        """Download the global model of one round. A download that breaks starts again.
 
         Raises:
-            ConnectError: If the download makes no progress for `RESUME_TIMEOUT_S`.
+            ConnectError: If `MAX_DOWNLOAD_ATTEMPTS` downloads have broken.
             MalformedMessageError: If the server ends the call before the last value.
         """
-        download = _ModelDownload()
-        cuts = CutHistory()
-        advice = None
-        advanced_s = time.monotonic()
-        while not download.is_complete:
-            started_s, old_offset, old_bytes = time.monotonic(), download.offset, download.received_bytes
+        for _ in range(MAX_DOWNLOAD_ATTEMPTS - 1):
             try:
-                await self._continue_download(download)
-            except (ConnectError, ModelUnavailableError, RejectedError) as error:
+                return await self._download()
+            except ConnectError as error:
+                log.warning("the download has broken (%s); starting again", error)
                 release_calls(error)
-                if download.model is None and not isinstance(error, ConnectError):
-                    raise
                 await self.close()  # The connection may be dead.
-                now = time.monotonic()
-                received = download.received_bytes - old_bytes
-                if received:  # Silence does not suggest a small MTU here, since a large chunk has arrived before.
-                    cuts.append(StreamCut(now - started_s, received_bytes=received))
-                if advice is None and (advice := cuts.diagnose()) is not None:
-                    log.warning("%s", advice)
-                if download.offset > old_offset:
-                    advanced_s = download.received_s
-                    continue
-                if now >= advanced_s + RESUME_TIMEOUT_S:
-                    failure = ConnectError(f"the download made no progress for {RESUME_TIMEOUT_S:g} s: {error}")
-                    raise failure.with_hint(advice or error.hint) from None
-                await asyncio.sleep(RESUME_INTERVAL_S)
-        with contextlib.suppress(grpc.RpcError, ConnectError):  # The server also releases its copy after a timeout.
-            call = await self._call_fetch_model(download, CALL_TIMEOUT_S)
-            await call.read()
-            call.cancel()
-        assert download.model is not None
-        return download.model
+        return await self._download()
 
-    async def _call_fetch_model(self, download: _ModelDownload, timeout_s: float | None = None) -> Any:
+    async def _download(self) -> FetchedModel:
         method = (await self._get_channel()).unary_stream(
             FETCH_MODEL_METHOD, pb.FetchModelRequest.SerializeToString, pb.ModelChunk.FromString
         )
-        request = pb.FetchModelRequest(download_id=download.id, offset=download.offset)
-        return method(request, timeout=timeout_s, metadata=self._metadata)
-
-    async def _continue_download(self, download: _ModelDownload) -> None:
-        """Receive the rest of the model in one call, or raise the error that ends the call."""
-        call = await self._call_fetch_model(download)
-        timeout_s = CHUNK_TIMEOUT_S
+        call = method(pb.FetchModelRequest(), metadata=self._metadata)
         try:
-            while not download.is_complete:
-                if download.model is None:  # The first chunk may take long, because the server copies the model.
-                    chunk = await call.read()
-                else:
-                    started_s = time.monotonic()
-                    chunk = await asyncio.wait_for(call.read(), timeout_s)
-                    timeout_s = max(timeout_s, CHUNK_TIMEOUT_FACTOR * (time.monotonic() - started_s))
-                if chunk is grpc.aio.EOF:
-                    raise MalformedMessageError(f"the model ended after {download.offset} values")
-                download.add(chunk)
+            # The first chunk describes the model. It may take long, because the server copies the model first.
+            chunk = await self._read_chunk(call, timeout_s=None)
+            layout = layout_from_pb(chunk.layout)
+            position = Position(chunk.position.term, chunk.position.round)
+            if chunk.total != layout.num_parameters + layout.buffer_size:
+                raise MalformedMessageError(f"the model has {chunk.total} values, which does not match its layout")
+
+            blocks = BlockReceiver(np.empty(chunk.total, np.float32), layout.num_parameters)
+            while True:
+                blocks.add(chunk.offset, chunk.total, np.frombuffer(chunk.values, "<f4"))
+                if not blocks.stale:
+                    return FetchedModel(layout, position, blocks.parameters, blocks.buffers)
+                chunk = await self._read_chunk(call, CHUNK_TIMEOUT_S)
+        finally:
+            call.cancel()
+
+    async def _read_chunk(self, call: Any, timeout_s: float | None) -> pb.ModelChunk:
+        try:
+            chunk: pb.ModelChunk = await asyncio.wait_for(call.read(), timeout_s)
         except grpc.RpcError as error:
             raise from_rpc_error(error, self._target) from None
         except asyncio.TimeoutError:
-            raise ConnectError(f"no message from the server for {timeout_s:.0f} s") from None
-        finally:
-            call.cancel()
+            raise ConnectError(f"no message from the server for {timeout_s:g} s") from None
+        if chunk is grpc.aio.EOF:
+            raise MalformedMessageError("the model ended before its last value")
+        return chunk
 
     async def __aexit__(self, *_: object) -> None:
         await self.close()

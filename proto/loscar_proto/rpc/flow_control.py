@@ -112,9 +112,9 @@ class SendWindow:
         acked_bytes: Total size of the messages that the peer has confirmed.
     """
 
-    def __init__(self, acked_bytes: int = 0) -> None:
+    def __init__(self) -> None:
         self.size = MIN_WINDOW_BYTES
-        self.sent_bytes = self.acked_bytes = acked_bytes
+        self.sent_bytes = self.acked_bytes = 0
         self._messages: deque[_SentMessage] = deque(maxlen=MAX_TRACKED_MESSAGES)
         self._min_rtt_s = math.inf
         self._base_delay_s = math.inf  # The shortest one-way delay, plus the unknown offset between the two clocks.
@@ -182,8 +182,8 @@ class ReceiptSchedule:
         received_bytes: Total size of the messages that have arrived.
     """
 
-    def __init__(self, bucket: TokenBucket, received_bytes: int = 0) -> None:
-        self.received_bytes = self._scheduled_bytes = self._confirmed_bytes = received_bytes
+    def __init__(self, bucket: TokenBucket) -> None:
+        self.received_bytes = self._scheduled_bytes = self._confirmed_bytes = 0
         self._bucket = bucket
         self._pending: deque[_PendingReceipt] = deque()
         self._last_increase = 0

@@ -15,7 +15,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from loscar_core.errors import LoscarError, MalformedMessageError
+from loscar_core.errors import LoscarError
 from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.rpc.flow_control import (
     MIN_RECEIPT_BYTES,
@@ -35,8 +35,6 @@ LARGE_MESSAGE_BYTES = 256 << 10
 MAX_LARGE_MESSAGE_DURATION_S = 0.1
 """That bound for large messages, which must arrive within a lease even if the link becomes a hundred times slower."""
 
-MIN_FRAGMENTS_PER_CALL = 8
-"""A fragment is at most this fraction of what its call has carried, since a proxy may limit the size of a call."""
 
 MAX_URGENT_MESSAGES = 64
 """Maximum number of queued heartbeats or heartbeat replies. The oldest is dropped first."""
@@ -139,7 +137,7 @@ def encode_frame(frame: pb.Frame) -> bytes:
 
 
 class Outbox:
-    """Queue of the encoded messages that one stream has yet to send, or that its peer has yet to confirm.
+    """Queue of the encoded messages that one stream has yet to send.
 
     The queue is bounded by its users: the server stops sending aggregates to a worker whose outbox has not drained for
     several rounds, and a worker has at most one contribution in flight. The window bounds the unconfirmed messages.
@@ -147,7 +145,7 @@ class Outbox:
     Args:
         clock: Returns a monotonic time in seconds, for the rate and `stalled_since_s`.
         limit: The bandwidth limit that this stream shares with the other streams of its worker or server.
-        uses_receipts: Whether both sides confirm what they receive. Otherwise there is no window and no resumption.
+        uses_receipts: Whether both sides confirm what they receive. Otherwise there is no window.
 
     Attributes:
         window: The bytes that were sent and confirmed.
@@ -169,8 +167,6 @@ class Outbox:
         self._urgent: deque[bytes] = deque()
         self._started: deque[_Piece] = deque()  # The rest of the messages that have begun. It precedes `_data`.
         self._data: deque[_QueuedMessage] = deque()
-        self._unconfirmed: deque[_Piece] = deque()
-        self._unconfirmed_start = 0  # Number of bytes on the stream before these pieces.
         self._wake = asyncio.Event()
         self._has_reported_drain = True
         self.queued_bytes = 0
@@ -178,16 +174,10 @@ class Outbox:
         self.closing = False
         self.error: LoscarError | None = None
         self.batch_messages: Callable[[bytes, tuple[bytes, ...]], bytes] | None = None
-        self._begin_call(acked_bytes=0, received_bytes=0)
-
-    def _begin_call(self, acked_bytes: int, received_bytes: int) -> None:
-        """Restart flow control, because a new call may take another path."""
-        self.window = SendWindow(acked_bytes)
-        self.receipts = ReceiptSchedule(self._limit.incoming, received_bytes)
-        self.rate_meter.window = self.window if self._uses_receipts else None
-        self._call_start = acked_bytes
-        self._data_end = acked_bytes  # Number of bytes on the stream up to the last piece that was not urgent.
-        self._writing_bytes = 0  # Portion of `queued_bytes` that the write in progress covers.
+        self.window = SendWindow()
+        self.receipts = ReceiptSchedule(self._limit.incoming)
+        self.rate_meter.window = self.window if uses_receipts else None
+        self._data_end = 0  # Number of bytes on the stream up to the last piece that was not urgent.
         self._window_blocked_s: float | None = None
         self._write_started_s: float | None = None
 
@@ -205,7 +195,7 @@ class Outbox:
             self._wake.set()
 
     def on_receipt(self, receipt: Receipt) -> bool:
-        """Free the confirmed messages, and let more data pass.
+        """Record what the peer has confirmed, and let more data pass.
 
         Returns:
             Whether a transfer has advanced. Receipts for heartbeat replies, or for a few bytes each, are no advance.
@@ -215,33 +205,9 @@ class Outbox:
         """
         earlier_bytes = self.window.acked_bytes
         self.window.on_receipt(receipt, time.monotonic())
-        while self._unconfirmed and self._unconfirmed_start + len(self._unconfirmed[0].data) <= receipt.received_bytes:
-            self._unconfirmed_start += len(self._unconfirmed.popleft().data)
         self._window_blocked_s = None
         self.flush()
         return min(receipt.received_bytes, self._data_end) // MIN_RECEIPT_BYTES > earlier_bytes // MIN_RECEIPT_BYTES
-
-    def resume(self, acked_bytes: int) -> bool:
-        """Queue everything after the stream's first `acked_bytes` again. The previous `write_all` must be canceled.
-
-        Returns:
-            Whether a transfer has advanced, as in `on_receipt`.
-
-        Raises:
-            MalformedMessageError: If that number is not the end of a message or fragment that the outbox still has.
-        """
-        has_advanced = acked_bytes > self.window.acked_bytes and self.on_receipt(Receipt(acked_bytes, 0))
-        if acked_bytes != self._unconfirmed_start:
-            raise MalformedMessageError(f"the stream cannot be resumed after {acked_bytes} bytes")
-        self.queued_bytes += self.window.sent_bytes - acked_bytes - self._writing_bytes
-        while self._unconfirmed:
-            piece = self._unconfirmed.pop()
-            if piece.is_urgent:
-                self._urgent.appendleft(bytes(piece.data))
-            else:
-                self._started.appendleft(piece)
-        self._begin_call(acked_bytes, self.receipts.received_bytes)
-        return has_advanced
 
     def put(
         self, payload: bytes | LazyMessage, *, urgent: bool = False, round_: int | None = None, flush: bool = True
@@ -306,10 +272,7 @@ class Outbox:
         if self._urgent:
             return _Piece(self._urgent.popleft(), is_urgent=True)
         piece = self._started.popleft() if self._started else self._start_message()
-        size = MAX_MESSAGE_BYTES
-        if self._uses_receipts:
-            proven_bytes = (self.window.sent_bytes - self._call_start) // MIN_FRAGMENTS_PER_CALL
-            size = min(self.rate_meter.max_message_bytes(MAX_MESSAGE_BYTES), max(MIN_MESSAGE_BYTES, proven_bytes))
+        size = self.rate_meter.max_message_bytes(MAX_MESSAGE_BYTES) if self._uses_receipts else MAX_MESSAGE_BYTES
         if len(piece.data) <= size + size // 4:  # A header must not make a message need another fragment.
             return piece
         data = memoryview(piece.data)
@@ -374,8 +337,7 @@ class Outbox:
                 self.rate_meter.record(size, self._clock() - started_s + (0.0 if piece.is_urgent else held_back_s))
                 if not piece.is_urgent:
                     held_back_s = 0.0
-                self.queued_bytes -= self._writing_bytes
-                self._writing_bytes = 0
+                self.queued_bytes -= len(piece.data)
                 on_written(size)
                 del piece  # It may be large, and the next one may be far away.
             elif time.monotonic() >= self.receipts.due_s:
@@ -389,13 +351,10 @@ class Outbox:
                 held_back_s += await self._wait()
 
     def _record_sent(self, piece: _Piece) -> None:
-        """Count a piece before it is written, because it may arrive even if the write fails."""
+        """Count a piece before it is written, because its receipt may arrive before the write returns."""
         now = time.monotonic()
-        self._writing_bytes = len(piece.data)
         self._has_reported_drain = False
         self.window.on_sent(len(piece.data), now)
-        if self._uses_receipts:
-            self._unconfirmed.append(piece)
         paid_s = self._limit.outgoing.charge(len(piece.data), now)
         # A heartbeat must not put this stream behind the others that share the limit.
         if not piece.is_urgent:

@@ -1,15 +1,13 @@
-"""A reliable stream of messages between a worker and a server, which outlives the gRPC calls that carry it.
+"""The framing of the messages between a worker and a server, within one gRPC call.
 
-A proxy may end every call after some bytes or seconds. Each side therefore counts the bytes that it has received, and
-keeps what it has sent until the peer confirms it. On the next call, both exchange their counts and send the rest again.
-Large messages travel in fragments, so that heartbeats can pass them and a short call still makes progress.
+Large messages travel in fragments, so that heartbeats can pass them. Each side confirms what it has received, so that
+the sender does not fill the buffers of a slow tunnel.
 
 The state machines notice none of this. See "Streams" in proto/SPEC.md.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from typing import NamedTuple
 
 from google.protobuf.message import DecodeError
@@ -19,10 +17,9 @@ from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.rpc.flow_control import MIN_RECEIPT_BYTES, Receipt
 from loscar_proto.rpc.outbox import Outbox, encode_frame
 
-RESUME_HEADER = "loscar-resume-bin"
+RECEIPTS_HEADER = "loscar-receipts", "1"
+"""The metadata with which a worker announces that it sends and expects receipts."""
 
-RESUME_TIMEOUT_S = 5.0
-"""Time for which both sides keep a stream whose call has broken. A killed worker delays one round by this time."""
 
 MAX_ASSEMBLED_BYTES = 32 << 20
 """Size limit of a message that arrives in fragments. The largest message is a bucket of a top-k round."""
@@ -50,25 +47,15 @@ class Stream:
     """One end of a stream. It sends through `outbox`, and turns the gRPC messages that arrive into whole messages.
 
     Attributes:
-        id: The secret with which the worker resumes the stream. It is empty until the server has announced it, and for
-            a worker that does not resume streams.
-        call_number: The worker's number of the latest call.
         partial_message: The fragments of the message that is arriving, or None between two messages.
     """
 
-    def __init__(self, outbox: Outbox, stream_id: bytes = b"") -> None:
+    def __init__(self, outbox: Outbox) -> None:
         self.outbox = outbox
-        self.id = stream_id
-        self.call_number = 0
         self.partial_message: bytearray | None = None
 
-    def make_resume(self) -> pb.Resume:
-        """Return the message that tells the peer from where to continue on a new call."""
-        received_bytes = self.outbox.receipts.received_bytes
-        return pb.Resume(stream_id=self.id, received_bytes=received_bytes, call_number=self.call_number)
-
     def receive(self, data: bytes) -> Arrival:
-        """Process a gRPC message that follows the call's `Resume`. Raises MalformedMessageError if it is invalid."""
+        """Process a gRPC message. Raises MalformedMessageError if it is invalid."""
         if not (data.startswith(_FRAME_TAG) and data[2:3] == _RECEIPT_TAG and data[1] < 0x80):
             return self._receive_data(data)
         end = 2 + data[1]
@@ -94,23 +81,6 @@ class Stream:
         self.outbox.on_received(len(data))
         self.partial_message = None if fragment.is_last else message
         return Arrival(bytes(message) if fragment.is_last else None, has_advanced=len(data) >= MIN_RECEIPT_BYTES)
-
-
-def parse_resume_header(metadata: Iterable[tuple[str, str | bytes]]) -> pb.Resume | None:
-    """Return the worker's `Resume` from a call's metadata, or None. Raises MalformedMessageError if it is invalid."""
-    header = next((value for key, value in metadata if key == RESUME_HEADER), None)
-    try:
-        return pb.Resume.FromString(header) if isinstance(header, bytes) else None
-    except DecodeError as error:
-        raise MalformedMessageError(f"{RESUME_HEADER} is not a Resume message: {error}") from None
-
-
-def parse_resume_reply(data: bytes) -> pb.Resume:
-    """Return the server's `Resume` from the first message of a call. Raises MalformedMessageError if it has none."""
-    resume = _parse_frame(data, "resume").resume
-    if not resume.stream_id:
-        raise MalformedMessageError("the server's first message must name the stream")
-    return resume
 
 
 def _parse_frame(data: bytes, field: str) -> pb.Frame:

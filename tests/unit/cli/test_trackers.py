@@ -88,15 +88,11 @@ def expected_scalars(out: Path) -> dict[str, list[Point]]:
             scalars.setdefault(name, []).append(Point(round_, value))
 
     lines = [json.loads(line) for line in (out / "metrics.jsonl").read_text().splitlines()]
-    for line in lines:
+    for line in (line for line in lines if line["elapsed_s"] >= 0):
         for worker in line["members"]:
             for field in ("steps", "loss", "missed", "bytes_up", "rtt_s"):
                 add(f"{field}/{worker['name']}", line["round"], worker[field])
         add("run/bytes_in", line["round"], line["bytes_in"])
-    for line in map(json.loads, (out / "evaluations.jsonl").read_text().splitlines()):
-        add("evaluation/loss", line["round"], line["loss"])
-    summary = json.loads((out / "summary.json").read_text())
-    add("result/accuracy", lines[-1]["round"], summary["accuracy"])
     return scalars
 
 

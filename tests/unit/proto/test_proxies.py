@@ -25,6 +25,7 @@ from torch import nn
 import loscar
 from loscar._sync import connection
 from loscar._sync.retry_policy import RetryPolicy
+from loscar._sync.train_call import TrainCall
 from loscar_cli.tls.join_urls import load_join_url_issuer
 from loscar_core.errors import AuthenticationError, ConfigError, ConnectError, JoinUrlError, ProxyError
 from loscar_core.server.status import RunStatus
@@ -317,13 +318,13 @@ def test_failed_attempts_leave_no_call_that_would_keep_reconnecting(
 ) -> None:
     """A closed channel reconnects while its call is alive, and the restarted server would see a silent connection."""
     calls: list[weakref.ref[Any]] = []
-    read = connection.Connection._read
+    read = TrainCall._read
 
-    def record_call(self: connection.Connection, call: Any, *arguments: Any) -> Any:
+    def record_call(self: TrainCall, call: Any, *arguments: Any) -> Any:
         calls.append(weakref.ref(call))
         return read(self, call, *arguments)
 
-    monkeypatch.setattr(connection.Connection, "_read", record_call)
+    monkeypatch.setattr(TrainCall, "_read", record_call)
     flags = ["--run-name", "r", "--min-workers", "1"]
     first = processes.server(*flags)
     with loscar.join(first.address, nn.Linear(2, 2)) as session, contextlib.ExitStack() as stack:

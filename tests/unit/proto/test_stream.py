@@ -1,4 +1,4 @@
-"""Tests of a stream's two ends without sockets: fragments, resumption and the memory of unconfirmed messages."""
+"""Tests of a stream's two ends without sockets: fragments, receipts and the send window."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from loscar_core.errors import MalformedMessageError
 from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.rpc import flow_control, stream
 from loscar_proto.rpc.flow_control import MAX_TRACKED_MESSAGES, MAX_WINDOW_BYTES, Receipt, SendWindow
-from loscar_proto.rpc.outbox import MAX_MESSAGE_BYTES, LazyMessage, Outbox, encode_frame
+from loscar_proto.rpc.outbox import LazyMessage, Outbox, encode_frame
 from loscar_proto.rpc.stream import Stream
 
 
@@ -24,10 +24,6 @@ class End(Stream):
         super().__init__(Outbox(uses_receipts=True))
         self.in_flight: deque[bytes] = deque()
         self.received: list[bytes] = []
-        self.start_call()
-
-    def start_call(self) -> None:
-        self.in_flight.clear()
         self.writing = asyncio.create_task(self.outbox.write_all(self._write, lambda _: None, lambda: None))
 
     async def _write(self, data: bytes) -> None:
@@ -42,13 +38,6 @@ class End(Stream):
         if (message := peer.receive(data).message) is not None:
             peer.received.append(message)
         return len(data)
-
-
-def break_and_resume(first: End, second: End) -> None:
-    for end, peer in ((first, second), (second, first)):
-        end.writing.cancel()
-        end.outbox.resume(peer.make_resume().received_bytes)
-        end.start_call()
 
 
 async def exchange(first: End, second: End) -> None:
@@ -68,7 +57,7 @@ def run(coroutine: object) -> None:
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_every_message_arrives_once_and_in_order_however_calls_break(seed: int) -> None:
+def test_every_message_arrives_once_and_in_order(seed: int) -> None:
     async def main() -> None:
         rng = random.Random(seed)
         ends = End(), End()
@@ -83,8 +72,6 @@ def test_every_message_arrives_once_and_in_order_however_calls_break(seed: int) 
                 message = b"d" + rng.randbytes(rng.choice((8, 5000, 200_000)))
                 end.outbox.put(rng.choice((message, LazyMessage(7, partial(bytes, message)))))
                 sent[end].append(message)
-            elif rng.random() < 0.1:
-                break_and_resume(*ends)
             await asyncio.sleep(0)
             for _ in range(rng.randrange(3)):
                 end.deliver_one(ends[end is ends[0]])
@@ -94,21 +81,6 @@ def test_every_message_arrives_once_and_in_order_however_calls_break(seed: int) 
         for end, peer in (ends, ends[::-1]):
             assert sorted(peer.received, key=lambda m: m[0]) == sorted(sent[end], key=lambda m: m[0])
             assert end.outbox.queued_bytes == 0
-
-    run(main())
-
-
-def test_message_arrives_although_calls_become_far_shorter_than_its_fragments() -> None:
-    async def main() -> None:
-        sender, receiver = End(), End()
-        for _ in range(20):
-            sender.outbox.put(bytes(MAX_MESSAGE_BYTES))
-        while len(receiver.received) < 19:
-            await exchange(sender, receiver)
-        while len(receiver.received) < 20:
-            break_and_resume(sender, receiver)
-            await asyncio.sleep(0)
-            assert 0 < sender.deliver_one(receiver) < 30_000
 
     run(main())
 
@@ -143,20 +115,6 @@ def test_last_message_does_not_wait_for_the_rest_of_a_contribution() -> None:
         while sender.deliver_one(receiver):
             pass
         assert receiver.received == [leave]
-
-    run(main())
-
-
-@pytest.mark.parametrize("count", [0, 3, 9])
-def test_resumption_from_confirmed_unsent_or_partial_messages_is_rejected(count: int) -> None:
-    async def main() -> None:
-        end = End()
-        for message in (b"ab", b"cd"):
-            end.outbox.put(message)
-            await asyncio.sleep(0)
-        end.outbox.on_receipt(Receipt(2, 0))
-        with pytest.raises(MalformedMessageError):
-            end.outbox.resume(count)
 
     run(main())
 

@@ -65,7 +65,7 @@ def test_small_aggregate_waits_for_the_next_message_or_its_timer(
     async def main() -> None:
         table, outbox, written = worker_streams.StreamTable(), Outbox(), asyncio.Queue[bytes]()
         outbox.batch_messages = batch_server_messages
-        stream = table.add(CallerIdentity(), outbox, is_resumable=False)
+        stream = table.add(CallerIdentity(), outbox)
         writer = asyncio.create_task(outbox.write_all(written.put, table.count_sent, lambda: None))
         for message in messages:
             await asyncio.sleep(0)  # The writer runs until it waits.

@@ -116,7 +116,7 @@ async def measure_rate(time_call: Callable[[int], Awaitable[float]], rtt_s: floa
     """
     size = MIN_PROBE_BYTES
     duration_s = await time_call(size)
-    # A proxy may limit the size of a call. Streams get past that by resuming, so the result so far has to do.
+    # A proxy may limit the size of a call. The rounds may still fit, so the result so far has to do.
     with suppress(ConnectError):
         while size / duration_s < sufficient_rate:
             is_largest = size == MAX_PROBE_BYTES

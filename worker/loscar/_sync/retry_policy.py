@@ -7,18 +7,23 @@ import math
 import random
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
+from enum import Enum, auto
 
 from loscar_core.errors import (
+    AuthenticationError,
     ConnectError,
+    JoinUrlRevokedError,
     LoscarError,
     MainWorkerPendingError,
+    ModelMismatchError,
     ProxyError,
     RejectedError,
+    RoundMismatchError,
+    RunMismatchError,
     ServerLostError,
+    VersionMismatchError,
 )
 from loscar_proto.rpc.address import explain_unreachable
-from loscar_proto.rpc.stream_cuts import CutHistory, StreamCut
 
 log = logging.getLogger("loscar.worker")
 
@@ -36,25 +41,18 @@ MAX_FRUITLESS_STREAMS = 3
 """Number of streams without progress after which a worker that has not begun to train counts as never connected."""
 
 
-@dataclass(frozen=True, slots=True)
-class StreamOutcome:
-    """What a connection attempt achieved.
+BROKEN_CALLS_HINT = (
+    "if a proxy limits the size or the duration of a call, remove that limit. If a tunnel or VPN drops large packets, "
+    "lower its MTU to 1280 (docs/guides/networking.md)"
+)
 
-    Attributes:
-        accepted: Whether a server accepted the worker.
-        made_progress: Whether the worker's replica advanced, or the stream worked until its end with nothing to do.
-        idle_s: Seconds for which the stream worked with nothing to do. They do not count towards the timeout.
-        cut: The stream's measurements if it reached a server, and neither side ended it on purpose.
-        moved_data: Whether a transfer advanced in either direction.
-        was_resumed: Whether the attempt continued the previous stream.
-    """
 
-    accepted: bool = False
-    made_progress: bool = False
-    idle_s: float = 0.0
-    cut: StreamCut | None = None
-    moved_data: bool = False
-    was_resumed: bool = False
+class Attempt(Enum):
+    """How far a connection attempt has come before it ended."""
+
+    FAILED = auto()  # No server has accepted the worker.
+    ACCEPTED = auto()  # A server has accepted it, but nothing has advanced.
+    ADVANCED = auto()  # Its replica or a model transfer has advanced, or it had nothing to do.
 
 
 class RetryPolicy:
@@ -79,11 +77,8 @@ class RetryPolicy:
         self._server_timeout_s = server_timeout_s
         self._clock = clock
         self._logged_error: type[LoscarError] | None = None
-        self._cuts = CutHistory()
-        self._num_cuts = 0  # Since an attempt last ended in another way.
+        self._num_cuts = 0  # Accepted streams that have ended since the last failed attempt.
         self._num_fruitless = 0  # Accepted streams since the last progress.
-        self._num_repeated_transfers = 0  # New streams that moved data since the replica last advanced.
-        self._has_advised = False
         self._cut_logged_s = -math.inf
         self.restart()
 
@@ -114,7 +109,7 @@ class RetryPolicy:
         self,
         cause: LoscarError,
         target: str,
-        outcome: StreamOutcome = StreamOutcome(),
+        attempt: Attempt = Attempt.FAILED,
         *,
         is_training: bool = False,
     ) -> float:
@@ -129,83 +124,60 @@ class RetryPolicy:
             self._logged_error = MainWorkerPendingError
             self.restart()
             return INITIAL_BACKOFF_S
-        made_progress = self._record_progress(outcome)
-        if made_progress:
+
+        self._num_cuts = 0 if attempt is Attempt.FAILED else self._num_cuts + 1
+        self._num_fruitless += attempt is Attempt.ACCEPTED
+        if attempt is Attempt.ADVANCED:
             self.restart()
-        else:
-            self._started_s += outcome.idle_s
-            self._num_fruitless += outcome.accepted
-        advice = self._record_cut(outcome.cut)
+
+        # Give up or log the failure.
         if self.num_connections:
-            self._check_timeout(cause, target, outcome, is_training=is_training)
+            self._check_timeout(cause, target, attempt, is_training=is_training)
             if not self.expects_loss:
                 self._log_loss(cause, target, is_training=is_training)
         else:
-            self._on_never_connected(cause if advice is None else cause.with_hint(advice), target)
-        if advice is not None and not self._has_advised:
-            self._has_advised = True
-            log.warning("%s", advice)
-        if made_progress and outcome.cut is not None:
+            self._on_never_connected(cause, target)
+
+        # A proxy may end healthy calls regularly. A pause after each of them would make the worker miss rounds.
+        if attempt is Attempt.ADVANCED:
             return 0.0
         delay_s = min(self._backoff_s * _JITTER.uniform(0.5, 1.5), self.remaining_s)
         self._backoff_s = min(MAX_BACKOFF_S, self._backoff_s * 2)
         return delay_s
 
-    def _record_progress(self, outcome: StreamOutcome) -> bool:
-        """Return whether an attempt counts as progress. New streams may repeat the same transfer, so only a few do."""
-        if outcome.made_progress:
-            self._num_repeated_transfers = 0
-            return True
-        if outcome.moved_data and not outcome.was_resumed:
-            self._num_repeated_transfers += 1
-            return self._num_repeated_transfers <= MAX_FRUITLESS_STREAMS
-        return outcome.moved_data
-
-    def _record_cut(self, cut: StreamCut | None) -> str | None:
-        """Add an attempt to the series of cuts or end the series, and return the advice that the series suggests."""
-        if cut is None:
-            self._cuts.clear()
-            self._num_cuts = 0
-            return None
-        self._cuts.append(cut)
-        self._num_cuts += 1
-        return self._cuts.diagnose()
-
-    def _check_timeout(self, cause: LoscarError, target: str, outcome: StreamOutcome, *, is_training: bool) -> None:
+    def _check_timeout(self, cause: LoscarError, target: str, attempt: Attempt, *, is_training: bool) -> None:
         """Raise an error if a worker that a server has accepted before has been without progress for too long."""
         waited_s = self._clock() - self._started_s
-        never_began = outcome.accepted and not is_training and self._num_fruitless >= MAX_FRUITLESS_STREAMS
-        error: LoscarError
-        if never_began and waited_s >= self._connect_timeout_s:
-            error = ConnectError(f"no progress with {target} within {self._connect_timeout_s:g} s: {cause}")
-        elif waited_s >= self._server_timeout_s:
-            problem = "no progress with" if self._num_fruitless and outcome.cut is not None else "no server at"
-            error = ServerLostError(f"{problem} {target} for {self._server_timeout_s:g} s: {cause}")
-        else:
+        was_accepted = attempt is not Attempt.FAILED
+        never_began = was_accepted and not is_training and self._num_fruitless >= MAX_FRUITLESS_STREAMS
+        timeout_s = self._connect_timeout_s if never_began else self._server_timeout_s
+        if waited_s < timeout_s:
             return
-        advice = self._cuts.diagnose() or (cause.hint if isinstance(cause, ProxyError) else None)
-        raise error if advice is None else error.with_hint(advice)
+
+        if was_accepted:
+            cls = ConnectError if never_began else ServerLostError
+            raise cls(f"no progress with {target} for {timeout_s:g} s: {cause}").with_hint(BROKEN_CALLS_HINT)
+        error = ServerLostError(f"no server at {target} for {timeout_s:g} s: {cause}")
+        raise error.with_hint(cause.hint) if isinstance(cause, ProxyError) else error
 
     def _log_loss(self, cause: LoscarError, target: str, *, is_training: bool) -> None:
+        """Log a lost connection, and after that only a change of the reason why reconnecting fails."""
         if self._num_cuts > MAX_LOGGED_RECONNECTS:
-            if (
-                self._num_cuts == MAX_LOGGED_RECONNECTS + 1
-                or self._clock() >= self._cut_logged_s + QUIET_LOG_INTERVAL_S
-            ):
+            if self._clock() >= self._cut_logged_s + QUIET_LOG_INTERVAL_S:
                 self._cut_logged_s = self._clock()
                 log.warning(
-                    "connection to %s cut %d times in a row (%s): transfers resume; the next cuts are not logged",
+                    "connection to %s cut %d times in a row (%s), and the next cuts are not logged; %s",
                     target,
                     self._num_cuts,
                     cause,
+                    BROKEN_CALLS_HINT,
                 )
             return
+
         if self._logged_error is None and is_training:
             log.warning("connection to %s lost (%s): reconnecting in the background", target, cause)
         elif self._logged_error is None:
             log.warning("connection to %s lost before training began (%s): reconnecting", target, cause)
-        elif self._logged_error is not type(cause) and is_training:
-            log.warning("cannot reconnect to %s yet (%s): reconnecting in the background", target, cause)
         elif self._logged_error is not type(cause):
             log.warning("cannot reconnect to %s yet (%s)", target, cause)
         self._logged_error = type(cause)
@@ -223,3 +195,13 @@ class RetryPolicy:
             problem = "not accepted by the server at" if was_rejected else "no server at"
             log.warning("%s %s yet (%s): trying for %g s; %s", problem, target, cause, timeout_s, hint)
         self._logged_error = type(cause)
+
+
+def may_retry(error: LoscarError, *, has_joined: bool = False) -> bool:
+    """Return whether to connect again after `error`. A worker that `has_joined` holds a replica."""
+    # If this server has an earlier term, its successor may soon have the address (rule R4 in proto/SPEC.md).
+    if error.retriable or isinstance(error, RoundMismatchError):
+        return True
+    # A server that was restarted with another run, model, token or certificate by mistake may be restarted correctly.
+    mismatches = (AuthenticationError, VersionMismatchError, ModelMismatchError, RunMismatchError)
+    return has_joined and isinstance(error, mismatches) and not isinstance(error, JoinUrlRevokedError)
