@@ -7,12 +7,14 @@ The commands are listed in `loscar_cli.commands`. They import heavy dependencies
 from __future__ import annotations
 
 import argparse
+import json
 import logging
 import os
 import signal
 import sys
 from argparse import SUPPRESS, Action, ArgumentParser, Namespace
 from collections.abc import Sequence
+from contextlib import suppress
 from importlib import import_module, metadata
 from itertools import chain
 from pathlib import Path
@@ -108,8 +110,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
             error.with_hint(f"correct this setting; `loscar {argv[0]} --help-all` describes the options")
         if isinstance(error, ConfigError):
             error.args = (name_variables(str(error), getattr(args, "from_environment", ())),)
-        log_format.report_error(error)
-        return error.exit_code
+        return _fail(error, args)
     except KeyboardInterrupt:
         return 130
     except BrokenPipeError:
@@ -117,7 +118,16 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return 141
     except OSError as error:
         log.debug("operating system error", exc_info=error)
-        discard_stdout()
         prefix = f"{error.filename}: " if error.filename else ""
-        log_format.report_error(ResourceError(f"{prefix}{error.strerror or error}"))
-        return ResourceError.exit_code
+        status = _fail(ResourceError(f"{prefix}{error.strerror or error}"), args)
+        discard_stdout()
+        return status
+
+
+def _fail(error: LoscarError, args: Namespace) -> int:
+    """Report the error that ends the command to the user and to a supervising process, and return its exit code."""
+    log_format.report_error(error)
+    if getattr(args, "exit_with_parent", False):
+        with suppress(OSError):
+            print(json.dumps({"error": str(error), "hint": error.hint}), flush=True)
+    return error.exit_code

@@ -203,9 +203,9 @@ class DockerDeployment(Deployment):
 
     def choose_run(self, *run_server_image: str) -> None:
         """Let the server's image select the run. The arguments are the command that starts its entry point."""
-        announcement = call(*run_server_image, *PREPARE_ARGUMENTS).strip()
-        announce(announcement)
-        self.choose(RUN_NAME=announcement.split()[-1].removesuffix("."))
+        selected = json.loads(call(*run_server_image, *PREPARE_ARGUMENTS).strip().splitlines()[-1])
+        announce("\n".join(selected["messages"]))
+        self.choose(RUN_NAME=selected["run_name"])
         self.save_record()
 
     def is_finished(self, containers: Sequence[Container]) -> bool:

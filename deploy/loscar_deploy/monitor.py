@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import re
+import json
 import subprocess
 import time
 from abc import ABC, abstractmethod
@@ -18,8 +18,6 @@ MAIN_WORKER = "worker-1"
 """The main worker's name under Compose and Swarm."""
 
 HEALTH_COMMAND = ("loscar-entry", "health")
-FAILURE_PATTERN = re.compile(r"has failed with exit code (\d+)\. A restart would not help")
-"""Matches the message of a container that idles instead of restarting."""
 
 STOPPED_STATUS = 143
 POLL_INTERVAL_S = 2.0
@@ -106,12 +104,22 @@ class Deployment(ABC):
             return sorted(threads.map(_read_log, self.list_containers()), key=lambda container: container.name)
 
 
+def find_failure(log: str) -> int | None:
+    """Return the exit code that a container has logged as an event before it began to idle, or None."""
+    for line in log.splitlines():
+        with suppress(ValueError, KeyError):
+            event = json.loads(line[line.index("{") :])  # An engine may put the container's name first.
+            if event["event"] == "container_failed":
+                return int(event["exit_code"])
+    return None
+
+
 def _read_log(container: Container) -> Container:
     if container.state is not State.RUNNING:
         return container
     log = try_call(*container.log_command, "--tail", "20", stderr=subprocess.STDOUT, timeout=LOG_TIMEOUT_S) or ""
-    if failure := FAILURE_PATTERN.search(log):
-        container = replace(container, state=State.FAILED, exit_code=int(failure[1]))
+    if exit_code := find_failure(log):
+        container = replace(container, state=State.FAILED, exit_code=exit_code)
     return replace(container, last_lines=log.rstrip())
 
 
@@ -179,6 +187,8 @@ class Monitor:
         for container in sorted(containers, key=lambda c: (not c.is_server, not c.is_main)):
             if container.state is State.FAILED:
                 self._on_failure(container, containers)
+            elif container.last_lines or container.state is State.STARTING:  # An empty log may be a timeout.
+                self._tolerated_s.pop(container.name, None)  # After a repair, the next failure is news again.
         stopped = (container.name for container in containers if container.state is State.STOPPED)
         self._notify({name: f"{name} has stopped. {self._deployment.advice_for_stopped}" for name in stopped})
         # The main worker's script may evaluate for longer than the server lingers.

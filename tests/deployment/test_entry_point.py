@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import json
 import signal
 import socket
 import ssl
@@ -21,7 +22,7 @@ from loscar_cli.container.settings import read_training_command
 from loscar_cli.container.supervisor import MAX_CRASHES
 from loscar_cli.tls.join_urls import issue_server_join_url, load_join_url_issuer
 from loscar_core.errors import AuthenticationError, ConfigError, ConnectError
-from loscar_deploy.monitor import FAILURE_PATTERN
+from loscar_deploy.monitor import find_failure
 from loscar_proto.rpc.join_url import JoinUrl
 
 
@@ -84,7 +85,7 @@ def test_wrong_setting_makes_the_container_idle_until_it_is_stopped(
 ) -> None:
     container = containers.start("worker-1", role, "--idle-after-failure", **settings)
     container.wait_for_output("A restart would not help")
-    assert FAILURE_PATTERN.findall(container.err) == [str(status)]
+    assert wait_until(lambda: find_failure(container.err), "the event is logged") == status
     assert message in container.err
     assert containers.start("worker-1", "health").wait() == 1
     assert container.popen.poll() is None
@@ -118,7 +119,7 @@ def test_prepare_resumes_a_run_that_never_started_unless_its_model_changes(conta
     ):
         prepare = containers.start("server", "prepare", **settings)
         assert prepare.wait() == 0, prepare.err
-        assert prepare.out.splitlines()[-1] == announcement
+        assert json.loads(prepare.out)["messages"][-1] == announcement
 
 
 @pytest.mark.slow

@@ -51,10 +51,10 @@ signal.pause()
 
 
 def test_name_counts_as_free_on_a_file_system_without_locks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def fail(_: int) -> None:
+    def fail(*_: int) -> None:
         raise OSError(errno.ENOLCK, "No locks available")
 
-    monkeypatch.setattr(claims, "lock_exclusively", fail)
+    monkeypatch.setattr("fcntl.flock", fail)
     assert claims.try_claim(tmp_path, "state")
 
 

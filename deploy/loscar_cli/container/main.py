@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import json
 import logging
 import os
+import sys
 import time
 from argparse import Namespace
 from collections.abc import Sequence
@@ -22,16 +24,18 @@ from loscar_core.errors import ConfigError, LoscarError, ResourceError
 
 log = logging.getLogger("loscar")
 
-FAILURE_MESSAGE = "%s has failed with exit code %d. A restart would not help, so correct the cause above."
-"""`make up` searches the containers' logs for this message, because nodes need not share a disk."""
 
+class EntryPoint:
+    """One start of a container whose `role` is "server", "join" or "prepare".
 
-class Container:
-    """One start of a container whose `role` is "server", "join" or "prepare"."""
+    Attributes:
+        must_idle: Whether the restart policy would start the container again in vain if it exited.
+    """
 
-    def __init__(self, role: str, container: Namespace, supervisor: Supervisor) -> None:
+    def __init__(self, role: str, options: Namespace, supervisor: Supervisor) -> None:
+        self.must_idle = False
         self._role = role
-        self._container = container
+        self._options = options
         self._supervisor = supervisor
         self._name = os.environ.get("LOSCAR_NAME") or (find_worker_name() if role == "join" else "server")
         self._project: Project | None = None
@@ -58,7 +62,7 @@ class Container:
         is_worker = self._role == "join"
         settings = CommandSettings(["join" if is_worker else "server", *arguments])
         self._from_environment = settings.args.from_environment
-        root = self._container.project
+        root = self._options.project
         if root is not None:
             settings.set_defaults(log_format="text")
         style = settings.args.log_format or log_format.default_format(runs_command=is_worker)
@@ -68,44 +72,47 @@ class Container:
             settings.set_defaults(name=self._name)
             log_format.set_context(worker=settings.args.name)
         if root is not None:
-            if is_worker and self._container.project_port is not None:
+            if is_worker and self._options.project_port is not None:
                 root = find_download_directory(root)
             self._project = Project(root, settings.args.run_name)
             self._project.enter()
         if is_worker:
-            return WorkerContainer(self._supervisor, settings, self._container).run(self._project)
+            return WorkerContainer(self._supervisor, settings, self._options).run(self._project)
         if self._role == "server":
-            return run_server(self._supervisor, settings, self._project, self._container.project_port)
+            return run_server(self._supervisor, settings, self._project, self._options.project_port)
         if self._project is None:
             raise ConfigError("prepare needs --project")
         prepare_run(settings, self._project)
         return 0
 
-    def idle_unless_restartable(self, status: int) -> None:
-        """Wait until the container is stopped, if its restart policy would otherwise start it again in vain."""
-        if status == 0:
-            if not self._container.idle_after_success:
-                return
-        elif not self._container.idle_after_failure:
+    def record_exit(self, status: int) -> None:
+        """Count a crash, and set `must_idle`. If the container is to idle after a failure, say so in its log."""
+        if status == 0 or not self._options.idle_after_failure:
+            self.must_idle = status == 0 and self._options.idle_after_success
             return
-        else:
-            may_recover = is_transient(status, is_server=self._role == "server")
-            if may_recover and self._project and record_crash(self._project.crashes_dir / self._name) < MAX_CRASHES:
-                return
-            log.error(FAILURE_MESSAGE, self._name, status)
-        while True:
-            time.sleep(3600)
+        may_recover = is_transient(status, is_server=self._role == "server")
+        if may_recover and self._project and record_crash(self._project.crashes_dir / self._name) < MAX_CRASHES:
+            return
+
+        self.must_idle = True
+        log.error(
+            "%s has failed with exit code %d. A restart would not help, so correct the cause above.", self._name, status
+        )
+        # The nodes need not share a disk, so `make up` reads this event from the container's log.
+        print(json.dumps({"event": "container_failed", "exit_code": status}), file=sys.stderr, flush=True)
 
 
 def main(arguments: Sequence[str]) -> int:
     """Run `server`, `join` or `prepare` with the arguments that follow it, and return the container's exit status."""
     own_arguments, loscar_arguments = parse_container_arguments(arguments[1:])
     with Supervisor() as supervisor:
-        container = Container(arguments[0], own_arguments, supervisor)
-        status = container.run(loscar_arguments)
+        entry = EntryPoint(arguments[0], own_arguments, supervisor)
+        status = entry.run(loscar_arguments)
     with suppress(OSError):
         probe_file().unlink()
     if not supervisor.is_stopping:
         with suppress(SystemExit):  # A signal ends the idling.
-            container.idle_unless_restartable(status)
+            entry.record_exit(status)
+            while entry.must_idle:
+                time.sleep(3600)
     return status

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shlex
 import shutil
@@ -76,7 +77,7 @@ def _set_project_defaults(settings: CommandSettings, project: Project, *, uses_j
 def prepare_run(settings: CommandSettings, project: Project) -> None:
     """Select the run by the rules of `loscar launch` and write its join URL, before any other container starts.
 
-    The last line on standard output is "Starting NAME." or "Resuming NAME."
+    The last line on standard output is a JSON object with the `run_name`, and the `messages` for the user.
 
     Raises:
         ConfigError: If the named run cannot be continued, or `loscar launch` is running in the project.
@@ -102,6 +103,7 @@ def prepare_run(settings: CommandSettings, project: Project) -> None:
     project = Project(project.root, selected.name)
     project.run_dir.mkdir(exist_ok=True)  # Without it, a run that fails to start would count as deleted.
     project.forget_containers()
-    if selected.note:
-        print(selected.note.replace("--run-name ", "LOSCAR_RUN_NAME="))
-    print("Starting" if selected.is_new else "Resuming", f"{selected.name}.")
+
+    messages = [selected.note.replace("--run-name ", "LOSCAR_RUN_NAME=")] if selected.note else []
+    messages.append(f"{'Starting' if selected.is_new else 'Resuming'} {selected.name}.")
+    print(json.dumps({"run_name": selected.name, "messages": messages}))

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import math
 import os
-import re
 import shutil
 import sys
 import tempfile
@@ -220,5 +220,5 @@ class WorkerContainer:
 
     def _start_link(self, link: str, server: str) -> str:
         """Start an emulator in front of the address `server`, and return the emulator's address."""
-        announcement = self._supervisor.start_service("loscar_cli", "link", link, "--to", server)
-        return str(re.findall(r"listening on (\S+),", announcement)[0])
+        announcement = self._supervisor.start_service("loscar_cli", "link", link, "--to", server, "--json")
+        return str(json.loads(announcement)["listening"])

@@ -94,7 +94,7 @@ class LocalServer:
             elif status in (0, PAUSED_EXIT_STATUS):
                 return
             elif status > 0 or self._is_stopping or num_restarts == MAX_RESTARTS:
-                raise self._child.to_error("the server failed")
+                raise await self._child.read_error("the server failed")
             else:
                 log.warning("the server was killed; starting it again")
                 num_restarts += 1

@@ -15,7 +15,6 @@ import sys
 import threading
 from collections.abc import Mapping
 from dataclasses import dataclass
-from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -45,12 +44,11 @@ def module_command(module: str, *arguments: str) -> list[str]:
 
 @dataclass
 class ChildProcess:
-    """One child process and its log file, in which its output begins at the byte `log_start`."""
+    """One child process and its log file."""
 
     name: str
     process: asyncio.subprocess.Process
     log: Path
-    log_start: int
 
     async def read_announcement(self) -> Any:
         """Wait for the line of JSON that a child with `read_stdout` prints when it is ready, and return its value.
@@ -60,9 +58,8 @@ class ChildProcess:
         """
         assert self.process.stdout is not None
         line = await self.process.stdout.readline()
-        if not line:
-            await self.process.wait()
-            raise self.to_error(f"the {self.name} did not start")
+        if not line or line.startswith(b'{"error"'):
+            raise await self.read_error(f"the {self.name} did not start", line)
         return json.loads(line)
 
     async def stop(self) -> None:
@@ -77,25 +74,17 @@ class ChildProcess:
                 self.process.kill()
         await self.process.wait()
 
-    def last_error(self) -> str:
-        """Return the last error message in the child's log, or the log's last line if it has no error message."""
-        return self._read_error()[0]
+    async def read_error(self, context: str, line: bytes = b"") -> LoscarError:
+        """Wait for the child's exit, and return its error with `context` before the message.
 
-    def to_error(self, context: str) -> LoscarError:
-        """Return the error with which the child has exited, with its hint, and with `context` before its message."""
-        message, hint = self._read_error()
-        error = child_error(f"{context}: {message}", self.process.returncode)
-        return error.with_hint(hint or f"see {self.log}")
-
-    def _read_error(self) -> tuple[str, str]:
-        lines = []
-        with contextlib.suppress(OSError), self.log.open("rb") as file:
-            file.seek(self.log_start if self.log_start <= self.log.stat().st_size else 0)
-            lines = [line for line in file.read().decode(errors="replace").splitlines() if line.strip()]
-        for line, following in reversed(list(pairwise([*lines, ""]))):
-            if line.startswith("loscar: "):
-                return line.removeprefix("loscar: "), following.strip() if following.startswith("  ") else ""
-        return lines[-1] if lines else "its log is empty", ""
+        A `loscar` command with `--exit-with-parent` prints its error as JSON. Pass that `line` if it was read already.
+        """
+        output = b"" if self.process.stdout is None else await self.process.stdout.read()
+        await self.process.wait()
+        report = {"error": f"it has exited with the status {self.process.returncode}", "hint": f"see {self.log}"}
+        with contextlib.suppress(ValueError):  # A crash leaves only a traceback in the log.
+            report |= json.loads(line or output)
+        return child_error(f"{context}: {report['error']}", self.process.returncode).with_hint(report["hint"])
 
 
 def child_error(text: str, status: int | None) -> LoscarError:
@@ -122,9 +111,8 @@ async def start_child(
     write_atomic(config, tomli_w.dumps(settings))
     # The children share this machine's cores, so each gets one compute thread by default.
     environment = dict(os.environ, PYTHONUNBUFFERED="1", OMP_NUM_THREADS=os.environ.get("OMP_NUM_THREADS", "1"))
-    environment[FORMAT_ENV_VAR] = "text"  # `last_error` parses the text format.
+    environment[FORMAT_ENV_VAR] = "text"  # A person reads this log, although it is no terminal.
     with log.open("ab") as file:
-        log_start = file.tell()
         process = await asyncio.create_subprocess_exec(
             *module_command(*program.split(), "--exit-with-parent", "--config", str(config)),
             stdin=asyncio.subprocess.PIPE,
@@ -133,7 +121,7 @@ async def start_child(
             start_new_session=True,
             env=environment,
         )
-    child = ChildProcess(log.stem, process, log, log_start)
+    child = ChildProcess(log.stem, process, log)
     stack.push_async_callback(child.stop)
     return child
 

@@ -7,6 +7,7 @@ import signal
 from argparse import ArgumentParser, Namespace
 
 from loscar_cli import log_format, options
+from loscar_cli.strict_json import print_json
 from loscar_core.errors import ConfigError
 
 log = logging.getLogger("loscar")
@@ -16,6 +17,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("spec", metavar="SPEC", nargs="?", default="wan", help="a preset or rtt=…,jitter=…,rate=…")
     parser.add_argument("--listen", metavar="HOST:PORT", default="127.0.0.1:0", help="address to listen on")
     parser.add_argument("--to", metavar="HOST:PORT", required=True, help="address to forward connections to")
+    options.add_json_option(parser, "print the address as JSON, and everything else to the log")
     parser.set_defaults(log_format=None)
     parser.add_argument("--seed", metavar="N", default="0", help="random seed for the jitter")
 
@@ -35,19 +37,22 @@ def run(args: Namespace) -> int:
     if port == 0:
         raise ConfigError(f"--to {args.to}: port 0 cannot be connected to")
     proxy = LinkProxy(host, port, LinkSpec.parse(args.spec), seed=options.parse_int("--seed", args.seed))
+    report = log.info if args.json else _print_line
 
     async def forward() -> None:
         stop = asyncio.Event()
         for number in (signal.SIGINT, signal.SIGTERM):
             asyncio.get_running_loop().add_signal_handler(number, stop.set)
         await proxy.start(*listen)
-        _print_line(f"link listening on {format_address(*proxy.address)}, to {args.to}: {proxy.spec}")
+        if args.json:
+            print_json({"listening": format_address(*proxy.address)})
+        report(f"link listening on {format_address(*proxy.address)}, to {args.to}: {proxy.spec}")
         await stop.wait()
         await proxy.close()
 
     event_loops.run(forward())
     totals = f"{proxy.up.forwarded_bytes} bytes up, {proxy.down.forwarded_bytes} bytes down"
-    _print_line(f"link closed: {totals}, {proxy.connections_total} connections")
+    report(f"link closed: {totals}, {proxy.connections_total} connections")
     return 0
 
 

@@ -12,9 +12,12 @@ import ipaddress
 import os
 import re
 import socket
-from base64 import b64encode
 from dataclasses import dataclass, field
 from urllib.parse import quote, unquote, urlsplit
+
+import python_socks
+from python_socks import ProxyType
+from python_socks.sync import Proxy
 
 from loscar_core.errors import ConfigError, ProxyError
 from loscar_proto.rpc.address import format_address, is_loopback, parse_address
@@ -73,23 +76,19 @@ class HttpProxy:
         Raises:
             ProxyError: The proxy is unreachable, does not reply within `timeout_s`, or refuses the tunnel.
         """
-        address = format_address(host.encode("idna").decode(), port)
-        headers = {"Host": address}
-        if self.credentials:
-            headers["Proxy-Authorization"] = f"Basic {b64encode(self.credentials.encode()).decode()}"
+        host = host.encode("idna").decode()
+        address = format_address(host, port)
+        # python-socks encodes the credentials as Latin-1, whereas gRPC sends their UTF-8 bytes.
+        user, _, password = self.credentials.encode().decode("latin-1").partition(":")
         try:
-            # `set_tunnel` would hide the status in a message, and it mishandles IPv6 before Python 3.11.9.
-            with contextlib.closing(http.client.HTTPConnection(self.host, self.port, timeout_s)) as connection:
-                connection.request("CONNECT", address, headers=headers)
-                # `getresponse` closes the connection's socket, because the response has no length.
-                with connection.sock.dup() as tunnel, connection.getresponse() as response:
-                    if response.status // 100 != 2:
-                        raise self.make_refusal_error(address, response.status)
-                    return socket.socket(fileno=tunnel.detach())
+            return Proxy(ProxyType.HTTP, self.host, self.port, user, password).connect(host, port, timeout_s)
         except OSError as error:
-            raise self.make_failure_error(address, describe_os_error(error)) from None
-        except http.client.HTTPException:
-            raise self.make_failure_error(address, "its reply is not HTTP") from None
+            cause = error.__cause__ if isinstance(error.__cause__, OSError) else error
+            raise self.make_failure_error(address, describe_os_error(cause)) from None
+        except python_socks.ProxyError as error:
+            if error.error_code is None:
+                raise self.make_failure_error(address, "its reply is not HTTP") from None
+            raise self.make_refusal_error(address, error.error_code) from None
 
     def make_refusal_error(self, address: str, status: int) -> ProxyError:
         """Return the error for an HTTP status with which the proxy refused a tunnel to `address`."""

@@ -11,56 +11,29 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-from loscar_proto.system.files import lock_exclusively
+from filelock import BaseFileLock, FileLock, Timeout
 
-_held_locks: dict[Path, int] = {}
-"""The descriptor of each lock file that this process holds."""
+_claims: dict[Path, BaseFileLock] = {}
 
 
 def try_claim(directory: Path, key: str) -> bool:
     """Claim the name `key` in `directory` until this process exits. Return False if another process has claimed it."""
-    lock = _lock_path(directory, key)
-    while not _is_held(lock):  # The previous owner may have removed the file just before it was locked.
-        try:
-            directory.mkdir(parents=True, exist_ok=True)
-            descriptor = os.open(lock, os.O_RDWR | os.O_CREAT, 0o666)
-        except OSError:
-            break
-        try:
-            lock_exclusively(descriptor)
-        except OSError as error:
-            os.close(descriptor)
-            return not isinstance(error, BlockingIOError | PermissionError)
-        if lock in _held_locks:
-            os.close(_held_locks[lock])
-        _held_locks[lock] = descriptor
+    digest = hashlib.sha256(os.fsencode(key)).hexdigest()[:8]
+    path = directory.resolve() / f".loscar-{digest}.lock"
+    try:
+        if path not in _claims:
+            # A lock that consists of a file's existence would outlive a killed process.
+            lock = FileLock(path, thread_local=False, fallback_to_soft=False)
+            lock.acquire(blocking=False)
+            _claims[path] = lock
+    except OSError as error:
+        return not isinstance(error, Timeout)
     return True
 
 
-def _lock_path(directory: Path, key: str) -> Path:
-    digest = hashlib.sha256(os.fsencode(key)).hexdigest()[:8]
-    return directory.resolve() / f".loscar-{digest}.lock"
-
-
-def _is_held(lock: Path) -> bool:
-    try:
-        return os.path.samestat(os.fstat(_held_locks[lock]), lock.stat())
-    except (KeyError, OSError):
-        return False
-
-
 @atexit.register
-def _remove_locks() -> None:
-    for lock in filter(_is_held, _held_locks):
-        with suppress(OSError):  # Windows cannot remove an open file. A leftover lock file does no harm.
-            lock.unlink()
-
-
-def _forget_locks() -> None:
-    """Close the locks in a forked child, such as a data loader's process, which may outlive its parent."""
-    while _held_locks:
-        os.close(_held_locks.popitem()[1])
-
-
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_forget_locks)
+def _remove_lock_files() -> None:
+    for path, lock in _claims.items():
+        if lock.is_locked:  # A forked process does not hold the locks of its parent.
+            with suppress(OSError):  # Windows cannot remove an open file. A leftover lock file does no harm.
+                path.unlink()

@@ -11,8 +11,9 @@ import logging
 import os
 import subprocess
 import sys
+import tempfile
 import threading
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -20,6 +21,7 @@ from typing import Any
 from loscar_core.compression.codecs import load_kernels
 
 KERNELS_MODULE = "loscar_core.compression.kernels"
+MAX_COMPILE_WAIT_S = 120.0
 
 
 class _NotCachedError(Exception):
@@ -43,12 +45,13 @@ def start_loading_kernels() -> threading.Thread:
 
 def fill_cache() -> None:
     """Compile the codecs. A machine's server and workers take turns, so that only the first spends CPU time on it."""
-    with Path(__file__).open("rb") as lock_file:
-        if sys.platform != "win32":  # A lock on Windows would keep other processes from reading the file.
-            import fcntl
+    from filelock import FileLock
 
-            with suppress(OSError):  # The file system may have no locks.
-                fcntl.flock(lock_file, fcntl.LOCK_EX)
+    with ExitStack() as stack:
+        with suppress(OSError):  # The file may belong to another user, or the file system may have no locks.
+            stack.enter_context(
+                FileLock(Path(tempfile.gettempdir(), "loscar-kernels.lock"), timeout=MAX_COMPILE_WAIT_S)
+            )
         load_kernels()
 
 

@@ -211,7 +211,7 @@ class ChaosRun:
                 process.ended.set()
                 return
             if not process.killed:
-                self.failures.append(f"{process.name} ended with status {status}: {process.child.last_error()}")
+                self.failures.append(f"{process.name} ended with status {status}; see {process.child.log}")
                 process.down_s = 0.5
             await asyncio.sleep(process.down_s)
 
