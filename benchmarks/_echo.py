@@ -11,8 +11,8 @@ from typing import Any
 import grpc
 import psutil
 
+from loscar_core.system import event_loops
 from loscar_proto.rpc.channel import CLIENT_OPTIONS, SERVER_OPTIONS
-from loscar_proto.system import event_loops
 
 METHOD = "/loscar.v1.Echo/Echo"
 EXIT_TIMEOUT_S = 10.0

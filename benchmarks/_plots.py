@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from loscar_proto.system.atomic_files import open_atomic
+from loscar_core.system.atomic_files import open_atomic
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

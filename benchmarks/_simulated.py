@@ -19,8 +19,7 @@ import numpy as np
 import torch
 
 from benchmarks import _bench
-from loscar._torch.flat_model import FlatModel
-from loscar.tasks import Task, load_task
+from loscar.simulation import FlatModel
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.methods import apply_method_config, parse_method
 from loscar_core.methods.loscar_sgd import MergeKind
@@ -29,6 +28,7 @@ from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits
 from loscar_lab.netem.link_spec import LinkSpec
 from loscar_lab.simulator.simulator import Simulation, SimulationPlan, SimulationResult
+from loscar_lab.tasks import Task, load_task
 
 
 def simulate(

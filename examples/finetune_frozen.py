@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 
 import loscar
-from loscar.tasks import load_task
+from loscar_lab.tasks import load_task
 
 
 def digits(classes: range) -> tuple[Tensor, Tensor]:

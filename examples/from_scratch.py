@@ -12,7 +12,7 @@ from torch import nn
 from torch.utils.data import DataLoader, Dataset, Subset, TensorDataset
 
 import loscar
-from loscar.tasks import load_task
+from loscar_lab.tasks import load_task
 
 ACCUMULATION_STEPS = 2  # Batches per optimizer step.
 

@@ -13,7 +13,7 @@ import torch
 from torch.nn import functional
 
 import loscar
-from loscar.tasks.models import Gpt
+from loscar_lab.tasks.models import Gpt
 
 BATCH_SIZE = 16
 

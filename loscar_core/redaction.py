@@ -8,7 +8,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Mapping, Sequence
 
-from loscar_core.data.ranges import merge_ranges
+from loscar_core.split_work.ranges import merge_ranges
 
 PLACEHOLDER = "HIDDEN"
 

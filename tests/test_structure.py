@@ -31,6 +31,7 @@ PACKAGES = {
     "loscar": ROOT / "worker" / "loscar",
     "loscar_cli": ROOT / "deploy" / "loscar_cli",
     "loscar_lab": ROOT / "deploy" / "loscar_lab",
+    "loscar_container": ROOT / "deploy" / "loscar_container",
 }
 GRPC = {"grpc", "grpc_health", "grpc_reflection", "google"}
 TORCH = {"torch", "torchvision", "sklearn"}
@@ -180,7 +181,7 @@ def test_core_works_without_torch_and_grpc() -> None:
     names = [
         ".".join(["loscar_core", *p.relative_to(PACKAGES["loscar_core"]).with_suffix("").parts])
         for p in modules("loscar_core")
-        if p.stem != "__init__"
+        if p.stem != "__init__" and p.parent.name != "system"
     ]
     code = f"""
 import importlib, sys

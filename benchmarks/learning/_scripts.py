@@ -26,7 +26,7 @@ from torch import Tensor, nn, optim
 from torch.nn import functional
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
 
-from loscar.tasks.models import Gpt, ResNet
+from loscar_lab.tasks.models import Gpt, ResNet
 
 VOCABULARY = 1024
 NUM_SECTIONS = 4

@@ -11,7 +11,7 @@ import torch
 
 import loscar
 from benchmarks.learning._scripts import report_progress
-from loscar.tasks import load_task
+from loscar_lab.tasks import load_task
 
 BATCH_SIZE = 32
 

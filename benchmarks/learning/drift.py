@@ -29,8 +29,6 @@ from torch import nn
 
 from benchmarks import _bench, _simulated
 from benchmarks.learning.quality import prepare_data
-from loscar.tasks import ArrayDataset, Task
-from loscar.tasks.models import Gpt
 from loscar_core.compression.codecs import load_kernels
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.protocol.config import RunConfig
@@ -38,6 +36,8 @@ from loscar_lab.netem.link_spec import LinkSpec
 from loscar_lab.simulator.evaluator import Evaluator
 from loscar_lab.simulator.simulator import Simulation, SimulationPlan
 from loscar_lab.simulator.worker_state import SimulatedWorker
+from loscar_lab.tasks import ArrayDataset, Task
+from loscar_lab.tasks.models import Gpt
 
 STEPS, STEP_S = 600, 0.04
 FLEETS = {

@@ -42,10 +42,10 @@ from benchmarks import _bench
 from benchmarks.learning import _scripts, _stability
 from benchmarks.learning._runs import FLEETS, train_once
 from benchmarks.learning._scripts import HELD_OUT, SCRIPTS, VOCABULARY
-from loscar.tasks import load_task
-from loscar.tasks.charlm import CharLm
-from loscar.tasks.download import resolve_data_dir
-from loscar.tasks.registry import download_task
+from loscar_lab.tasks import load_task
+from loscar_lab.tasks.charlm import CharLm
+from loscar_lab.tasks.download import resolve_data_dir
+from loscar_lab.tasks.registry import download_task
 
 PRETRAINED = "EleutherAI/pythia-14m"
 LENGTHS = 1.0, 0.5, 0.25, 0.125

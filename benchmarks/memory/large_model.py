@@ -79,7 +79,7 @@ def worker(address: str, parameters: int, dtype: str, step_s: float) -> None:
 
     import loscar
     from loscar import _join as joining  # noqa: F401  Import now, so that the libraries count as baseline memory.
-    from loscar_proto.system.memory import release_freed_memory
+    from loscar_core.system.memory import release_freed_memory
 
     torch.set_num_threads(1)
     tensor_size = parameters // TENSORS

@@ -18,7 +18,7 @@ import torch
 from torch import Tensor, nn
 
 from benchmarks import _bench, _simulated
-from loscar.tasks.base import ArrayDataset, Batch, Evaluation, Task
+from loscar_lab.tasks.base import ArrayDataset, Batch, Evaluation, Task
 
 WORKERS = 8
 DIMENSION = 12_000

@@ -25,10 +25,10 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from benchmarks import _bench, _simulated
-from loscar.tasks import ArrayDataset, Task, load_task
-from loscar.tasks.base import Batch
 from loscar_core.methods.mixvr import MixVr, MixVrSchedule
 from loscar_lab.simulator.simulator import Simulation
+from loscar_lab.tasks import ArrayDataset, Task, load_task
+from loscar_lab.tasks.base import Batch
 
 WORKERS, ROUNDS, NUM_SEEDS = 4, 16, 5
 POPULATIONS = "Synthetic", "a9a"

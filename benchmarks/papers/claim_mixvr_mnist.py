@@ -14,9 +14,9 @@ from itertools import product
 from pathlib import Path
 
 from benchmarks import _bench, _simulated
-from loscar.tasks import ArrayDataset, load_task
 from loscar_core.errors import DivergedError
 from loscar_lab.simulator.simulator import Simulation
+from loscar_lab.tasks import ArrayDataset, load_task
 
 WORKERS, BATCH, SAMPLES, ROUNDS = 4, 4, 32_000, 32
 RATES = 0.01, 0.05, 0.1

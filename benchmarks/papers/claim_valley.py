@@ -23,12 +23,12 @@ from torch import nn
 from torch.nn import functional
 
 from benchmarks import _bench, _simulated
-from loscar.tasks import ArrayDataset, Task, cifar10
-from loscar.tasks.augment import ImageTransform
-from loscar.tasks.models import ResNet
-from loscar.tasks.partition import BatchIterator
 from loscar_lab.sharpness import measure_sharpness
 from loscar_lab.simulator.simulator import Simulation
+from loscar_lab.tasks import ArrayDataset, Task, cifar10
+from loscar_lab.tasks.augment import ImageTransform
+from loscar_lab.tasks.models import ResNet
+from loscar_lab.tasks.partition import BatchIterator
 
 WORKERS, BATCH, PERIOD = 4, 128, 4
 NUM_TRAIN, NUM_VALIDATION, NUM_SHARPNESS = 1536, 2000, 1000

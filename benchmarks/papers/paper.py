@@ -29,10 +29,10 @@ from torch.nn import functional
 from torch.nn.utils import parameters_to_vector
 
 from benchmarks import _bench, _simulated
-from loscar.tasks.base import ArrayDataset
-from loscar.tasks.partition import BatchIterator, partition
 from loscar_core.methods.loscar_sgd import MergeKind, merge
 from loscar_core.selection.selectors import SelectionKind, as_indices, select_indexer
+from loscar_lab.tasks.base import ArrayDataset
+from loscar_lab.tasks.partition import BatchIterator, partition
 
 BATCH = 256
 MERGES = ("blocking", "overwrite", "delay-corrected")

@@ -19,8 +19,8 @@ from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 from benchmarks import _bench, _simulated
 from benchmarks.papers.paper import BATCH, HEADINGS, MERGES, Setting, run, table_rows
-from loscar.tasks.cifar10 import Cifar10
-from loscar.tasks.partition import BatchIterator
+from loscar_lab.tasks.cifar10 import Cifar10
+from loscar_lab.tasks.partition import BatchIterator
 
 SETTINGS = [
     Setting(4, 6, {("accuracy", 24): (None, None, None)}, density=0.25, rounds=24),

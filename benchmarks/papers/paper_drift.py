@@ -21,14 +21,14 @@ from torch.nn.utils import parameters_to_vector
 
 from benchmarks import _bench, _simulated
 from benchmarks.papers.paper import FIGURES, Adult, gradient, run, standardized
-from loscar._sync.drift_correction import RATE, STRENGTH
-from loscar.tasks import ArrayDataset, load_task
+from loscar.simulation import DRIFT_RATE, DRIFT_STRENGTH
 from loscar_core.compression.dtypes import WireDtype, decode, encode
 from loscar_core.protocol.gradient_blocks import GRADIENT_DTYPE, find_due_blocks
 from loscar_core.protocol.messages import GradientBlock
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.aggregation.drift import GradientAverager
+from loscar_lab.tasks import ArrayDataset, load_task
 
 SETTING = replace(FIGURES["stress"][0], rounds=250)
 REPORTED_ROUNDS = 40, SETTING.rounds
@@ -71,7 +71,7 @@ class CorrectedAdult(Adult):
             mean = decode(reply.values, GRADIENT_DTYPE, len(self.start))
             for worker in workers:
                 own = decode(payloads[worker], GRADIENT_DTYPE, mean.size)
-                self._corrections[worker].lerp_(STRENGTH * torch.from_numpy(mean - own), RATE)
+                self._corrections[worker].lerp_(DRIFT_STRENGTH * torch.from_numpy(mean - own), DRIFT_RATE)
 
 
 def train(data_dir: Path | None, variant: str, seed: int) -> list[dict[str, float]]:

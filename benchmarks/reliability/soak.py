@@ -38,7 +38,7 @@ import uvloop
 
 from benchmarks import _bench
 from benchmarks.reliability._soak_echo import Echo
-from loscar._sync.connection import Connection, ConnectionOptions
+from loscar.client.connection import Connection, ConnectionOptions
 from loscar_core.errors import LoscarError
 from loscar_core.protocol.messages import LeaveReason, WorkerReport
 from loscar_core.protocol.model_layout import Layout, TensorSpec

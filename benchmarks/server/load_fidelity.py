@@ -23,6 +23,7 @@ import psutil
 from benchmarks import _bench
 from benchmarks.server.load import run_load_test
 from loscar_core.server.status import RunStatus
+from loscar_core.system import event_loops
 from loscar_lab.loadtest.options import LoadTestOptions
 from loscar_lab.netem.link_spec import LinkSpec
 from loscar_lab.netem.proxy import LinkProxy
@@ -30,7 +31,6 @@ from loscar_proto.rpc.address import format_address, parse_address
 from loscar_proto.rpc.admin_client import AdminClient
 from loscar_proto.rpc.auth import ClientSecurity
 from loscar_proto.rpc.join_url import JoinUrl
-from loscar_proto.system import event_loops
 
 MAX_DEVIATION = 0.25
 SCRIPT = Path(__file__).with_name("_sleeping_script.py")

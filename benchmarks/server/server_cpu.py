@@ -20,7 +20,7 @@ from benchmarks.server.load import run_load_test
 from loscar_core.compression.dtypes import WireDtype, payload_size
 from loscar_core.protocol.buckets import make_buckets
 from loscar_core.protocol.transfer_sizes import TransferSizes
-from loscar_proto.system import event_loops
+from loscar_core.system import event_loops
 
 WORKERS = 64
 MAX_CPU_RATIO = 1.4

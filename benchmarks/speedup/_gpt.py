@@ -10,8 +10,8 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from loscar.tasks.base import ArrayDataset, Task
-from loscar.tasks.models import Gpt
+from loscar_lab.tasks.base import ArrayDataset, Task
+from loscar_lab.tasks.models import Gpt
 
 SYMBOLS = 96
 """Vocabulary size: the printable ASCII characters and the newline."""

@@ -17,7 +17,7 @@ from torch.nn import functional
 from torch.utils.data import DataLoader, Dataset, RandomSampler
 
 from benchmarks.speedup._stopwatch import Stopwatch
-from loscar.tasks.models import ResNet
+from loscar_lab.tasks.models import ResNet
 
 BATCH_SIZE, SIDE = 64, 32
 

@@ -52,12 +52,12 @@ from transformers import AutoModelForCausalLM
 from benchmarks import _bench
 from benchmarks._netns import Network
 from benchmarks.speedup import _headline_script, _image_script
-from loscar.tasks import load_task
-from loscar.tasks.charlm import CharLm
-from loscar.tasks.download import download_missing
-from loscar.tasks.registry import download_task
+from loscar_core.system.kernel_loader import start_loading_kernels
 from loscar_lab.netem.link_spec import LinkSpec
-from loscar_proto.system.kernel_loader import start_loading_kernels
+from loscar_lab.tasks import load_task
+from loscar_lab.tasks.charlm import CharLm
+from loscar_lab.tasks.download import download_missing
+from loscar_lab.tasks.registry import download_task
 
 TRAIN_CHARACTERS = 600_000
 """Length of the training text. It has more blocks than a run uses, and the validation text follows it."""

@@ -43,16 +43,16 @@ from tokenizers import ByteLevelBPETokenizer, Tokenizer
 from torch import Tensor, nn
 
 from benchmarks import _bench
-from loscar.tasks import Task
-from loscar.tasks.base import Batch, Evaluation
-from loscar.tasks.charlm import CharLm, WindowDataset
-from loscar.tasks.models import Gpt
-from loscar.tasks.partition import BatchIterator, partition
-from loscar_cli.run_dir.saved_model import load_model
 from loscar_core.methods import LoscarSgd
+from loscar_core.system.memory import tune_malloc_for_training
 from loscar_lab.netem.link_spec import LinkSpec, parse_links
+from loscar_lab.saved_model import load_model
+from loscar_lab.tasks import Task
+from loscar_lab.tasks.base import Batch, Evaluation
+from loscar_lab.tasks.charlm import CharLm, WindowDataset
+from loscar_lab.tasks.models import Gpt
+from loscar_lab.tasks.partition import BatchIterator, partition
 from loscar_lab.trainer import Trainer
-from loscar_proto.system.memory import tune_malloc_for_training
 
 SIZES = {
     "small": {"vocabulary": 1024, "context": 64, "width": 128, "layers": 2, "heads": 4},

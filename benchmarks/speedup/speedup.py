@@ -26,11 +26,11 @@ from threadpoolctl import threadpool_limits
 from benchmarks import _bench
 from benchmarks._fleet import Fleet, FleetSimulation
 from benchmarks.speedup._gpt import Characters, lr_at
-from loscar.tasks.base import Task
-from loscar.tasks.partition import BatchIterator, partition
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.transfer_sizes import MemoryLimits, TransferSizes
 from loscar_core.server.config import ServerLimits
+from loscar_lab.tasks.base import Task
+from loscar_lab.tasks.partition import BatchIterator, partition
 
 STEP_S = 0.2
 TRAFFIC_PARAMETERS = 124e6

@@ -16,8 +16,8 @@ import threading
 from collections.abc import Callable
 from types import TracebackType
 
-from loscar._sync.log_handler import JsonFormatter, TqdmLogHandler
 from loscar_core.errors import ConfigError, LoscarError
+from loscar_core.system.log_handler import JsonFormatter, TqdmLogHandler
 
 LOG_FORMATS = ("auto", "text", "json")
 FORMAT_ENV_VAR = "LOSCAR_LOG_FORMAT"

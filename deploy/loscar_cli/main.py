@@ -28,7 +28,7 @@ from loscar_cli.interrupts import exit_on_interrupt
 from loscar_cli.stdio import best_effort_stream, discard_stdout, prepare_streams
 from loscar_core import PROTOCOL_VERSION
 from loscar_core.errors import ConfigError, LoscarError, ResourceError
-from loscar_proto.system import require_unix
+from loscar_core.system import require_unix
 
 log = logging.getLogger("loscar")
 

@@ -28,8 +28,8 @@ from loscar_core.backports import tomllib
 from loscar_core.errors import ConfigError
 from loscar_core.options import Option, iter_options
 from loscar_core.redaction import redact_command
+from loscar_core.system.files import read_user_text
 from loscar_core.units import read_count, read_duration, read_size, write_count, write_duration
-from loscar_proto.system.files import read_user_text
 
 if TYPE_CHECKING:
     from loscar_core.protocol.config import RunConfig
@@ -419,7 +419,7 @@ def read_run_config(args: Namespace) -> RunConfig:
     from loscar_core.protocol.config import RunConfig
     from loscar_core.protocol.training_policy import TrainingPolicy
     from loscar_core.server.config import ServerLimits
-    from loscar_proto.system.plugins import load_method
+    from loscar_core.system.plugins import load_method
 
     values = read_dataclass_options(RunConfig, args)
     method = load_method(values["method"])

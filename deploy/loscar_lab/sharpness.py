@@ -21,7 +21,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
-from loscar.tasks.base import ArrayDataset, Task
+from loscar_lab.tasks.base import ArrayDataset, Task
 
 LOSS_GROWTH_FACTOR = 2.0
 FIRST_DISTANCE, MAX_DISTANCE = 0.1, 1e6

@@ -24,15 +24,15 @@ import torch
 
 import loscar
 from loscar.optim.mixvr import add_state_buffers
-from loscar.tasks import Task, load_task
-from loscar.tasks.partition import BatchIterator, partition
 from loscar_cli.options import add_dataclass_options, read_dataclass_options
 from loscar_cli.run_dir.writer import RunDirectory
 from loscar_cli.worker_options import TASK_SCRIPT, TaskOptions
 from loscar_core.errors import ConfigError, MissingStateError
+from loscar_core.system.atomic_files import BestEffortWrites, write_json
+from loscar_core.system.log_rotation import append_to_series
+from loscar_lab.tasks import Task, load_task
+from loscar_lab.tasks.partition import BatchIterator, partition
 from loscar_lab.trainer import Trainer, choose_device
-from loscar_proto.system.atomic_files import BestEffortWrites, write_json
-from loscar_proto.system.log_rotation import append_to_series
 
 MAX_STEP_DURATIONS = 8192
 

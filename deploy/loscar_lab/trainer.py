@@ -8,13 +8,13 @@ from functools import partial
 import torch
 from torch import Tensor, nn
 
-from loscar._torch.indexing import GPU_DEVICE_TYPES
+from loscar.devices import GPU_DEVICE_TYPES
 from loscar.optim.mixvr import MixVR
-from loscar.tasks.base import Task
-from loscar.tasks.partition import BatchIterator
 from loscar_core.errors import ConfigError
 from loscar_core.methods import Method
 from loscar_core.methods.mixvr import MixVr
+from loscar_lab.tasks.base import Task
+from loscar_lab.tasks.partition import BatchIterator
 
 
 def choose_device(text: str) -> torch.device:

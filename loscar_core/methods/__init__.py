@@ -17,7 +17,7 @@ METHODS: dict[str, type[Method]] = {
 def parse_method(text: str) -> Method:
     """Parse a built-in method from `NAME` or `NAME:KEY=VALUE,…`.
 
-    `loscar_proto.system.plugins.load_method` also loads custom methods.
+    `loscar_core.system.plugins.load_method` also loads custom methods.
 
     Raises:
         ConfigError: If the method or one of its options is unknown, or a value is invalid.

@@ -14,8 +14,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from loscar_core.compression.dtypes import require_finite
-from loscar_core.data.ranges import merge_ranges
 from loscar_core.errors import MalformedMessageError
+from loscar_core.split_work.ranges import merge_ranges
 
 
 @dataclass(frozen=True, slots=True, order=True)

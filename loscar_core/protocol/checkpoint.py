@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
 
-from loscar_core.data.micro_batches import TICKS_PER_STEP, MicroBatchLedger, MicroBatchReport
 from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.global_model_replica import Floats, GlobalModelReplica
 from loscar_core.protocol.messages import Validation, WorkReport
 from loscar_core.protocol.model_layout import Layout
+from loscar_core.split_work.micro_batches import TICKS_PER_STEP, MicroBatchLedger, MicroBatchReport
 
 MAX_BATCHES = 1 << 62
 MAX_ALONE_S = 1e9

@@ -15,7 +15,6 @@ from numpy.typing import NDArray
 
 from loscar_core.backports import StrEnum
 from loscar_core.compression.dtypes import Payload
-from loscar_core.data.micro_batches import MicroBatchAssignment, MicroBatchReport
 from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol.blocks import Blocks, count_values, merge_blocks
 from loscar_core.protocol.config import RunConfig
@@ -25,6 +24,7 @@ from loscar_core.protocol.model_size_policy import MAX_FINAL_ROUNDS
 from loscar_core.protocol.round_plan import HistoryEntry, RoundPlan
 from loscar_core.protocol.shard import Shard
 from loscar_core.protocol.term_history import Position, TermHistory
+from loscar_core.split_work.micro_batches import MicroBatchAssignment, MicroBatchReport
 
 PROTECTED_NAME_PREFIX = b"\xf0OWN"
 """Prefix of the incarnations whose name no other process can take while they are connected."""

@@ -12,8 +12,6 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
-from loscar_core.data.micro_batch_schedule import MicroBatchScheduler
-from loscar_core.data.micro_batches import Uncertainty
 from loscar_core.errors import (
     LoscarError,
     MainWorkerPendingError,
@@ -52,14 +50,16 @@ from loscar_core.server import effects as fx
 from loscar_core.server.accounting import Accountant
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
 from loscar_core.server.config import ServerLimits
-from loscar_core.server.membership.link_record import LinkSpeed
 from loscar_core.server.membership.member import CallerIdentity, Member, OneTimeWarning
 from loscar_core.server.membership.terms import TermTracker
-from loscar_core.server.phases import link_verdict, split_run_end
 from loscar_core.server.phases.base import TURNED_AWAY, PhaseHandler, ServerPhase, ServerState
 from loscar_core.server.phases.recovery import Recovery
-from loscar_core.server.phases.split_run import on_micro_batch_report
 from loscar_core.server.run_termination import RunEndState
+from loscar_core.split_work import link_verdict, split_run_end
+from loscar_core.split_work.link_record import LinkSpeed
+from loscar_core.split_work.loop_reports import on_micro_batch_report
+from loscar_core.split_work.micro_batch_schedule import MicroBatchScheduler
+from loscar_core.split_work.micro_batches import Uncertainty
 
 MAX_NAMED_WORKERS = 4
 

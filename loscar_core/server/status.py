@@ -14,7 +14,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from typing import Any, TypeVar, cast
 
-from loscar_core.data.micro_batches import TICKS_PER_STEP
 from loscar_core.options import iter_options
 from loscar_core.protocol.config import PROTOCOL_VERSION, RunConfig
 from loscar_core.protocol.messages import WorkerReport
@@ -24,6 +23,7 @@ from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.membership.member import Member
 from loscar_core.server.phases.base import ServerPhase
 from loscar_core.server.state_machine import ServerStateMachine
+from loscar_core.split_work.micro_batches import TICKS_PER_STEP
 
 T = TypeVar("T")
 QUARANTINED = "quarantined"

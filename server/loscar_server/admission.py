@@ -19,12 +19,12 @@ from grpc_health.v1 import health_pb2
 from loscar_core.errors import AuthenticationError, LoscarError, MalformedMessageError, RejectedError
 from loscar_core.server.membership.member import CallerIdentity
 from loscar_core.server.status import RejectionStatus
+from loscar_core.system.sockets import PeerAddress, close_connection, list_connections, normalize_peer
 from loscar_proto.convert.fields import sanitize_text
 from loscar_proto.rpc.auth import check_token
 from loscar_proto.rpc.errors import to_status
 from loscar_proto.rpc.flow_control import BandwidthLimit
 from loscar_proto.rpc.join_url import JoinUrlIssuer, revoked_error
-from loscar_proto.system.sockets import PeerAddress, close_connection, list_connections, normalize_peer
 from loscar_server.config import StreamLimits
 
 if TYPE_CHECKING:

@@ -30,11 +30,11 @@ from loscar_core.compression.checksum import crc32
 from loscar_core.errors import ConfigError, LoscarError, ResourceError
 from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.global_model_replica import Floats, as_bytes
+from loscar_core.system.atomic_files import open_atomic, write_json
+from loscar_core.system.files import lock_exclusively, sync_directory
+from loscar_core.system.memory import allocate_file_backed
 from loscar_proto.formats.checkpoint import NamedArrays, decode_server_state, encode_server_state
 from loscar_proto.formats.model_file import encode_safetensors_header
-from loscar_proto.system.atomic_files import open_atomic, write_json
-from loscar_proto.system.files import lock_exclusively, sync_directory
-from loscar_proto.system.memory import allocate_file_backed
 
 log = logging.getLogger("loscar.server")
 

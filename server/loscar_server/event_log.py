@@ -34,8 +34,8 @@ from loscar_core.protocol.inclusion_table import decode_bitmap
 from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.server import effects as fx
 from loscar_core.server.membership.member_table import Departure
-from loscar_proto.system.atomic_files import BestEffortWrites, append_lines, explain_write_error
-from loscar_proto.system.log_rotation import rotate_if_large
+from loscar_core.system.atomic_files import BestEffortWrites, append_lines, explain_write_error
+from loscar_core.system.log_rotation import rotate_if_large
 
 MAX_EVENT_LOG_BYTES = 64 << 20
 

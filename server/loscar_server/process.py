@@ -25,14 +25,14 @@ from loscar_core.server.membership.member_table import Departure
 from loscar_core.server.phases.base import ServerPhase
 from loscar_core.server.state_machine import ServerStateMachine
 from loscar_core.server.status import config_to_dict
+from loscar_core.system.memory import allocate_in_temp_file
+from loscar_core.system.signals import ShutdownSignalHandler
+from loscar_core.system.sockets import raise_connection_limit
 from loscar_proto.rpc.address import check_port_free, format_address, local_host, parse_address
 from loscar_proto.rpc.auth import check_server_security
 from loscar_proto.rpc.channel import SERVER_OPTIONS, SERVICE_NAME, add_port
 from loscar_proto.rpc.iroh_address import read_relay_url
 from loscar_proto.rpc.join_url import JoinUrlIssuer
-from loscar_proto.system.memory import allocate_in_temp_file
-from loscar_proto.system.signals import ShutdownSignalHandler
-from loscar_proto.system.sockets import raise_connection_limit
 from loscar_server.checkpoint import CheckpointStore
 from loscar_server.checkpoint_saver import CheckpointSaver
 from loscar_server.config import ServerOptions

@@ -31,12 +31,15 @@ from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.messages import Hello, StopRun
 from loscar_core.protocol.model_size_policy import MemoryPolicy
 from loscar_core.server import effects as fx
-from loscar_core.server.membership.link_record import LinkSpeed
 from loscar_core.server.membership.member import CallerIdentity
 from loscar_core.server.phases.base import ServerPhase
-from loscar_core.server.phases.link_verdict import harmless_rate
 from loscar_core.server.state_machine import ServerStateMachine
 from loscar_core.server.status import RunStatus, build_status
+from loscar_core.split_work.link_record import LinkSpeed
+from loscar_core.split_work.link_verdict import harmless_rate
+from loscar_core.system.kernel_loader import start_loading_kernels
+from loscar_core.system.memory import release_freed_memory
+from loscar_core.system.processes import read_usage
 from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.convert.fields import sanitize_text
 from loscar_proto.convert.messages import batch_server_messages, decode_worker_message
@@ -47,9 +50,6 @@ from loscar_proto.rpc.errors import to_status
 from loscar_proto.rpc.join_url import JoinUrlIssuer, revoked_error
 from loscar_proto.rpc.outbox import Outbox
 from loscar_proto.rpc.stream import RECEIPTS_HEADER
-from loscar_proto.system.kernel_loader import start_loading_kernels
-from loscar_proto.system.memory import release_freed_memory
-from loscar_proto.system.processes import read_usage
 from loscar_server.admission import AdmissionInterceptor, Context, slow_reader_error
 from loscar_server.config import StreamLimits
 from loscar_server.final_checkpoint import FinalCheckpointGate

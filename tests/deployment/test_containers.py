@@ -14,7 +14,7 @@ import pytest
 import yaml
 from paths import ROOT
 
-from loscar_cli.container.naming import container_name, shorten_container_name
+from loscar_container.naming import container_name, shorten_container_name
 from loscar_core.backports import tomllib
 
 DEPLOY = ROOT / "deploy"

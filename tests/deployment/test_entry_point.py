@@ -16,11 +16,11 @@ from pathlib import Path
 import pytest
 from processes import Process, Processes, descendants, free_address, free_port, wait_until
 
-from loscar_cli.container.project import Project, unpack
-from loscar_cli.container.project_transfer import download_project
-from loscar_cli.container.settings import read_training_command
-from loscar_cli.container.supervisor import MAX_CRASHES
 from loscar_cli.tls.join_urls import issue_server_join_url, load_join_url_issuer
+from loscar_container.project import Project, unpack
+from loscar_container.project_transfer import download_project
+from loscar_container.settings import read_training_command
+from loscar_container.supervisor import MAX_CRASHES
 from loscar_core.errors import AuthenticationError, ConfigError, ConnectError
 from loscar_deploy.monitor import find_failure
 from loscar_proto.rpc.join_url import JoinUrl
@@ -41,7 +41,7 @@ class Containers:
         scratch.mkdir(exist_ok=True)
         settings = {**self._settings, "NAME": name, "MAIN_WORKER": "worker-1", **settings}
         variables = {f"LOSCAR_{name}": value for name, value in settings.items()}
-        command = "-m", "loscar_cli.container", role, f"--project={self.project}", *arguments
+        command = "-m", "loscar_container", role, f"--project={self.project}", *arguments
         return self._processes.python(*command, TMPDIR=str(scratch), **variables)
 
 
@@ -161,7 +161,7 @@ def test_project_is_downloaded_only_with_the_deployments_join_url(tmp_path: Path
 
     with pytest.raises(ConnectError, match="cannot download the project"):
         download(url, timeout_s=0)
-    processes.python("-m", "loscar_cli.container.project_transfer", str(project.root), "loscar", "127.0.0.1", str(port))
+    processes.python("-m", "loscar_container.project_transfer", str(project.root), "loscar", "127.0.0.1", str(port))
     for wrong_url in (JoinUrl.parse(issuer.issue("guest")), JoinUrl(url, "A" * 43, url.token)):
         with pytest.raises(AuthenticationError):
             download(wrong_url)

@@ -22,7 +22,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from paths import HARNESS, ROOT
 from processes import DEADLINE_S, Process, Processes
 
-from loscar_cli.container.settings import parse_container_arguments
+from loscar_container.settings import parse_container_arguments
 from loscar_core import errors
 from loscar_deploy.kubernetes import render_overlay
 

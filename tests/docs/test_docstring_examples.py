@@ -32,7 +32,9 @@ from processes import Processes, Server
 
 import loscar
 
-INTERNAL_MODULES = re.compile(r".*\._.*|loscar\.optim\..*|loscar\.tasks\.(?!models$).*")
+INTERNAL_MODULES = re.compile(
+    r".*\._.*|loscar\.optim\..*|loscar\.(client|devices|simulation|startup).*|loscar_lab\.tasks\.(?!models$).*"
+)
 """Modules that users do not import. Their public names are exported by a parent package."""
 
 INTEGRATIONS = {

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from paths import ROOT
 
-from loscar._sync.connection import RECONNECT_REASONS
+from loscar.client.connection import RECONNECT_REASONS
 from loscar_core.errors import all_errors
 from loscar_core.protocol.messages import LeaveReason
 

@@ -16,7 +16,7 @@ from paths import ROOT
 from loscar_cli.main import main
 from loscar_core.errors import ConfigError
 from loscar_core.methods import METHODS, MergeInput
-from loscar_proto.system.plugins import load_method
+from loscar_core.system.plugins import load_method
 
 Capture = pytest.CaptureFixture[str]
 PAGE = (ROOT / "docs" / "concepts" / "algorithm.md").read_text(encoding="utf-8")

@@ -8,9 +8,9 @@ from collections.abc import Iterable
 from paths import ROOT
 from prometheus_client import CollectorRegistry, Metric, ProcessCollector
 
-from loscar._sync.log_handler import EXTRA_FIELDS, JsonFormatter
 from loscar_core.errors import LoscarError
 from loscar_core.server.status import MemberStatus, RunStatus, numeric_fields
+from loscar_core.system.log_handler import EXTRA_FIELDS, JsonFormatter
 from loscar_server.metrics import ServerMetrics, _metric_name
 
 PAGE = (ROOT / "docs" / "reference" / "metrics.md").read_text(encoding="utf-8")

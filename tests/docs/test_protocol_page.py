@@ -8,8 +8,8 @@ import numpy as np
 import torch
 from doc_pages import ROOT
 
-from loscar._sync.retry_policy import may_retry
 from loscar._torch.flat_model import FlatModel
+from loscar.client.retry_policy import may_retry
 from loscar_core.compression.dtypes import WireDtype, decode, encode
 from loscar_core.compression.index_coding import decode_indices
 from loscar_core.errors import all_errors

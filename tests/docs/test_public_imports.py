@@ -11,7 +11,7 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 
-PUBLIC_MODULE = re.compile(r"loscar(\.(optim|tasks|tasks\.models|methods|integrations\.[a-z]\w*))?")
+PUBLIC_MODULE = re.compile(r"loscar_lab\.tasks(\.models)?|loscar(\.(optim|methods|integrations\.[a-z]\w*))?")
 IMPORT = re.compile(r"^[ >]*(?:from (loscar[\w.]*) import (\([^)]*\)|[\w, ]+)|import (loscar[\w.]*))", re.MULTILINE)
 
 ABOUT_INTERNALS = {"docs/development/architecture.md", "examples/in_memory.py", "examples/smallest_worker.py"}

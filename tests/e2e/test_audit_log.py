@@ -11,13 +11,13 @@ import torch
 from chaos_run.audit_log import AuditLog, read_sent, write_sent
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
-from loscar.tasks.models import mlp
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.compression.encoded_vector import EncodedVector
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.worker.contribution_log import ContributionRecord
 from loscar_core.worker.effects import AggregateUpdate, CatchUpUpdate, ModelUpdate, ResetUpdate
+from loscar_lab.tasks.models import mlp
 
 SIZE = 4 * 2 + 2
 EMPTY = np.empty(0, np.float32)

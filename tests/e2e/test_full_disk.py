@@ -18,16 +18,16 @@ from PIL import Image
 from processes import Processes, free_port
 from safetensors.numpy import load_file
 
-from loscar.tasks.tiny_imagenet import _load_pixels
 from loscar_cli.run_dir.writer import RunDirectory
 from loscar_cli.tls.certificates import create_self_signed_certificate
 from loscar_core.errors import LoscarError, ResourceError
 from loscar_core.protocol.model_layout import Layout, TensorSpec
 from loscar_core.server.status import RunStatus
+from loscar_core.system.atomic_files import write_json
+from loscar_core.system.files import reserve_space
+from loscar_lab.tasks.tiny_imagenet import _load_pixels
 from loscar_proto.formats.model_file import save_model
 from loscar_proto.rpc.join_url import JoinUrlIssuer
-from loscar_proto.system.atomic_files import write_json
-from loscar_proto.system.files import reserve_space
 from loscar_server.config import ServerOptions
 from loscar_server.event_log import EventLog
 from loscar_server.process import ServerProcess

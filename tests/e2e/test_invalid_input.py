@@ -21,7 +21,6 @@ from paths import HARNESS
 from processes import DEADLINE_S, Processes, Server, status_of, token_flags
 
 import loscar
-from loscar.tasks import load_task
 from loscar_cli.main import build_parser, main
 from loscar_cli.run_dir.reader import RUN_DIR_HINT
 from loscar_cli.run_dir.writer import RunDirectory
@@ -29,6 +28,7 @@ from loscar_core import PROTOCOL_VERSION
 from loscar_core.errors import ConfigError, all_errors
 from loscar_core.worker import state_machine as worker_engine
 from loscar_lab import train_task
+from loscar_lab.tasks import load_task
 from loscar_proto.rpc.errors import UNTRUSTED_HINT
 
 UNUSED_ADDRESS = "127.0.0.1:1"
@@ -281,7 +281,7 @@ def test_invalid_server_address_is_rejected(run_failing: RunFailing, address: st
         ("tiny_task:nothing", "cannot be imported: AttributeError: module 'tiny_task' has no attribute 'nothing'"),
         ("tiny_task:broken", "its factory failed: OSError: the factory's own trouble"),
         ("tiny_task:Tiny.hidden", "Tiny.hidden is not callable"),
-        ("builtins:list", "its factory returned list, not a loscar.tasks.Task"),
+        ("builtins:list", "its factory returned list, not a loscar_lab.tasks.Task"),
         (":factory", "is not of the form package.module:factory"),
         ("./tiny_task:Tiny", "is not of the form package.module:factory"),
     ],

@@ -24,7 +24,6 @@ from safetensors.torch import load_file
 from session_engine import engine_of
 
 import loscar
-from loscar.tasks import load_task
 from loscar_cli.main import main
 from loscar_cli.tls.certificates import create_self_signed_certificate
 from loscar_core.errors import (
@@ -35,6 +34,7 @@ from loscar_core.errors import (
     LoscarError,
     StopDeniedError,
 )
+from loscar_lab.tasks import load_task
 from loscar_proto.rpc import channel
 from loscar_proto.rpc.address import parse_server
 from loscar_proto.rpc.admin_client import AdminClient

@@ -26,12 +26,12 @@ from selections import select
 from tiny_task import Tiny
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
-from loscar.tasks import load_task
-from loscar.tasks.base import Task
-from loscar.tasks.partition import BatchIterator, partition
 from loscar_core.methods import parse_method
 from loscar_core.methods.mixvr import MixVr
 from loscar_core.selection.selectors import SelectionKind
+from loscar_lab.tasks import load_task
+from loscar_lab.tasks.base import Task
+from loscar_lab.tasks.partition import BatchIterator, partition
 
 ROUNDS = 20
 SEED = 5

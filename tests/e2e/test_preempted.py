@@ -15,7 +15,7 @@ SIGNALS = [getattr(signal, name) for name in NAMES if hasattr(signal, name)]
 SCRIPT = """
 import os, resource, signal, sys, threading
 import loscar, torch
-from loscar._sync.connection import Connection
+from loscar.client.connection import Connection
 from loscar_lab.trainer import choose_device
 
 def leave_after_duplicate(*arguments, leave=Connection.leave):

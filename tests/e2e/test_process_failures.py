@@ -18,8 +18,8 @@ from paths import HARNESS
 from processes import Process, Processes, alive, departures, descendants, free_address, status_of, wait_until
 
 import loscar
-from loscar.tasks import load_task
 from loscar_cli.run_dir.reader import read_statuses
+from loscar_lab.tasks import load_task
 
 pytestmark = pytest.mark.timeout(120)
 

@@ -21,12 +21,12 @@ from safetensors.numpy import load_file
 
 import loscar
 import loscar_cli
-from loscar.tasks import load_task
 from loscar_cli.main import main
 from loscar_cli.run_dir.reader import read_json_lines, read_statuses, read_summary
 from loscar_core.backports import tomllib
 from loscar_core.errors import ConfigError
 from loscar_core.selection.selectors import SelectionKind, num_coordinates_for_density
+from loscar_lab.tasks import load_task
 
 SCHEMA = Path(loscar_cli.__file__).parent / "schemas" / "summary.schema.json"
 SUMMARY = (

@@ -13,7 +13,7 @@ import pytest
 from paths import HARNESS
 from processes import DEADLINE_S, Processes, departures, status_of, wait_until
 
-from loscar_proto.system.signals import ShutdownSignalHandler
+from loscar_core.system.signals import ShutdownSignalHandler
 
 TINY = ["--task", "tiny_task:Tiny", "--step-time", "2ms"]
 

@@ -13,7 +13,6 @@ import pytest
 from observed_simulation import ObservedSimulation, SimulatedMerge
 from safetensors.numpy import load_file
 
-from loscar.tasks import ArrayDataset, load_task
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import ConfigError
 from loscar_core.methods.loscar_sgd import MergeKind
@@ -23,6 +22,7 @@ from loscar_lab.netem.link_spec import parse_links
 from loscar_lab.simulator.cpu import CpuCosts
 from loscar_lab.simulator.result import WorkerChurn
 from loscar_lab.simulator.simulator import Simulation, SimulationPlan, SimulationResult, summarize
+from loscar_lab.tasks import ArrayDataset, load_task
 
 
 def _plan(workers: int = 3, link: str = "none", eval_every: int = 0, **changes: object) -> SimulationPlan:

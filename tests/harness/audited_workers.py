@@ -20,10 +20,10 @@ from session_engine import engine_of
 
 import loscar
 from loscar._join import internal_join_options
-from loscar.tasks.models import mlp
 from loscar_core.protocol.config import FinalRound, RunConfig
 from loscar_lab.netem.link_spec import LinkSpec
 from loscar_lab.netem.proxy import LinkProxy
+from loscar_lab.tasks.models import mlp
 from loscar_proto.rpc.address import parse_address
 
 CONFIG = RunConfig(seed=7, density=0.2, local_steps=2, final_round=FinalRound.NONE)

@@ -11,12 +11,12 @@ import torch
 from torch import nn
 
 from benchmarks._fleet import Fleet, FleetSimulation
-from loscar.tasks.base import ArrayDataset, Task
 from loscar_core.errors import LoscarError, NonFiniteError
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.messages import Leave, LeaveReason
 from loscar_core.server.state_machine import ServerStateMachine
 from loscar_lab.simulator.simulator import RUN_ID
+from loscar_lab.tasks.base import ArrayDataset, Task
 
 STEP_S = 0.1
 LINK = "rtt=300ms,rate=20mbit"

@@ -11,6 +11,7 @@ from session_engine import merge_pending
 from torch import nn
 
 from loscar._torch.flat_model import FlatModel
+from loscar.simulation import SimulatedSync
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.messages import ServerMessage, WorkerMessage
@@ -20,7 +21,6 @@ from loscar_core.server.config import ServerLimits
 from loscar_core.server.effects import SendToPeers
 from loscar_core.server.state_machine import ServerStateMachine
 from loscar_core.worker.state_machine import WorkerStateMachine
-from loscar_lab.simulator.worker import SimulatedSync
 
 SIZES = TransferSizes(min_bucket_size=1024, memory=MemoryLimits(large_model_size=1000))
 """Sizes under which a model of some thousand parameters is large, and its rounds have several buckets and chunks."""

@@ -10,9 +10,9 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
-from loscar.tasks.base import Task
-from loscar.tasks.partition import BatchIterator, partition
 from loscar_core.methods.mixvr import MixVr
+from loscar_lab.tasks.base import Task
+from loscar_lab.tasks.partition import BatchIterator, partition
 
 
 def mixvr_iterates(task: Task, options: MixVr, n: int, synchronizations: int, seed: int) -> list[NDArray[np.float64]]:

@@ -17,8 +17,8 @@ from tiny_task import PlainSgd
 
 import loscar
 from loscar.optim.mixvr import MixVR
-from loscar.tasks import load_task
-from loscar.tasks.partition import BatchIterator, partition
+from loscar_lab.tasks import load_task
+from loscar_lab.tasks.partition import BatchIterator, partition
 
 
 def main(path: str) -> None:

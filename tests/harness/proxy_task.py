@@ -8,7 +8,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from loscar.tasks.base import ArrayDataset, Batch, Task
+from loscar_lab.tasks.base import ArrayDataset, Batch, Task
 
 PROXY_SIZE = 8192
 

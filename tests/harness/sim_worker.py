@@ -18,6 +18,7 @@ from torch import nn
 
 from loscar._sync.model_sync import ModelSync
 from loscar._torch.flat_model import FlatModel
+from loscar.simulation import SimulatedSync
 from loscar_core.errors import LoscarError
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.messages import HeartbeatReply, ServerMessage, WorkerMessage
@@ -25,7 +26,6 @@ from loscar_core.server.state_machine import ServerStateMachine
 from loscar_core.worker import effects as we
 from loscar_core.worker.contribution_log import ContributionRecord
 from loscar_core.worker.state_machine import WorkerStateMachine
-from loscar_lab.simulator.worker import SimulatedSync
 
 
 @dataclass(eq=False)

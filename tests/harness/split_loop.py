@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from loscar_core.data.micro_batches import MicroBatchCursor, MicroBatchReport
+from loscar_core.split_work.micro_batches import MicroBatchCursor, MicroBatchReport
 
 PER_STEP = 2
 LOOKAHEAD_PASSES = 6.5

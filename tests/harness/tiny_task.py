@@ -7,7 +7,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from loscar.tasks.base import ArrayDataset, Task
+from loscar_lab.tasks.base import ArrayDataset, Task
 
 
 class PlainSgd:

@@ -21,7 +21,7 @@ from torch.optim import SGD, Adagrad, Optimizer
 from torch.utils.data import DataLoader, TensorDataset
 
 import loscar
-from loscar._attach import startup
+from loscar import startup
 from loscar._attach.model_discovery import live_instances
 from loscar._attach.process.script_process import ExitWatcher
 from loscar_core.errors import ConfigError, ModelMismatchError

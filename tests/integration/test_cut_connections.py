@@ -20,9 +20,9 @@ from paths import HARNESS
 from processes import Processes
 from raw_client import NO_BUFFERS, make_layout
 
-from loscar._sync import retry_policy
-from loscar._sync.connection import Connection, ConnectionOptions
-from loscar._sync.train_call import TrainCall
+from loscar.client import retry_policy
+from loscar.client.connection import Connection, ConnectionOptions
+from loscar.client.train_call import TrainCall
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import ConnectError, ServerLostError
 from loscar_core.protocol.config import Aggregation, RunConfig
@@ -246,7 +246,7 @@ def test_fetch_from_a_stuck_server_fails(monkeypatch: pytest.MonkeyPatch) -> Non
 RECONNECTING_WORKER = """
 import asyncio, threading
 from raw_client import make_engine
-from loscar._sync.connection import Connection, ConnectionOptions
+from loscar.client.connection import Connection, ConnectionOptions
 from loscar_core.protocol.messages import LeaveReason, WorkerReport
 
 started = []

@@ -21,7 +21,7 @@ from loscar._sync.model_sync import SyncScheduleOverrides, make_sync_schedule
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.model_metadata import encode_metadata, model_metadata, tokenizer_metadata
 from loscar_core.errors import ConfigError, ModelMismatchError, RunMismatchError
-from loscar_proto.system import memory
+from loscar_core.system import memory
 
 pytestmark = pytest.mark.timeout(100)
 

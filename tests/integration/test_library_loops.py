@@ -14,8 +14,8 @@ from torch import Tensor, nn
 
 import loscar
 from loscar._attach.splitting.work_splitting import WorkSplitter
-from loscar_core.data.micro_batches import MicroBatchCursor
 from loscar_core.errors import ConfigError
+from loscar_core.split_work.micro_batches import MicroBatchCursor
 
 pytestmark = [
     pytest.mark.usefixtures("no_earlier_optimizers"),

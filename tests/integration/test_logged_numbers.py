@@ -21,8 +21,8 @@ from torch.utils.data import DataLoader
 
 import loscar
 from loscar._attach.splitting.work_splitting import WorkSplitter
-from loscar_core.data.micro_batches import MicroBatchCursor
 from loscar_core.errors import ConfigError
+from loscar_core.split_work.micro_batches import MicroBatchCursor
 
 pytestmark = [
     pytest.mark.slow,

@@ -21,7 +21,7 @@ from torch import nn
 import loscar
 from loscar._torch.flat_model import FlatModel
 from loscar.optim.mixvr import MixVR
-from loscar.tasks import load_task
+from loscar.simulation import SimulatedSync
 from loscar_cli.run_dir.summary import CONTRIBUTION_COUNTS
 from loscar_core.errors import ConfigError
 from loscar_core.methods import apply_method_config, parse_method
@@ -32,7 +32,7 @@ from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_lab.netem.link_spec import LinkSpec
 from loscar_lab.simulator.result import SimulationPlan, WorkerChurn
 from loscar_lab.simulator.simulator import Simulation
-from loscar_lab.simulator.worker import SimulatedSync
+from loscar_lab.tasks import load_task
 
 
 @pytest.mark.parametrize(

@@ -14,9 +14,9 @@ import torch
 from processes import Process, Processes, Server, descendants, status_of, wait_until
 from torch import Tensor
 
-from loscar_core.data.micro_batches import TICKS_PER_STEP
 from loscar_core.protocol.checkpoint import SavedState
-from loscar_proto.system.processes import INTERRUPT_GRACE_S
+from loscar_core.split_work.micro_batches import TICKS_PER_STEP
+from loscar_core.system.processes import INTERRUPT_GRACE_S
 from loscar_server.checkpoint import CheckpointStore
 
 pytestmark = pytest.mark.timeout(300)

@@ -30,7 +30,7 @@ from loscar._attach.deferred.deferred_batch import DeferredBatch, KnownSizes
 from loscar._attach.deferred.stand_in import Call
 from loscar._attach.loading.batch_loading import _load_batch
 from loscar._attach.splitting.work_splitting import WorkSplitter
-from loscar_core.data.micro_batches import MicroBatchCursor
+from loscar_core.split_work.micro_batches import MicroBatchCursor
 
 pytestmark = pytest.mark.usefixtures("no_earlier_optimizers")
 

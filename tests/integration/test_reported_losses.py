@@ -14,8 +14,8 @@ from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
 import loscar
-from loscar_core.data.micro_batches import MicroBatchCursor
 from loscar_core.server.status import RunStatus
+from loscar_core.split_work.micro_batches import MicroBatchCursor
 
 pytestmark = [
     pytest.mark.slow,

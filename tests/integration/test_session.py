@@ -25,8 +25,8 @@ from torch import Tensor, nn
 
 import loscar
 from loscar._sync.communicator import Communicator
-from loscar._sync.event_loop import get_shared_loop
 from loscar._torch.flat_model import FlatModel
+from loscar.client.event_loop import get_shared_loop
 from loscar.round_record import RoundRecord
 from loscar.session import Session
 from loscar_core.errors import (
@@ -82,7 +82,7 @@ def test_busy_event_loop_does_not_fail_global_model(processes: Processes, monkey
     """With a large model on a slow machine, the event loop can be busy for a long time."""
     server, trainer = processes.server(*SERVER_FLAGS), Trainer()
     with join(server, trainer) as session:
-        monkeypatch.setattr("loscar._sync.connection.CLOSE_TIMEOUT_S", 0.05)
+        monkeypatch.setattr("loscar.client.connection.CLOSE_TIMEOUT_S", 0.05)
         get_shared_loop().call_soon_threadsafe(time.sleep, 0.3)
         with session.global_model():
             pass

@@ -11,8 +11,8 @@ import pytest
 from paths import HARNESS
 from processes import Processes, descendants
 
-from loscar_proto.system import claims
-from loscar_proto.system.atomic_files import open_atomic
+from loscar_core.system import claims
+from loscar_core.system.atomic_files import open_atomic
 
 
 def test_simultaneous_writers_of_a_shared_file_both_succeed(tmp_path: Path) -> None:
@@ -33,7 +33,7 @@ def test_claim_ends_with_its_process_and_is_not_inherited(
     directory = tmp_path / "shared"
     script = f"""
 import os, pathlib, signal
-from loscar_proto.system.claims import try_claim
+from loscar_core.system.claims import try_claim
 assert try_claim(pathlib.Path({str(directory)!r}), "state")
 if os.fork() == 0:
     print("forked", flush=True)

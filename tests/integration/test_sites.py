@@ -12,7 +12,7 @@ import torch
 from processes import Processes, status_of
 
 import loscar
-from loscar.tasks import load_task
+from loscar_lab.tasks import load_task
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(150)]
 

@@ -22,7 +22,7 @@ from torch.utils.data import DataLoader, default_collate
 
 import loscar
 from loscar._attach.splitting.work_splitting import WorkSplitter
-from loscar_core.data.micro_batches import MicroBatchCursor
+from loscar_core.split_work.micro_batches import MicroBatchCursor
 
 pytestmark = [
     pytest.mark.slow,

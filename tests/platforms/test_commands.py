@@ -231,7 +231,7 @@ import sys
 
 import loscar
 import torch
-from loscar_proto.system.memory import allocate_in_temp_file
+from loscar_core.system.memory import allocate_in_temp_file
 from safetensors.torch import save_file
 
 assert allocate_in_temp_file(1 << 20) is not None

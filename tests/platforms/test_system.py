@@ -1,4 +1,4 @@
-"""Tests of `loscar_proto.system` and of other code that depends on the system. They pass on every supported one."""
+"""Tests of `loscar_core.system` and of other code that depends on the system. They pass on every supported one."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ import pytest
 
 from loscar_cli.stdio import best_effort_stream
 from loscar_cli.strict_json import print_json
-from loscar_proto.system import files, sockets
-from loscar_proto.system.atomic_files import write_atomic
-from loscar_proto.system.memory import allocate_file_backed
-from loscar_proto.system.processes import to_exit_status
+from loscar_core.system import files, sockets
+from loscar_core.system.atomic_files import write_atomic
+from loscar_core.system.memory import allocate_file_backed
+from loscar_core.system.processes import to_exit_status
 
 
 def test_atomic_write_keeps_line_ends_and_control_characters(tmp_path: Path) -> None:

@@ -15,8 +15,8 @@ from loscar_core.compression.dtypes import WireDtype, decode, encode
 from loscar_core.methods.loscar_sgd import MergeKind, merge
 from loscar_core.protocol.config import Aggregation, RunConfig
 from loscar_core.selection.selectors import SelectionKind, as_indices
+from loscar_core.system.memory import allocate_file_backed
 from loscar_core.worker.effects import AggregateUpdate
-from loscar_proto.system.memory import allocate_file_backed
 
 LOW_PRECISION_DTYPES = [kind for kind in WireDtype if kind is not WireDtype.FLOAT32]
 

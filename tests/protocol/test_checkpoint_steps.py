@@ -19,7 +19,7 @@ from torch import nn
 
 from loscar._sync.model_sync import SyncScheduleOverrides
 from loscar._torch.flat_model import FlatModel
-from loscar_core.data.micro_batches import TICKS_PER_STEP
+from loscar.simulation import SimulatedSync
 from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.messages import HeartbeatReply, ServerMessage, WorkerMessage, make_incarnation_id
@@ -29,8 +29,8 @@ from loscar_core.server.config import ServerLimits
 from loscar_core.server.effects import CloseStream, SendToPeers
 from loscar_core.server.membership.member import CallerIdentity
 from loscar_core.server.state_machine import ServerStateMachine
+from loscar_core.split_work.micro_batches import TICKS_PER_STEP
 from loscar_core.worker.state_machine import WorkerStateMachine
-from loscar_lab.simulator.worker import SimulatedSync
 
 STEPS, MAX_EVENTS = 300, 50_000
 SIZES = *POLICY_SIZES.values(), SMALL, replace(POLICY_SIZES["large"], min_bucket_size=4)

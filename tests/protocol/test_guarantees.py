@@ -23,7 +23,6 @@ from unstable_links import UnstableLinks
 
 from loscar._sync import model_sync
 from loscar._sync.communicator import Communicator
-from loscar.tasks.partition import BatchIterator, partition
 from loscar_cli import options
 from loscar_cli.main import build_parser
 from loscar_core.errors import LoscarError
@@ -40,6 +39,7 @@ from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_core.worker.sync_schedule import SyncSchedule
 from loscar_lab.commands.simulate import simulation_plan
 from loscar_lab.simulator.simulator import Simulation, SimulationPlan, SimulationResult
+from loscar_lab.tasks.partition import BatchIterator, partition
 from loscar_lab.trainer import Trainer
 
 Patch = pytest.MonkeyPatch

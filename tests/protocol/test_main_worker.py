@@ -14,9 +14,9 @@ import pytest
 from cluster import Cluster, SimWorker
 from split_loop import PER_STEP
 
-from loscar_core.data.micro_batches import TICKS_PER_STEP
 from loscar_core.protocol.config import RunConfig
 from loscar_core.server.config import ServerLimits
+from loscar_core.split_work.micro_batches import TICKS_PER_STEP
 
 STEPS = 80
 COMPUTE_S = 0.3

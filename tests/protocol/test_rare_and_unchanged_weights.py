@@ -10,12 +10,12 @@ import torch
 from fleets import LINK, SLOW_LINK, FaultyFleet, Imitation
 from torch import Tensor, nn
 
-from loscar.tasks.base import ArrayDataset, Task
-from loscar.tasks.partition import BatchIterator
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.protocol.config import Aggregation, OuterStepMode
 from loscar_core.server.aggregation.accumulator import BucketSum
 from loscar_core.server.rounds.straggler_aggregator import _AsyncAccumulator
+from loscar_lab.tasks.base import ArrayDataset, Task
+from loscar_lab.tasks.partition import BatchIterator
 
 NUM_ROWS = 384
 STRAGGLING = f"{LINK};{LINK};{SLOW_LINK}"

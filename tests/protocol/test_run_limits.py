@@ -8,8 +8,8 @@ import pytest
 from fleets import LINK, SLOW_LINK
 from interrupted_run import InterruptedRun
 
-from loscar.tasks.registry import load_task
 from loscar_core.protocol.config import RunConfig
+from loscar_lab.tasks.registry import load_task
 
 LIMITS = pytest.mark.parametrize("limit", [{"max_steps": 100}, {"duration_s": 50.0}], ids=str)
 """At 0.5 s per step, both limits allow 100 steps."""

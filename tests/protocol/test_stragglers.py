@@ -28,7 +28,7 @@ from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.effects import AsyncUpdateApplied, LogLine
 from loscar_core.server.membership.member import MemberState
 from loscar_core.server.phases.base import ServerPhase
-from loscar_proto.system.memory import allocate_file_backed
+from loscar_core.system.memory import allocate_file_backed
 
 
 def test_rounds_continue_without_a_straggler_and_lose_nothing() -> None:

@@ -11,7 +11,6 @@ from scripted_server import RUN_ID, ScriptedServer, layout
 from small_sizes import SMALL
 
 from loscar_core.compression.dtypes import WireDtype
-from loscar_core.data.micro_batches import MicroBatchReport
 from loscar_core.errors import ModelMismatchError, RoundMismatchError
 from loscar_core.protocol.config import Aggregation, FinalRound, RunConfig
 from loscar_core.protocol.messages import (
@@ -33,6 +32,7 @@ from loscar_core.server import effects as fx
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.membership.member import Member
 from loscar_core.server.phases.base import ServerPhase
+from loscar_core.split_work.micro_batches import MicroBatchReport
 
 
 @pytest.mark.parametrize(

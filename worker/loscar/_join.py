@@ -21,10 +21,7 @@ from weakref import ref
 from torch import nn
 from torch.optim import Optimizer
 
-from loscar._sync.connection import ConnectionOptions
 from loscar._sync.ddp_ranks import RankBroadcast, resolve_process_group
-from loscar._sync.event_loop import get_shared_loop
-from loscar._sync.log_handler import install_default_handler
 from loscar._sync.model_sync import SyncScheduleOverrides, make_sync_schedule
 from loscar._sync.server_group import ServerGroup, make_server_group
 from loscar._sync.update_observer import SyncObserver
@@ -33,6 +30,8 @@ from loscar._torch.master_weights import reject_master_weights
 from loscar._torch.model_metadata import model_metadata
 from loscar._torch.optimizer_hooks import parameters_of
 from loscar._torch.private_api import check_private_api
+from loscar.client.connection import ConnectionOptions
+from loscar.client.event_loop import get_shared_loop
 from loscar.network_options import NetworkOptions
 from loscar.round_record import RoundRecord
 from loscar.session import Session
@@ -42,13 +41,14 @@ from loscar_core.protocol.inclusion_table import MAX_SLOTS
 from loscar_core.protocol.messages import make_incarnation_id
 from loscar_core.protocol.model_size_policy import MemoryPolicy
 from loscar_core.server.status import RunStatus
+from loscar_core.system.kernel_loader import start_loading_kernels
+from loscar_core.system.log_handler import install_default_handler
+from loscar_core.system.memory import tune_malloc_for_training
 from loscar_core.units import parse_bandwidth_limit
 from loscar_proto.rpc.address import parse_servers
 from loscar_proto.rpc.admin_client import AdminClient
 from loscar_proto.rpc.auth import ClientSecurity, check_client_security
 from loscar_proto.rpc.flow_control import BandwidthLimit
-from loscar_proto.system.kernel_loader import start_loading_kernels
-from loscar_proto.system.memory import tune_malloc_for_training
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup

@@ -10,7 +10,7 @@ from loscar_cli.commands import silence_grpc_log
 from loscar_cli.strict_json import print_json
 from loscar_core.errors import RunMismatchError
 from loscar_core.server.status import RunStatus
-from loscar_proto.system.atomic_files import check_writable, explain_write_error
+from loscar_core.system.atomic_files import check_writable, explain_write_error
 
 
 def add_arguments(parser: ArgumentParser) -> None:
@@ -32,10 +32,10 @@ def run(args: Namespace) -> int:
     import numpy as np
 
     from loscar_core.protocol.shard import Shard, concat_shard_layouts
+    from loscar_core.system import event_loops
     from loscar_proto.formats.model_file import model_file_bytes, save_model
     from loscar_proto.rpc.address import parse_servers
     from loscar_proto.rpc.admin_client import AdminClient, FetchedModel
-    from loscar_proto.system import event_loops
 
     async def fetch_shard(shard: Shard, address: str) -> tuple[RunStatus, FetchedModel]:
         async with AdminClient(address, security) as client:

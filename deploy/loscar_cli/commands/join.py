@@ -83,8 +83,8 @@ def run(args: Namespace) -> int:
         from loscar_cli.launch.script import ScriptOptions, ScriptWorkers
         from loscar_cli.monitor.traffic_log import TrafficLog
         from loscar_core.protocol.config import run_id_from_name
+        from loscar_core.system import event_loops
         from loscar_proto.rpc.address import LAUNCH_DIR, find_default_server, parse_servers
-        from loscar_proto.system import event_loops
 
     command = _read_command(args)
     worker = WorkerOptions(**options.read_dataclass_options(WorkerOptions, args))

@@ -12,7 +12,6 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from loscar._attach.script_report import SCRIPT_PENDING_FILE, STATE_DIR_ENV_VAR
 from loscar_cli import options
 from loscar_cli.commands import silence_grpc_log
 from loscar_cli.extras import require_torch
@@ -26,6 +25,8 @@ from loscar_core.options import DEFAULT_SERVER
 from loscar_core.protocol.config import RunConfig
 from loscar_core.redaction import PLACEHOLDER, redact_command
 from loscar_core.server.config import ServerLimits
+from loscar_core.system import event_loops
+from loscar_core.system.script_report import SCRIPT_PENDING_FILE, STATE_DIR_ENV_VAR
 from loscar_proto.rpc.address import (
     LAUNCH_DIR,
     check_port_free,
@@ -33,7 +34,6 @@ from loscar_proto.rpc.address import (
     parse_address,
 )
 from loscar_proto.rpc.join_url import JoinUrlIssuer
-from loscar_proto.system import event_loops
 from loscar_server.config import ServerOptions, StreamLimits
 
 if TYPE_CHECKING:
@@ -203,7 +203,7 @@ def _announce_end(run: RunStatus, status: int, run_dir: Path, advise: Callable[[
     Raises:
         IncompleteRunError: If the script has succeeded, but the final model lacks too many micro-batches.
     """
-    from loscar_core.data.micro_batch_schedule import MicroBatchCounts
+    from loscar_core.split_work.micro_batch_schedule import MicroBatchCounts
 
     if run.phase == "finished":
         announce(f"Report: {run_dir / 'report.html'}")

@@ -67,9 +67,9 @@ def run(args: Namespace) -> int:
             format_private_address_note,
             issue_server_join_url,
         )
+        from loscar_core.system import event_loops
+        from loscar_core.system.memory import tune_malloc_for_server
         from loscar_proto.rpc.join_url import JoinUrlIssuer
-        from loscar_proto.system import event_loops
-        from loscar_proto.system.memory import tune_malloc_for_server
         from loscar_server.process import ServerProcess, serve
         from loscar_server.prometheus import open_metrics_endpoint
 

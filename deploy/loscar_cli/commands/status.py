@@ -17,9 +17,9 @@ from loscar_cli.run_dir.reader import read_statuses
 from loscar_cli.strict_json import print_json_text
 from loscar_core.errors import ConnectError, JoinUrlError
 from loscar_core.server.status import RunStatus
+from loscar_core.system import event_loops
 from loscar_proto.convert.status_json import to_json
 from loscar_proto.rpc.address import LAUNCH_DIR, parse_server
-from loscar_proto.system import event_loops
 
 if TYPE_CHECKING:
     from loscar_proto.rpc.admin_client import AdminClient

@@ -15,9 +15,9 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 def run(args: Namespace) -> int:
     silence_grpc_log()
+    from loscar_core.system import event_loops
     from loscar_proto.rpc.address import parse_servers
     from loscar_proto.rpc.admin_client import AdminClient
-    from loscar_proto.system import event_loops
 
     async def stop() -> None:
         async with AdminClient(server, options.read_client_security(args)) as client:

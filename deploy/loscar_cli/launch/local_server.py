@@ -13,8 +13,8 @@ from typing import Any
 
 from loscar_cli.launch.processes import ChildProcess, start_child
 from loscar_core.errors import PortInUseError
+from loscar_core.system.log_rotation import rotate_if_large
 from loscar_proto.rpc.address import check_port_free, is_loopback
-from loscar_proto.system.log_rotation import rotate_if_large
 
 log = logging.getLogger("loscar")
 

@@ -23,8 +23,8 @@ import tomli_w
 from loscar_cli.log_format import FORMAT_ENV_VAR
 from loscar_core.backports import tomllib
 from loscar_core.errors import LoscarError, WorkerFailedError, all_errors
-from loscar_proto.system.atomic_files import write_atomic
-from loscar_proto.system.processes import terminate_self
+from loscar_core.system.atomic_files import write_atomic
+from loscar_core.system.processes import terminate_self
 
 TERMINATE_TIMEOUT_S = 10.0
 

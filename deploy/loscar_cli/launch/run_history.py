@@ -19,14 +19,14 @@ from itertools import count, pairwise
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from loscar._attach.script_report import SCRIPT_PENDING_FILE
 from loscar_cli.options import to_arguments
 from loscar_cli.run_dir.writer import RunDirectory
 from loscar_core.errors import ConfigError, ModelChangedError
 from loscar_core.redaction import redact_command
+from loscar_core.system.atomic_files import open_atomic, write_atomic
+from loscar_core.system.claims import try_claim
+from loscar_core.system.script_report import SCRIPT_PENDING_FILE
 from loscar_proto.rpc.address import LAUNCH_DIR
-from loscar_proto.system.atomic_files import open_atomic, write_atomic
-from loscar_proto.system.claims import try_claim
 
 SOURCE_SUFFIXES = frozenset({".py", ".sh", ".yaml", ".yml", ".toml", ".json"})
 """A change to such a file among the command's arguments begins a new run. Other files may be the script's output."""

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
-from loscar._sync.retry_policy import RetryPolicy
+from loscar.client.retry_policy import RetryPolicy
 from loscar_cli.log_format import WarningLine, announce
 from loscar_cli.monitor.progress_log import ProgressLog
 from loscar_cli.monitor.status_text import format_summary
@@ -16,10 +16,10 @@ from loscar_cli.monitor.traffic_log import TrafficLog
 from loscar_core.errors import LoscarError
 from loscar_core.server.phases.base import ServerPhase
 from loscar_core.server.status import RunStatus
+from loscar_core.system.claims import try_claim
 from loscar_proto.rpc.admin_client import AdminClient
 from loscar_proto.rpc.auth import ClientSecurity
 from loscar_proto.rpc.join_url import JoinUrl
-from loscar_proto.system.claims import try_claim
 
 POLL_INTERVAL_S = 1.0
 

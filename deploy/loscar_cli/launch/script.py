@@ -22,8 +22,7 @@ from itertools import chain, count
 from pathlib import Path
 from typing import Any
 
-from loscar._attach import script_report, startup
-from loscar._attach.earlier_files import keep_earlier_files
+from loscar import startup
 from loscar_cli.launch.gpus import VISIBLE_DEVICES, plan_worker_environments
 from loscar_cli.launch.processes import module_command
 from loscar_cli.launch.run_monitor import RunMonitor
@@ -32,13 +31,15 @@ from loscar_cli.log_format import announce, json_context
 from loscar_cli.options import to_arguments, to_settings
 from loscar_cli.worker_options import TASK_SCRIPT, TaskOptions
 from loscar_core.errors import ConfigError, ResourceError, RunFinishedError, SlowLinkError
+from loscar_core.system import script_report
+from loscar_core.system.atomic_files import check_writable, explain_write_error
+from loscar_core.system.claims import try_claim
+from loscar_core.system.earlier_files import keep_earlier_files
+from loscar_core.system.files import lock_exclusively
+from loscar_core.system.log_rotation import rotate_if_large
+from loscar_core.system.processes import forward_signal, start_command, to_exit_status
+from loscar_core.system.signals import ShutdownSignalHandler
 from loscar_proto.rpc.address import LAUNCH_DIR
-from loscar_proto.system.atomic_files import check_writable, explain_write_error
-from loscar_proto.system.claims import try_claim
-from loscar_proto.system.files import lock_exclusively
-from loscar_proto.system.log_rotation import rotate_if_large
-from loscar_proto.system.processes import forward_signal, start_command, to_exit_status
-from loscar_proto.system.signals import ShutdownSignalHandler
 
 log = logging.getLogger("loscar")
 

@@ -1,6 +1,6 @@
 """Reports early if the Python process of `loscar join -- COMMAND` cannot join because of its environment.
 
-A process joins through a start-up hook, `loscar._attach.startup.sitecustomize`. If the hook runs but cannot import
+A process joins through a start-up hook, `loscar.startup.sitecustomize`. If the hook runs but cannot import
 LOSCAR, it prints an install command and exits. If it does not run at all, only the parent process can notice that.
 """
 
@@ -19,15 +19,15 @@ from urllib.request import url2pathname
 
 import psutil
 
-from loscar._attach import startup
+from loscar import startup
 from loscar_core.errors import ConfigError
-from loscar_proto.system.processes import list_process_tree
+from loscar_core.system.processes import list_process_tree
 
 log = logging.getLogger("loscar")
 
 MIN_POLL_INTERVAL_S, MAX_POLL_INTERVAL_S = 0.2, 5.0
 
-HOOK_PATH_SUFFIX = "/_attach/startup/sitecustomize.py"
+HOOK_PATH_SUFFIX = "/loscar/startup/sitecustomize.py"
 """The start-up hook keeps its own file open, which marks its process and the forked children."""
 
 MISSING_HOOK_HINT = (
@@ -49,7 +49,7 @@ def startup_settings() -> dict[str, Any]:
 
 def _find_requirement(distribution: metadata.Distribution) -> str:
     """Return the argument of `pip install` that installs the running version of LOSCAR, which is not on PyPI."""
-    clone = Path(startup.__file__).parents[4]
+    clone = Path(startup.__file__).parents[3]
     if (clone / "worker/loscar").is_dir() and (clone / "pyproject.toml").is_file():
         return str(clone)
     origin = json.loads(distribution.read_text("direct_url.json") or "{}")

@@ -16,9 +16,9 @@ from loscar_cli.launch.script import ScriptWorkers
 from loscar_cli.log_format import announce
 from loscar_core.protocol.messages import LeaveReason
 from loscar_core.server.status import RunStatus
+from loscar_core.system.signals import ShutdownSignalHandler
 from loscar_proto.rpc.address import parse_server
 from loscar_proto.rpc.auth import ClientSecurity
-from loscar_proto.system.signals import ShutdownSignalHandler
 
 OUTAGE_REASONS = LeaveReason.STREAM_CLOSED, LeaveReason.LEASE_EXPIRED
 

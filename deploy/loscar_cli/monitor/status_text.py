@@ -7,8 +7,8 @@ from dataclasses import fields
 from typing import Any
 
 from loscar_core.protocol.messages import LeaveReason
-from loscar_core.server.phases.split_run_end import ALL_WORKERS_DONE, LOOP_HAS_ENDED
 from loscar_core.server.status import DepartureStatus, MemberStatus, RunStatus, ShareStatus, is_fraction
+from loscar_core.split_work.split_run_end import ALL_WORKERS_DONE, LOOP_HAS_ENDED
 from loscar_core.units import format_bytes, format_duration
 
 NO_VALUE = "–"

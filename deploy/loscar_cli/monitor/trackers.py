@@ -16,7 +16,7 @@ from typing import Any
 from loscar_cli.extras import require_package
 from loscar_core.errors import ConfigError
 from loscar_core.server.status import MemberStatus, RunStatus, ShareStatus, numeric_fields
-from loscar_proto.system.atomic_files import explain_write_error
+from loscar_core.system.atomic_files import explain_write_error
 
 log = logging.getLogger("loscar")
 

@@ -18,7 +18,7 @@ from loscar_cli.run_dir.reader import load_options, read_loss_curve, read_status
 from loscar_cli.strict_json import dumps
 from loscar_core.errors import ConfigError
 from loscar_core.server.status import MemberStatus, RunStatus
-from loscar_proto.system.atomic_files import explain_write_error, write_atomic
+from loscar_core.system.atomic_files import explain_write_error, write_atomic
 
 
 def write_report(run_dir: Path, page: Path | None = None) -> Path:

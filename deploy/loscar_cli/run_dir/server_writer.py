@@ -16,8 +16,8 @@ from loscar_cli.run_dir.summary import summarize_directory
 from loscar_cli.run_dir.writer import RunDirectory
 from loscar_core.errors import ConfigError, LoscarError, ResourceError
 from loscar_core.server.status import RunStatus
+from loscar_core.system.atomic_files import BestEffortWrites
 from loscar_proto.formats.model_file import save_model
-from loscar_proto.system.atomic_files import BestEffortWrites
 from loscar_server.service import ParameterService
 
 log = logging.getLogger("loscar")

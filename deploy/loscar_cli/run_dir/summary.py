@@ -14,7 +14,7 @@ from loscar_core.protocol.round_plan import num_final_rounds
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.server.missing_final_updates import describe_missing_final_update
 from loscar_core.server.status import MemberStatus, RunStatus
-from loscar_proto.system.plugins import load_method
+from loscar_core.system.plugins import load_method
 
 CONTRIBUTION_COUNTS = ("sent", "included", "deferred", "outstanding")
 

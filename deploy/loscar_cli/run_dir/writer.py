@@ -16,9 +16,9 @@ from loscar_core.errors import ConfigError
 from loscar_core.options import iter_options
 from loscar_core.protocol.config import RunConfig
 from loscar_core.server.status import RunStatus
+from loscar_core.system.atomic_files import explain_write_error, write_atomic
+from loscar_core.system.log_rotation import append_to_series
 from loscar_proto.convert.status_json import to_json
-from loscar_proto.system.atomic_files import explain_write_error, write_atomic
-from loscar_proto.system.log_rotation import append_to_series
 
 RUNS_DIR = Path("runs")
 # "server" may be a join URL, which contains a secret.

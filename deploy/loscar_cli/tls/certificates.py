@@ -10,8 +10,8 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
+from loscar_core.system.atomic_files import open_atomic
 from loscar_proto.rpc.join_url import CERTIFICATE_HOSTNAME
-from loscar_proto.system.atomic_files import open_atomic
 
 VALID_FROM = datetime.datetime(1970, 1, 1, tzinfo=datetime.timezone.utc)
 VALID_UNTIL = datetime.datetime(2200, 1, 1, tzinfo=datetime.timezone.utc)

@@ -21,13 +21,13 @@ from loscar_cli.strict_json import print_json
 from loscar_core.errors import ConfigError, DivergedError, InterruptedRunError
 from loscar_core.options import iter_options
 from loscar_core.protocol.config import RunConfig
+from loscar_core.system.atomic_files import write_json
+from loscar_core.system.plugins import load_method
 from loscar_lab.commands.simulate import simulation_plan
 from loscar_lab.comparison import BASELINE, RunResult, Trial, draw_comparison, format_comparison, make_row
 from loscar_lab.emulated_machines import read_machines
 from loscar_lab.lr_search import LrSearch, initial_grid
 from loscar_lab.output import can_draw_charts
-from loscar_proto.system.atomic_files import write_json
-from loscar_proto.system.plugins import load_method
 
 log = logging.getLogger("loscar")
 
@@ -107,7 +107,7 @@ def _replace(args: Namespace, **changes: Any) -> Namespace:
 
 def _read_grid(args: Namespace) -> list[float]:
     """Return the learning rates that each method tries first. Raises ConfigError if `--lr` is invalid."""
-    from loscar.tasks import load_task
+    from loscar_lab.tasks import load_task
 
     if args.lr is None:
         return initial_grid(load_task(args.task, args.data_dir, args.download).lr)
@@ -209,7 +209,7 @@ def _compare(
 
 def _train(name: str, plan: Namespace, seeds: range, output: Path, lr: float) -> Trial:
     """Train one method with one rate and each seed. A divergence disqualifies the rate, and skips the later seeds."""
-    from loscar_cli.run_dir.saved_model import check_final_loss
+    from loscar_lab.saved_model import check_final_loss
 
     runs = []
     for seed in seeds:

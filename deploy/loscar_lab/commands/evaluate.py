@@ -23,8 +23,8 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 def run(args: Namespace) -> int:
     from loscar_cli.run_dir.reader import RUN_DIR_HINT, load_options
-    from loscar_cli.run_dir.saved_model import evaluate_model
     from loscar_cli.run_dir.summary import format_test_result
+    from loscar_lab.saved_model import evaluate_model
 
     require_torch()
     path, task, data_dir = args.model, args.task, args.data_dir
@@ -52,9 +52,9 @@ def run(args: Namespace) -> int:
 
 
 def _measure_sharpness(run_dir: Path, task_name: str, data_dir: Path | None) -> dict[str, Any]:
-    from loscar.tasks import load_task
-    from loscar_cli.run_dir.saved_model import load_model
+    from loscar_lab.saved_model import load_model
     from loscar_lab.sharpness import measure_sharpness
+    from loscar_lab.tasks import load_task
 
     files = sorted(run_dir.glob("workers/*.safetensors"))
     if not files:

@@ -17,9 +17,9 @@ from loscar_cli.strict_json import print_json
 from loscar_core.errors import ConfigError, LimitMissedError
 from loscar_core.options import iter_options
 from loscar_core.protocol.config import RunConfig
+from loscar_core.system.atomic_files import check_writable, explain_write_error, write_json
 from loscar_lab.loadtest.options import LoadTestOptions
 from loscar_lab.output import can_draw_charts
-from loscar_proto.system.atomic_files import check_writable, explain_write_error, write_json
 
 if TYPE_CHECKING:
     from loscar_lab.loadtest.runner import LoadTest
@@ -50,13 +50,13 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 def run(args: Namespace) -> int:
     silence_grpc_log()
+    from loscar_core.system import event_loops
+    from loscar_core.system.memory import tune_malloc_for_training
+    from loscar_core.system.plugins import load_method
+    from loscar_core.system.sockets import raise_connection_limit
     from loscar_lab.loadtest.runner import LoadTest, check_private_address
     from loscar_proto.rpc.address import parse_servers
     from loscar_proto.rpc.join_url import JoinUrl
-    from loscar_proto.system import event_loops
-    from loscar_proto.system.memory import tune_malloc_for_training
-    from loscar_proto.system.plugins import load_method
-    from loscar_proto.system.sockets import raise_connection_limit
 
     plan = LoadTestOptions(**options.read_dataclass_options(LoadTestOptions, args))
     if len(plan.links) < len(plan.link.split(";")):

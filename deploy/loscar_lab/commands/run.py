@@ -9,7 +9,6 @@ from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from loscar._attach.script_report import STATE_DIR_ENV_VAR
 from loscar_cli import options
 from loscar_cli.commands import silence_grpc_log
 from loscar_cli.extras import require_torch
@@ -21,8 +20,9 @@ from loscar_cli.stdio import best_effort_stream
 from loscar_cli.strict_json import print_json
 from loscar_cli.worker_options import TaskOptions
 from loscar_core.protocol.config import RunConfig
+from loscar_core.system import event_loops
+from loscar_core.system.script_report import STATE_DIR_ENV_VAR
 from loscar_lab.emulated_machines import EmulatedMachines, read_machines
-from loscar_proto.system import event_loops
 
 if TYPE_CHECKING:
     from loscar_cli.launch.supervisor import Outcome
@@ -47,9 +47,9 @@ def run(args: Namespace) -> int:
     with exit_on_interrupt():
         require_torch()
         silence_grpc_log()
-        from loscar.tasks import load_task, task_names
         from loscar_cli.monitor.trackers import check_trackers
         from loscar_lab.netem.proxy import LinkProxyGroup
+        from loscar_lab.tasks import load_task, task_names
 
         machines = read_machines(args)
         config = options.read_run_config(machines.server_args)
@@ -131,8 +131,8 @@ def _report(args: Namespace, config: RunConfig, links: LinkProxyGroup, run_dir: 
     """
     from loscar_cli.run_dir.reader import read_statuses
     from loscar_cli.run_dir.report import write_report
-    from loscar_cli.run_dir.saved_model import check_final_loss, evaluate_model
     from loscar_cli.run_dir.summary import format_test_result, summarize_directory
+    from loscar_lab.saved_model import check_final_loss, evaluate_model
 
     # A worker that was killed has written no result, so the summary needs its last status.
     statuses = read_statuses(run_dir.path)

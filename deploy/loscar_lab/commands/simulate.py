@@ -34,8 +34,8 @@ def add_arguments(parser: ArgumentParser) -> None:
 def run(args: Namespace) -> int:
     with exit_on_interrupt():
         require_torch()
-        from loscar_cli.run_dir.saved_model import check_final_loss
         from loscar_cli.run_dir.summary import format_outcome, format_test_result
+        from loscar_lab.saved_model import check_final_loss
         from loscar_lab.simulator.simulator import execute
 
     plan = simulation_plan(args)
@@ -67,8 +67,8 @@ def simulation_plan(args: Namespace) -> SimulationPlan:
 
     import torch
 
-    from loscar.tasks import download_task, load_task
     from loscar_lab.simulator.result import SimulationPlan, WorkerChurn
+    from loscar_lab.tasks import download_task, load_task
 
     torch.set_num_threads(1)
     batch_sizes = machines.batch_sizes

@@ -6,9 +6,9 @@ import asyncio
 import json
 
 from loscar_cli.launch.processes import init_child_process
+from loscar_core.system import event_loops
 from loscar_lab.netem.link_spec import LinkSpec
 from loscar_lab.netem.proxy import LinkProxy, LinkProxyGroup
-from loscar_proto.system import event_loops
 
 
 async def _serve(servers: list[tuple[str, int]], links: list[str], server_link: str) -> None:

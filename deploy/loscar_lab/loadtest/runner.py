@@ -20,7 +20,7 @@ from typing import Any
 
 import numpy as np
 
-from loscar._sync.connection import ConnectionOptions
+from loscar.client.connection import ConnectionOptions
 from loscar_cli.launch.local_server import make_launch_settings
 from loscar_cli.launch.processes import start_child
 from loscar_core.errors import ConfigError, ConnectError, LimitMissedError, RunMismatchError
@@ -30,6 +30,8 @@ from loscar_core.protocol.model_size_policy import MemoryPolicy
 from loscar_core.protocol.shard import Shard
 from loscar_core.server.aggregation.autotune import SLOW_TUNING_INTERVAL_ROUNDS
 from loscar_core.server.status import RunStatus
+from loscar_core.system.kernel_loader import start_loading_kernels
+from loscar_core.system.processes import read_usage
 from loscar_lab.loadtest.options import DEFAULT_ROUNDS, DEFAULT_STAGE_S, LoadTestOptions
 from loscar_lab.loadtest.stage import Counters, Stage, measure_stage
 from loscar_lab.loadtest.synthetic_worker import SCRIPT_NAME, SyntheticWorker
@@ -38,8 +40,6 @@ from loscar_proto.rpc.address import format_address, parse_address
 from loscar_proto.rpc.admin_client import AdminClient
 from loscar_proto.rpc.auth import ClientSecurity
 from loscar_proto.rpc.join_url import JoinUrl
-from loscar_proto.system.kernel_loader import start_loading_kernels
-from loscar_proto.system.processes import read_usage
 
 log = logging.getLogger("loscar")
 

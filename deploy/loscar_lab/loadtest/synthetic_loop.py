@@ -11,8 +11,8 @@ import time
 from dataclasses import replace
 from functools import lru_cache
 
-from loscar._sync.connection import Connection
-from loscar_core.data.micro_batches import (
+from loscar.client.connection import Connection
+from loscar_core.split_work.micro_batches import (
     MAX_REPORTED_STEPS,
     TICKS_PER_STEP,
     Lookahead,

@@ -15,10 +15,9 @@ from typing import NamedTuple
 
 import numpy as np
 
-from loscar._sync.connection import Connection, ConnectionOptions
+from loscar.client.connection import Connection, ConnectionOptions
 from loscar_core.compression.dtypes import WireDtype, encode
 from loscar_core.compression.index_coding import encode_indices
-from loscar_core.data.micro_batches import REQUEST_INTERVAL_S
 from loscar_core.protocol import messages as m
 from loscar_core.protocol.blocks import count_values
 from loscar_core.protocol.config import DEFAULT_SYNC_INTERVAL_S
@@ -27,6 +26,7 @@ from loscar_core.protocol.model_layout import Layout
 from loscar_core.protocol.round_plan import MIN_ROUNDS_PER_STEP_TO_PREFETCH, RoundKind, RoundPlan
 from loscar_core.protocol.shard import Shard
 from loscar_core.protocol.term_history import Position
+from loscar_core.split_work.micro_batches import REQUEST_INTERVAL_S
 from loscar_core.worker.effects import RunEnded, WorkerEffect
 from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_lab.loadtest.options import LoadTestOptions

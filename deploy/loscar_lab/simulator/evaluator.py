@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import numpy as np
 
-from loscar._torch.flat_model import FlatModel
-from loscar.tasks.base import Evaluation, Task
+from loscar.simulation import FlatModel
 from loscar_core.protocol.global_model_replica import Floats
+from loscar_lab.tasks.base import Evaluation, Task
 
 
 class Evaluator:

@@ -11,10 +11,10 @@ import numpy as np
 
 from loscar.round_record import RoundRecord
 from loscar_cli.run_dir.writer import RunDirectory
+from loscar_core.system.atomic_files import write_json
+from loscar_core.system.log_rotation import append_to_series
 from loscar_lab.simulator.result import SimulatedEvaluation, SimulationResult
 from loscar_proto.formats.model_file import save_model
-from loscar_proto.system.atomic_files import write_json
-from loscar_proto.system.log_rotation import append_to_series
 
 STATUS_INTERVAL_S = 1.0
 MAX_BUFFERED_LINES = 100

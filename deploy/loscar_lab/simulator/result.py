@@ -6,7 +6,6 @@ import math
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
-from loscar.tasks import Task
 from loscar_cli.run_dir.summary import build_summary
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.config import RunConfig
@@ -17,6 +16,7 @@ from loscar_core.server.status import RunStatus
 from loscar_lab.netem.link_spec import LinkSpec
 from loscar_lab.simulator.cpu import DEFAULT_CPU_COSTS, CpuCosts
 from loscar_lab.simulator.evaluator import Evaluator
+from loscar_lab.tasks import Task
 
 
 @dataclass(frozen=True, slots=True)

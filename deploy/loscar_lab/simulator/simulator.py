@@ -15,12 +15,9 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
-from loscar._sync.drift_correction import DriftCorrection
-from loscar._sync.model_sync import SyncScheduleOverrides
-from loscar._sync.retry_policy import may_retry
-from loscar._torch.flat_model import FlatModel
+from loscar.client.retry_policy import may_retry
 from loscar.round_record import RoundRecord
-from loscar.tasks.partition import BatchIterator, split_indices
+from loscar.simulation import DriftCorrection, FlatModel, SimulatedSync, SyncScheduleOverrides
 from loscar_cli.run_dir.writer import RunDirectory
 from loscar_core.errors import ConfigError, LoscarError
 from loscar_core.protocol.round_plan import RoundKind
@@ -28,6 +25,7 @@ from loscar_core.server import effects as fx
 from loscar_core.server.phases.base import ServerPhase
 from loscar_core.server.state_machine import ServerStateMachine
 from loscar_core.server.status import RunStatus, build_status
+from loscar_core.system.plugins import load_method
 from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_lab.netem.link_model import OneWayLinkModel, OrderedChannel
 from loscar_lab.simulator.cpu import Processor
@@ -42,10 +40,9 @@ from loscar_lab.simulator.result import (
     SimulationResult,
     summarize,
 )
-from loscar_lab.simulator.worker import SimulatedSync
 from loscar_lab.simulator.worker_state import SimulatedWorker
+from loscar_lab.tasks.partition import BatchIterator, split_indices
 from loscar_lab.trainer import Trainer, choose_device
-from loscar_proto.system.plugins import load_method
 
 RUN_ID = b"simulated run..."
 

@@ -5,10 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
-from loscar._sync.drift_correction import DriftCorrection
+from loscar.simulation import DriftCorrection, SimulatedSync
 from loscar_lab.netem.link_model import OrderedChannel
 from loscar_lab.simulator.cpu import Processor
-from loscar_lab.simulator.worker import SimulatedSync
 from loscar_lab.trainer import Trainer
 
 

@@ -10,8 +10,6 @@ from collections.abc import Callable, Hashable, Iterator
 from dataclasses import replace
 
 from loscar_core.backports import StrEnum
-from loscar_core.data.micro_batch_schedule import MicroBatchScheduler
-from loscar_core.data.micro_batches import TICKS_PER_STEP
 from loscar_core.errors import ConfigError, DivergedError, JoinUrlRevokedError, LoscarError, RoundMismatchError
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.global_model_replica import GlobalModelReplica
@@ -30,12 +28,14 @@ from loscar_core.protocol.round_plan import ends_with_async_round
 from loscar_core.server import effects as fx
 from loscar_core.server.accounting import Accountant
 from loscar_core.server.config import ServerLimits
-from loscar_core.server.membership.link_record import Admission, LinkRecord
 from loscar_core.server.membership.member import Member
 from loscar_core.server.membership.member_table import MemberTable
 from loscar_core.server.membership.terms import TermTracker
 from loscar_core.server.rounds.sync_aggregator import SyncAggregator
 from loscar_core.server.run_termination import RunEndState
+from loscar_core.split_work.link_record import Admission, LinkRecord
+from loscar_core.split_work.micro_batch_schedule import MicroBatchScheduler
+from loscar_core.split_work.micro_batches import TICKS_PER_STEP
 
 TURNED_AWAY = "turned away"
 """With a worker's name, the topic of the warning that says why the server has stopped or refused that worker."""

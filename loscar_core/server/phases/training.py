@@ -31,7 +31,6 @@ from loscar_core.server.aggregation.accumulator import RoundAccumulator
 from loscar_core.server.aggregation.drift import GradientAverager
 from loscar_core.server.membership.member import Member, OneTimeWarning
 from loscar_core.server.missing_final_updates import MissingFinalUpdateTracker, describe_missing_final_update
-from loscar_core.server.phases import link_verdict, split_run, split_run_end
 from loscar_core.server.phases.base import PhaseHandler, ServerPhase, ServerState
 from loscar_core.server.phases.stopped_workers import StoppedWorkers
 from loscar_core.server.replication.catch_up import CatchUpSender
@@ -44,6 +43,7 @@ from loscar_core.server.rounds.straggler_aggregator import (
 from loscar_core.server.rounds.straggler_table import StragglerTable
 from loscar_core.server.rounds.sync_aggregator import Pace, SyncAggregator
 from loscar_core.server.run_clock import RunClock
+from loscar_core.split_work import link_verdict, loop_reports, split_run_end
 
 MIN_LATE_WORKER_WAIT_S = 10.0
 """Minimum seconds that round 1 waits for the remaining workers once a majority is ready."""
@@ -462,7 +462,7 @@ class Training(PhaseHandler):
             self._report_lost_progress(self._lost_progress.on_run_finished())
         if self.server.micro_batches.ledger.done and not self._has_reported_counts:
             self._has_reported_counts = True
-            split_run.report_counts(self.server, self._lost_progress.complete_workers())
+            loop_reports.report_counts(self.server, self._lost_progress.complete_workers())
 
     def _report_lost_progress(self, reasons: dict[str, str]) -> None:
         """Record and log that the final model lacks the last training steps of these workers, and notify them."""

@@ -14,11 +14,11 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from loscar_core.compression.dtypes import WireDtype
-from loscar_core.data.micro_batches import MAX_TICK, TICKS_PER_STEP
-from loscar_core.data.ranges import merge_ranges, total_length
 from loscar_core.protocol.messages import Contribution
 from loscar_core.selection.selectors import Indexer, indexer_size
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
+from loscar_core.split_work.micro_batches import MAX_TICK, TICKS_PER_STEP
+from loscar_core.split_work.ranges import merge_ranges, total_length
 
 MAX_SCRIPT_STEPS = MAX_TICK // 2 // TICKS_PER_STEP
 """Bound of a reported step, so that a false report cannot make a checkpoint invalid."""

@@ -14,7 +14,6 @@ from enum import Enum, auto
 import numpy as np
 
 from loscar_core.compression.dtypes import WireDtype, payload_size
-from loscar_core.data.micro_batches import MicroBatchAssignment
 from loscar_core.errors import RoundMismatchError
 from loscar_core.protocol.buckets import Bucket
 from loscar_core.protocol.config import Aggregation, RunConfig
@@ -46,6 +45,7 @@ from loscar_core.server.membership.member import MAX_LATENCY_SAMPLES, Member, Me
 from loscar_core.server.membership.member_table import MemberTable
 from loscar_core.server.rounds.barrier import RoundBarrier, RoundTiming
 from loscar_core.server.rounds.step_consistency import StepConsistency
+from loscar_core.split_work.micro_batches import MicroBatchAssignment
 
 ROUND_RATE_MARGIN = 2.0
 """Factor by which the recent rate of rounds may exceed the run's average rate."""

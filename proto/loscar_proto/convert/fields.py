@@ -8,8 +8,6 @@ from typing import Any, TypeVar, cast
 
 from loscar_core.compression.codecs import Payload
 from loscar_core.compression.dtypes import WireDtype
-from loscar_core.data.micro_batches import ScriptSetting
-from loscar_core.data.ranges import Range
 from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol import messages as m
 from loscar_core.protocol.blocks import Block
@@ -19,6 +17,8 @@ from loscar_core.protocol.model_layout import MAX_METADATA_ENTRIES, MAX_NUM_PARA
 from loscar_core.protocol.round_plan import HistoryEntry, RoundKind, RoundPlan
 from loscar_core.protocol.term_history import Position, TermHistory
 from loscar_core.selection.selectors import SelectionKind
+from loscar_core.split_work.micro_batches import ScriptSetting
+from loscar_core.split_work.ranges import Range
 from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.convert.reflection import (
     MAX_COUNTER,

@@ -14,11 +14,11 @@ import numpy as np
 from google.protobuf.message import DecodeError
 from numpy.typing import NDArray
 
-from loscar_core.data.micro_batches import MicroBatchLedger
 from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol.checkpoint import RunAccount, SavedState
 from loscar_core.protocol.global_model_replica import Floats, GlobalModelReplica
 from loscar_core.protocol.messages import SnapshotHeader
+from loscar_core.split_work.micro_batches import MicroBatchLedger
 from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.convert.fields import (
     CONVERTER,

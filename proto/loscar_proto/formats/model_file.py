@@ -21,7 +21,7 @@ from loscar_core.compression.codecs import round_to_half_precision
 from loscar_core.compression.integer_encoding import FLOATS_PER_INTEGER_DTYPE, join_floats_into_integers
 from loscar_core.protocol.global_model_replica import Floats, as_bytes
 from loscar_core.protocol.model_layout import Layout, TensorSpec, tensor_offsets
-from loscar_proto.system.atomic_files import open_atomic
+from loscar_core.system.atomic_files import open_atomic
 
 _CHUNK_VALUES = 1 << 20
 """Number of values that are converted and written at a time, to bound memory use."""

@@ -11,9 +11,9 @@ from pathlib import Path
 
 from loscar_core.errors import ConfigError, ConnectError, JoinUrlError, LoscarError, PortInUseError
 from loscar_core.options import DEFAULT_SERVER
+from loscar_core.system.files import read_user_text
+from loscar_core.system.sockets import describe_os_error
 from loscar_proto.rpc.join_url import SCHEME, JoinUrl, JoinUrlIssuer, is_join_url
-from loscar_proto.system.files import read_user_text
-from loscar_proto.system.sockets import describe_os_error
 
 LAUNCH_DIR = Path(".loscar")
 """Directory in which `loscar launch` keeps its credentials and runs by default."""

@@ -10,9 +10,9 @@ from pathlib import Path
 from typing import Any
 
 from loscar_core.errors import AuthenticationError, ConfigError
+from loscar_core.system.ca_store import read_system_cas
 from loscar_proto.rpc.address import is_loopback, parse_address
 from loscar_proto.rpc.join_url import JoinUrl, JoinUrlIssuer
-from loscar_proto.system.ca_store import read_system_cas
 
 SYSTEM_CA = Path("system")
 """Value of `--tls-ca` that selects the system's CA store in place of a file."""

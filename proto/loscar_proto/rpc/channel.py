@@ -15,6 +15,7 @@ from typing import Any
 import grpc
 
 from loscar_core.errors import ConnectError, JoinUrlError
+from loscar_core.system.sockets import describe_os_error
 from loscar_proto.rpc.address import explain_unreachable, parse_address
 from loscar_proto.rpc.auth import (
     ClientSecurity,
@@ -27,7 +28,6 @@ from loscar_proto.rpc.auth import (
 from loscar_proto.rpc.http_proxy import find_proxy
 from loscar_proto.rpc.iroh_address import open_forwarder
 from loscar_proto.rpc.join_url import CERTIFICATE_HOSTNAME, JoinUrl, compute_fingerprint
-from loscar_proto.system.sockets import describe_os_error
 
 SERVICE_NAME = "loscar.v1.ParameterServer"
 TRAIN_METHOD = f"/{SERVICE_NAME}/Train"

@@ -20,8 +20,8 @@ from python_socks import ProxyType
 from python_socks.sync import Proxy
 
 from loscar_core.errors import ConfigError, ProxyError
+from loscar_core.system.sockets import describe_os_error
 from loscar_proto.rpc.address import format_address, is_loopback, parse_address
-from loscar_proto.system.sockets import describe_os_error
 
 _CREDENTIALS_HINT = (
     "set grpc_proxy=http://USER:PASSWORD@HOST:PORT, with special characters percent-encoded; the proxy must accept "

@@ -15,7 +15,7 @@ import threading
 from pathlib import Path
 
 from loscar_core.errors import ConfigError, ConnectError
-from loscar_proto.system.sockets import close_in_forked_children
+from loscar_core.system.sockets import close_in_forked_children
 
 _RELAY_HOST_PATTERN = r"[A-Za-z0-9.-]+(?::[0-9]{1,5})?"
 IROH_ADDRESS_PATTERN = rf"iroh:[A-Za-z0-9_-]{{43}}(?:@(?:http:)?{_RELAY_HOST_PATTERN})?"

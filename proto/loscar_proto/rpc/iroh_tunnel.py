@@ -19,7 +19,7 @@ from typing import Any
 
 import iroh
 
-from loscar_proto.system.sockets import PeerAddress, normalize_peer
+from loscar_core.system.sockets import PeerAddress, normalize_peer
 
 log = logging.getLogger("loscar.server")
 

@@ -19,8 +19,8 @@ from datetime import datetime, timezone
 from pathlib import Path
 
 from loscar_core.errors import ConfigError, JoinUrlError, JoinUrlRevokedError
+from loscar_core.system.atomic_files import append_lines, open_atomic, write_atomic
 from loscar_proto.rpc.iroh_address import IROH_ADDRESS_PATTERN
-from loscar_proto.system.atomic_files import append_lines, open_atomic, write_atomic
 
 SCHEME = "loscar://"
 CERTIFICATE_HOSTNAME = "loscar"

@@ -20,7 +20,7 @@ from safetensors.torch import load_file
 from stack import Stack, address_of, inspect, output_of
 from user_project import COMMAND, NUM_BATCHES, write_project
 
-from loscar_core.data.micro_batch_schedule import MAX_HARMLESS_UNTRAINED_FRACTION
+from loscar_core.split_work.micro_batch_schedule import MAX_HARMLESS_UNTRAINED_FRACTION
 
 pytestmark = pytest.mark.timeout(1500, method="signal")
 

@@ -27,10 +27,10 @@ from torch.nn.utils import parameters_to_vector
 
 from chaos_run.accounting import SentContribution
 from loscar.session import Session
+from loscar_core.system.atomic_files import write_json
 from loscar_core.worker.contribution_log import ContributionRecord
 from loscar_core.worker.effects import CatchUpUpdate, ModelUpdate, ResetUpdate
 from loscar_core.worker.state_machine import WorkerStateMachine
-from loscar_proto.system.atomic_files import write_json
 from loscar_server.event_log import plan_to_fields
 
 

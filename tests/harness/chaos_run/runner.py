@@ -20,7 +20,7 @@ from controlled_link import ControlledLink
 
 from chaos_run.faults import LEASE_S, Fault
 from chaos_run.options import ChaosOptions
-from loscar._sync.retry_policy import MAX_BACKOFF_S
+from loscar.client.retry_policy import MAX_BACKOFF_S
 from loscar_cli.launch.processes import ChildProcess, start_child
 from loscar_cli.options import to_settings
 from loscar_core.errors import LoscarError, WorkerFailedError

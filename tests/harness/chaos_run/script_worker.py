@@ -16,10 +16,10 @@ from torch import nn
 import loscar
 from chaos_run.audit_log import AuditLog
 from loscar._join import internal_join_options
-from loscar.tasks import load_task
-from loscar.tasks.partition import BatchIterator, partition
 from loscar_cli import log_format
 from loscar_cli.launch.processes import init_child_process
+from loscar_lab.tasks import load_task
+from loscar_lab.tasks.partition import BatchIterator, partition
 
 ACCUMULATION = 2
 

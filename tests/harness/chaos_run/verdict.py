@@ -18,7 +18,7 @@ from chaos_run.faults import plan_faults
 from chaos_run.options import ChaosOptions
 from chaos_run.runner import ChaosRun
 from loscar_core.errors import LoscarError
-from loscar_proto.system.atomic_files import write_json
+from loscar_core.system.atomic_files import write_json
 
 ACCURACY_MARGIN = 0.01
 """Maximum drop in accuracy relative to a fault-free run of the same length."""
@@ -44,7 +44,7 @@ async def _verdict(options: ChaosOptions, base: Path) -> dict[str, Any]:
 
     from chaos_run.audit import AuditResult, RunRecords, audit
     from loscar._torch.flat_model import FlatModel
-    from loscar.tasks import load_task
+    from loscar_lab.tasks import load_task
 
     torch.set_num_threads(1)
     task = load_task("digits", None)

@@ -11,11 +11,11 @@ from torch.optim.optimizer import register_optimizer_step_post_hook, register_op
 import loscar
 from chaos_run.audit_log import AuditLog
 from loscar._join import internal_join_options
-from loscar.tasks import load_task
 from loscar_cli import log_format
 from loscar_cli.launch.processes import init_child_process
 from loscar_cli.options import add_dataclass_options, read_dataclass_options, to_arguments
 from loscar_cli.worker_options import TaskOptions, WorkerOptions
+from loscar_lab.tasks import load_task
 from loscar_lab.train_task import join_run, make_trainer, train_step
 
 

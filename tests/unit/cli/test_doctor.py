@@ -15,11 +15,11 @@ import pytest
 from certificates import make_certificates
 from processes import Processes, token_flags
 
-from loscar_cli.commands import doctor
-from loscar_cli.commands.doctor import CheckWarning
 from loscar_cli.main import main
 from loscar_core import PROTOCOL_VERSION
 from loscar_core.errors import ConfigError, all_errors
+from loscar_lab.commands import doctor
+from loscar_lab.commands.doctor import CheckWarning
 from loscar_proto.rpc.errors import TLS_HINT, UNTRUSTED_HINT
 
 EXTRA_HINTS = ["give an address of this machine, or 0.0.0.0 for all interfaces", TLS_HINT, UNTRUSTED_HINT]

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from loscar._attach import earlier_files
-from loscar._attach.script_report import FIRST_START_FILE
 from loscar_core.errors import ResourceError
+from loscar_core.system import earlier_files
+from loscar_core.system.script_report import FIRST_START_FILE
 
 
 @pytest.fixture(autouse=True)

@@ -14,7 +14,7 @@ import sys
 import pytest
 from processes import DEADLINE_S
 
-from loscar._sync.retry_policy import RetryPolicy
+from loscar.client.retry_policy import RetryPolicy
 from loscar_cli.commands import COMMAND_GROUPS
 from loscar_cli.main import build_parser, main
 from loscar_cli.tls.join_urls import format_join_help

@@ -20,7 +20,7 @@ from loscar_cli.launch.run_history import Invocation, RunHistory, SelectedRun, a
 from loscar_cli.launch.script import ScriptOptions, ScriptWorkers
 from loscar_cli.tls import join_urls
 from loscar_core.errors import ConfigError, ModelChangedError
-from loscar_proto.system.log_rotation import MAX_FILE_BYTES
+from loscar_core.system.log_rotation import MAX_FILE_BYTES
 
 COMMAND = ["python", "train.py", "--config=run.yaml", "--out", "result.json"]
 

@@ -12,8 +12,9 @@ from itertools import count, pairwise
 
 import pytest
 
-from loscar_core.data.micro_batch_schedule import MAX_OLD_GAPS, MicroBatchCounts, MicroBatchScheduler
-from loscar_core.data.micro_batches import (
+from loscar_core.errors import MalformedMessageError
+from loscar_core.split_work.micro_batch_schedule import MAX_OLD_GAPS, MicroBatchCounts, MicroBatchScheduler
+from loscar_core.split_work.micro_batches import (
     MAX_HELD_MICRO_BATCHES,
     TICKS_PER_STEP,
     MicroBatchAssignment,
@@ -22,8 +23,7 @@ from loscar_core.data.micro_batches import (
     PauseForecast,
     TickRange,
 )
-from loscar_core.data.ranges import find_gaps, subtract_ranges, total_length
-from loscar_core.errors import MalformedMessageError
+from loscar_core.split_work.ranges import find_gaps, subtract_ranges, total_length
 
 STEPS = 400
 EVALUATION_STEPS = 50

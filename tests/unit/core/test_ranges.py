@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from loscar_core.data.ranges import merge_ranges, subtract_ranges
+from loscar_core.split_work.ranges import merge_ranges, subtract_ranges
 
 
 def test_merge_and_subtract_ranges() -> None:

@@ -12,8 +12,6 @@ from paths import HARNESS
 from processes import Processes
 from safetensors.numpy import load_file
 
-from loscar.tasks import load_task
-from loscar.tasks.partition import BatchIterator, partition
 from loscar_cli.main import build_parser, main
 from loscar_cli.run_dir.reader import LossPoint, read_summary
 from loscar_core.errors import DivergedError
@@ -22,6 +20,8 @@ from loscar_lab.commands.compare import fastest_machine_options
 from loscar_lab.comparison import RunResult, Trial, format_comparison, make_row
 from loscar_lab.lr_search import MAX_GRID_SIZE, LrSearch, initial_grid
 from loscar_lab.simulator import simulator
+from loscar_lab.tasks import load_task
+from loscar_lab.tasks.partition import BatchIterator, partition
 from loscar_lab.trainer import Trainer
 
 TINY = ["--task", "tiny_task:Tiny", "--workers", "2", "--slowdown", "2,1"]

@@ -22,12 +22,12 @@ from loscar_core.errors import ConfigError, LimitMissedError, RunMismatchError
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.status import RunStatus
+from loscar_core.system.processes import ProcessUsage
 from loscar_lab.loadtest.options import LoadTestOptions
 from loscar_lab.loadtest.report import format_stages
 from loscar_lab.loadtest.runner import check_private_address
 from loscar_lab.loadtest.stage import Counters, Stage, measure_stage
 from loscar_lab.loadtest.synthetic_worker import RoundSample
-from loscar_proto.system.processes import ProcessUsage
 
 Start = Callable[..., Process]
 

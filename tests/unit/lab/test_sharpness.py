@@ -11,10 +11,10 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from loscar.tasks import load_task
-from loscar.tasks.base import ArrayDataset, Task
 from loscar_cli.main import main
 from loscar_lab.sharpness import measure_sharpness
+from loscar_lab.tasks import load_task
+from loscar_lab.tasks.base import ArrayDataset, Task
 
 
 class Bowl(Task):

@@ -13,7 +13,7 @@ import pytest
 IMPORTS = """
 import os, sys
 from loscar_core.compression.codecs import Codec
-from loscar_proto.system.kernel_loader import fill_cache, start_loading_kernels
+from loscar_core.system.kernel_loader import fill_cache, start_loading_kernels
 """
 
 

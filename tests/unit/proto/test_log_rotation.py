@@ -10,8 +10,8 @@ from event_log_reader import read_events
 
 from loscar_cli.run_dir.writer import RunDirectory
 from loscar_core.server.status import RunStatus
+from loscar_core.system.log_rotation import MAX_FILE_BYTES, append_to_series, rotate_if_large
 from loscar_proto.convert.status_json import to_json
-from loscar_proto.system.log_rotation import MAX_FILE_BYTES, append_to_series, rotate_if_large
 from loscar_server.event_log import EventLog
 
 LIMIT = 8000

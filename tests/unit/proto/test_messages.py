@@ -18,14 +18,6 @@ from hypothesis import strategies as st
 from single_message import decode_server_message
 
 from loscar_core.compression.dtypes import WireDtype, payload_size
-from loscar_core.data.micro_batches import (
-    MAX_LOOKAHEAD_S,
-    MicroBatchAssignment,
-    MicroBatchReport,
-    ScriptSetting,
-    StepFingerprint,
-    TickRange,
-)
 from loscar_core.errors import MalformedMessageError, VersionMismatchError
 from loscar_core.protocol import messages as m
 from loscar_core.protocol.buckets import make_buckets
@@ -41,6 +33,14 @@ from loscar_core.server import effects as fx
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.phases.base import ServerPhase
 from loscar_core.server.state_machine import ServerStateMachine
+from loscar_core.split_work.micro_batches import (
+    MAX_LOOKAHEAD_S,
+    MicroBatchAssignment,
+    MicroBatchReport,
+    ScriptSetting,
+    StepFingerprint,
+    TickRange,
+)
 from loscar_core.worker import effects as we
 from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_proto._generated import parameter_server_pb2 as pb

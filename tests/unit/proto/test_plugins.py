@@ -11,7 +11,7 @@ import pytest
 
 from loscar.methods import Method
 from loscar_core.errors import ConfigError
-from loscar_proto.system.plugins import load_method
+from loscar_core.system.plugins import load_method
 
 METHOD = """
 from loscar.methods import Method

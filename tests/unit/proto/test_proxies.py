@@ -23,12 +23,13 @@ from processes import DEADLINE_S, Processes, token_flags, wait_until
 from torch import nn
 
 import loscar
-from loscar._sync import connection
-from loscar._sync.retry_policy import RetryPolicy
-from loscar._sync.train_call import TrainCall
+from loscar.client import connection
+from loscar.client.retry_policy import RetryPolicy
+from loscar.client.train_call import TrainCall
 from loscar_cli.tls.join_urls import load_join_url_issuer
 from loscar_core.errors import AuthenticationError, ConfigError, ConnectError, JoinUrlError, ProxyError
 from loscar_core.server.status import RunStatus
+from loscar_core.system import ca_store
 from loscar_proto.rpc.address import parse_address, parse_server
 from loscar_proto.rpc.admin_client import AdminClient
 from loscar_proto.rpc.auth import SYSTEM_CA, ClientSecurity, ServerSecurity, check_server_security
@@ -36,7 +37,6 @@ from loscar_proto.rpc.channel import TERMINATING_PROXY_HINT
 from loscar_proto.rpc.errors import UNTRUSTED_HINT, from_status
 from loscar_proto.rpc.http_proxy import HttpProxy, find_proxy
 from loscar_proto.rpc.join_url import JoinUrl
-from loscar_proto.system import ca_store
 
 FOREIGN = "something other than the server answered"
 

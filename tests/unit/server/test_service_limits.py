@@ -20,11 +20,11 @@ from short_timeouts import FETCHES
 
 from loscar_core.errors import RejectedError
 from loscar_core.protocol.messages import Goodbye, Heartbeat, LeaveReason, Welcome
+from loscar_core.system.sockets import normalize_peer
 from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.convert.messages import encode_worker_message
 from loscar_proto.rpc.channel import FETCH_MODEL_METHOD, STATUS_METHOD, STOP_METHOD, TRAIN_METHOD
 from loscar_proto.rpc.outbox import encode_frame
-from loscar_proto.system.sockets import normalize_peer
 from loscar_server import admission
 from loscar_server.admission import AdmissionInterceptor
 from loscar_server.config import StreamLimits

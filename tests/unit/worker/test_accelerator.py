@@ -21,6 +21,7 @@ from loscar._sync.training_stats import TrainingStats
 from loscar._torch import buffers, flat_model, indexing
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.host_copy import HostCopy
+from loscar.simulation import SimulatedSync
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.compression.encoded_vector import EncodedVector
 from loscar_core.protocol.config import RunConfig
@@ -28,7 +29,6 @@ from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.worker.effects import AggregateUpdate, CatchUpUpdate
 from loscar_core.worker.state_machine import WorkerStateMachine
-from loscar_lab.simulator.worker import SimulatedSync
 
 aten = torch.ops.aten
 READS = {aten._local_scalar_dense.default, aten.nonzero.default, aten.equal.default}

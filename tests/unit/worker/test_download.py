@@ -15,10 +15,10 @@ from pathlib import Path
 
 import pytest
 
-from loscar.tasks import DataFile, download, load_task, resolve_data_dir, task_names
-from loscar.tasks.a9a import A9a
-from loscar.tasks.registry import _resolve_factory
 from loscar_core.errors import ConfigError, DataMissingError
+from loscar_lab.tasks import DataFile, download, load_task, resolve_data_dir, task_names
+from loscar_lab.tasks.a9a import A9a
+from loscar_lab.tasks.registry import _resolve_factory
 
 # pooch leaves the connection of a failed download to the garbage collector.
 pytestmark = pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")

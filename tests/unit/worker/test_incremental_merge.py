@@ -15,6 +15,7 @@ from torch import nn
 from loscar._sync.model_sync import MIN_MERGE_TIME_BUDGET_S
 from loscar._torch.flat_model import FlatModel
 from loscar.round_record import RoundRecord
+from loscar.simulation import SimulatedSync
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.compression.encoded_vector import EncodedChunk, EncodedVector
 from loscar_core.protocol.global_model_replica import Floats
@@ -23,7 +24,6 @@ from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.worker.effects import AggregateUpdate, CatchUpUpdate, CorrectionUpdate, ModelUpdate
 from loscar_core.worker.state_machine import WorkerStateMachine
-from loscar_lab.simulator.worker import SimulatedSync
 
 SIZE = 200
 BLOCK_SIZE, BLOCKS_PER_SLICE = 8, 4

@@ -19,6 +19,7 @@ from session_engine import merge_pending
 from torch import nn
 
 from loscar._torch.flat_model import FlatModel
+from loscar.simulation import SimulatedSync
 from loscar_core.array_pool import ArrayPool
 from loscar_core.compression.dtypes import WireDtype, encode
 from loscar_core.protocol.config import RunConfig
@@ -26,11 +27,10 @@ from loscar_core.protocol.model_size_policy import MemoryPolicy
 from loscar_core.protocol.transfer_sizes import MemoryLimits, TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.state_machine import ServerStateMachine
+from loscar_core.system.memory import allocate_in_temp_file_or_warn
 from loscar_core.worker.replica import UnreadParameters, WorkerReplica
 from loscar_core.worker.state_machine import WorkerStateMachine
-from loscar_lab.simulator.worker import SimulatedSync
 from loscar_proto.formats.model_file import model_file_bytes, save_model
-from loscar_proto.system.memory import allocate_in_temp_file_or_warn
 from loscar_server.checkpoint import CheckpointStore, read_checkpoint
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="spilling to disk needs Linux")

@@ -7,7 +7,7 @@ import math
 
 import pytest
 
-from loscar._sync.link_probe import MIN_PROBE_BYTES, measure_rate
+from loscar.client.link_probe import MIN_PROBE_BYTES, measure_rate
 from loscar_core.errors import ProxyError
 
 RTT_S = 0.1

@@ -13,7 +13,7 @@ pytestmark = pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="the t
 TRAINING_SCRIPT = """
 import resource
 import numpy as np
-from loscar_proto.system.memory import tune_malloc_for_training
+from loscar_core.system.memory import tune_malloc_for_training
 
 def faults():
     return resource.getrusage(resource.RUSAGE_SELF).ru_minflt
@@ -41,7 +41,7 @@ def test_step_reuses_the_memory_that_the_previous_step_freed() -> None:
 SERVER_SCRIPT = """
 import resource
 import numpy as np
-from loscar_proto.system.memory import tune_malloc_for_server
+from loscar_core.system.memory import tune_malloc_for_server
 
 tune_malloc_for_server()
 for _ in range(3):

@@ -25,6 +25,7 @@ from loscar._sync.training_stats import TrainingStats
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.host_copy import HostCopy
 from loscar.round_record import RoundRecord
+from loscar.simulation import SimulatedSync
 from loscar_core.array_pool import ArrayPool
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.methods import MergeInput
@@ -39,9 +40,8 @@ from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.effects import CloseStream, SendToPeers
 from loscar_core.server.state_machine import ServerStateMachine
+from loscar_core.system.memory import allocate_in_temp_file_or_warn
 from loscar_core.worker.state_machine import WorkerStateMachine
-from loscar_lab.simulator.worker import SimulatedSync
-from loscar_proto.system.memory import allocate_in_temp_file_or_warn
 
 RUN_ID = b"r" * 16
 

@@ -9,10 +9,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from numpy.typing import NDArray
 
-from loscar.tasks import ArrayDataset
-from loscar.tasks.augment import ImageTransform
-from loscar.tasks.partition import BatchIterator, partition, split_indices
 from loscar_core.errors import ConfigError
+from loscar_lab.tasks import ArrayDataset
+from loscar_lab.tasks.augment import ImageTransform
+from loscar_lab.tasks.partition import BatchIterator, partition, split_indices
 
 SPECS = st.one_of(
     st.sampled_from(["iid", "by-label", "dirichlet:0.1", "dirichlet:1e-300", "dirichlet:1e300"]),

@@ -12,6 +12,7 @@ from torch import nn
 
 from loscar._sync.server_group import ServerGroup
 from loscar._torch.flat_model import FlatModel
+from loscar.simulation import SimulatedSync
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.compression.encoded_vector import EncodedVector
 from loscar_core.methods.dppf import Dppf
@@ -22,7 +23,6 @@ from loscar_core.protocol.term_history import Position
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.worker.effects import AggregateUpdate, ResetUpdate
 from loscar_core.worker.state_machine import WorkerStateMachine
-from loscar_lab.simulator.worker import SimulatedSync
 
 SIZE, SWEEP_LENGTH = 40, 4
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from loscar._sync.retry_policy import (
+from loscar.client.retry_policy import (
     BROKEN_CALLS_HINT,
     MAX_BACKOFF_S,
     QUIET_LOG_INTERVAL_S,

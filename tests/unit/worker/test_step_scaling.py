@@ -16,7 +16,7 @@ from loscar._attach.splitting.step_scaling import WARMUP_UPDATES, OptimizerScale
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.loop_observer import BackwardLossObserver
 from loscar._torch.patches import Patches
-from loscar_core.data.micro_batches import TICKS_PER_STEP, MicroBatchAssignment, MicroBatchCursor
+from loscar_core.split_work.micro_batches import TICKS_PER_STEP, MicroBatchAssignment, MicroBatchCursor
 
 
 class HiddenMomentum(optim.Optimizer):

@@ -12,15 +12,15 @@ import pytest
 import torch
 from torch import nn
 
-from loscar.tasks import ArrayDataset, Task, load_task, task_names
-from loscar.tasks import tiny_imagenet as tiny_imagenet_module
-from loscar.tasks.a9a import read_libsvm
-from loscar.tasks.augment import ImageTransform, random_crop, random_flip
-from loscar.tasks.charlm import WindowDataset
-from loscar.tasks.mnist import read_idx
-from loscar.tasks.models import Gpt
-from loscar.tasks.partition import BatchIterator, partition
 from loscar_core.errors import ConfigError, DataMissingError, UnknownTaskError
+from loscar_lab.tasks import ArrayDataset, Task, load_task, task_names
+from loscar_lab.tasks import tiny_imagenet as tiny_imagenet_module
+from loscar_lab.tasks.a9a import read_libsvm
+from loscar_lab.tasks.augment import ImageTransform, random_crop, random_flip
+from loscar_lab.tasks.charlm import WindowDataset
+from loscar_lab.tasks.mnist import read_idx
+from loscar_lab.tasks.models import Gpt
+from loscar_lab.tasks.partition import BatchIterator, partition
 
 DOCS = Path(__file__).resolve().parents[3] / "docs"
 RealData = Callable[[str], Path]
@@ -390,7 +390,7 @@ def test_factories_get_the_keywords_that_they_accept(working_dir: Path) -> None:
         inspect.getsource(Bare).join(
             [
                 "from pathlib import Path\nimport torch\nfrom torch import nn\n"
-                "from loscar.tasks import ArrayDataset, Task\n",
+                "from loscar_lab.tasks import ArrayDataset, Task\n",
                 "def plain():\n    return Bare()\n"
                 "def everything(**given):\n    task = Bare(); task.given = given; return task\n"
                 "def some(data_dir, lr=1.0):\n    task = Bare(data_dir); task.given = lr; return task\n"

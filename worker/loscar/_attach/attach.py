@@ -27,7 +27,6 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 from typing_extensions import Self
 
-from loscar._attach.earlier_files import keep_earlier_files
 from loscar._attach.loop_gate import LoopFactory, LoopGate
 from loscar._attach.loops.interception import is_tuning
 from loscar._attach.loops.loop import Loop
@@ -42,7 +41,6 @@ from loscar._attach.model_discovery import (
     watch_optimizers,
 )
 from loscar._attach.schedule_check import ScheduleCutOffCheck
-from loscar._attach.script_report import ATTACH_ENV_VAR, no_optimizer_step_error
 from loscar._attach.splitting.batch_fingerprint import BatchFingerprinter
 from loscar._attach.splitting.local_state import POSITION_KEY, find_saved_position, state_root
 from loscar._attach.splitting.work_splitting import DRAIN_TIMEOUT_S
@@ -58,6 +56,8 @@ from loscar._torch.private_api import check_private_api
 from loscar._torch.shadow_weights import find_exact_copies, unwrap_optimizer
 from loscar.session import Session
 from loscar_core.errors import ConfigError, LoscarError, ModelChangedError
+from loscar_core.system.earlier_files import keep_earlier_files
+from loscar_core.system.script_report import ATTACH_ENV_VAR, no_optimizer_step_error
 
 log = logging.getLogger("loscar.worker")
 

@@ -28,7 +28,6 @@ from loscar._attach.loops.loop_end import current_stack, is_library_code
 from loscar._attach.model_discovery import live_instances, trainable_parameters
 from loscar._attach.random_numbers import OwnRandomNumbers, unless_checkpointed
 from loscar._attach.replay.replayed_loop import ReplayedLoop
-from loscar._attach.script_report import no_optimizer_step_error
 from loscar._attach.splitting.work_splitting import cannot_split_error
 from loscar._torch.backward_pass import iter_graph
 from loscar._torch.patches import Patches
@@ -37,6 +36,7 @@ from loscar._torch.script_clock import script_clock
 from loscar._torch.shadow_weights import unwrap_optimizer
 from loscar.session import Session
 from loscar_core.errors import ConfigError, LoscarError
+from loscar_core.system.script_report import no_optimizer_step_error
 
 log = logging.getLogger("loscar.worker")
 

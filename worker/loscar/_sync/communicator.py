@@ -46,6 +46,7 @@ from loscar_core.protocol.global_model_replica import Floats, read_only_view
 from loscar_core.protocol.gradient_blocks import GRADIENT_DTYPE
 from loscar_core.protocol.messages import Contribution, GradientBlock, WorkerMessage
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan, is_lone_sweep_round
+from loscar_core.system.plugins import load_method
 from loscar_core.worker.effects import (
     AggregateUpdate,
     CatchUpUpdate,
@@ -60,7 +61,6 @@ from loscar_core.worker.effects import (
     WorkerEffect,
 )
 from loscar_core.worker.state_machine import WorkerStateMachine
-from loscar_proto.system.plugins import load_method
 
 EMPTY_SELECTION = PreparedSelection(0, ())
 EMPTY_ARRAY = np.empty(0, np.float32)

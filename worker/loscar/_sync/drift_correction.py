@@ -30,10 +30,10 @@ from loscar._sync.communicator import Communicator
 from loscar._sync.server_group import ServerGroup
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.host_copy import HostCopy
-from loscar._torch.indexing import copy_to_device
 from loscar._torch.optimizer_hooks import iter_stepping_optimizers, parameters_of
 from loscar._torch.patches import Patches
 from loscar._torch.private_api import disable_dynamo
+from loscar.devices import copy_to_device
 from loscar_core.array_pool import ArrayPool
 from loscar_core.compression.dtypes import decode
 from loscar_core.errors import ConfigError
@@ -41,7 +41,7 @@ from loscar_core.protocol.gradient_blocks import GRADIENT_DTYPE, find_due_blocks
 from loscar_core.protocol.round_plan import MAX_COPY_FRACTION_PER_STEP
 from loscar_core.worker.run_steps import to_run_steps
 
-RATE, STRENGTH = 0.5, 0.8
+DRIFT_RATE, DRIFT_STRENGTH = 0.5, 0.8
 """The constants r and s. With s = 1, a correction would stay once a worker's own gradient had come to cancel it."""
 
 MIN_WINDOW_STEPS = 32
@@ -164,13 +164,13 @@ class DriftCorrection:
         for start, stop, own, mean in changes:
             target = np.zeros(stop - start, np.float32)
             if mean:
-                target = STRENGTH * (
+                target = DRIFT_STRENGTH * (
                     decode(mean, GRADIENT_DTYPE, target.size) - decode(own, GRADIENT_DTYPE, target.size)
                 )
             for index, part, positions in self._iter_parts(start, stop):
                 correction = self._corrections[index].view(-1)[part]
                 values = copy_to_device(torch.from_numpy(target[positions]), correction.device)
-                correction.lerp_(values.to(correction.dtype), RATE if mean else 1.0)
+                correction.lerp_(values.to(correction.dtype), DRIFT_RATE if mean else 1.0)
 
     def _pop_mean(self, start: int, stop: int) -> HostCopy:
         """Start to copy the mean gradient of the coordinates [start, stop) to the host, and begin their next window."""

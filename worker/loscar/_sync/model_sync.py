@@ -23,7 +23,7 @@ from loscar._sync.thread_mailbox import PendingRound, PreparedUpdate
 from loscar._sync.training_stats import TrainingStats
 from loscar._sync.value_capture import ValueCapturer
 from loscar._torch.flat_model import FlatModel
-from loscar._torch.indexing import copy_to_device
+from loscar.devices import copy_to_device
 from loscar.round_record import RoundRecord
 from loscar_core.errors import ConfigError
 from loscar_core.methods.loscar_sgd import rejoin_projection_factor

@@ -18,9 +18,7 @@ from typing import Any
 import numpy as np
 
 from loscar._sync.communicator import Communicator
-from loscar._sync.connection import Connection, ConnectionOptions
 from loscar._sync.critical_section import critical_section
-from loscar._sync.event_loop import call_on_io_thread
 from loscar._sync.model_sync import ModelSync, SyncScheduleOverrides
 from loscar._sync.status import EngineStatus, SessionStatus
 from loscar._sync.thread_mailbox import MailboxVersions, wait_for_change
@@ -29,6 +27,8 @@ from loscar._sync.update_observer import SyncObserver
 from loscar._sync.work_meter import UNMEASURED_JOIN_S, UNMEASURED_OVERHEAD_S, WorkMeter
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.script_clock import script_clock
+from loscar.client.connection import Connection, ConnectionOptions
+from loscar.client.event_loop import call_on_io_thread
 from loscar.round_record import RoundRecord
 from loscar_core.array_pool import ArrayPool
 from loscar_core.errors import ConfigError, RunFinishedError
@@ -36,12 +36,12 @@ from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.messages import LeaveReason, WorkerReport
 from loscar_core.protocol.shard import Shard
+from loscar_core.system.memory import allocate_in_temp_file_or_warn, release_freed_memory
+from loscar_core.system.processes import read_core_wait_s
 from loscar_core.worker.replica import UnreadParameters
 from loscar_core.worker.run_steps import to_run_steps
 from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_core.worker.sync_schedule import TrainingAction
-from loscar_proto.system.memory import allocate_in_temp_file_or_warn, release_freed_memory
-from loscar_proto.system.processes import read_core_wait_s
 
 JOIN_POLL_INTERVAL_S = 0.1
 WELCOME_POLL_INTERVAL_S = 0.02

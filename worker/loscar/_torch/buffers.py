@@ -18,9 +18,9 @@ import numpy as np
 import torch
 from torch import Tensor, nn
 
-from loscar._torch.indexing import copy_to_device
 from loscar._torch.module_wrappers import unwrapped_name
 from loscar._torch.private_api import NormBase
+from loscar.devices import copy_to_device
 from loscar_core.compression.integer_encoding import (
     FLOATS_PER_INTEGER_DTYPE,
     join_floats_into_integers,

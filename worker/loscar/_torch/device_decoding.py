@@ -12,7 +12,7 @@ import numpy as np
 import torch
 from torch import Tensor
 
-from loscar._torch.indexing import GPU_DEVICE_TYPES, copy_to_device
+from loscar.devices import GPU_DEVICE_TYPES, copy_to_device
 from loscar_core.compression import packed_format
 from loscar_core.compression.dtypes import QUANTIZATION_BLOCK_SIZE, Payload, WireDtype, payload_size
 from loscar_core.compression.encoded_vector import EncodedVector

@@ -25,13 +25,11 @@ from loscar._torch.frozen_fingerprints import FrozenTensorCheck, fingerprint_ten
 from loscar._torch.host_copy import HostCopy
 from loscar._torch.indexing import (
     CPU_DEVICE,
-    GPU_DEVICE_TYPES,
     MAX_DEVICE_CHUNK_SIZE,
     ChannelsLastRange,
     PreparedSelection,
     Segment,
     StorageIndex,
-    copy_to_device,
     index_for_chunk,
     iter_index_chunks,
     read_at,
@@ -41,6 +39,7 @@ from loscar._torch.model_metadata import encode_metadata
 from loscar._torch.module_wrappers import iter_wrapped_modules, unwrapped_name
 from loscar._torch.replaced_parameter_check import ModelChangeDetector
 from loscar._torch.shadow_weights import ShadowWeights
+from loscar.devices import GPU_DEVICE_TYPES, copy_to_device
 from loscar_core.array_pool import ArrayPool
 from loscar_core.compression.checksum import crc32
 from loscar_core.errors import ConfigError, ModelChangedError
@@ -48,7 +47,7 @@ from loscar_core.protocol.global_model_replica import Floats, as_bytes
 from loscar_core.protocol.model_layout import Layout, TensorSpec, metadata_key
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import Indices
-from loscar_proto.system.memory import release_freed_memory
+from loscar_core.system.memory import release_freed_memory
 
 FLOAT_DTYPES = (torch.float32, torch.bfloat16, torch.float16, torch.float64)
 

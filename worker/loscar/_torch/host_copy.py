@@ -7,7 +7,8 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor
 
-from loscar._torch.indexing import GPU_DEVICE_TYPES, StorageIndex, write_at
+from loscar._torch.indexing import StorageIndex, write_at
+from loscar.devices import GPU_DEVICE_TYPES
 from loscar_core.array_pool import ArrayPool
 from loscar_core.protocol.global_model_replica import Floats
 

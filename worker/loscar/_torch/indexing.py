@@ -9,16 +9,11 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
+from loscar.devices import copy_to_device
 from loscar_core.units import ceil_div
 
 CPU_DEVICE = torch.device("cpu")
 
-GPU_DEVICE_TYPES = ("cuda", "xpu", torch._C._get_privateuse1_backend_name())
-"""Device types that run asynchronously on streams.
-
-The last entry is the backend that another package may have registered, such as `npu`. `mps` is excluded because its
-non-blocking copies can deliver wrong values (https://github.com/pytorch/pytorch/issues/189690).
-"""
 
 MAX_DEVICE_CHUNK_SIZE = 1 << 19
 """Number of coordinates that a GPU processes at a time, unless the caller allows more. It bounds temporary memory."""
@@ -82,13 +77,6 @@ class PreparedSelection:
 
     size: int
     segments: tuple[Segment, ...]
-
-
-def copy_to_device(values: Tensor, device: torch.device) -> Tensor:
-    """Return `values` on `device`. A copy to a GPU is queued without blocking the calling thread."""
-    if values.device == device:
-        return values  # Much faster than `to`, which may release the GIL to another thread.
-    return values.pin_memory().to(device, non_blocking=True) if device.type in GPU_DEVICE_TYPES else values.to(device)
 
 
 def read_at(storage: Tensor, index: StorageIndex) -> Tensor:

@@ -18,7 +18,7 @@ import torch
 from torch import Tensor, nn
 
 from loscar._torch.private_api import DisableTorchFunctionSubclass
-from loscar_proto.system.processes import call_in_forked_children
+from loscar_core.system.processes import call_in_forked_children
 
 MAX_INPUT_DEPTH = 4
 """Number of nested containers in which tensors are looked for."""

@@ -8,11 +8,11 @@ from dataclasses import replace
 import pytest
 from scripted_server import ScriptedServer
 
-from loscar_core.data.micro_batches import TICKS_PER_STEP, MicroBatchLedger, MicroBatchReport
 from loscar_core.protocol.checkpoint import RunAccount
 from loscar_core.protocol.messages import Heartbeat, Leave, LeaveReason, Validation, WorkerReport, WorkReport
 from loscar_core.server.accounting import MAX_WARNINGS, Accountant
 from loscar_core.server.status import build_status
+from loscar_core.split_work.micro_batches import TICKS_PER_STEP, MicroBatchLedger, MicroBatchReport
 from loscar_proto.convert.fields import CONVERTER
 
 

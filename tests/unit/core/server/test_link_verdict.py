@@ -8,13 +8,13 @@ from typing import Any
 import pytest
 from scripted_server import ScriptedServer, incarnation
 
-from loscar_core.data.micro_batches import TICKS_PER_STEP, MicroBatchReport
 from loscar_core.errors import LinkPendingError, SlowLinkError
 from loscar_core.protocol.messages import Heartbeat, WorkerReport
 from loscar_core.server.effects import LogLine
-from loscar_core.server.membership.link_record import LinkSpeed
 from loscar_core.server.phases.base import ServerPhase
-from loscar_core.server.phases.link_verdict import Verdict
+from loscar_core.split_work.link_record import LinkSpeed
+from loscar_core.split_work.link_verdict import Verdict
+from loscar_core.split_work.micro_batches import TICKS_PER_STEP, MicroBatchReport
 
 NUM_PARAMETERS = 40_000
 FAST, SLOW = 1e7, 1000.0

@@ -12,15 +12,6 @@ from scripted_server import RUN_ID, ScriptedServer
 
 from loscar_cli.monitor.status_text import format_summary
 from loscar_core.compression.dtypes import WireDtype
-from loscar_core.data.micro_batches import (
-    TICKS_PER_STEP,
-    MicroBatchAssignment,
-    MicroBatchLedger,
-    MicroBatchReport,
-    ScriptSetting,
-    StepFingerprint,
-    TickRange,
-)
 from loscar_core.errors import ConfigError, RejectedError
 from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.config import RunConfig
@@ -43,6 +34,15 @@ from loscar_core.server.phases.base import ServerPhase
 from loscar_core.server.phases.training import Training
 from loscar_core.server.state_machine import ServerStateMachine
 from loscar_core.server.status import build_status
+from loscar_core.split_work.micro_batches import (
+    TICKS_PER_STEP,
+    MicroBatchAssignment,
+    MicroBatchLedger,
+    MicroBatchReport,
+    ScriptSetting,
+    StepFingerprint,
+    TickRange,
+)
 from loscar_server.checkpoint import CheckpointStore
 from loscar_server.config import ServerOptions
 from loscar_server.resume import load_start_state

@@ -44,8 +44,8 @@ from loscar._torch.private_api import pytree
 from loscar._torch.script_clock import script_clock
 from loscar._torch.shadow_weights import unwrap_optimizer
 from loscar.session import Session
-from loscar_core.data.micro_batches import behind_run_error
 from loscar_core.errors import ConfigError
+from loscar_core.split_work.micro_batches import behind_run_error
 
 log = logging.getLogger("loscar.worker")
 

@@ -10,9 +10,9 @@ from contextlib import suppress
 from itertools import count
 from pathlib import Path
 
-from loscar._attach.script_report import FinalModelRecord
 from loscar._sync.server_group import ServerGroup
 from loscar_core.protocol.global_model_replica import Floats
+from loscar_core.system.script_report import FinalModelRecord
 from loscar_proto.formats.model_file import save_model
 
 DEFAULT_FILE_STEM = "loscar-model"

@@ -31,7 +31,16 @@ import torch
 from loscar._attach.attach import AttachContext, Phase, RunFinishedExit, attached_blocks
 from loscar._attach.main_worker import is_main_worker, record_role, share_role
 from loscar._attach.process.final_model import FinalModelWriter
-from loscar._attach.script_report import (
+from loscar._attach.trainers.trackers import mute_future_trackers
+from loscar._join import intercept_joins, internal_join_options
+from loscar._sync.critical_section import is_in_critical_section
+from loscar._torch.patches import Patches
+from loscar.network_options import NetworkOptions
+from loscar.session import Session
+from loscar_core.errors import ConfigError, LoscarError, SessionFailedError
+from loscar_core.system.log_handler import JsonFormatter, TqdmLogHandler
+from loscar_core.system.processes import terminate_when_unlocked
+from loscar_core.system.script_report import (
     ATTACH_ENV_VAR,
     FIRST_EXITED_FILE,
     INTERRUPT_RECEIPT_FILE,
@@ -41,15 +50,6 @@ from loscar._attach.script_report import (
     SERVER_READY_FILE,
     FailureRecord,
 )
-from loscar._attach.trainers.trackers import mute_future_trackers
-from loscar._join import intercept_joins, internal_join_options
-from loscar._sync.critical_section import is_in_critical_section
-from loscar._sync.log_handler import JsonFormatter, TqdmLogHandler
-from loscar._torch.patches import Patches
-from loscar.network_options import NetworkOptions
-from loscar.session import Session
-from loscar_core.errors import ConfigError, LoscarError, SessionFailedError
-from loscar_proto.system.processes import terminate_when_unlocked
 
 log = logging.getLogger("loscar.worker")
 

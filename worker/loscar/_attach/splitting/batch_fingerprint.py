@@ -26,7 +26,7 @@ from loscar._torch.module_calls import iter_tensors, set_observing
 from loscar._torch.optimizer_hooks import parameters_of
 from loscar._torch.patches import Patches
 from loscar._torch.private_api import disable_dynamo
-from loscar_core.data.micro_batches import MAX_REPORTED_STEPS, StepFingerprint
+from loscar_core.split_work.micro_batches import MAX_REPORTED_STEPS, StepFingerprint
 
 NUM_RELOADS = 16
 """A batch has no random augmentation if it has the same values this many times."""

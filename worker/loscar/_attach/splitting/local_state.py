@@ -23,19 +23,19 @@ import torch
 from torch.optim import Optimizer
 
 from loscar._attach.model_discovery import has_stepped
-from loscar._attach.script_report import (
+from loscar._attach.splitting.batch_fingerprint import digest_weights
+from loscar._torch.private_api import pytree
+from loscar._torch.shadow_weights import is_schedule_free
+from loscar.session import Session
+from loscar_core.system.atomic_files import open_atomic
+from loscar_core.system.script_report import (
     FIRST_START_FILE,
     OBSOLETE_STATE_FILE,
     OUTPUT_DIRS_FILE,
     SCRIPT_PENDING_FILE,
     STATE_DIR_ENV_VAR,
 )
-from loscar._attach.splitting.batch_fingerprint import digest_weights
-from loscar._torch.private_api import pytree
-from loscar._torch.shadow_weights import is_schedule_free
-from loscar.session import Session
 from loscar_proto.rpc.address import LAUNCH_DIR
-from loscar_proto.system.atomic_files import open_atomic
 
 log = logging.getLogger("loscar.worker")
 

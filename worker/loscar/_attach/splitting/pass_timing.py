@@ -8,7 +8,7 @@ from collections import deque
 from loscar._sync.training_stats import TrainingStats
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.script_clock import script_clock
-from loscar_core.data.micro_batches import MAX_LOOKAHEAD_S
+from loscar_core.split_work.micro_batches import MAX_LOOKAHEAD_S
 
 TIMED_PASSES, TIMING_PERIOD_PASSES = 8, 61
 """A host runs ahead of its GPU. To measure it, the worker waits for it during this share of its computed passes."""

@@ -16,8 +16,8 @@ import torch
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import CosineAnnealingLR, LambdaLR, LRScheduler, OneCycleLR, PolynomialLR
 
-from loscar_core.data.micro_batches import MAX_REPORTED_SETTINGS, ScriptSetting
 from loscar_core.redaction import PLACEHOLDER, redact_command
+from loscar_core.split_work.micro_batches import MAX_REPORTED_SETTINGS, ScriptSetting
 
 MAX_VALUE_LENGTH = 100
 

@@ -10,7 +10,7 @@ from collections.abc import Callable, Sized
 from loscar._attach.splitting.pass_timing import PassTimer
 from loscar._sync.server_group import ServerGroup
 from loscar.session import Session
-from loscar_core.data.micro_batches import REQUEST_INTERVAL_S, Lookahead
+from loscar_core.split_work.micro_batches import REQUEST_INTERVAL_S, Lookahead
 
 log = logging.getLogger("loscar.worker")
 

@@ -28,15 +28,15 @@ from loscar._torch.flat_model import FlatModel
 from loscar._torch.private_api import NormBase
 from loscar._torch.shadow_weights import averaged_weights
 from loscar.session import Session
-from loscar_core.data.micro_batches import (
+from loscar_core.errors import NO_SPLIT_REMEDY, ConfigError, LoscarError
+from loscar_core.protocol.training_policy import TrainingPolicy
+from loscar_core.split_work.micro_batches import (
     MAX_MICRO_BATCHES_PER_STEP,
     TICKS_PER_STEP,
     MicroBatchReport,
     PauseForecast,
     ScriptSetting,
 )
-from loscar_core.errors import NO_SPLIT_REMEDY, ConfigError, LoscarError
-from loscar_core.protocol.training_policy import TrainingPolicy
 from loscar_core.units import ceil_div
 
 log = logging.getLogger("loscar.worker")

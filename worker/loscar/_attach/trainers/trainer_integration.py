@@ -18,7 +18,6 @@ from loscar._attach.attach import AttachContext, attached_blocks, watch_training
 from loscar._attach.loop_gate import LoopFactory
 from loscar._attach.main_worker import is_main_worker
 from loscar._attach.random_numbers import record_generators
-from loscar._attach.script_report import ATTACH_ENV_VAR, no_optimizer_step_error
 from loscar._attach.splitting.work_splitting import WorkSplitter
 from loscar._join import preview_join
 from loscar._torch.patches import Patches
@@ -26,7 +25,8 @@ from loscar._torch.shadow_weights import unwrap_optimizer
 from loscar._torch.validation import log_validation_loss
 from loscar.session import Session
 from loscar_core.errors import ConfigError
-from loscar_proto.system.claims import try_claim
+from loscar_core.system.claims import try_claim
+from loscar_core.system.script_report import ATTACH_ENV_VAR, no_optimizer_step_error
 
 log = logging.getLogger("loscar.worker")
 

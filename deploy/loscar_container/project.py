@@ -1,0 +1,146 @@
+"""A user's project in a container: the files through which containers cooperate, its copies and its requirements."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import shutil
+import subprocess
+import sys
+import sysconfig
+import time
+import venv
+from pathlib import Path
+from typing import IO
+
+from loscar_cli.log_format import announce
+from loscar_container.supervisor import Supervisor
+from loscar_core.backports import tomllib
+from loscar_core.errors import ConfigError, ResourceError
+from loscar_core.system.atomic_files import open_atomic, write_atomic
+from loscar_proto.rpc.address import LAUNCH_DIR
+from loscar_proto.rpc.join_url import JoinUrlIssuer
+
+DEFAULT_RUN_NAME = "loscar"
+UNCOPIED_NAMES = frozenset({LAUNCH_DIR.name, ".git", ".venv", "venv"})
+POLL_INTERVAL_S = 0.2
+
+
+def wait_for_file(path: Path) -> None:
+    """Wait until another container has created `path`."""
+    while not path.exists():
+        time.sleep(POLL_INTERVAL_S)
+
+
+class Project:
+    """The paths of one run in a project directory, which are laid out as under `loscar launch`.
+
+    Attributes:
+        home: The containers' home directory, so that caches outlast them.
+        listening_marker: Exists once the server listens and has written `join_url_file`.
+        file_list: Names the files that the other workers copy. The main worker writes it before its script starts.
+        environment_file: Names the virtual environment with the requirements. It is empty if there are none.
+        done_marker: Exists once the worker that runs in `root` has finished.
+        crashes_dir: Has a file with the times of its crashes for each container.
+    """
+
+    def __init__(self, root: Path, run_name: str | None) -> None:
+        self.root = root
+        self.state_dir = root / LAUNCH_DIR
+        self.home = self.state_dir / "home"
+        self.join_url_file = self.state_dir / JoinUrlIssuer.URL_FILE
+        self.listening_marker = self.state_dir / JoinUrlIssuer.LOCAL_URL_FILE
+        self.run_dir = self.state_dir / (run_name or DEFAULT_RUN_NAME)
+        self.file_list = self.run_dir / "files"
+        self.environment_file = self.run_dir / "environment"
+        self.done_marker = self.run_dir / "done"
+        self.crashes_dir = self.state_dir / "crashes"
+
+    def enter(self) -> None:
+        """Make the project this process's working directory. Raises ConfigError if it cannot be written."""
+        try:
+            self.home.mkdir(parents=True, exist_ok=True)
+            (self.state_dir / ".gitignore").write_text("*\n")
+        except OSError as error:
+            raise ConfigError(f"the containers cannot write to LOSCAR_PROJECT: {error.strerror}").with_hint(
+                f"let the containers' user (LOSCAR_USER) own the project and its directory {LAUNCH_DIR}"
+            ) from None
+        os.chdir(self.root)
+        os.environ.update(HOME=str(self.home), USER="loscar")  # PyTorch needs a user name for its cache.
+
+    def forget_containers(self) -> None:
+        """Delete the markers of earlier containers, before all containers start again."""
+        shutil.rmtree(self.crashes_dir, ignore_errors=True)
+        for path in (self.listening_marker, self.file_list, self.environment_file, self.done_marker):
+            path.unlink(missing_ok=True)
+
+    def share(self, environment: Path | None) -> None:
+        """Let the other workers start, with `environment` and with copies of the files that exist now."""
+        write_atomic(self.environment_file, str(environment or ""))
+        with open_atomic(self.file_list) as listing:
+            for directory, subdirectories, files in os.walk(self.root):
+                subdirectories[:] = [name for name in subdirectories if name not in UNCOPIED_NAMES]
+                for name in (*subdirectories, *files):
+                    listing.write(b"./" + bytes(Path(directory, name).relative_to(self.root)) + b"\0")
+
+    def pack(self, archive: IO[bytes]) -> None:
+        """Write the files of `file_list` to an empty file, and rewind it. Raises ResourceError."""
+        command = ["tar", "-c", "--null", "--no-recursion", "--ignore-failed-read", "-T", str(self.file_list)]
+        # The status 1 means that the main worker's script has changed a file meanwhile.
+        if subprocess.call(command, cwd=self.root, stdout=archive) not in (0, 1):
+            raise ResourceError("the project cannot be copied")
+        archive.seek(0)
+
+    def install_requirements(self, supervisor: Supervisor) -> Path | None:
+        """Return a virtual environment that adds the project's requirements to the image's, or None if it has none.
+
+        Later runs reuse the environment until the image's packages or the files with the requirements change.
+
+        Raises:
+            ConfigError: If the requirements cannot be read or installed.
+        """
+        requirements = self._read_requirements()
+        if not requirements:
+            return None
+        image_packages = Path(sysconfig.get_path("purelib"))
+        digest = hashlib.sha256(" ".join(sorted(os.listdir(image_packages))).encode())
+        for pattern in ("*requirements*.txt", "*/*requirements*.txt", "*requirements*/*.txt", "pyproject.toml"):
+            for file in sorted(self.root.glob(pattern)):
+                digest.update(file.read_bytes())
+        environment = self.home / f"environment-{digest.hexdigest()[:12]}"
+        if (environment / "complete").exists():
+            return environment
+        announce("Installing the project's requirements.")
+        venv.create(environment, clear=True, symlinks=True)
+        packages = environment / image_packages.relative_to(sys.prefix)
+        (packages / "image.pth").write_text(f"import site; site.addsitedir({str(image_packages)!r})\n")
+        # Only the base image's interpreter has pip.
+        command = [os.path.realpath(sys.executable), "-I", "-m", "pip", "--python", f"{environment}/bin/python"]
+        command += ["install", "--quiet", "--no-cache-dir", "--disable-pip-version-check", *requirements]
+        if torch_index := os.environ.get("TORCH_INDEX_URL"):
+            command += ["--extra-index-url", torch_index]
+        # /tmp is in memory, and may be too small for the downloads.
+        if supervisor.run(command, cwd=self.root, env={**os.environ, "TMPDIR": str(self.home)}):
+            raise ConfigError("the project's requirements cannot be installed").with_hint("see pip's error above")
+        (environment / "complete").touch()
+        return environment
+
+    def _read_requirements(self) -> list[str]:
+        """Return the arguments of `pip install` for requirements.txt, or else for pyproject.toml."""
+        if (self.root / "requirements.txt").is_file():
+            return ["--requirement", "requirements.txt"]
+        try:
+            metadata = tomllib.loads((self.root / "pyproject.toml").read_text(encoding="utf-8"))
+        except FileNotFoundError:
+            return []
+        except ValueError as error:
+            raise ConfigError(f"pyproject.toml: {error}") from None
+        return list(metadata.get("project", {}).get("dependencies", []))
+
+
+def unpack(archive: IO[bytes], directory: Path) -> None:
+    """Extract the result of `Project.pack`, and keep the other files in `directory`. Raises ResourceError."""
+    directory.mkdir(parents=True, exist_ok=True)
+    # The clocks of two nodes may differ, and a container without capabilities cannot change owners.
+    if subprocess.call(["tar", "-x", "--no-same-owner", "--warning=no-timestamp"], cwd=directory, stdin=archive):
+        raise ResourceError(f"the project cannot be copied to {directory}")

@@ -1,0 +1,95 @@
+"""Runs the child processes of a container's first process, and decides whether the container should restart."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import time
+from collections.abc import Sequence
+from contextlib import ExitStack
+from pathlib import Path
+from types import FrameType
+from typing import Any
+
+from loscar_cli.launch.processes import module_command
+from loscar_core.errors import LoscarError, RejectedError, ResourceError, ServerLostError, SessionFailedError
+from loscar_core.system.processes import to_exit_status
+
+STOPPED_STATUS = 128 + signal.SIGTERM
+MAX_CRASHES = 3
+CRASH_WINDOW_S = 900.0
+
+TRANSIENT_STATUSES = frozenset(
+    {error.exit_code for error in (RejectedError, SessionFailedError, ServerLostError, ResourceError)}
+    | {128 + number for number in range(1, 32)}
+)
+"""Exit statuses after which a restart may help: a busy or lost server, a full disk, and a signal."""
+
+
+class Supervisor(ExitStack):
+    """Passes SIGTERM and SIGINT on to the running command as SIGTERM. Between commands, they raise SystemExit.
+
+    Attributes:
+        is_stopping: Whether one of these signals has arrived.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.is_stopping = False
+        self._child: subprocess.Popen[bytes] | None = None
+        for number in (signal.SIGTERM, signal.SIGINT):
+            signal.signal(number, self._on_signal)
+
+    def _on_signal(self, number: int, frame: FrameType | None) -> None:
+        self.is_stopping = True
+        if self._child is None:
+            raise SystemExit(STOPPED_STATUS)
+        self._child.terminate()
+
+    def run(self, command: Sequence[str | Path], **options: Any) -> int:
+        """Run a command with the `options` of `subprocess.Popen`, and return its exit status as a shell would."""
+        if self.is_stopping:
+            raise SystemExit(STOPPED_STATUS)
+        self._child = child = subprocess.Popen(command, **options)
+        while child.returncode is None:
+            try:
+                pid, status = os.waitpid(-1, 0)  # PID 1 must also reap the processes that a script leaves behind.
+            except ChildProcessError:  # `terminate` has found that the command had exited.
+                break
+            if pid == child.pid:
+                child.returncode = os.waitstatus_to_exitcode(status)
+        self._child = None
+        return to_exit_status(child.wait())
+
+    def start_service(self, module: str, *arguments: str) -> str:
+        """Start a Python module that runs until this context ends, and return the line that it prints when ready.
+
+        Raises:
+            SystemExit: With the module's exit status, if it fails instead. It has printed its error.
+        """
+        command = module_command(module, *arguments)
+        process = self.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE, text=True))
+        self.callback(process.kill)
+        assert process.stdout is not None
+        line: str = process.stdout.readline()
+        if not line:
+            raise SystemExit(to_exit_status(process.wait()))
+        return line
+
+
+def is_transient(status: int, *, is_server: bool) -> bool:
+    """Return whether a restart may help. An uncaught exception in a script would recur, but one in a server may not."""
+    return status in TRANSIENT_STATUSES or (is_server and status == LoscarError.exit_code)
+
+
+def record_crash(file: Path) -> int:
+    """Append the current time to `file`, and return the number of crashes within `CRASH_WINDOW_S`."""
+    now = time.time()
+    try:
+        file.parent.mkdir(parents=True, exist_ok=True)
+        with file.open("a") as stream:
+            print(now, file=stream)
+        return sum(float(line) > now - CRASH_WINDOW_S for line in file.read_text().split())
+    except (OSError, ValueError):  # Without a record, the container could restart forever.
+        return MAX_CRASHES

@@ -1,1 +1,0 @@
-"""Dynamic assignment of a script's micro-batches to workers."""

@@ -1,0 +1,287 @@
+"""Decides whether a worker's link is fast enough for a run that splits a script's work.
+
+A worker measures its link before it joins, and becomes a member only if it would neither prolong the run nor make the
+model worse. Until then it downloads nothing and takes part in no round, so the run goes on as if it did not exist.
+
+A member is judged again only if the rounds show that its link has become much slower. It then gets no more work, and
+has to leave once its updates have arrived. Measurements are noisy, so only a large change can reverse a verdict.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import NamedTuple
+
+from loscar_core.compression.dtypes import WireDtype, payload_size
+from loscar_core.errors import LinkPendingError, SlowLinkError
+from loscar_core.protocol.messages import Hello, LeaveReason
+from loscar_core.protocol.model_size_policy import MemoryPolicy
+from loscar_core.server.effects import CloseStream
+from loscar_core.server.membership.member import Member
+from loscar_core.server.phases.base import ServerPhase, ServerState
+from loscar_core.split_work.link_record import Admission, LinkRecord, LinkSpeed
+from loscar_core.split_work.micro_batch_schedule import ScheduledWorker
+from loscar_core.split_work.split_run_end import MAX_SPENT_SAVINGS
+from loscar_core.units import format_duration, format_rate
+
+MIN_AVERAGES_TO_JOIN, MIN_AVERAGES_TO_STAY = 16, 8
+"""With fewer averages of each weight in a run, a further machine makes the model worse (docs/development/design.md)."""
+
+HARMLESS_S = 2.0
+"""A link that needs less for an average and for the final exchange suits any run, so its worker joins at once."""
+
+SLOWEST_RATE = 8_000.0
+"""Bytes per second, or 64 kbit/s. No link is measured for a model so small that even this rate is harmless."""
+
+CHANGE_FACTOR = 2.0
+"""Two rates count as different if one is this many times the other."""
+
+MIN_TIMED_MICRO_BATCHES = 3
+"""Number of micro-batches after its first step from which a loop reports its measured speed."""
+
+LINK_REMEDY = "Use a faster connection, a longer run, or fewer trainable parameters, as with LoRA"
+SERVER_REMEDY = "Run the server on the main worker's machine, as `loscar launch` does"
+LENGTH_REMEDY = "It joins once the run has lasted long enough. To decide now, start the run with --steps"
+
+
+class Verdict(NamedTuple):
+    """Whether a worker may join, and otherwise the reason, which is empty while the server cannot tell yet."""
+
+    may_join: bool
+    obstacle: str = ""
+
+
+class _Outlook(NamedTuple):
+    """What a run can expect from a further worker that is as fast as its fastest one.
+
+    Attributes:
+        total_s: Duration of the whole run with that worker.
+        remaining_s: Seconds until the end without that worker.
+        share: The fraction of the work that it would take.
+        is_length_known: If False, the totals cover the run so far, and the run is assumed to last as long again.
+    """
+
+    total_s: float
+    remaining_s: float
+    share: float
+    is_length_known: bool
+
+
+# --- Before a worker joins ----------------------------------------------------------------------------------
+
+
+def check_hello(server: ServerState, hello: Hello) -> None:
+    """Raise LinkPendingError if a worker has to call `judge` before it may join."""
+    is_judged = server.config.split_work and hello.measures_link and server.config.main_worker not in ("", hello.name)
+    if not is_judged or harmless_rate(server) <= SLOWEST_RATE:
+        return
+    # A worker of a previous server may hold the model, and a finished run has no work to give.
+    is_exempt = hello.position.term > 0 or server.phase is ServerPhase.FINISHED
+    record = _ensure_record(server, hello, Admission.ADMITTED if is_exempt else Admission.WAITING)
+    if record.admission in (Admission.WAITING, Admission.DISMISSED):
+        raise LinkPendingError(f"worker {hello.name} has to measure its connection")
+
+
+def judge(server: ServerState, incarnation: bytes, measured: LinkSpeed) -> Verdict:
+    """Decide whether a worker may join now. It asks again until it may.
+
+    Raises:
+        SlowLinkError: If the run has ended without the worker.
+    """
+    record = server.links.get(incarnation)
+    if record is None or record.admission in (Admission.ADMITTED, Admission.DRAINING):
+        return Verdict(may_join=True)  # A restarted server learns of the worker from its next hello.
+    record.asked_s = server.now
+    if record.speed is not None and measured.rate >= CHANGE_FACTOR * record.speed.rate:
+        record.speed = measured
+        record.admission = Admission.WAITING
+    elif record.speed is None:
+        record.speed = measured
+    verdict = _predict(server, record, record.speed) if record.admission is Admission.WAITING else Verdict(False)
+    if verdict.may_join:  # The link may have become slower while the worker waited for the run to grow.
+        verdict = _predict(server, record, measured)
+    if verdict.may_join:
+        _admit(server, record)
+    elif server.phase is ServerPhase.FINISHED:
+        raise SlowLinkError(f"the run has ended without worker {record.name}, whose connection is too slow for it")
+    elif verdict.obstacle and not record.obstacle:
+        _warn(server, record, f"worker {record.name} gets no work, because {verdict.obstacle}")
+    return Verdict(verdict.may_join, record.obstacle)
+
+
+def _predict(server: ServerState, record: LinkRecord, own: LinkSpeed) -> Verdict:
+    # An average has to cross the main worker's link too.
+    speed = own._replace(upload_rate=min(own.upload_rate, _main_worker_rate(server)))
+    sweep_s, final_s = _sweep_s(server, speed), HARMLESS_S * harmless_rate(server) / speed.rate
+    # A new worker cannot delay a run in which nobody trains. An outage of the others reverses no verdict, however.
+    may_return = server.now < server.members.departures.last_s + server.limits.recovery_timeout_s
+    is_first_verdict = server.phase is ServerPhase.RUNNING and not record.obstacle
+    is_empty = not server.members.by_peer and server.phase is not ServerPhase.FINISHED
+    is_deserted = is_empty and (is_first_verdict or not may_return)
+    if max(sweep_s, final_s) <= HARMLESS_S or is_deserted:
+        return Verdict(may_join=True)
+    if server.phase is not ServerPhase.RUNNING or (outlook := _find_outlook(server, record.name)) is None:
+        return Verdict(may_join=False)
+
+    link, remedy = f"its connection, {_describe(own)},", LINK_REMEDY if outlook.is_length_known else LENGTH_REMEDY
+    if speed.rate < own.rate:
+        link, remedy = f"the main worker's connection, at {format_rate(speed.rate)},", SERVER_REMEDY
+    download_s = _count_download_bytes(server, record) / speed.download_rate
+    saved_s = outlook.share * (outlook.remaining_s - download_s)
+    if sweep_s > outlook.total_s / MIN_AVERAGES_TO_JOIN:
+        harm = "make the model worse"
+        need = f"{format_duration(sweep_s)} for each of at least {MIN_AVERAGES_TO_JOIN} averages of the model"
+        available = f"the run would take about {format_duration(outlook.total_s)}"
+    elif final_s > MAX_SPENT_SAVINGS * saved_s:
+        harm = "prolong the run"
+        need = f"{format_duration(download_s + final_s)} to receive the model and for the final exchange"
+        available = f"the run ends in about {format_duration(outlook.remaining_s)}"
+    else:
+        return Verdict(may_join=True)
+    if not outlook.is_length_known:
+        available = "the script's length is unknown"
+    return Verdict(False, f"it could {harm}: {link} needs {need}, and {available}. {remedy}")
+
+
+# --- While a worker is a member -----------------------------------------------------------------------------
+
+
+def review(server: ServerState, member: Member, worker: ScheduledWorker) -> None:
+    """Judge a member other than the main worker by its recent rounds, and set `worker.is_excluded`."""
+    record = _ensure_record(server, member.hello, Admission.ADMITTED)
+    stats = member.stats
+    if record.admission is Admission.DRAINING:
+        if _allows_averages(server, member, min(stats.round_rates, default=SLOWEST_RATE), MIN_AVERAGES_TO_JOIN):
+            _admit(server, record)
+    elif not server.micro_batches.loop_end:
+        # A round may use the two directions in turn, and a busy server slows the main worker's rounds as well.
+        expected_rate = min(record.speed.rate / 2 if record.speed else math.inf, _main_worker_rate(server))
+        has_slowed = CHANGE_FACTOR * stats.link_rate < expected_rate
+        if has_slowed and not _allows_averages(server, member, stats.link_rate, MIN_AVERAGES_TO_STAY):
+            record.admission = Admission.DRAINING
+            text = (
+                f"worker {member.name} gets no more work, because it could make the model worse: its updates arrive at "
+                f"{format_rate(stats.link_rate)}, which allows too few averages. Restart that worker to try again"
+            )
+            _warn(server, record, text)
+    # A worker that has missed a round or is catching up would train an outdated model.
+    is_in_rounds = member.is_ready or member.straggler_aggregator is not None
+    worker.is_excluded = record.admission is Admission.DRAINING or not is_in_rounds
+
+
+def dismiss_drained(server: ServerState) -> None:
+    """Remove the members that get no more work and have nothing left to send, so that no round waits for them."""
+    for member in list(server.members.workers()):
+        record = server.links.get(member.incarnation)
+        worker = server.micro_batches.workers.get(member.incarnation)
+        if record is None or worker is None or record.admission is not Admission.DRAINING:
+            continue
+        has_drained = not worker.held and not server.count_unsent_micro_batches(member)
+        is_still_slow = not _allows_averages(server, member, member.stats.link_rate, MIN_AVERAGES_TO_JOIN)
+        if has_drained and is_still_slow and member.hello.measures_link:
+            record.admission = Admission.DISMISSED
+            # Its next measurement shows what is too slow, even if that is unlike the rate of its rounds.
+            record.speed = None
+            record.asked_s = server.now
+            member.stats.round_rates.clear()
+            error = LinkPendingError("its connection is too slow")
+            server.emit(CloseStream(member.peer, error=error))
+            server.remove(member, LeaveReason.REJECTED, str(error), exits=True)
+
+
+def _allows_averages(server: ServerState, member: Member, rate: float, num_averages: int) -> bool:
+    sweep_s = _sweep_s(server, LinkSpeed(rate, rate, member.stats.speed.rtt_s))
+    if num_averages * sweep_s <= MIN_AVERAGES_TO_STAY * HARMLESS_S:
+        return True
+    outlook = _find_outlook(server, member.name)
+    return outlook is None or num_averages * sweep_s <= outlook.total_s
+
+
+# --- Records ------------------------------------------------------------------------------------------------
+
+
+def _ensure_record(server: ServerState, hello: Hello, admission: Admission) -> LinkRecord:
+    """Return the record of a worker process, after creating it with `admission` if necessary."""
+    record = server.links.pop(hello.incarnation, None) or LinkRecord(hello.name, hello.vector_checksum, admission)
+    server.links[hello.incarnation] = record
+    if len(server.links) > 2 * server.limits.max_workers:  # Every restart of a worker adds a record.
+        del server.links[next(iter(server.links))]
+    return record
+
+
+def _admit(server: ServerState, record: LinkRecord) -> None:
+    if record.obstacle:
+        server.log(f"worker {record.name} gets work, because its connection now suits the run")
+    record.admission = Admission.ADMITTED
+    record.obstacle = ""
+
+
+def _warn(server: ServerState, record: LinkRecord, text: str) -> None:
+    def applies() -> bool:
+        member = server.members.names.by_name.get(record.name)
+        is_member = member is not None and server.links.get(member.incarnation) is record
+        return record.obstacle == text and (is_member or server.is_waiting_to_join(record))
+
+    record.obstacle = text
+    server.warn_while(applies, text, *server.members.workers(), topic=(LinkRecord, record.name))
+
+
+def _describe(speed: LinkSpeed) -> str:
+    direction = "upload" if speed.upload_rate < speed.download_rate else "download"
+    return f"with {format_rate(speed.rate)} of {direction}"
+
+
+# --- Estimates ----------------------------------------------------------------------------------------------
+
+
+def harmless_rate(server: ServerState) -> float:
+    """Return the bytes per second at which the final exchange takes `HARMLESS_S`, or 0 while the model is unknown."""
+    if server.layout is None:
+        return 0.0
+    dtypes = WireDtype.INT8, server.config.wire_dtype or WireDtype.INT8
+    num_bytes = max(payload_size(dtype, server.layout.num_parameters) for dtype in dtypes)
+    return num_bytes / HARMLESS_S
+
+
+def _sweep_s(server: ServerState, speed: LinkSpeed) -> float:
+    """Return the seconds in which rounds average the whole model once, after the auto-tuner has adapted to a link."""
+    assert server.layout is not None
+    size = server.layout.num_parameters
+    num_rounds = MemoryPolicy.for_model(size, server.limits.sizes).min_sweep_length
+    return payload_size(server.config.wire_dtype or WireDtype.INT2, size) / speed.rate + num_rounds * speed.rtt_s
+
+
+def _count_download_bytes(server: ServerState, record: LinkRecord) -> int:
+    """Return the size of a worker's catch-up. A worker with the initial model lacks only what rounds have changed."""
+    aggregator = server.handler.aggregator
+    assert aggregator is not None
+    assert aggregator.open_round is not None
+    replica = aggregator.replica
+    plans = replica.history.plans_since(0, replica.position.round)
+    count = replica.vector.size
+    if plans is not None and record.vector_checksum == aggregator.initial_checksum:
+        count = min(count, sum(plan.count for plan in (*plans, aggregator.open_round.plan)))
+    return payload_size(WireDtype.FLOAT32, count + replica.buffers.size)
+
+
+def _main_worker_rate(server: ServerState) -> float:
+    main = server.members.names.by_name.get(server.config.main_worker)
+    return math.inf if main is None else main.stats.link_rate
+
+
+def _find_outlook(server: ServerState, name: str) -> _Outlook | None:
+    """Return what the named worker would mean to the others, or None if none of them has reported its speed."""
+    steps_per_s = [
+        1 / max(1e-6, worker.report.compute_s * worker.report.per_step)
+        for worker in server.micro_batches.workers.values()
+        if worker.name != name and worker.disconnected_s is None
+        if worker.num_trained >= worker.report.per_step + MIN_TIMED_MICRO_BATCHES
+    ]
+    if not steps_per_s:
+        return None
+    share = max(steps_per_s) / (max(steps_per_s) + sum(steps_per_s))
+    done_s = server.run_steps / sum(steps_per_s)
+    progress = server.progress(server.now)
+    if not progress:
+        return _Outlook((1 - share) * done_s, done_s, share, is_length_known=False)
+    return _Outlook((1 - share) * done_s / progress, done_s / progress - done_s, share, is_length_known=True)

@@ -1,0 +1,98 @@
+"""What `loscar launch` and `loscar join` exchange with the processes of a training command. Needs no PyTorch."""
+
+from __future__ import annotations
+
+import json
+from contextlib import suppress
+from dataclasses import asdict, dataclass
+from pathlib import Path
+
+from typing_extensions import Self
+
+from loscar_core.errors import ConfigError, LoscarError
+from loscar_core.system.atomic_files import write_json
+
+ATTACH_ENV_VAR = "LOSCAR_ATTACH"
+"""The environment variable that passes the settings of `ScriptProcess` to the command, as JSON."""
+
+STATE_DIR_ENV_VAR = "LOSCAR_STATE_DIR"
+"""Names the directory in which workers keep their optimizers' states. The default is `.loscar`."""
+
+SCRIPT_PENDING_FILE = "script-pending"
+"""The state's directory has this file until the main worker's script has evaluated and saved the final model."""
+
+OBSOLETE_STATE_FILE = "obsolete"
+"""Marks the state of a finished run, which only a script that fails afterward needs."""
+
+FIRST_START_FILE = "first-start"
+"""A file beside the optimizers' states, whose modification time is that of the script's first start in the run."""
+
+OUTPUT_DIRS_FILE = "output-directories"
+"""A file beside it that lists the directories to which the script has saved weights, one in each line."""
+
+PARENT_LOCK_FILE, SERVER_READY_FILE = "parent.lock", "ready"
+"""The process that has started the command locks one while it lives, and creates the other once the server answers."""
+
+NOT_MAIN_FILE = "not-main"
+"""A file with which that process tells the command that the run has another main worker."""
+
+FIRST_EXITED_FILE = "first-exited"
+"""A file with which that process tells further copies of the command that the first copy has succeeded."""
+
+INTERRUPT_RECEIPT_FILE = "interrupted"
+"""A file with which the command tells that process that it has received SIGINT."""
+
+JOINED_FILE = "joined"
+"""A file with which the command tells that process that it has joined the run."""
+
+
+def no_optimizer_step_error() -> LoscarError:
+    """Return the error for a block or process that ended without any PyTorch optimizer step."""
+    return ConfigError("no PyTorch optimizer has taken a step, so nothing has joined the run").with_hint(
+        "update the weights with torch.optim, call loscar.join, or add the callback for Keras or fastai "
+        "(docs/guides/libraries.md)"
+    )
+
+
+@dataclass(frozen=True)
+class _Record:
+    """A value that the command leaves for its parent process, in a JSON file that is named after the class."""
+
+    @classmethod
+    def file_in(cls, directory: Path) -> Path:
+        return directory / f"{cls.__name__}.json"
+
+    def write(self, directory: Path) -> None:
+        with suppress(OSError):  # A full disk must not fail the script.
+            write_json(self.file_in(directory), asdict(self))
+
+    @classmethod
+    def read(cls, directory: Path) -> Self | None:
+        """Return the record in `directory`, or None if no process has written one."""
+        file = cls.file_in(directory)
+        return cls(**json.loads(file.read_bytes())) if file.exists() else None
+
+
+@dataclass(frozen=True)
+class FailureRecord(_Record):
+    """The error or signal that has ended a script. An exit handler cannot set the exit code, so the parent does."""
+
+    exit_code: int
+    message: str
+
+
+@dataclass(frozen=True)
+class FinalModelRecord(_Record):
+    """The result of writing the run's final model.
+
+    Attributes:
+        path: The file that holds the model, or an empty string if no file could be written.
+        error: Why the intended file could not be written, or an empty string.
+        is_global: Whether this is the global model. With `--final-round none`, it is the worker's local model.
+        is_complete: Whether the file has the entire `state_dict`. Large frozen tensors and extra state are left out.
+    """
+
+    path: str
+    error: str
+    is_global: bool
+    is_complete: bool

@@ -1,0 +1,20 @@
+"""Copies tensors to the devices that LOSCAR supports, without making the host wait."""
+
+from __future__ import annotations
+
+import torch
+from torch import Tensor
+
+GPU_DEVICE_TYPES = ("cuda", "xpu", torch._C._get_privateuse1_backend_name())
+"""Device types that run asynchronously on streams.
+
+The last entry is the backend that another package may have registered, such as `npu`. `mps` is excluded because its
+non-blocking copies can deliver wrong values (https://github.com/pytorch/pytorch/issues/189690).
+"""
+
+
+def copy_to_device(values: Tensor, device: torch.device) -> Tensor:
+    """Return `values` on `device`. A copy to a GPU is queued without blocking the calling thread."""
+    if values.device == device:
+        return values  # Much faster than `to`, which may release the GIL to another thread.
+    return values.pin_memory().to(device, non_blocking=True) if device.type in GPU_DEVICE_TYPES else values.to(device)
