@@ -9,31 +9,23 @@ the current phase: `Recovery` obtains the global model, and `Training` runs the 
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from dataclasses import replace
 
 from loscar_core.errors import (
+    LinkPendingError,
     LoscarError,
-    MainWorkerPendingError,
     MalformedMessageError,
-    MissingStateError,
-    ModelMismatchError,
-    RejectedError,
-    RoundMismatchError,
-    RunMismatchError,
     SlowLinkError,
     SupersededError,
-    VersionMismatchError,
 )
-from loscar_core.methods.mixvr import MixVr
 from loscar_core.protocol.checkpoint import SavedState
-from loscar_core.protocol.config import PROTOCOL_VERSION, RunConfig
+from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.messages import (
     Contribution,
     GradientBlock,
     Heartbeat,
-    HeartbeatReply,
     Hello,
     Leave,
     LeaveReason,
@@ -43,9 +35,7 @@ from loscar_core.protocol.messages import (
     SnapshotHeader,
     StopRun,
     WorkerMessage,
-    WorkerReport,
 )
-from loscar_core.protocol.model_layout import differing_buffers, require_same_layout, require_same_metadata
 from loscar_core.server import effects as fx
 from loscar_core.server.accounting import Accountant
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
@@ -53,15 +43,24 @@ from loscar_core.server.config import ServerLimits
 from loscar_core.server.membership.member import CallerIdentity, Member, OneTimeWarning
 from loscar_core.server.membership.terms import TermTracker
 from loscar_core.server.phases.base import TURNED_AWAY, PhaseHandler, ServerPhase, ServerState
+from loscar_core.server.phases.heartbeats import reply_to_heartbeat
+from loscar_core.server.phases.join_decision import (
+    Accept,
+    Recover,
+    Refuse,
+    Wait,
+    check_compatibility,
+    decide_join,
+    without_straggler_replica,
+)
 from loscar_core.server.phases.recovery import Recovery
+from loscar_core.server.phases.worker_warnings import warn_about_buffers
 from loscar_core.server.run_termination import RunEndState
-from loscar_core.split_work import link_verdict, split_run_end
-from loscar_core.split_work.link_record import LinkSpeed
-from loscar_core.split_work.loop_reports import on_micro_batch_report
+from loscar_core.split_work import link_verdict
+from loscar_core.split_work.link_record import Admission, LinkSpeed
 from loscar_core.split_work.micro_batch_schedule import MicroBatchScheduler
 from loscar_core.split_work.micro_batches import Uncertainty
-
-MAX_NAMED_WORKERS = 4
+from loscar_core.split_work.split_run import SplitRun
 
 
 class ServerStateMachine(ServerState):
@@ -90,7 +89,7 @@ class ServerStateMachine(ServerState):
         adopts_run: bool = False,
     ) -> None:
         super().__init__(config, limits, run_id, now)
-        self._adopts_run = adopts_run
+        self.adopts_run = adopts_run
         self.handler = Recovery(self)
         if checkpoint is not None:
             self._resume(checkpoint)
@@ -102,7 +101,7 @@ class ServerStateMachine(ServerState):
         self.layout = saved.layout
         self.checkpoint_step = saved.replica.steps
         self.terms = TermTracker(saved.term)
-        self.micro_batches = MicroBatchScheduler(self.limits.heartbeat_s, saved.micro_batches, saved.account.loop)
+        self.split_run = SplitRun(MicroBatchScheduler(self.limits.heartbeat_s, saved.micro_batches, saved.account.loop))
         self.accountant = Accountant(saved.account, splits_work=saved.config.split_work)
         self.enter_phase(ServerPhase.RECOVERING)
         self.handler = Recovery(self, is_recovering=True, checkpoint=saved)
@@ -113,12 +112,7 @@ class ServerStateMachine(ServerState):
             self.config = saved_config
             self.handler.finish(saved.finish_reason)
         else:  # The checkpoint does not record what was trained after it.
-            self.micro_batches.add_uncertainty(Uncertainty.RESTART)
-
-    @property
-    def run_name(self) -> str:
-        """The run's name, or its ID in hexadecimal if it has no name."""
-        return self.config.name or self.run_id.hex()
+            self.split_run.scheduler.add_uncertainty(Uncertainty.RESTART)
 
     @property
     def all_workers_synced(self) -> bool:
@@ -132,11 +126,6 @@ class ServerStateMachine(ServerState):
         return member.replication.snapshot_acked and member.stats.merged_round >= last_round
 
     @property
-    def has_opened_round(self) -> bool:
-        """Whether this server has the global model, and is past the start of the run."""
-        return self.replica is not None and self.phase in (ServerPhase.RUNNING, ServerPhase.FINISHED)
-
-    @property
     def is_model_torn(self) -> bool:
         """Whether the parts of the global model are from such different steps that it must not be a checkpoint."""
         return self.handler.aggregator is not None and self.handler.aggregator.is_torn
@@ -144,7 +133,7 @@ class ServerStateMachine(ServerState):
     @property
     def residual(self) -> Floats | None:
         """The server's error-feedback residual (float32, one value per parameter), or None if it keeps none."""
-        return None if self.handler.aggregator is None else self.handler.aggregator.residual
+        return None if self.handler.aggregator is None else self.handler.aggregator.store.residual
 
     @property
     def current_round(self) -> RoundAccumulator | None:
@@ -173,11 +162,11 @@ class ServerStateMachine(ServerState):
         aggregator, layout = self.handler.aggregator, self.layout
         if aggregator is None or layout is None:
             return
-        replica, residual = yield from aggregator.copy_incrementally(vector_out, residual_out)
+        replica, residual = yield from aggregator.store.copy_incrementally(vector_out, residual_out)
         if self.handler.aggregator is aggregator:
             is_finished = self.phase is ServerPhase.FINISHED
             finish_reason, pending_stop_reason = self.end_reasons
-            reference = self.micro_batches.reference
+            reference = self.split_run.scheduler.reference
             yield SavedState(
                 run_id=self.run_id,
                 term=self.terms.current,
@@ -191,9 +180,9 @@ class ServerStateMachine(ServerState):
                 pending_stop_reason=pending_stop_reason,
                 lost_progress=dict(self.ending.lost_progress),
                 dropped_steps=dict(self.ending.dropped_steps),
-                micro_batches=self.micro_batches.final_ledger
+                micro_batches=self.split_run.scheduler.final_ledger
                 if is_finished
-                else self.micro_batches.ledger_at(replica.steps),
+                else self.split_run.scheduler.ledger_at(replica.steps),
                 account=replace(
                     self.accountant.export_state(), loop=reference.describe_script() if reference else None
                 ),
@@ -272,7 +261,7 @@ class ServerStateMachine(ServerState):
             self.dismiss(member, LeaveReason.LEASE_EXPIRED, f"no message for {self.limits.worker_timeout_s:g} s")
         self.handler.tick()
         self._advance()
-        if self.micro_batches.loop_end:
+        if self.split_run.scheduler.loop_end:
             self._stop_if_trained()
         return self._flush()
 
@@ -293,7 +282,7 @@ class ServerStateMachine(ServerState):
         """Disconnect the workers that take too long to receive the model of a run that has finished at `finished_s`."""
         self.now = now
         for member in list(self.members.workers()):
-            due_s = max(finished_s, member.stats.joined_s) + split_run_end.delivery_timeout_s(self, member)
+            due_s = max(finished_s, member.stats.joined_s) + self.handler.delivery_timeout_s(member)
             if now >= due_s and not self._is_synced(member):
                 text = f"the run has ended, and its server does not wait until worker {member.name} has the final model"
                 self.reject_peer(member.peer, SlowLinkError(text))
@@ -333,61 +322,22 @@ class ServerStateMachine(ServerState):
     def _dispatch(self, member: Member, message: WorkerMessage) -> None:
         match message:
             case Heartbeat():
-                self._on_heartbeat(member, message)
+                reply_to_heartbeat(self, member, message)
+                if self.split_run.scheduler.loop_end:
+                    self._advance()  # The report may have changed whom the end of the run waits for.
+                if message.report.done or self.split_run.scheduler.loop_end:
+                    self._stop_if_trained()
             case StopRun():
                 self._on_stop_request(member, message)
             case Leave():
                 self.dismiss(member, message.reason, message.detail)
                 self._advance()
             case Contribution() | Ready() | ResyncRequest() | SnapshotHeader() | SnapshotChunk() | GradientBlock():
-                self._check_term_of(message)
+                self.terms.check_message(message)
                 if self.handler.on_message(member, message):
                     self._advance()
             case _:
                 raise MalformedMessageError(f"a worker does not send {type(message).__name__}")
-
-    def _on_heartbeat(self, member: Member, heartbeat: Heartbeat) -> None:
-        report = heartbeat.report
-        committed_round = None
-        is_discarded = self.is_quarantined(member)
-        if self.handler.aggregator is not None:
-            self.handler.aggregator.weighting.work.on_heartbeat(member.name, report.steps)
-            committed_round = self.handler.aggregator.aggregator_for(member).replica.position.round
-        has_new_fingerprint = report.batch_fingerprint != 0 and member.stats.report.batch_fingerprint == 0
-        member.stats.record_heartbeat(heartbeat, committed_round)
-        if has_new_fingerprint:
-            warn_about_batches(self, member)
-        # Before a worker has caught up, its count may precede a rollback.
-        if self.phase is ServerPhase.RUNNING and member.replication.snapshot_acked and not is_discarded:
-            self.reported_steps = max(self.reported_steps, report.run_steps)
-        # A straggler has round numbers of its own, so it is sent the run's round separately.
-        run_round = self.replica.position.round if member.straggler_aggregator and self.replica else 0
-        num_pending = self.handler.num_workers_awaited_by(member)
-        assignment = None
-        if heartbeat.micro_batches is not None and self.config.split_work:
-            assignment = on_micro_batch_report(self, member, heartbeat.micro_batches)
-        if self.has_opened_round:
-            elapsed_s = max(0.0, self.handler.elapsed_s(self.now))
-            self.accountant.record(member.name, member.incarnation, self._for_account(member, report), elapsed_s)
-            self.accountant.progress_rate.add(elapsed_s, self.progress(self.now) or 0.0)
-        steps = self.run_steps
-        reply = HeartbeatReply(heartbeat.timestamp_ns, num_pending, steps, run_round, assignment, is_discarded)
-        self.send(member, reply)
-        if self.micro_batches.loop_end:
-            self._advance()  # The report may have changed whom the end of the run waits for.
-        if report.done or self.micro_batches.loop_end:
-            self._stop_if_trained()
-
-    def _for_account(self, member: Member, report: WorkerReport) -> WorkerReport:
-        """Return a report without the time and the evaluations that belong only to the worker's own script."""
-        if not self.config.split_work:
-            return report
-        if self.phase is ServerPhase.FINISHED:  # A loop that finishes in its own time does not prolong the run.
-            report = replace(report, elapsed_s=0.0)
-        work = report.work
-        if work and work.validation and not work.validation.is_final and member.name != self.config.main_worker:
-            report = replace(report, work=replace(work, validation=None))
-        return report
 
     def _stop_if_trained(self) -> None:
         if (reason := self.handler.find_reason_to_end()) is not None:
@@ -407,42 +357,55 @@ class ServerStateMachine(ServerState):
             text = f"worker {member.name} ({member.caller}) asked to stop the run, but its join URL does not allow that"
             self.warn_while(lambda: self.takes_part(member) and self.ending.stop_reason is None, text, member)
 
-    def _check_term_of(self, message: WorkerMessage) -> None:
-        """Reject a message whose term is missing or later than any term that this server knows."""
-        match message:
-            case Ready(position=position) if position.term == 0:
-                raise MalformedMessageError(
-                    "ready message without a position: send the position of the last catch-up or commit"
-                )
-            case Contribution(term=0):
-                raise MalformedMessageError("contribution without a term: send the term of the last welcome")
-            case Contribution(term=term) if term > max(self.terms.current, self.terms.highest_seen):
-                raise RoundMismatchError(f"contribution to term {term}; this server is in term {self.terms.current}")
-
     def _on_hello(self, peer: int, hello: Hello, caller: CallerIdentity) -> None:
-        self._check_run(hello)
+        check_compatibility(self, hello)
         # Only the user's own choice of a slot is binding. A returning worker, or a worker of a further shard, merely
         # repeats the slot that a server has given it.
         is_first_join = hello.term == 0 and self.config.shard.index == 0
         hello = self.members.admit(hello, self.now, insists_on_slot=is_first_join)
-        if self.ending.shutdown_reason is not None:
-            raise RoundMismatchError(self.ending.shutdown_reason)
-        if self._should_adopt_run(hello):
-            self.run_id = hello.run_id
-            self._adopts_run = False
-        if (hello.run_id and hello.run_id != self.run_id) or self.must_discard(hello):
-            hello = hello.as_new_worker()
-        link_verdict.check_hello(self, hello)
-        full_hello = hello
-        if self.handler.is_straggler_replica(hello):
-            hello = hello.without_state()
-        must_yield = self.handler.should_adopt_worker_replica(full_hello)
-        if self.has_committed_model and not must_yield:
-            self.check_same_start(full_hello)
-            self._reject_if_server_is_stale(hello)
+
+        match decide_join(self, hello):
+            case Refuse(error, is_shown, steps_down):
+                if is_shown:
+                    self._show_until_return(hello.name, str(error))
+                if steps_down:
+                    self.ending.shutdown_reason = str(error)
+                    self.emit(fx.SteppedDown(str(error)))
+                raise error
+            case Wait(hello):
+                link_verdict.ensure_record(self, hello, Admission.WAITING)
+                raise LinkPendingError(f"worker {hello.name} has to measure its connection")
+            case Accept() as decision:
+                self._add_member(peer, decision, caller)
+
+    def _add_member(self, peer: int, decision: Accept, caller: CallerIdentity) -> None:
+        # Adapt the run to what the worker brings.
+        self.adopts_run &= decision.run_id == self.run_id
+        self.run_id = decision.run_id
+        hello = without_straggler_replica(self, decision.hello)
         self._supersede(hello)
-        if must_yield:
+        if isinstance(decision, Recover):
             self._recover()
+        self._complete_config(decision.hello)
+
+        # The worker may have seen this server's term at another server. Before round 1, a new term is still possible.
+        if self.terms.on_hello(hello) and self.phase is ServerPhase.SYNCING and self.replica is not None:
+            self.terms.start_term(self.replica)
+            for member in self.members.by_peer.values():
+                self.send_welcome(member)
+
+        member = self.members.add(peer, hello, self.now, caller)
+        if self.replica is not None and self.replica.inclusion.entry_for(member.incarnation).round > 0:
+            member.is_contributing = True
+        self.effects.append(fx.MemberJoined(member.name, member.slot, caller))
+        self.send_welcome(member)
+        self.accountant.end_condition((TURNED_AWAY, member.name))
+        warn_about_buffers(self, member)
+        self.handler.on_member_joined(member, decision.hello)
+        self._advance()
+
+    def _complete_config(self, hello: Hello) -> None:
+        """Take the model's layout and the main worker from the first worker that joins."""
         if self.layout is None:
             self.layout = hello.layout
             # With --steps, the run's length depends on the splitting, so the worker refuses to train instead.
@@ -453,100 +416,11 @@ class ServerStateMachine(ServerState):
                     "Machines that started before now share a seed, and draw the same batches unless the script seeds "
                     "its sampling with session.seed. To avoid that, start the run with --no-split-work"
                 )
+
         if self.config.split_work and not self.config.main_worker:
             # A worker that returns to a restarted server knows the run's main worker.
-            known = full_hello.config.main_worker if full_hello.config else ""
+            known = hello.config.main_worker if hello.config else ""
             self.config = replace(self.config, main_worker=known or hello.name)
-        if self.terms.on_hello(hello) and self.phase is ServerPhase.SYNCING and self.handler.aggregator is not None:
-            self.terms.start_term(self.handler.aggregator.replica)
-            for member in self.members.by_peer.values():
-                self.send_welcome(member)
-        member = self.members.add(peer, hello, self.now, caller)
-        if self.replica is not None and self.replica.inclusion.entry_for(member.incarnation).round > 0:
-            member.is_contributing = True
-        self.effects.append(fx.MemberJoined(member.name, member.slot, caller))
-        self.send_welcome(member)
-        self.accountant.end_condition((TURNED_AWAY, member.name))
-        self._warn_about_buffers(member)
-        self.handler.on_member_joined(member, full_hello)
-        self._advance()
-
-    def _warn_about_buffers(self, member: Member) -> None:
-        """Warn if the non-persistent buffers of a worker that has just joined differ from those of the others."""
-        if self.config.shard.index > 0:  # The warning would be a repetition.
-            return
-        for layout in filter(None, (self.layout, *(other.hello.layout for other in self.members.workers()))):
-            if layout is not member.hello.layout and (found := differing_buffers(layout, member.hello.layout)):
-                first, *others = found.values()
-                more = f" ({len(others)} more buffers differ)" if others else ""
-                text = (
-                    f"worker {member.name}: {first}{more}. Each worker keeps its own values. If the model's output "
-                    "depends on such buffers, name them in --extra-buffers or `extra_buffers`"
-                )
-                self.warn_while(lambda: self.takes_part(member), text, member)
-                return
-
-    def _should_adopt_run(self, hello: Hello) -> bool:
-        """Return whether this server has trained nothing, and a worker returns from an earlier one without a name."""
-        holds_unnamed_run = hello.position.round > 0 and hello.config is not None and not hello.config.name
-        return self._adopts_run and holds_unnamed_run and bool(hello.run_id) and not self.has_committed_model
-
-    def _check_run(self, hello: Hello) -> None:
-        """Reject a worker whose protocol version, run, shard or model does not match this server's."""
-        if hello.protocol_version != PROTOCOL_VERSION:
-            version = hello.protocol_version
-            raise VersionMismatchError(f"the worker speaks protocol {version}, this server {PROTOCOL_VERSION}")
-        if hello.run_id and hello.run_id != self.run_id and not (hello.any_run or self._should_adopt_run(hello)):
-            name = (hello.config and hello.config.name) or hello.run_id.hex()
-            raise RunMismatchError(f"this server holds run {self.run_name}, not the worker's (--run-name {name})")
-        if hello.shard != self.config.shard:
-            raise RunMismatchError(
-                f"this server is shard {self.config.shard} of the run; the worker expects shard {hello.shard}. "
-                "Give the worker the address of each shard, in order and separated by semicolons"
-            )
-        # The first worker's layout becomes the run's, so it must fit the method. A returning worker is exempt, because
-        # its run's method replaces that of a restarted server.
-        needs_state = self.config.method.partition(":")[0] == MixVr.name and hello.shard.index == 0 and hello.term == 0
-        if needs_state and not hello.layout.has_mixvr_state:
-            raise MissingStateError("the run's method is mixvr, but the worker's model lacks its buffers")
-        if self.layout is None:
-            if self.limits.main_worker not in (None, hello.name) and not hello.has_model_state:
-                raise MainWorkerPendingError(
-                    f"waiting until the main worker, {self.limits.main_worker}, begins to train"
-                )
-            size = hello.layout.num_parameters + hello.layout.buffer_size
-            if size > self.limits.max_parameters:
-                raise RejectedError(
-                    f"the model has {size} coordinates; this server accepts at most {self.limits.max_parameters}, "
-                    "so split the model among several servers"
-                )
-            if self.limits.initial_model is not None:
-                self.limits.initial_model.check(hello.layout)
-            return
-        try:
-            require_same_layout(self.layout, hello.layout)
-            if hello.layout != self.layout:  # Other members may have settings or buffers that the first lacked.
-                for member in self.members.workers():
-                    if member.name != hello.name:
-                        require_same_metadata(member.hello.layout, hello.layout)
-        except ModelMismatchError:
-            if self.phase is ServerPhase.FINISHED:  # The worker was probably started for the next run.
-                raise RunMismatchError(
-                    f"run {self.run_id.hex()} has finished, and it trained a different model"
-                ) from None
-            raise
-
-    def _reject_if_server_is_stale(self, hello: Hello) -> None:
-        """Reject a worker that knows a later term, and step down if no other worker is connected."""
-        is_alone = not self.members.by_peer
-        no_workers = is_alone and self.phase is not ServerPhase.FINISHED
-        reason = self.terms.stale_reason(hello, self.replica, no_workers=no_workers)
-        if reason is None:
-            return
-        if is_alone:
-            self.ending.shutdown_reason = reason
-            self.effects.append(fx.SteppedDown(reason))
-        raise RoundMismatchError(reason)
 
     def _supersede(self, hello: Hello) -> None:
         """Remove the member that has the joining worker's name, since the newer stream replaces it."""
@@ -603,31 +477,3 @@ class ServerStateMachine(ServerState):
         """Whether a majority of the members knows of the stop request, so that it survives a crash of this server."""
         workers = self.members.workers()
         return 2 * sum(member.stop_acked for member in workers) > len(workers)
-
-
-def warn_about_batches(server: ServerState, member: Member) -> None:
-    """Warn in the logs of the server and the workers concerned if `member` has the same batches as others.
-
-    Only connected workers are compared, because a restarted worker may repeat the batches of its previous process.
-    """
-    fingerprint = member.stats.report.batch_fingerprint
-    others = [m for m in server.members.workers() if m is not member and m.stats.report.batch_fingerprint]
-    concerned = [m for m in others if m.stats.report.batch_fingerprint == fingerprint]
-    if not concerned:
-        return
-    text = (
-        f"workers {_list_names([member, *concerned])} train on identical batches, so they only repeat each other's "
-        "work. Let the run split the work, as `loscar launch` and `loscar server --split-work` do, or give each worker "
-        "its own data or seed"
-    )
-    unwarned = [m for m in (member, *concerned) if m.should_warn_once(OneTimeWarning.BATCHES)]
-    if unwarned:
-        server.warn_while(lambda: server.takes_part(member) and any(map(server.takes_part, concerned)), text, *unwarned)
-
-
-def _list_names(members: Sequence[Member]) -> str:
-    """Return the names of at least two members as an English list of bounded length."""
-    names = [member.name for member in members]
-    if len(names) > MAX_NAMED_WORKERS:
-        names[MAX_NAMED_WORKERS - 1 :] = [f"{len(names) - MAX_NAMED_WORKERS + 1} more"]
-    return f"{', '.join(names[:-1])} and {names[-1]}"

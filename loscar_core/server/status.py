@@ -22,6 +22,8 @@ from loscar_core.protocol.training_policy import TrainingPolicy
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.membership.member import Member
 from loscar_core.server.phases.base import ServerPhase
+from loscar_core.server.phases.run_ending import ALL_WORKERS_DONE, LOOP_HAS_ENDED
+from loscar_core.server.rounds.sync_aggregator import SyncAggregator
 from loscar_core.server.state_machine import ServerStateMachine
 from loscar_core.split_work.micro_batches import TICKS_PER_STEP
 
@@ -183,6 +185,7 @@ class RunStatus:
     script: str = status_field("", "File name of the training script; empty if unknown.")
     phase: str = status_field("", "One of waiting, recovering, transferring, syncing, running or finished.", "phase")
     stop_reason: str = status_field("", "Reason why the run is stopping or has stopped; otherwise empty.")
+    ended_early: bool = status_field(False, "Whether a run that splits work has finished before its script.")
     lost_progress: dict[str, str] = status_field(
         {}, "Workers with progress that the global model lacks, as a map from name to reason."
     )
@@ -308,42 +311,32 @@ def build_status(
         first_round: First round that this server process committed; 0 if there is none yet.
         phase: Phase to report in place of the machine's.
     """
-    aggregator = machine.handler.aggregator
-    replica = machine.replica
-    open_round = machine.current_round
-    elapsed_s = machine.handler.elapsed_s(now)
     phase = phase or machine.phase.value
     finished = phase == ServerPhase.FINISHED.value
-    progress = 1.0 if finished else machine.progress(now)
-    members = machine.members.workers()
+    has_script_ended = (
+        machine.ending.stop_reason in (ALL_WORKERS_DONE, LOOP_HAS_ENDED) or machine.run_steps == machine.total_steps
+    )
+    aggregator, members = machine.handler.aggregator, machine.members.workers()
     work_fractions = aggregator.weighting.work_fractions([member.name for member in members]) if aggregator else {}
     rejected_kinds = sorted({rejection.kind for rejection in rejections})
     policy = TrainingPolicy.for_run(machine.config)
+
     status = RunStatus(
         run_id=machine.run_id.hex(),
         run_name=machine.config.name or machine.run_id.hex()[:8],
         phase=phase,
         stop_reason=machine.ending.stop_reason or "",
         lost_progress=machine.ending.all_lost_progress,
-        micro_batches=machine.micro_batches.counts.known if finished and machine.micro_batches.ledger.done else {},
-        micro_batches_note=machine.micro_batches.counts.note if finished and machine.micro_batches.ledger.done else "",
-        progress=progress,
+        ended_early=finished and machine.config.split_work and not has_script_ended,
+        progress=1.0 if finished else machine.progress(now),
         step=machine.run_steps,
         total_steps=machine.total_steps,
-        elapsed_s=elapsed_s,
-        round=replica.position.round if replica else 0,
+        elapsed_s=machine.handler.elapsed_s(now),
         term=machine.terms.current,
         num_parameters=machine.layout.num_parameters if machine.layout else 0,
-        memory_policy=aggregator.memory_policy.name if aggregator else "",
-        coordinates=open_round.plan.count if open_round else 0,
-        density=open_round.plan.count / replica.vector.size if open_round and replica else 0.0,
-        wire_dtype=open_round.plan.wire_dtype.value if open_round else "",
-        sync_interval_s=aggregator.tuner.pause_s if aggregator else 0.0,
-        round_open_s=now - aggregator.opened_s if open_round and aggregator else 0.0,
         bytes_in=bytes_in,
         bytes_out=bytes_out,
         first_round=first_round,
-        digest=replica.digest if replica else 0,
         min_workers=machine.limits.min_workers,
         main_worker=machine.config.main_worker,
         reserved_name=machine.limits.main_worker or "",
@@ -368,7 +361,36 @@ def build_status(
         rejection_counts={kind: sum(r.count for r in rejections if r.kind == kind) for kind in rejected_kinds},
         rejections=tuple(rejections),
     )
+
+    # Some fields exist only with a global model, or after the end of the run.
+    if aggregator is not None:
+        status = _with_rounds(status, aggregator, now)
+    if finished and machine.split_run.scheduler.ledger.done:
+        counts = machine.split_run.scheduler.counts
+        status = replace(status, micro_batches=counts.known, micro_batches_note=counts.note)
     return _with_account(status, machine)
+
+
+def _with_rounds(status: RunStatus, aggregator: SyncAggregator, now: float) -> RunStatus:
+    """Add the position of the global model, and the settings of the open round if there is one."""
+    replica = aggregator.replica
+    status = replace(
+        status,
+        round=replica.position.round,
+        digest=replica.digest,
+        memory_policy=aggregator.memory_policy.name,
+        sync_interval_s=aggregator.planner.tuner.pause_s,
+    )
+    if aggregator.open_round is None:
+        return status
+    plan = aggregator.open_round.plan
+    return replace(
+        status,
+        coordinates=plan.count,
+        density=plan.count / replica.vector.size,
+        wire_dtype=plan.wire_dtype.value,
+        round_open_s=now - aggregator.opened_s,
+    )
 
 
 def _name_selection(machine: ServerStateMachine) -> str:
@@ -388,7 +410,7 @@ def _with_account(status: RunStatus, machine: ServerStateMachine) -> RunStatus:
     account, validation = accountant.account, accountant.account.validation
     is_finished = status.phase == ServerPhase.FINISHED.value
     duration_s = max(0.0, status.elapsed_s) + account.outage_s
-    trained_steps = machine.micro_batches.trained_steps if machine.config.split_work else None
+    trained_steps = machine.split_run.scheduler.trained_steps if machine.config.split_work else None
     # Until a resumed run trains again, its clock and its account are from different times.
     gain = accountant.estimate_gain(duration_s if machine.has_opened_round else 0, trained_steps, is_final=is_finished)
     eta_s = alone_eta_s = None
@@ -421,7 +443,7 @@ _REPORT_FIELDS = {spec.name for spec in fields(WorkerReport)} & {spec.name for s
 
 
 def _find_catch_up_step(member: Member, machine: ServerStateMachine) -> int | None:
-    worker = machine.micro_batches.workers.get(member.incarnation)
+    worker = machine.split_run.scheduler.workers.get(member.incarnation)
     if worker is None or worker.has_trained or worker.is_excluded or member.stats.report.steps:
         return None
     step = worker.report.position // TICKS_PER_STEP

@@ -70,16 +70,15 @@ class _Outlook(NamedTuple):
 # --- Before a worker joins ----------------------------------------------------------------------------------
 
 
-def check_hello(server: ServerState, hello: Hello) -> None:
-    """Raise LinkPendingError if a worker has to call `judge` before it may join."""
+def must_wait(server: ServerState, hello: Hello) -> bool:
+    """Return whether a worker has to call `judge` before it may join."""
     is_judged = server.config.split_work and hello.measures_link and server.config.main_worker not in ("", hello.name)
     if not is_judged or harmless_rate(server) <= SLOWEST_RATE:
-        return
+        return False
+    if (record := server.split_run.links.get(hello.incarnation)) is not None:
+        return record.admission in (Admission.WAITING, Admission.DISMISSED)
     # A worker of a previous server may hold the model, and a finished run has no work to give.
-    is_exempt = hello.position.term > 0 or server.phase is ServerPhase.FINISHED
-    record = _ensure_record(server, hello, Admission.ADMITTED if is_exempt else Admission.WAITING)
-    if record.admission in (Admission.WAITING, Admission.DISMISSED):
-        raise LinkPendingError(f"worker {hello.name} has to measure its connection")
+    return hello.position.term == 0 and server.phase is not ServerPhase.FINISHED
 
 
 def judge(server: ServerState, incarnation: bytes, measured: LinkSpeed) -> Verdict:
@@ -88,7 +87,7 @@ def judge(server: ServerState, incarnation: bytes, measured: LinkSpeed) -> Verdi
     Raises:
         SlowLinkError: If the run has ended without the worker.
     """
-    record = server.links.get(incarnation)
+    record = server.split_run.links.get(incarnation)
     if record is None or record.admission in (Admission.ADMITTED, Admission.DRAINING):
         return Verdict(may_join=True)  # A restarted server learns of the worker from its next hello.
     record.asked_s = server.now
@@ -148,12 +147,12 @@ def _predict(server: ServerState, record: LinkRecord, own: LinkSpeed) -> Verdict
 
 def review(server: ServerState, member: Member, worker: ScheduledWorker) -> None:
     """Judge a member other than the main worker by its recent rounds, and set `worker.is_excluded`."""
-    record = _ensure_record(server, member.hello, Admission.ADMITTED)
+    record = ensure_record(server, member.hello, Admission.ADMITTED)
     stats = member.stats
     if record.admission is Admission.DRAINING:
         if _allows_averages(server, member, min(stats.round_rates, default=SLOWEST_RATE), MIN_AVERAGES_TO_JOIN):
             _admit(server, record)
-    elif not server.micro_batches.loop_end:
+    elif not server.split_run.scheduler.loop_end:
         # A round may use the two directions in turn, and a busy server slows the main worker's rounds as well.
         expected_rate = min(record.speed.rate / 2 if record.speed else math.inf, _main_worker_rate(server))
         has_slowed = CHANGE_FACTOR * stats.link_rate < expected_rate
@@ -172,8 +171,8 @@ def review(server: ServerState, member: Member, worker: ScheduledWorker) -> None
 def dismiss_drained(server: ServerState) -> None:
     """Remove the members that get no more work and have nothing left to send, so that no round waits for them."""
     for member in list(server.members.workers()):
-        record = server.links.get(member.incarnation)
-        worker = server.micro_batches.workers.get(member.incarnation)
+        record = server.split_run.links.get(member.incarnation)
+        worker = server.split_run.scheduler.workers.get(member.incarnation)
         if record is None or worker is None or record.admission is not Admission.DRAINING:
             continue
         has_drained = not worker.held and not server.count_unsent_micro_batches(member)
@@ -200,12 +199,14 @@ def _allows_averages(server: ServerState, member: Member, rate: float, num_avera
 # --- Records ------------------------------------------------------------------------------------------------
 
 
-def _ensure_record(server: ServerState, hello: Hello, admission: Admission) -> LinkRecord:
+def ensure_record(server: ServerState, hello: Hello, admission: Admission) -> LinkRecord:
     """Return the record of a worker process, after creating it with `admission` if necessary."""
-    record = server.links.pop(hello.incarnation, None) or LinkRecord(hello.name, hello.vector_checksum, admission)
-    server.links[hello.incarnation] = record
-    if len(server.links) > 2 * server.limits.max_workers:  # Every restart of a worker adds a record.
-        del server.links[next(iter(server.links))]
+    record = server.split_run.links.pop(hello.incarnation, None) or LinkRecord(
+        hello.name, hello.vector_checksum, admission
+    )
+    server.split_run.links[hello.incarnation] = record
+    if len(server.split_run.links) > 2 * server.limits.max_workers:  # Every restart of a worker adds a record.
+        del server.split_run.links[next(iter(server.split_run.links))]
     return record
 
 
@@ -219,7 +220,7 @@ def _admit(server: ServerState, record: LinkRecord) -> None:
 def _warn(server: ServerState, record: LinkRecord, text: str) -> None:
     def applies() -> bool:
         member = server.members.names.by_name.get(record.name)
-        is_member = member is not None and server.links.get(member.incarnation) is record
+        is_member = member is not None and server.split_run.links.get(member.incarnation) is record
         return record.obstacle == text and (is_member or server.is_waiting_to_join(record))
 
     record.obstacle = text
@@ -273,7 +274,7 @@ def _find_outlook(server: ServerState, name: str) -> _Outlook | None:
     """Return what the named worker would mean to the others, or None if none of them has reported its speed."""
     steps_per_s = [
         1 / max(1e-6, worker.report.compute_s * worker.report.per_step)
-        for worker in server.micro_batches.workers.values()
+        for worker in server.split_run.scheduler.workers.values()
         if worker.name != name and worker.disconnected_s is None
         if worker.num_trained >= worker.report.per_step + MIN_TIMED_MICRO_BATCHES
     ]

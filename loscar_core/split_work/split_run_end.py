@@ -14,10 +14,6 @@ from loscar_core.server.phases.base import ServerState
 from loscar_core.server.rounds.sync_aggregator import SyncAggregator
 from loscar_core.split_work.micro_batch_schedule import SLOW_PASS_FACTOR, ScheduledWorker
 
-ALL_WORKERS_DONE, LOOP_HAS_ENDED = "all workers have finished training", "the script's loop has ended"
-"""The stop reasons of a run that has ended with its script."""
-
-
 GRACE_HEARTBEATS, GRACE_RUN_FRACTION = 1.25, 0.025
 """Every worker may show no progress for this many heartbeat intervals plus this fraction of the run's time."""
 
@@ -31,90 +27,97 @@ MIN_DELIVERY_S = 1.5
 """Seconds that every worker gets to receive the final model, even if it has saved no time."""
 
 
-def find_deadlines(server: ServerState, aggregator: SyncAggregator) -> dict[bytes, float]:
-    """Return the server time until which the end waits for each worker, by incarnation; none before the loop's end."""
-    scheduler = server.micro_batches
-    if not scheduler.loop_end:
-        return {}
-    members = {member.incarnation: member for member in server.members.workers()}
-    # A worker without a report has not begun to train, unless it has returned to a restarted server.
-    deadlines = {
-        incarnation: member.stats.joined_s + server.limits.round_timeout_s * member.hello.has_model_state
-        for incarnation, member in members.items()
-    }
-    for incarnation, worker in scheduler.workers.items():
-        deadlines[incarnation] = _find_deadline(server, aggregator, worker, members.get(incarnation))
-        if worker is scheduler.ended_worker:  # Only the general timeouts apply to the worker that ends the run.
-            del deadlines[incarnation]
-    return deadlines
+class EndDeadlines:
+    """The time that the end of a run may spend on each worker other than the one whose loop has ended it."""
 
+    def __init__(self, server: ServerState, aggregator: SyncAggregator) -> None:
+        self._server = server
+        self._aggregator = aggregator
+        self._delay_s = 0.0  # How long committed rounds have waited for other workers since the script's loop ended.
 
-def _find_deadline(
-    server: ServerState, aggregator: SyncAggregator, worker: ScheduledWorker, member: Member | None
-) -> float:
-    scheduler = server.micro_batches
-    is_done = member is not None and member.stats.report.done
-    has_sent_all = not worker.has_trained or (
-        member is not None and not is_done and aggregator.has_sent_all_steps(member)
-    )
-    if has_sent_all and not scheduler.has_work_left(worker):
-        return -math.inf
-    grace_s = _grace_s(server)
-    saved_s = scheduler.estimate_saved_s(worker)
-    assert scheduler.ended_worker is not None
-    is_minor = saved_s < MINOR_SHARE * scheduler.ended_worker.compute_s_for(scheduler.loop_end)
-    budget_s = (MINOR_GRACE_FRACTION if is_minor else 1.0) * grace_s + MAX_SPENT_SAVINGS * saved_s
-    silent_s = max(grace_s, budget_s)  # A heartbeat interval may be longer than the budget.
-    if member is None:
-        return worker.reported_s + budget_s
-    if is_done or member.is_sending_final_update:  # Only the network is in the way.
-        # Its heartbeats also arrive on a link that has become too slow for its update.
-        left_s = budget_s - aggregator.end_delay_s
-        return (
-            min(member.last_seen_s + silent_s, _waiting_since(server, aggregator) + left_s) if left_s > 0 else -math.inf
+    def find_deadlines(self) -> dict[bytes, float]:
+        """Return until when the end waits for each worker, by incarnation. This is empty before the loop's end."""
+        scheduler = self._server.split_run.scheduler
+        if not scheduler.loop_end:
+            return {}
+        members = {member.incarnation: member for member in self._server.members.workers()}
+        # A worker without a report has not begun to train, unless it has returned to a restarted server.
+        deadlines = {
+            incarnation: member.stats.joined_s + self._server.limits.round_timeout_s * member.hello.has_model_state
+            for incarnation, member in members.items()
+        }
+        for incarnation, worker in scheduler.workers.items():
+            deadlines[incarnation] = self._find_deadline(worker, members.get(incarnation))
+            if worker is scheduler.ended_worker:  # Only the general timeouts apply to the worker that ends the run.
+                del deadlines[incarnation]
+        return deadlines
+
+    def _find_deadline(self, worker: ScheduledWorker, member: Member | None) -> float:
+        scheduler = self._server.split_run.scheduler
+        is_done = member is not None and member.stats.report.done
+        has_sent_all = not worker.has_trained or (
+            member is not None and not is_done and self._aggregator.has_sent_all_steps(member)
         )
-    due_s = worker.advanced_s + SLOW_PASS_FACTOR * scheduler.estimate_pass_s(worker) + grace_s
-    if member.last_seen_s < due_s - grace_s / 2:  # Its loop has not been seen to stand still, so this may be an outage.
-        due_s = member.last_seen_s + silent_s
-    return min(due_s, scheduler.loop_ended_s + budget_s)
+        if has_sent_all and not scheduler.has_work_left(worker):
+            return -math.inf
 
+        # The end may spend a part of the time that this worker has saved.
+        grace_s = self._grace_s()
+        saved_s = scheduler.estimate_saved_s(worker)
+        assert scheduler.ended_worker is not None
+        is_minor = saved_s < MINOR_SHARE * scheduler.ended_worker.compute_s_for(scheduler.loop_end)
+        budget_s = (MINOR_GRACE_FRACTION if is_minor else 1.0) * grace_s + MAX_SPENT_SAVINGS * saved_s
+        silent_s = max(grace_s, budget_s)  # A heartbeat interval may be longer than the budget.
+        if member is None:
+            return worker.reported_s + budget_s
 
-def _grace_s(server: ServerState) -> float:
-    limits = server.limits
-    run_s = server.handler.elapsed_s(server.now) - (server.now - server.micro_batches.loop_ended_s)
-    return min(GRACE_HEARTBEATS * limits.heartbeat_s + GRACE_RUN_FRACTION * max(0.0, run_s), limits.round_timeout_s)
+        # The worker only has to send its update. Heartbeats prove little, since they also pass a very slow link.
+        if is_done or member.is_sending_final_update:
+            left_s = budget_s - self._delay_s
+            return min(member.last_seen_s + silent_s, self._waiting_since() + left_s) if left_s > 0 else -math.inf
 
+        # The worker is still computing. Without a recent heartbeat, a loop that seems stuck may only be cut off.
+        due_s = worker.advanced_s + SLOW_PASS_FACTOR * scheduler.estimate_pass_s(worker) + grace_s
+        if member.last_seen_s < due_s - grace_s / 2:
+            due_s = member.last_seen_s + silent_s
+        return min(due_s, scheduler.loop_ended_s + budget_s)
 
-def _waiting_since(server: ServerState, aggregator: SyncAggregator) -> float:
-    """Return since when the open round has had all it needs from the worker that has ended the run, or infinity."""
-    scheduler, open_round = server.micro_batches, aggregator.open_round
-    member = server.members.names.by_name.get(scheduler.ended_worker.name) if scheduler.ended_worker else None
-    if member is None or open_round is None or member.slot not in open_round.fully_contributed_slots():
-        return math.inf
-    return max(member.stats.last_contribution_s, scheduler.loop_ended_s)
+    def _grace_s(self) -> float:
+        limits = self._server.limits
+        run_s = self._server.handler.elapsed_s(self._server.now) - (
+            self._server.now - self._server.split_run.scheduler.loop_ended_s
+        )
+        return min(GRACE_HEARTBEATS * limits.heartbeat_s + GRACE_RUN_FRACTION * max(0.0, run_s), limits.round_timeout_s)
 
+    def _waiting_since(self) -> float:
+        """Return since when the open round has had the update of the worker that has ended the run, or infinity."""
+        scheduler, open_round = self._server.split_run.scheduler, self._aggregator.open_round
+        member = self._server.members.names.by_name.get(scheduler.ended_worker.name) if scheduler.ended_worker else None
+        if member is None or open_round is None or member.slot not in open_round.fully_contributed_slots():
+            return math.inf
+        return max(member.stats.last_contribution_s, scheduler.loop_ended_s)
 
-def record_round_delay(server: ServerState, aggregator: SyncAggregator) -> None:
-    """Add the time for which the other workers have delayed the round that is about to be committed."""
-    aggregator.end_delay_s += max(0.0, server.now - _waiting_since(server, aggregator))
+    def record_round_delay(self) -> None:
+        """Add the time for which the other workers have delayed the round that is about to be committed."""
+        self._delay_s += max(0.0, self._server.now - self._waiting_since())
 
+    def delivery_timeout_s(self, member: Member) -> float:
+        """Return the seconds after the run's end for which an exiting server still sends a worker the model."""
+        scheduler = self._server.split_run.scheduler
+        worker = scheduler.workers.get(member.incarnation)
+        is_main = member.name == self._server.config.main_worker or worker is scheduler.ended_worker
+        if not scheduler.loop_end or is_main:
+            return math.inf
+        is_silent = self._server.now > member.last_seen_s + GRACE_HEARTBEATS * self._server.limits.heartbeat_s
+        if worker is None or (is_silent and member.incarnation in self._aggregator.abandoned):
+            return MIN_DELIVERY_S
+        return MIN_DELIVERY_S + max(0.0, MAX_SPENT_SAVINGS * scheduler.estimate_saved_s(worker) - self._delay_s)
 
-def delivery_timeout_s(server: ServerState, member: Member) -> float:
-    """Return the seconds after the run's end for which a server that should exit still sends a worker the model."""
-    scheduler, aggregator = server.micro_batches, server.handler.aggregator
-    worker = scheduler.workers.get(member.incarnation)
-    is_main = member.name == server.config.main_worker or worker is scheduler.ended_worker
-    if aggregator is None or not scheduler.loop_end or is_main:
-        return math.inf
-    is_silent = server.now > member.last_seen_s + GRACE_HEARTBEATS * server.limits.heartbeat_s
-    if worker is None or (is_silent and member.incarnation in aggregator.abandoned):
-        return MIN_DELIVERY_S
-    return MIN_DELIVERY_S + max(0.0, MAX_SPENT_SAVINGS * scheduler.estimate_saved_s(worker) - aggregator.end_delay_s)
-
-
-def are_last_batches_trained(server: ServerState, aggregator: SyncAggregator) -> bool:
-    """Return whether the script's loop has ended, and no worker within its deadline has a micro-batch left."""
-    scheduler = server.micro_batches
-    awaited = (member for member in server.members.workers() if member.incarnation not in aggregator.abandoned)
-    loops = (scheduler.workers.get(member.incarnation) for member in awaited)
-    return scheduler.loop_end > 0 and not any(loop is None or scheduler.has_work_left(loop) for loop in loops)
+    def are_last_batches_trained(self) -> bool:
+        """Return whether the script's loop has ended, and no worker within its deadline has a micro-batch left."""
+        scheduler = self._server.split_run.scheduler
+        awaited = (
+            member for member in self._server.members.workers() if member.incarnation not in self._aggregator.abandoned
+        )
+        loops = (scheduler.workers.get(member.incarnation) for member in awaited)
+        return scheduler.loop_end > 0 and not any(loop is None or scheduler.has_work_left(loop) for loop in loops)

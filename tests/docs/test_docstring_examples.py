@@ -32,9 +32,7 @@ from processes import Processes, Server
 
 import loscar
 
-INTERNAL_MODULES = re.compile(
-    r".*\._.*|loscar\.optim\..*|loscar\.(client|devices|simulation|startup).*|loscar_lab\.tasks\.(?!models$).*"
-)
+INTERNAL_MODULES = re.compile(r".*\._.*|loscar\.optim\..*|loscar\.(client|devices|simulation|startup).*")
 """Modules that users do not import. Their public names are exported by a parent package."""
 
 INTEGRATIONS = {
@@ -53,6 +51,7 @@ SERVER_FLAGS = ("--run-name", "demo", "--min-workers", "1", "--rounds", "1000000
 def public_objects() -> Iterator[tuple[str, Any]]:
     """Yield the public classes and functions of `loscar` and its public submodules, and the members of `Session`."""
     names = [info.name for info in pkgutil.walk_packages(loscar.__path__, "loscar.")]
+    names += ["loscar_lab.tasks", "loscar_lab.tasks.models"]
     integrations = {f"loscar.integrations.{name}" for name in INTEGRATIONS}
     public = [name for name in names if name not in integrations and not INTERNAL_MODULES.fullmatch(name)]
     modules = [loscar, *map(importlib.import_module, public)]

@@ -210,7 +210,7 @@ class _Schedule:
         """Compare the server's account of the micro-batches with what the loops have really trained."""
         trained = [number for worker in self.cluster.workers if worker.loop for number in worker.loop.trained]
         num_missing = total - len(set(trained))
-        counts = self.cluster.machine.micro_batches.counts
+        counts = self.cluster.machine.split_run.scheduler.counts
         assert counts.never_trained >= num_missing, f"{counts} hides some of {num_missing} untrained micro-batches"
         assert counts.trained + counts.never_trained == total, counts
         if not self.crashes:  # A crashed worker may not have reported its last micro-batches.

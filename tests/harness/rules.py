@@ -23,7 +23,7 @@ from loscar_core.server.membership.member import Member
 from loscar_core.server.membership.member_table import NameRegistry
 from loscar_core.server.membership.terms import TermTracker
 from loscar_core.server.phases.recovery import Recovery
-from loscar_core.server.phases.training import Training
+from loscar_core.server.phases.run_start import RunStart
 from loscar_core.server.rounds.straggler_aggregator import StragglerAggregator
 from loscar_core.server.rounds.sync_aggregator import SyncAggregator
 from loscar_core.worker import reconcile_contributions
@@ -201,7 +201,7 @@ def forget_stop_request(patch: pytest.MonkeyPatch) -> RandomSchedule:
 
 def no_start_timeout(patch: pytest.MonkeyPatch) -> RandomSchedule:
     """Make round 1 wait indefinitely for a worker that never becomes ready."""
-    patch.setattr(Training, "_latest_start", lambda self: float("inf"))
+    patch.setattr(RunStart, "latest_start", lambda self: float("inf"))
     return RandomSchedule(deadlines=True, unready=True)
 
 

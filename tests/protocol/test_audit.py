@@ -116,8 +116,8 @@ def drop_residual(patch: pytest.MonkeyPatch) -> None:
 
     def forget(self: SyncAggregator, *args: Any) -> None:
         commit(self, *args)
-        if self.residual is not None:
-            self.residual[:] = 0
+        if self.store.residual is not None:
+            self.store.residual[:] = 0
 
     patch.setattr(SyncAggregator, "commit", forget)
 

@@ -139,7 +139,7 @@ def test_every_checkpoint_holds_one_step_and_resuming_trains_exactly_the_rest(se
         elif rng.random() < 0.001 and not sync.drain_started:
             machine.worker.start_drain(leave_when_drained=True)
     assert set(machine.server.replica.vector.tolist()) == {STEPS}
-    assert machine.server.micro_batches.counts[:3] == (STEPS * PER_STEP, 0, 0)
+    assert machine.server.split_run.scheduler.counts[:3] == (STEPS * PER_STEP, 0, 0)
     assert len(periodic_steps) > 2
 
 

@@ -84,7 +84,7 @@ class Fleet(Cluster):
             if not worker.crashed:
                 np.testing.assert_array_equal(worker.live, self.machine.replica.vector)
         trained = {number for worker in self.workers if worker.loop for number in worker.loop.trained}
-        assert self.machine.micro_batches.counts.never_trained >= STEPS * PER_STEP - len(trained)
+        assert self.machine.split_run.scheduler.counts.never_trained >= STEPS * PER_STEP - len(trained)
 
 
 @pytest.mark.parametrize("seed", SEEDS)
@@ -119,7 +119,7 @@ def test_others_train_on_after_the_main_worker_has_crashed(seed: int, returns: s
     if returns == "at once":
         fleet.connect(fleet.add_worker(fleet.main.name))
     fleet.run_until(lambda: fleet.others[0].finished)
-    assert fleet.machine.micro_batches.loop_end == STEPS * TICKS_PER_STEP
+    assert fleet.machine.split_run.scheduler.loop_end == STEPS * TICKS_PER_STEP
     if returns == "after the end":
         fleet.connect(fleet.add_worker(fleet.main.name))
     fleet.check_final_models()

@@ -302,4 +302,4 @@ def test_disconnected_worker_loses_micro_batches_only_if_the_final_round_lacks_t
     if returns:  # The run then ends before the worker's next heartbeat.
         run.connect(leaver)
     run.run(until=lambda: other.finished)
-    assert (run.machine.micro_batches.ledger.num_dropped == 0) == returns
+    assert (run.machine.split_run.scheduler.ledger.num_dropped == 0) == returns

@@ -30,7 +30,7 @@ def test_only_workers_beyond_the_useful_number_get_a_warning(steps: int, slowdow
         worker.loop.compute_s = 100.0 * slowdown
     cluster.connect_all()
     cluster.drain()
-    scheduled = cluster.machine.micro_batches.workers.values()
+    scheduled = cluster.machine.split_run.scheduler.workers.values()
     for _ in range(20_000):
         if sum(worker.num_trained > 0 for worker in scheduled) == len(slowdowns):
             break

@@ -8,7 +8,6 @@ from typing import Any
 
 from loscar_core.protocol.messages import LeaveReason
 from loscar_core.server.status import DepartureStatus, MemberStatus, RunStatus, ShareStatus, is_fraction
-from loscar_core.split_work.split_run_end import ALL_WORKERS_DONE, LOOP_HAS_ENDED
 from loscar_core.units import format_bytes, format_duration
 
 NO_VALUE = "–"
@@ -92,8 +91,7 @@ def format_summary(status: RunStatus) -> str:
     duration = format_estimate(status.duration_s)
     is_finished = status.phase == "finished"
     outcome = f"Finished in {duration}." if is_finished else f"Reached step {_format_step(status)} in {duration}."
-    has_script_ended = status.stop_reason in (ALL_WORKERS_DONE, LOOP_HAS_ENDED) or status.step == status.total_steps
-    if is_finished and status.config.get("split_work") and not has_script_ended:
+    if status.ended_early:
         count = "" if status.total_steps is None else f"{status.total_steps - status.step:,} "
         outcome = (
             f"Ended early at step {_format_step(status)}, after {duration}: {status.stop_reason}. "

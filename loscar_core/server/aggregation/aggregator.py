@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from loscar_core.compression.dtypes import WireDtype
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.global_model_replica import GlobalModelReplica
 from loscar_core.protocol.inclusion_table import InclusionEntry
@@ -12,7 +11,7 @@ from loscar_core.protocol.round_plan import RoundPlan, make_end_of_run_plan
 from loscar_core.protocol.training_policy import TrainingPolicy
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
 from loscar_core.server.aggregation.aggregate_log import AggregateLog
-from loscar_core.server.aggregation.autotune import AutoTuner
+from loscar_core.server.aggregation.round_planner import RoundPlanner
 from loscar_core.server.config import ServerLimits
 
 
@@ -27,7 +26,7 @@ class Aggregator:
     Attributes:
         policy: The run's training policy.
         log: The aggregates of the latest rounds, for workers that have missed them.
-        tuner: Chooses the density, the wire dtype and the pause of regular rounds.
+        planner: Chooses the density, the wire dtype and the pause of regular rounds.
         open_round: The open round; None before the first round and after the last.
         opened_s: Time on the server's clock when that round opened.
         pause_end_s: Time on the server's clock from which workers contribute to that round.
@@ -45,24 +44,17 @@ class Aggregator:
         self.opened_s = self.pause_end_s = 0.0
         self.ended = False
         self.async_applied: dict[bytes, InclusionEntry] = {}
-        self.reset_tuner()
+        self.planner = RoundPlanner(replica, config, limits.sizes)
 
     @property
     def memory_policy(self) -> MemoryPolicy:
         return MemoryPolicy.for_model(self.replica.vector.size, self.limits.sizes)
 
-    def reset_tuner(self) -> None:
-        """Restart the auto-tuning of round size and frequency from its last settings, because the workers changed."""
-        num_parameters, last_plan = self.replica.vector.size, self.replica.history.last_regular_plan()
-        if self.policy.spares_lone_worker and last_plan is not None and last_plan.wire_dtype is WireDtype.FLOAT32:
-            last_plan = None  # The rounds of a lone worker would be far too large for a real link.
-        self.tuner = AutoTuner(self.config, num_parameters, self.limits.sizes, last_plan)
-
     def set_open_round(self, current: RoundAccumulator, now: float) -> None:
         """Make `current` the open round. Workers send their updates after a pause that starts at `now`."""
         self.open_round = current
         self.opened_s = now
-        self.pause_end_s = now + self.tuner.pause_s
+        self.pause_end_s = now + self.planner.tuner.pause_s
 
     def end(self) -> None:
         self.open_round = None
@@ -71,7 +63,7 @@ class Aggregator:
     @property
     def pause_ms(self) -> int:
         """Milliseconds from the opening of a round until the workers contribute."""
-        return round(1000 * self.tuner.pause_s)
+        return round(1000 * self.planner.tuner.pause_s)
 
     def make_commit_message(self, plan: RoundPlan, elapsed_s: float) -> Commit:
         """Return the message that announces the round just committed, and the straggler updates since the last one.

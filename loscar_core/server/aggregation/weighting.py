@@ -11,6 +11,7 @@ from dataclasses import replace
 
 from loscar_core.protocol.buckets import Bucket
 from loscar_core.protocol.config import Aggregation, RunConfig
+from loscar_core.protocol.messages import Contribution
 from loscar_core.protocol.model_layout import Layout
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.protocol.training_policy import MAX_SCALED_WORKERS, TrainingPolicy
@@ -73,6 +74,30 @@ class ContributionWeighting:
         """Advance to a new round, and forget all workers except the named ones."""
         self.work.on_round_opened(plan.count / self._num_parameters, names, is_final=plan.kind.ends_training)
         self.guard.retain_workers(names)
+
+    def on_contribution(
+        self, name: str, incarnation: bytes, message: Contribution, covered_fraction: float, *, is_straggler: bool
+    ) -> None:
+        """Record the steps behind a worker's update, which covers this fraction of the model in a regular round."""
+        if message.samples_per_step and self._policy.weighs_by_batch_size:
+            self.on_step_size(name, message.samples_per_step)
+        self.guard.on_contribution(name, incarnation, message)
+        self.work.on_contribution(
+            name,
+            incarnation,
+            total_steps=message.total_steps,
+            update_steps=message.update_steps,
+            missed_steps=message.missed_steps,
+            is_straggler=is_straggler,
+            was_deferred=self.guard.verdict(name) is Verdict.DEFER,
+        )
+
+        record = self.work.records[name]
+        record.has_unknown_momentum = message.has_unknown_momentum
+        record.record_position(message.total_steps, message.run_steps)
+        # During a long step or an evaluation, a worker contributes without having read its model.
+        if (message.values or message.run_steps) and message.total_steps == record.max_steps:
+            record.sweeps_since_step += covered_fraction
 
     def on_step_size(self, name: str, size: float) -> None:
         """Record a number that is proportional to the samples in one step of the named worker."""

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from loscar_core.errors import MalformedMessageError, RoundMismatchError
 from loscar_core.protocol.global_model_replica import GlobalModelReplica
-from loscar_core.protocol.messages import Hello
+from loscar_core.protocol.messages import Contribution, Hello, Ready, WorkerMessage
 
 
 class TermTracker:
@@ -50,3 +51,15 @@ class TermTracker:
             # Another process has used the same term number, since no worker can be ahead of its server.
             return f"{hello.name} holds round {position.round} of another server; this one is at {state.position.round}"
         return None
+
+    def check_message(self, message: WorkerMessage) -> None:
+        """Reject a message whose term is missing or later than any term that this server knows."""
+        match message:
+            case Ready(position=position) if position.term == 0:
+                raise MalformedMessageError(
+                    "ready message without a position: send the position of the last catch-up or commit"
+                )
+            case Contribution(term=0):
+                raise MalformedMessageError("contribution without a term: send the term of the last welcome")
+            case Contribution(term=term) if term > max(self.current, self.highest_seen):
+                raise RoundMismatchError(f"contribution to term {term}; this server is in term {self.current}")

@@ -36,6 +36,7 @@ from loscar_core.server.run_termination import RunEndState
 from loscar_core.split_work.link_record import Admission, LinkRecord
 from loscar_core.split_work.micro_batch_schedule import MicroBatchScheduler
 from loscar_core.split_work.micro_batches import TICKS_PER_STEP
+from loscar_core.split_work.split_run import SplitRun
 
 TURNED_AWAY = "turned away"
 """With a worker's name, the topic of the warning that says why the server has stopped or refused that worker."""
@@ -84,15 +85,23 @@ PHASE_TRANSITIONS: dict[ServerPhase, dict[ServerPhase, str]] = {
 """The allowed successors of each phase, with the condition for each transition."""
 
 
+def other_start_error(hello: Hello) -> RoundMismatchError:
+    """Return the error for a worker whose replica belongs to an earlier run with this run's name."""
+    return RoundMismatchError(
+        f"worker {hello.name} holds round {hello.position.round} of a run with this name, but that run was "
+        "started again: to recover it, stop the other workers and restart this server without its checkpoints"
+    )
+
+
 class ServerState:
     """The state that the server has in every phase, and the operations that phase handlers may perform on it.
 
     Attributes:
         own_start_id: The `start_id` that the run has if it starts on this server.
+        adopts_run: Whether `run_id` is arbitrary, so that the unnamed run of a returning worker may replace it.
         layout: The names and shapes of the model's tensors; None until a worker joins.
         ending: The reasons for the end of the run and of this process.
-        micro_batches: Assigns micro-batches to the workers if the run splits a script's work.
-        links: The verdicts on the workers' links in such a run, by incarnation, with the most recently used last.
+        split_run: The scheduler and the verdicts on the workers' links, which are empty unless the run splits work.
         reported_steps: The run's largest step count in the members' local models, which are ahead of the global model.
         checkpoint_step: The run's step count in the newest checkpoint, or 0.
         accountant: Keeps the workers' shares, the losses and the warnings for the run's status.
@@ -106,6 +115,7 @@ class ServerState:
         self.limits = limits
         self.config = self.with_named_main_worker(config)
         self.run_id = run_id
+        self.adopts_run = False
         self.own_start_id = config.start_id
         self.phase = ServerPhase.WAITING
         self.layout: Layout | None = None
@@ -115,8 +125,7 @@ class ServerState:
         self.accountant = Accountant()
         self.members = MemberTable(limits, now)
         self.terms = TermTracker()
-        self.micro_batches = MicroBatchScheduler(limits.heartbeat_s)
-        self.links: dict[bytes, LinkRecord] = {}
+        self.split_run = SplitRun(MicroBatchScheduler(limits.heartbeat_s))
         self.now = now
         self.effects: list[fx.ServerEffect] = []
         self._final_incarnations: set[bytes] = set()
@@ -141,7 +150,7 @@ class ServerState:
     def run_steps(self) -> int:
         """The run's step count, including the steps that the members have not sent yet."""
         if self.config.split_work:
-            return (self.micro_batches.loop_end or self.micro_batches.ledger.end) // TICKS_PER_STEP
+            return (self.split_run.scheduler.loop_end or self.split_run.scheduler.ledger.end) // TICKS_PER_STEP
         return max(self.reported_steps, 0 if self.replica is None else self.replica.steps)
 
     @property
@@ -149,7 +158,7 @@ class ServerState:
         """The step count at which the run is expected to end, or None if it is unknown."""
         if not self.config.split_work:
             return self.config.max_steps
-        totals = self.micro_batches.total_steps, self.accountant.account.total_steps, self.config.steps
+        totals = self.split_run.scheduler.total_steps, self.accountant.account.total_steps, self.config.steps
         return next((total for total in totals if total and total >= self.run_steps), None)
 
     def progress(self, now: float) -> float | None:
@@ -163,13 +172,23 @@ class ServerState:
         by_limits = self.config.progress(rounds, elapsed_s, 0)  # The script's steps override --steps.
         if (total_steps := self.total_steps) is None:
             return by_limits or None
-        return max(by_limits or 0.0, min(1.0, self.micro_batches.ledger.end / (total_steps * TICKS_PER_STEP)))
+        return max(by_limits or 0.0, min(1.0, self.split_run.scheduler.ledger.end / (total_steps * TICKS_PER_STEP)))
 
     @property
     def has_interrupted_worker(self) -> bool:
         """Whether a script that a signal or an error has ended is still sending its last steps."""
-        workers = self.micro_batches.workers.values()
+        workers = self.split_run.scheduler.workers.values()
         return any(worker.report.is_interrupted and worker.disconnected_s is None for worker in workers)
+
+    @property
+    def run_name(self) -> str:
+        """The run's name, or its ID in hexadecimal if it has no name."""
+        return self.config.name or self.run_id.hex()
+
+    @property
+    def has_opened_round(self) -> bool:
+        """Whether this server has the global model, and is past the start of the run."""
+        return self.replica is not None and self.phase in (ServerPhase.RUNNING, ServerPhase.FINISHED)
 
     @property
     def has_committed_model(self) -> bool:
@@ -188,7 +207,7 @@ class ServerState:
     @property
     def num_arrived_workers(self) -> int:
         """Number of workers that count for `--min-workers`. A slow link can be judged only after the start."""
-        return len(self.members) + sum(map(self.is_waiting_to_join, self.links.values()))
+        return len(self.members) + sum(map(self.is_waiting_to_join, self.split_run.links.values()))
 
     def is_waiting_to_join(self, link: LinkRecord) -> bool:
         """Return whether a worker has measured its link, and keeps asking whether it may join."""
@@ -275,12 +294,9 @@ class ServerState:
     def check_same_start(self, hello: Hello) -> None:
         """Raise RoundMismatchError if a catch-up would replace a worker's replica by an unrelated model."""
         if hello.is_from_another_start(self.config):
-            text = (
-                f"worker {hello.name} holds round {hello.position.round} of a run with this name, but that run was "
-                "started again: to recover it, stop the other workers and restart this server without its checkpoints"
-            )
-            self._show_until_return(hello.name, text)
-            raise RoundMismatchError(text)
+            error = other_start_error(hello)
+            self._show_until_return(hello.name, str(error))
+            raise error
 
     def reject_peer(self, peer: int, error: LoscarError) -> None:
         """Close a stream with an error, and remove its member if it has one."""
@@ -304,7 +320,7 @@ class ServerState:
         permanently = exits or reason not in RECONNECT_REASONS | {LeaveReason.SUPERSEDED, LeaveReason.REJECTED}
         may_return = not permanently and reason is not LeaveReason.SUPERSEDED
         num_unsent = self.count_unsent_micro_batches(member)
-        self.micro_batches.on_leave(member.incarnation, self.now, num_unsent, may_return=may_return)
+        self.split_run.scheduler.on_leave(member.incarnation, self.now, num_unsent, may_return=may_return)
         self.accountant.progress_rate.restart()
         self.accountant.batch_rates.pop(member.name, None)
         if member.stats.report.run_steps >= self.reported_steps:
@@ -317,14 +333,14 @@ class ServerState:
 
     def count_unsent_micro_batches(self, member: Member) -> int:
         """Estimate how many of a worker's micro-batches count as trained, although no round has collected them."""
-        aggregator, worker = self.handler.aggregator, self.micro_batches.workers.get(member.incarnation)
+        aggregator, worker = self.handler.aggregator, self.split_run.scheduler.workers.get(member.incarnation)
         if aggregator is None or worker is None or aggregator.ended or self.is_quarantined(member):
             return 0
         record = aggregator.weighting.work.records.get(member.name)
         if record is None or record.incarnation != member.incarnation:
             return worker.num_trained
         # The coordinates that its latest contributions did not cover also lack earlier steps.
-        uncovered = max(0.0, 1 - max(record.sweeps_since_step, 1 / aggregator.tuner.sweep_length))
+        uncovered = max(0.0, 1 - max(record.sweeps_since_step, 1 / aggregator.planner.tuner.sweep_length))
         steps = max(0, member.stats.report.steps - record.total_steps) + int(record.update_steps * uncovered**2 / 2)
         return round(member.stats.count_micro_batches(steps))
 
@@ -424,6 +440,10 @@ class PhaseHandler:
 
     def find_reason_to_end(self) -> str | None:
         """Return why the run can end now that a worker has taken its last step, or None if it has to continue."""
+
+    def delivery_timeout_s(self, member: Member) -> float:
+        """Return the seconds after the run's end for which an exiting server still sends `member` the model."""
+        return math.inf
 
     def num_workers_awaited_by(self, member: Member) -> int:
         """Return the number of workers that `member` is waiting for."""

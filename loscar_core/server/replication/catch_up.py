@@ -31,9 +31,10 @@ from loscar_core.protocol.term_history import Position
 from loscar_core.selection.selectors import SelectionKind, coordinate_span
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
 from loscar_core.server.aggregation.aggregate_log import AggregateLog
+from loscar_core.server.aggregation.round_planner import Pace
 from loscar_core.server.effects import LogLine, SendToPeers, ServerEffect
 from loscar_core.server.membership.member import Member, SnapshotTransfer
-from loscar_core.server.rounds.sync_aggregator import Pace, SyncAggregator
+from loscar_core.server.rounds.sync_aggregator import SyncAggregator
 from loscar_core.server.run_clock import RunClock
 
 FAST_OUTBOX_DRAIN_S = 0.05
@@ -79,7 +80,11 @@ class CatchUpSender:
             has_initial_model = hello.vector_checksum == self._aggregator.initial_checksum
             is_usable = has_initial_model and not (has_rounds and hello.has_model_state)
             # A lone worker's open round holds many steps, without which the new worker should not begin.
-            pending = self._aggregator.open_round if has_rounds and self._aggregator.pace is Pace.LONE_WORKER else None
+            pending = (
+                self._aggregator.open_round
+                if has_rounds and self._aggregator.planner.pace is Pace.LONE_WORKER
+                else None
+            )
             return self.catch_up(member, now, 0, [pending.plan] if pending else [], is_usable=is_usable)
         base_round = state.term_history.last_common_round(state.position.round, hello.term_history, worker_round)
         if state.digest_at_position(hello.position) not in (None, hello.digest):

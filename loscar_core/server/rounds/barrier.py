@@ -84,7 +84,7 @@ class RoundBarrier:
 
     Args:
         is_idle: Returns whether a member's contribution would have no weight.
-        abandoned: Incarnations of the workers for which the round does not wait. The caller may change the set.
+        abandoned: Incarnations of the workers for which the round does not wait. It is also an attribute.
     """
 
     def __init__(
@@ -103,7 +103,7 @@ class RoundBarrier:
         self._members = members
         self._disconnected = disconnected
         self._is_idle = is_idle
-        self._abandoned = abandoned
+        self.abandoned = abandoned
         self.pending_workers: Mapping[bytes, float] = {}  # Deadlines of the last decision, if it was `WaitForWorkers`.
         self.no_workers_since_s: float | None = None  # Start of the current series of `NoWorkers` decisions.
         self._final_bucket_s = -math.inf  # When a final round last received a bucket.
@@ -244,9 +244,9 @@ class RoundBarrier:
         members = self._members.workers()
         # These workers have nothing more to send, whether or not they are connected.
         done = {self._round.slots[slot] for slot in self._round.fully_contributed_slots()}
-        done.update(self._abandoned)
+        done.update(self.abandoned)
         for member in members:
-            if self._is_idle(member) or member.incarnation in self._abandoned:
+            if self._is_idle(member) or member.incarnation in self.abandoned:
                 done |= {member.incarnation, *self._disconnected.matching_incarnations(member)}
         deadlines = self._absent_worker_deadlines(done, now)
         if self._round.has_aggregated_buckets:
@@ -308,7 +308,7 @@ class RoundBarrier:
 
     def _deadline_of(self, member: Member) -> float:
         """Return the server time after which buckets may close without `member`."""
-        if member.incarnation in self._abandoned:
+        if member.incarnation in self.abandoned:
             return -math.inf
         if not self._is_final:
             return self.timing.pause_end_s + member.deadline_s(self._limits, self.timing.size_ratio)
@@ -321,7 +321,7 @@ class RoundBarrier:
     def _give_up_time(self, member: Member) -> float:
         """Return the server time after which a late member is no longer expected, unless it sends something."""
         deadline_s = self._deadline_of(member)
-        if member.incarnation in self._abandoned or (self._is_final and self._is_idle(member)):
+        if member.incarnation in self.abandoned or (self._is_final and self._is_idle(member)):
             return deadline_s
         return max(deadline_s, member.stats.last_contribution_s) + self._limits.round_timeout_s
 

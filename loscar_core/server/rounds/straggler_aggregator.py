@@ -100,7 +100,7 @@ def _is_costly(sync: SyncAggregator, member: Member, latency_s: float, peers: Se
     min_cost_s = max(MIN_STRAGGLER_DELAY_S, MIN_STRAGGLER_DELAY_STEPS * step_s)
     ratio = STRAGGLER_LATENCY_RATIO
     # Latency that only shortens the pauses delays nothing, even if a worker on the server's machine is much faster.
-    min_sweep_s = sync.tuner.min_sweep_s
+    min_sweep_s = sync.planner.tuner.min_sweep_s
     unlimited = [peer for peer in peers if not peer.hello.is_bandwidth_limited]
     if member.hello.is_bandwidth_limited and unlimited:
         peers = unlimited
@@ -108,7 +108,7 @@ def _is_costly(sync: SyncAggregator, member: Member, latency_s: float, peers: Se
         min_cost_s *= LIMITED_STRAGGLER_DELAY_FACTOR
         min_sweep_s = 0.0
     median_s = statistics.median_low(peer.stats.recent_latency_s for peer in peers)
-    sweep_length = sync.replica.vector.size / sync.tuner.count
+    sweep_length = sync.replica.vector.size / sync.planner.tuner.count
     cost_s = latency_s * sweep_length - max(median_s * sweep_length, min_sweep_s)
     return latency_s >= ratio * median_s and cost_s >= min_cost_s
 
@@ -146,7 +146,7 @@ class StragglerAggregator(Aggregator):
         min_rounds = MIN_ASYNC_ROUNDS_BEFORE_RETURN << min(member.stats.num_demotions - 1, 10)
         if not others or self.replica.position.round - self._first_round < min_rounds:
             return False
-        size_ratio = max(1.0, sync.tuner.round_bytes / self.tuner.round_bytes)
+        size_ratio = max(1.0, sync.planner.tuner.round_bytes / self.planner.tuner.round_bytes)
         return not _is_costly(sync, member, RETURN_TO_SYNC_LATENCY_MARGIN * size_ratio * member.stats.latency_s, others)
 
     def _open(self, now: float) -> RoundPlan:
@@ -155,7 +155,7 @@ class StragglerAggregator(Aggregator):
         return plan
 
     def _next_plan(self) -> RoundPlan:
-        state, tuner, sync_round = self.replica, self.tuner, self._sync.open_round
+        state, tuner, sync_round = self.replica, self.planner.tuner, self._sync.open_round
         round_, num_parameters = state.position.round + 1, state.vector.size
         if sync_round is None or sync_round.plan.kind is not RoundKind.FINAL:
             return make_regular_plan(
@@ -200,9 +200,9 @@ class StragglerAggregator(Aggregator):
         if accumulator.plan.kind is RoundKind.ASYNC_FINAL and covers_all_coordinates(last, self.replica.vector.size):
             self.end()  # The straggler gets the final global model when the run ends.
             return messages
-        self.tuner.on_commit(accumulator.plan, now - self.opened_s, now)
-        if self.tuner.is_due(now):
-            self.tuner.autotune([self.member.stats.speed], now)
+        self.planner.tuner.on_commit(accumulator.plan, now - self.opened_s, now)
+        if self.planner.tuner.is_due(now):
+            self.planner.tuner.autotune([self.member.stats.speed], now)
         return [*messages, self.make_commit_message(self._open(now), elapsed_s)]
 
 
@@ -223,7 +223,7 @@ class _AsyncAccumulator(RoundAccumulator):
         assert self._rows is not None
         progress = super()._progress_to_compare(state, selected)
         for own in list(progress.values()):
-            others = self._sync.values_with_error_feedback(selected) - self._replica.vector[selected]
+            others = self._sync.store.values_with_error_feedback(selected) - self._replica.vector[selected]
             norms = block_norms(others)
             # The difference includes the quantization error of the last reply, which held the straggler's own update.
             noise_norms = MAX_REPLY_SHRINKAGE * np.maximum(norms, own.norms)
@@ -241,7 +241,7 @@ class _AsyncAccumulator(RoundAccumulator):
         span = slice(bucket.start, bucket.stop)
         indexer = slice_indexer(self.indexer, span)
         state.aggregate(self.progress[span])
-        np.add(sync.values_with_error_feedback(indexer), self.progress[span], out=out)
+        np.add(sync.store.values_with_error_feedback(indexer), self.progress[span], out=out)
         out -= self._replica.vector[indexer]
 
     def _average_buffers(self, state: BucketSum, known: Floats) -> Floats | None:

@@ -106,8 +106,8 @@ def test_backlog_of_encoded_merges_is_combined_without_loss(very_large_size: int
     """The worker takes no step while the server's residual moves the global model for three sweeps."""
     sizes = replace(SIZES, memory=replace(SIZES.memory, very_large_model_size=very_large_size))
     worker = LoneWorker(make_model(), WireDtype.INT2, sizes, local_steps=None)
-    assert worker.server.handler.aggregator.residual is not None
-    worker.server.handler.aggregator.residual[:] = np.random.default_rng(0).standard_normal(
+    assert worker.server.handler.aggregator.store.residual is not None
+    worker.server.handler.aggregator.store.residual[:] = np.random.default_rng(0).standard_normal(
         worker.engine.replica.vector.size
     )
     before = worker.engine.replica.vector.copy()

@@ -54,7 +54,7 @@ LoopFactory = Callable[[Session, Optimizer, Patches, ScriptHistory], Loop]
 
 _open_gates: list[LoopGate] = []
 
-_joined_runs: MutableMapping[torch.Tensor, str] = WeakTensorKeyDictionary()  # type: ignore[no-untyped-call]
+_joined_runs: MutableMapping[torch.Tensor, str] = WeakTensorKeyDictionary()
 """The `start_id` of the run in which a model has last trained, by the model's first parameter."""
 
 

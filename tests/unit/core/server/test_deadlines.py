@@ -341,7 +341,7 @@ def test_deadline_scales_with_the_size_of_the_round() -> None:
     assert server.machine.handler.aggregator is not None
     for round_ in range(1, 5):
         if round_ == 4:
-            server.machine.handler.aggregator.tuner.count *= 4
+            server.machine.handler.aggregator.planner.tuner.count *= 4
         server.contribute(1)
         server.tick(server.now + 5)
         server.contribute(2)

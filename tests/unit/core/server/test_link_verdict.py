@@ -58,7 +58,7 @@ class Run(ScriptedServer):
 
     @property
     def is_excluded(self) -> bool:
-        return self.machine.micro_batches.workers[incarnation("w2")].is_excluded
+        return self.machine.split_run.scheduler.workers[incarnation("w2")].is_excluded
 
     @property
     def num_verdicts(self) -> int:

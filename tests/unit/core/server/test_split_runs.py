@@ -362,7 +362,7 @@ def test_script_from_before_a_rollback_is_told_to_start_again() -> None:
     server = ScriptedServer(config={"steps": 100, "generation": 1}).start(1)
     report(server, 1, generation=0, position=50 * TICKS_PER_STEP, ledger=MicroBatchLedger(((0, 50 * TICKS_PER_STEP),)))
     assert "rolled back to step 0" in str(server.error(1))
-    assert server.machine.micro_batches.ledger == MicroBatchLedger()
+    assert server.machine.split_run.scheduler.ledger == MicroBatchLedger()
 
 
 @pytest.mark.parametrize(("steps", "is_extended"), [(None, False), (50, False), (100, False), (101, True)])
@@ -472,7 +472,7 @@ def test_interrupted_worker_is_credited_only_with_the_steps_that_it_has_sent(sen
         server.drop(2)
     else:
         server.send(2, Leave(LeaveReason.LEFT))
-    assert server.machine.micro_batches.counts[:3] == (sent_steps, 0, 4 - sent_steps)
+    assert server.machine.split_run.scheduler.counts[:3] == (sent_steps, 0, 4 - sent_steps)
 
 
 def start_trial() -> ScriptedServer:
@@ -490,7 +490,7 @@ def test_steps_of_a_failed_trial_do_not_count_as_trained() -> None:
     server = start_trial()
     server.send(1, server.contribution(1.0, total_steps=40, update_steps=10, loss=1.0))
     server.send(2, server.contribution(100.0, total_steps=40, update_steps=20, loss=50.0))
-    assert server.machine.micro_batches.counts[:3] == (20, 0, 20)
+    assert server.machine.split_run.scheduler.counts[:3] == (20, 0, 20)
 
 
 def test_final_round_collects_a_deferred_update_with_eight_bits() -> None:
@@ -524,7 +524,7 @@ def test_finished_run_keeps_its_last_step_and_its_counts_for_a_returning_main_wo
         server.contribute(1)
     *_, saved = server.machine.iter_saved_state()
     for machine in server.machine, ServerStateMachine(RunConfig(), ServerLimits(), RUN_ID, 0.0, saved):
-        assert (machine.run_steps, machine.micro_batches.counts.never_trained) == (3, 9)
+        assert (machine.run_steps, machine.split_run.scheduler.counts.never_trained) == (3, 9)
 
 
 def test_time_limit_of_another_worker_does_not_finish_the_run_of_a_crashed_main_worker() -> None:

@@ -160,12 +160,10 @@ class LocalState:
             for abandoned in set(self._directory.parent.glob(f"state-*/{FIRST_START_FILE}")) - {marker}:
                 abandoned.unlink()
 
-    def record_output(self, file: object) -> None:
+    def record_output(self, file: Any) -> None:
         """Let the next start protect the directory of a path or an open file, which may be outside of the project."""
-        with suppress(OSError, TypeError):  # A buffer in memory has no name.
-            directory = (
-                Path(file if isinstance(file, str | os.PathLike) else getattr(file, "name", None)).resolve().parent
-            )  # type: ignore[arg-type]
+        with suppress(OSError, TypeError, AttributeError):  # A buffer in memory has no name.
+            directory = Path(file if isinstance(file, str | os.PathLike) else file.name).resolve().parent
             with (self._directory / OUTPUT_DIRS_FILE).open("ab") as listing:
                 listing.write(os.fsencode(directory) + b"\n")
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Set
+
 from loscar_core.protocol.model_size_policy import MAX_FINAL_ROUNDS
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
 from loscar_core.server.membership.member import Member
@@ -15,10 +17,10 @@ def describe_missing_final_update(name: str, reason: str) -> str:
 class MissingFinalUpdateTracker:
     """Finds the workers that have trained but missed the final rounds, which collect all training not yet averaged."""
 
-    def __init__(self, aggregator: SyncAggregator) -> None:
+    def __init__(self, aggregator: SyncAggregator, complete_stragglers: Set[bytes]) -> None:
         self._aggregator = aggregator
         self._contributors: set[bytes] | None = None  # Workers in every final round that this server has committed.
-        self.complete_stragglers: set[bytes] = set()  # Whose last asynchronous update was applied in full.
+        self._complete_stragglers = complete_stragglers  # A live view of `StragglerTable.completed`.
         self._abandoned: set[bytes] = set()
         self._disconnected: dict[bytes, str] = {}
 
@@ -61,14 +63,14 @@ class MissingFinalUpdateTracker:
     def complete_workers(self) -> set[bytes]:
         """Return the IDs of the workers whose local training is completely included in the final model."""
         if self._contributors is not None:
-            return self._contributors | self.complete_stragglers
+            return self._contributors | self._complete_stragglers
         # An earlier server held the final rounds, or there were none.
         replica = self._aggregator.replica
         final_rounds = [
             entry.plan.round for entry in replica.history.last(MAX_FINAL_ROUNDS) if entry.plan.kind.ends_training
         ]
         if replica.position.round not in final_rounds:
-            return self.complete_stragglers
+            return set(self._complete_stragglers)
         return {
             incarnation
             for incarnation, entry in replica.inclusion.worker_entries().items()

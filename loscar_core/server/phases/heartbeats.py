@@ -1,0 +1,66 @@
+"""Records what a worker reports in its heartbeats, and replies to them."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from loscar_core.protocol.messages import (
+    Heartbeat,
+    HeartbeatReply,
+    WorkerReport,
+)
+from loscar_core.server.membership.member import Member
+from loscar_core.server.phases.base import ServerPhase, ServerState
+from loscar_core.server.phases.worker_warnings import warn_about_batches
+from loscar_core.split_work.loop_reports import on_micro_batch_report
+
+
+def reply_to_heartbeat(server: ServerState, member: Member, heartbeat: Heartbeat) -> None:
+    """Record a member's progress, and send it the run's progress and its next micro-batches.
+
+    Raises:
+        ConfigError: If the member's training loop differs from the run's.
+    """
+    report = heartbeat.report
+    committed_round = None
+    is_discarded = server.is_quarantined(member)
+    if server.handler.aggregator is not None:
+        server.handler.aggregator.weighting.work.on_heartbeat(member.name, report.steps)
+        committed_round = server.handler.aggregator.aggregator_for(member).replica.position.round
+    has_new_fingerprint = report.batch_fingerprint != 0 and member.stats.report.batch_fingerprint == 0
+    member.stats.record_heartbeat(heartbeat, committed_round)
+    if has_new_fingerprint:
+        warn_about_batches(server, member)
+
+    # Before a worker has caught up, its count may precede a rollback.
+    if server.phase is ServerPhase.RUNNING and member.replication.snapshot_acked and not is_discarded:
+        server.reported_steps = max(server.reported_steps, report.run_steps)
+
+    # A straggler has round numbers of its own, so it is sent the run's round separately.
+    run_round = server.replica.position.round if member.straggler_aggregator and server.replica else 0
+    num_pending = server.handler.num_workers_awaited_by(member)
+    assignment = None
+    if heartbeat.micro_batches is not None and server.config.split_work:
+        assignment = on_micro_batch_report(server, member, heartbeat.micro_batches)
+
+    # The account gives the status its shares, losses and estimates.
+    if server.has_opened_round:
+        elapsed_s = max(0.0, server.handler.elapsed_s(server.now))
+        server.accountant.record(member.name, member.incarnation, _for_account(server, member, report), elapsed_s)
+        server.accountant.progress_rate.add(elapsed_s, server.progress(server.now) or 0.0)
+
+    steps = server.run_steps
+    reply = HeartbeatReply(heartbeat.timestamp_ns, num_pending, steps, run_round, assignment, is_discarded)
+    server.send(member, reply)
+
+
+def _for_account(server: ServerState, member: Member, report: WorkerReport) -> WorkerReport:
+    """Return a report without the time and the evaluations that belong only to the worker's own script."""
+    if not server.config.split_work:
+        return report
+    if server.phase is ServerPhase.FINISHED:  # A loop that finishes in its own time does not prolong the run.
+        report = replace(report, elapsed_s=0.0)
+    work = report.work
+    if work and work.validation and not work.validation.is_final and member.name != server.config.main_worker:
+        report = replace(report, work=replace(work, validation=None))
+    return report

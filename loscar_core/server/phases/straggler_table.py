@@ -1,0 +1,195 @@
+"""Tracks the stragglers of a run, and moves members between the synchronous and the asynchronous rounds."""
+
+from __future__ import annotations
+
+import numpy as np
+
+from loscar_core.protocol.messages import (
+    Hello,
+)
+from loscar_core.server import effects as fx
+from loscar_core.server.membership.member import Member, MemberState, OneTimeWarning
+from loscar_core.server.phases.base import ServerState
+from loscar_core.server.replication.catch_up import CatchUpSender
+from loscar_core.server.rounds.barrier import RoundBarrier
+from loscar_core.server.rounds.straggler_aggregator import (
+    StragglerAggregator,
+    find_straggler,
+    is_slowed_by_its_limit,
+)
+from loscar_core.server.rounds.sync_aggregator import SyncAggregator
+from loscar_core.server.run_clock import RunClock
+
+
+class StragglerTable:
+    """The stragglers, each with an aggregator that runs asynchronous rounds for it alone.
+
+    Attributes:
+        completed: Incarnations of the stragglers whose last update was applied in full.
+    """
+
+    def __init__(
+        self, server: ServerState, sync_aggregator: SyncAggregator, catch_up: CatchUpSender, clock: RunClock
+    ) -> None:
+        self.completed: set[bytes] = set()
+        self._server = server
+        self._catch_up = catch_up
+        self._clock = clock
+        self._sync = sync_aggregator
+        self._aggregators: dict[bytes, StragglerAggregator] = {}  # By incarnation, including disconnected stragglers.
+
+    def __contains__(self, incarnation: bytes) -> bool:
+        """Return whether the worker with this ID is a straggler, whether or not it is connected."""
+        return incarnation in self._aggregators
+
+    @property
+    def connected(self) -> list[StragglerAggregator]:
+        return [
+            aggregator for aggregator in self._aggregators.values() if aggregator.member.state is MemberState.STRAGGLER
+        ]
+
+    def aggregator_for(self, member: Member) -> StragglerAggregator | None:
+        return None if member.straggler_aggregator is None else self._aggregators.get(member.incarnation)
+
+    def demote_to_straggler(self, member: Member, now: float) -> bool:
+        """Switch a slow worker to asynchronous rounds. Return False if there is no space for its copy of the model."""
+        sync = self._sync
+        num_parameters, limits = sync.replica.vector.size, sync.limits
+        fits_in_memory = len(self._aggregators) < sync.memory_policy.max_stragglers_in_memory
+        storage = np.empty(num_parameters, np.float32) if fits_in_memory else limits.file_allocator(num_parameters)
+        if storage is None:
+            return False
+        aggregator = self._aggregators[member.incarnation] = StragglerAggregator(sync, member, now, storage)
+        member.become_straggler(aggregator)
+        member.stats.num_demotions += 1
+        sync.disconnected.remove(member)
+        return True
+
+    def try_resume(self, member: Member, hello: Hello) -> bool:
+        """Resume a reconnected straggler's asynchronous rounds and return True, or discard them if that fails."""
+        aggregator = self._aggregators.get(member.incarnation)
+        if aggregator is None or not aggregator.try_resume(member, hello):
+            self._aggregators.pop(member.incarnation, None)
+            return False
+        member.become_straggler(aggregator)
+        self._sync.disconnected.remove(member)
+        return True
+
+    def demote(self, member: Member) -> None:
+        """Switch a slow worker to asynchronous updates, or log once why that is impossible."""
+        obstacle = self._sync.policy.reason_without_stragglers
+        if obstacle is None and self.demote_to_straggler(member, self._server.now):
+            self._server.log(
+                f"worker {member.name} is a straggler (latency {member.stats.recent_latency_s:.2g} s); "
+                "switching it to asynchronous updates"
+            )
+        elif member.should_warn_once(OneTimeWarning.DELAYS_ROUNDS):
+            obstacle = obstacle or "the server has no disk space for a copy of its model (TMPDIR selects the disk)"
+            self._server.log(
+                f"worker {member.name} delays every round, and cannot be switched to asynchronous updates: {obstacle}"
+            )
+
+    def promote_all(self) -> None:
+        """Return all connected stragglers to the synchronous rounds, and forget the disconnected stragglers."""
+        for straggler in self.connected:
+            self._promote(straggler)
+        self._aggregators.clear()
+
+    def serve(self, straggler: StragglerAggregator) -> None:
+        """Apply and answer what a straggler has sent, if the synchronous round can accept it now."""
+        if straggler.open_round is None or not self._sync.accepts_async_updates:
+            return
+        server, member = self._server, straggler.member
+        accumulator = straggler.open_round
+        previous_digest = straggler.replica.digest
+        messages = straggler.aggregate_received_buckets(
+            server.terms.current, self._clock.elapsed_s(self._server.now), self._server.now
+        )
+        for message in messages:
+            server.send(member, message)
+
+        # If the last bucket has arrived, the straggler has committed its round and opened another.
+        if straggler.open_round is not accumulator:
+            position = self._sync.replica.position
+            weights = tuple(accumulator.weights())
+            server.emit(fx.AsyncUpdateApplied(position, accumulator.plan, weights, member.incarnation, previous_digest))
+            if straggler.ended:
+                self.completed.add(member.incarnation)
+
+        if server.ending.stop_reason is None and straggler.can_return_to_sync_rounds:
+            server.log(f"worker {member.name} is no longer a straggler; returning it to the synchronous rounds")
+            self._promote(straggler)
+
+    def promotion_time(self, barrier: RoundBarrier) -> float | None:
+        """Return when the stragglers are recalled to the synchronous rounds because those have no workers, or None."""
+        since_s = barrier.no_workers_since_s
+        return None if since_s is None or not self.connected else since_s + self._server.limits.worker_timeout_s
+
+    def _promote(self, straggler: StragglerAggregator) -> None:
+        """Return a straggler to the synchronous rounds, and send it the global model."""
+        member, now = straggler.member, self._server.now
+        self.remove(member)
+        self._sync.disconnected.add(member.incarnation, member.name, self._sync.replica.position.round, now)
+        member.become_joining()
+        self._server.emit(*self._catch_up.catch_up(member, now))
+
+    def find_slow_member(self) -> Member | None:
+        """Return the member that should leave the synchronous rounds after the latest commit, or None."""
+        is_urgent = self._sync.late_members or any(map(is_slowed_by_its_limit, self._server.members.active()))
+        return find_straggler(self._sync) if is_urgent or self._sync.planner.tuner.is_due(self._server.now) else None
+
+    def demote_at_commit(self, member: Member) -> None:
+        """Demote a member, and announce its first asynchronous round in place of the next synchronous one."""
+        self.demote(member)
+        straggler = member.straggler_aggregator
+        if straggler is not None and straggler.open_round is not None:
+            elapsed_s = self._clock.elapsed_s(self._server.now)
+            self._server.send(member, straggler.make_commit_message(straggler.open_round.plan, elapsed_s))
+            self._sync.planner.reset_tuner()
+
+    def remove(self, member: Member) -> None:
+        """Discard the state of the worker's asynchronous rounds, if it is a straggler."""
+        if member.straggler_aggregator is not None:
+            del self._aggregators[member.incarnation]
+
+    def disconnected_deadlines(self) -> dict[bytes, float]:
+        """Return the server time until which each disconnected straggler may return, by incarnation."""
+        return {
+            incarnation: aggregator.member.last_seen_s + self._sync.limits.slot_ttl_s
+            for incarnation, aggregator in self._aggregators.items()
+            if aggregator.member.state is MemberState.GONE
+        }
+
+    def remove_expired(self, now: float) -> None:
+        """Discard the state of the stragglers that have not reconnected in time."""
+        for incarnation, until_s in self.disconnected_deadlines().items():
+            if now >= until_s:
+                del self._aggregators[incarnation]
+
+    @property
+    def unfinished(self) -> list[StragglerAggregator]:
+        """The asynchronous rounds of the connected stragglers that still have updates to send before the run ends."""
+        # A new straggler may have missed the last round, so earlier contributions count too.
+        working = [aggregator for aggregator in self.connected if not self._sync.is_idle(aggregator.member)]
+        return [
+            aggregator
+            for aggregator in working
+            if (aggregator.member.is_contributing or aggregator.member.stats.rounds_contributed)
+            and not aggregator.ended
+            and aggregator.member.incarnation not in self._sync.abandoned
+        ]
+
+    def end_overdue_stragglers(self, now: float) -> None:
+        """End the rounds of the stragglers that the final round has stopped waiting for."""
+        barrier = self._sync.barrier
+        if barrier is not None and barrier.is_final_round_without_aggregates and now >= barrier.hard_deadline_s:
+            for aggregator in self.unfinished:
+                aggregator.end()
+
+    def end(self) -> None:
+        """End the rounds of all stragglers, which keep their local models."""
+        for straggler in self._aggregators.values():
+            straggler.end()
+        for straggler in self.connected:
+            for message in straggler.messages_announcing_open_round(self._clock.elapsed_s(self._server.now)):
+                self._server.send(straggler.member, message)

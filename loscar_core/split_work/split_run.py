@@ -1,0 +1,109 @@
+"""The server's state in a run that splits a script's work.
+
+The main worker's loop is the reference for all others. Checkpoints describe it, so a restarted script is compared too.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from loscar_core.split_work.link_record import LinkRecord
+from loscar_core.split_work.loop_comparison import (
+    REFUSING_CHECKS,
+    WARNING_CHECKS,
+    CommonSteps,
+    compare_settings,
+    has_other_values,
+)
+from loscar_core.split_work.micro_batch_schedule import MicroBatchScheduler, ScheduledWorker
+from loscar_core.split_work.micro_batches import (
+    TICKS_PER_STEP,
+    MicroBatchReport,
+    Uncertainty,
+    behind_run_error,
+)
+
+
+class LoopDifferences(NamedTuple):
+    """The differences between a loop and the reference that do not keep it from training.
+
+    Attributes:
+        settings: A warning for each setting that differs. Only a loop's first comparison has them.
+        batches: Warnings that the loop may read its samples in another order.
+        has_other_values: Whether the loop gets other samples from the same indices.
+    """
+
+    settings: list[str]
+    batches: list[str]
+    has_other_values: bool
+
+
+class SplitRun:
+    """Holds the workers' loops and links, and checks that the loops do the same training.
+
+    Attributes:
+        scheduler: Records the loops, and assigns their micro-batches.
+        links: The verdicts on the workers' links, by incarnation, with the most recently used last.
+    """
+
+    def __init__(self, scheduler: MicroBatchScheduler) -> None:
+        self.scheduler = scheduler
+        self.links: dict[bytes, LinkRecord] = {}
+
+    def check_position(self, incarnation: bytes, report: MicroBatchReport, num_steps: int) -> None:
+        """Raise ConfigError if a loop has ended while it skipped forward. Its worker has taken `num_steps` steps."""
+        known, run_end = self.scheduler.workers.get(incarnation), self.scheduler.ledger.end
+        run_position = min(self.scheduler.loop_end or run_end, run_end)
+        # A worker that returns to a restarted server has trained, although this server has not seen it.
+        has_trained = (known and known.num_trained) or report.trained or num_steps
+        if report.has_ended and report.position < run_position and not has_trained:
+            raise behind_run_error(f"has ended at step {report.position // TICKS_PER_STEP}")
+
+    def choose_reference(self, worker: ScheduledWorker, *, awaits_main_worker: bool) -> ScheduledWorker | None:
+        """Return the loop with which to compare `worker`, or None if the main worker is about to provide that loop."""
+        reference = self.scheduler.reference
+        # A script that has left before it trained anything does not bind the next one.
+        if reference is None or (reference.disconnected_s is not None and not self.scheduler.ledger.done):
+            if awaits_main_worker:
+                worker.is_excluded = True  # It may yet be refused.
+                return None
+            self.scheduler.reference = worker
+        return self.scheduler.reference
+
+    def compare(self, worker: ScheduledWorker, reference: ScheduledWorker, *, has_trained: bool) -> LoopDifferences:
+        """Compare a loop's latest report with the reference. Raises ConfigError if the two cannot share the work."""
+        settings = []
+        if not worker.are_settings_checked:
+            settings = compare_settings(worker, reference)
+            worker.are_settings_checked = True
+            worker.is_excluded = False
+        self._compare_batches(worker, reference)
+        if worker is reference:
+            return LoopDifferences(settings, [], has_other_values=False)
+
+        steps = CommonSteps(worker, reference, has_trained=has_trained)
+        for check in REFUSING_CHECKS:
+            if (error := check(steps)) is not None:
+                raise error
+        warnings = [warning for check in WARNING_CHECKS if (warning := check(steps))]
+        return LoopDifferences(settings, warnings, has_other_values(steps))
+
+    def replace_reference(self, main: ScheduledWorker, old: ScheduledWorker) -> None:
+        """Make the loop of a restarted main worker the reference, once it has passed the comparison and trained."""
+        # A script that has resumed from its own checkpoint cannot tell its initial settings.
+        initial = {name: setting for name, setting in old.settings.items() if setting.must_match}
+        main.settings = initial | main.settings
+        main.is_excluded = False
+        self.scheduler.reference = main
+        for other in self.scheduler.workers.values():  # They may have trained on without the main worker.
+            other.compare_batches(main, main.steps)
+
+    def _compare_batches(self, worker: ScheduledWorker, reference: ScheduledWorker) -> None:
+        """Record in the ledger if the steps that `worker` has just reported may hold other samples elsewhere."""
+        reference.comparison = reference.comparison or Uncertainty.NONE
+        steps = [fingerprint.step for fingerprint in worker.report.steps]
+        compared = self.scheduler.workers.values() if worker is reference else [worker]
+        for other in compared:
+            other.compare_batches(reference, steps)
+            if other.has_trained and other.comparison:
+                self.scheduler.add_uncertainty(other.comparison)
