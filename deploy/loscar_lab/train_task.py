@@ -24,6 +24,7 @@ import torch
 
 import loscar
 from loscar.optim.mixvr import add_state_buffers
+from loscar.simulation import merge_only_in_step
 from loscar_cli.options import add_dataclass_options, read_dataclass_options
 from loscar_cli.run_dir.writer import RunDirectory
 from loscar_cli.worker_options import TASK_SCRIPT, TaskOptions
@@ -87,7 +88,7 @@ def make_trainer(options: TaskOptions, task: Task, model: torch.nn.Module, sessi
     batches = BatchIterator(
         task.train, indices, task.batch_size, seed=options.seed, slot=status.slot, incarnation=incarnation
     )
-    session.internals.step_counter.counts_in_hook = False  # The pause of --step-time must precede the merge.
+    merge_only_in_step(session)  # The pause of --step-time must precede the merge.
     return Trainer(task, model.train(), status.method, batches)
 
 

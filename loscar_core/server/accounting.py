@@ -227,12 +227,24 @@ class Accountant:
         for name, amount in others.items():
             saved_s = (alone_s - duration_s) * amount / others_work
             helps = saved_s >= MIN_SAVED_FRACTION * duration_s
-            # The fastest worker may have been absent for most of the run, which is not this worker's fault.
-            shared = self._shared.get(name, _SharedTime())
-            shared_saved_s = (pace_s * shared.work * useful_work / all_work - shared.seconds) * amount / others_work
-            has_trained_alone = amount - shared.work > all_work / 3
-            is_useless = shared_saved_s <= MIN_SAVED_FRACTION * shared.seconds and not has_trained_alone
-            is_decided = helps or (is_useless and (is_final or shared.seconds >= MIN_JUDGED_S))
+            is_decided = helps or self._is_useless(name, amount, others_work, all_work, alone_s, is_final=is_final)
             own_alone_s = paces_s[name] * useful_work if name in paces_s else None
             shares[name] = Share(shares[name].fraction, saved_s, helps if is_decided else None, own_alone_s)
         return Gain(shares, fastest, alone_s)
+
+    def _is_useless(
+        self, name: str, amount: float, others_work: float, all_work: float, alone_s: float, *, is_final: bool
+    ) -> bool:
+        """Return whether a worker has clearly saved no time while it trained together with others.
+
+        Args:
+            amount: The work of this worker, in the unit of the next two arguments.
+            others_work: The work of all workers but the fastest.
+            all_work: The work of all workers, for which the fastest alone would have needed `alone_s` seconds.
+        """
+        # The fastest worker may have been absent for most of the run, which is not this worker's fault.
+        shared = self._shared.get(name, _SharedTime())
+        shared_saved_s = (alone_s * shared.work / all_work - shared.seconds) * amount / others_work
+        has_trained_alone = amount - shared.work > all_work / 3
+        is_useless = shared_saved_s <= MIN_SAVED_FRACTION * shared.seconds and not has_trained_alone
+        return is_useless and (is_final or shared.seconds >= MIN_JUDGED_S)

@@ -31,6 +31,9 @@ T = TypeVar("T")
 QUARANTINED = "quarantined"
 """Shown in place of the state of a member whose updates the divergence guard discards."""
 
+JOIN_AND_LEAVE_S = 0.7
+"""Least time that a script needs to join and leave a run. The run's duration omits it, but the speedup must not."""
+
 
 def status_field(default: T, text: str, heading: str = "") -> T:
     """Declare a field of a status dataclass.
@@ -434,7 +437,7 @@ def _with_account(status: RunStatus, machine: ServerStateMachine) -> RunStatus:
         fastest_worker=gain.fastest,
         alone_s=gain.alone_s,
         alone_eta_s=alone_eta_s,
-        speedup=gain.alone_s and gain.alone_s / duration_s,
+        speedup=gain.alone_s and gain.alone_s / (duration_s + JOIN_AND_LEAVE_S),
         shares=tuple(sorted(shares, key=lambda share: -share.share_fraction)),
     )
 

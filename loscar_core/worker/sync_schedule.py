@@ -87,23 +87,31 @@ class SyncSchedule:
             if is_awaited and not self.in_final_round and self._needs_overlap_steps():
                 return TrainingAction.TRAIN
             return TrainingAction.MERGE
+
+        # Follow the open round. The I/O thread may have contributed to it from values that were copied in advance.
         if opened is not None and opened.plan.round != self.open_round:
             self.open_round = opened.plan.round
             self.is_round_requested = False  # Also if the worker has missed its round: the request was for that one.
         if opened is not None and opened.contributed and self.in_flight_round is None:
             self.on_capture(opened.plan)
+
         if self.in_flight_round is not None:
             if self.in_final_round:
                 return TrainingAction.WAIT
             # With a fixed Q, the aggregate has to be merged at exactly that step, so training waits for it.
             is_merge_due = self.overlap_steps is not None and not self._needs_overlap_steps()
             return TrainingAction.WAIT if is_merge_due else TrainingAction.TRAIN
+        return self._action_before_capture(opened, now)
+
+    def _action_before_capture(self, opened: RoundOpened | None, now: float) -> TrainingAction:
+        """Return the next action of a worker that has no round in flight."""
         if opened is not None and opened.plan.kind.ends_training:
             return TrainingAction.CAPTURE
         if opened is not None:
             self._training_ended = False  # The run was recovered from a state before its final round.
         if self._training_ended:
             return TrainingAction.WAIT
+
         if not self._is_capture_due(now):
             return TrainingAction.TRAIN
         if opened is not None:

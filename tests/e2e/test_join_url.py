@@ -168,7 +168,7 @@ def test_join_urls_are_logged_and_only_permitted_ones_stop_the_run(processes: Pr
         server.wait_for_output("join URL anna may not stop the run")
         with pytest.raises(StopDeniedError):
             session.stop_run()
-        session.internals.servers.primary.communicator.stop_run("a client that does not check")
+        session._worker.servers.primary.communicator.stop_run("a client that does not check")
         server.wait_for_output(
             "worker w (join URL anna, address 127.0.0.1) asked to stop the run, but its join URL does not allow"
         )

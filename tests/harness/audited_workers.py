@@ -115,7 +115,7 @@ class AuditedWorkers:
         """Pause training once all workers but the last have contributed to the open round."""
         *others, last = self.sessions
         self.paused = {last}
-        mailbox = self.sessions[last].internals.servers.primary.mailbox
+        mailbox = self.sessions[last]._worker.servers.primary.mailbox
         contributors = [self.sessions[name] for name in others]
 
         def is_held_open() -> bool:

@@ -9,8 +9,8 @@ from loscar_core.worker.state_machine import WorkerStateMachine
 
 def engine_of(session: Session) -> WorkerStateMachine:
     """Return the state machine for the session's first server."""
-    assert session.internals.servers is not None
-    return session.internals.servers.primary_connection.engine
+    assert session._worker.servers is not None
+    return session._worker.servers.primary_connection.engine
 
 
 def merge_pending(sync: ModelSync) -> None:

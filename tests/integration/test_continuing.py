@@ -235,7 +235,7 @@ def test_optimizer_state_for_the_servers_checkpoint_outlives_later_ones(address:
         with suppress(KeyboardInterrupt):
             script.plain()
         for step in (30, 40, 50, 60, 70):
-            block.loop.splitter.local_state.save_optimizers(step, checkpoint_step=45)
+            block.loop.local_state.save_optimizers(step, checkpoint_step=45)
         assert sorted(path.name.split("-")[2] for path in Path().glob(".loscar/state-*/*.pt")) == ["40", "60", "70"]
         raise KeyboardInterrupt
 

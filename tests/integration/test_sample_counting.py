@@ -26,8 +26,8 @@ def make_model() -> nn.Sequential:
 
 def reported(session: loscar.Session | None) -> int:
     assert session is not None
-    assert session.internals.servers is not None
-    return session.internals.servers.stats.samples_per_step
+    assert session._worker.servers is not None
+    return session._worker.servers.stats.samples_per_step
 
 
 def with_teacher_and_evaluation(model: Any) -> None:

@@ -53,7 +53,7 @@ def fingerprint(
         assert len(module_calls._thread_ids) == 1, "only the samples are counted in later steps"
         assert run.session is not None
         run.session.close()
-    return run.session.internals.servers.stats.batch_fingerprint
+    return run.session._worker.servers.stats.batch_fingerprint
 
 
 @pytest.mark.slow

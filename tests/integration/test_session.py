@@ -380,7 +380,7 @@ def test_close_separates_the_parameters_while_an_average_is_unmerged(processes: 
     trainer = Trainer()
     session = join(server, trainer)
     trainer.step(session)
-    wait_until(lambda: session.internals.servers.primary.mailbox.updates, "the average arrives")
+    wait_until(lambda: session._worker.servers.primary.mailbox.updates, "the average arrives")
     session.close()
     assert all(p.untyped_storage().nbytes() == p.nbytes for p in trainer.model.parameters())
 
@@ -483,7 +483,7 @@ def test_waiting_worker_logs_the_reason_and_the_progress(
     processes: Processes, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr("loscar._sync.wait_log.INITIAL_LOG_INTERVAL_S", 0.2)
-    monkeypatch.setattr("loscar.session.WAIT_POLL_INTERVAL_S", 0.1)
+    monkeypatch.setattr("loscar._sync.synchronizer.WAIT_POLL_INTERVAL_S", 0.1)
     server = processes.server(*SERVER_FLAGS[:4], "--min-workers", "2", "--rounds", "1000")
     with caplog.at_level(logging.INFO, "loscar.worker"), ThreadPoolExecutor(1) as pool:
         joining = pool.submit(join, server, Trainer(), "early")

@@ -143,7 +143,7 @@ def test_sharded_run_equals_an_unsharded_run(processes: Processes) -> None:
     assert np.array_equal(unsharded, sharded)
     assert [session.slot for session in sessions] == [0, 1]
     for session in sessions:
-        assert len(session.internals.servers.model_syncs) == 3
+        assert len(session._worker.servers.model_syncs) == 3
         counts = session.status.contributions
         assert counts["sent"] == counts["included"] >= 3 * 6
         values = session.layout.num_parameters + session.layout.buffer_size
@@ -229,7 +229,7 @@ def test_new_worker_gets_the_state_of_every_shard(processes: Processes) -> None:
         sessions["w1"] = joining.result()
     assert sessions["w1"].slot == 1
     assert [
-        model_sync.communicator._engine.membership.slot for model_sync in sessions["w1"].internals.servers.model_syncs
+        model_sync.communicator._engine.membership.slot for model_sync in sessions["w1"]._worker.servers.model_syncs
     ] == [1, 1]
     merged = {name: session.status.contributions["included"] for name, session in sessions.items()}
     train(
@@ -365,7 +365,7 @@ def test_shard_layouts_concatenate_to_the_full_layout(processes: Processes) -> N
     session = sessions["w0"]
     assert (
         concat_shard_layouts(
-            [model_sync.communicator._engine.layout for model_sync in session.internals.servers.model_syncs]
+            [model_sync.communicator._engine.layout for model_sync in session._worker.servers.model_syncs]
         )
         == session.layout
     )
@@ -432,7 +432,7 @@ def test_drain_sends_the_progress_of_all_shards(processes: Processes) -> None:
         draining = pool.submit(sessions["w1"].drain, DEADLINE_S)
         train({"w0": sessions["w0"]}, trainers, draining.done, "w1 has drained")
         assert draining.result()
-    for model_sync in sessions["w1"].internals.servers.model_syncs:
+    for model_sync in sessions["w1"]._worker.servers.model_syncs:
         assert model_sync.drained
     for session in sessions.values():
         session.close()

@@ -296,7 +296,7 @@ def test_forward_pass_that_changes_the_model_is_computed_for_every_batch(kind: s
             output.sum().backward()
             assert kind == "buffer" or total.item() == step + 1  # The run's averages of a buffer arrive late.
             optimizer.step()
-        assert split_run.loop._replay.num_computed_calls == STEPS - 1
+        assert split_run.gate.adapter._replay.num_computed_calls == STEPS - 1
 
 
 def test_hidden_state_that_the_script_carries_is_that_of_the_previous_batch(split_run: Any) -> None:

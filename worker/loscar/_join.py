@@ -25,6 +25,7 @@ from loscar._sync.ddp_ranks import RankBroadcast, resolve_process_group
 from loscar._sync.model_sync import SyncScheduleOverrides, make_sync_schedule
 from loscar._sync.server_group import ServerGroup, make_server_group
 from loscar._sync.update_observer import SyncObserver
+from loscar._sync.worker import Worker
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.master_weights import reject_master_weights
 from loscar._torch.model_metadata import model_metadata
@@ -56,8 +57,8 @@ if TYPE_CHECKING:
 
 log = logging.getLogger("loscar.worker")
 
-_default_names: dict[tuple[str, str], Callable[[], Session | None] | None] = {}
-"""Weak references to the sessions with a default name, keyed by servers and name. None while a session is joining."""
+_default_names: dict[tuple[str, str], Callable[[], Worker | None] | None] = {}
+"""Weak references to the workers with a default name, keyed by servers and name. None while a session is joining."""
 
 _default_names_lock = threading.Lock()
 
@@ -134,13 +135,12 @@ def _reserve_default_name(servers: str) -> str:
             reference = _default_names.get((servers, name), lambda: None)
             if reference is None:
                 continue
-            session = reference()
-            if session is not None and not session.closed:
-                internals = session.internals
-                if internals.is_in_block or internals.step_counter.thread_id != threading.get_ident():
+            worker = reference()
+            if worker is not None and not worker.closed:
+                if worker.is_in_block or worker.step_counter.thread_id != threading.get_ident():
                     continue
                 log.warning("closing the earlier session %s of this thread; pass name= to keep both open", name)
-                session.close()
+                worker.close()
             break
         _default_names[servers, name] = None
         return name
@@ -342,17 +342,17 @@ def join(
         settings = {**model_metadata(model), **(metadata or {})}
         flat_model = FlatModel(model, extra_buffers, sync_frozen=sync_frozen, metadata=settings)
         ranks = None if group is None else RankBroadcast(group, flat_model, network.connect_timeout_s)
-        session = Session(flat_model, ranks, make_servers, overrides, optimizer, project)
+        worker = Worker(flat_model, ranks, make_servers, overrides, optimizer, project)
     except BaseException:
         if name is None:
             del _default_names[servers_key, worker_name]
         raise
     if name is None:
-        _default_names[servers_key, worker_name] = ref(session)
+        _default_names[servers_key, worker_name] = ref(worker)
     flat_model.apply_constraints()
     if tune_allocator:
         tune_malloc_for_training()
-    return session
+    return Session(worker)
 
 
 def _check_optimizer(optimizer: Optimizer, model: nn.Module) -> None:

@@ -16,12 +16,26 @@ from loscar._sync.training_stats import TrainingStats
 from loscar._sync.update_observer import SyncObserver
 from loscar._torch.flat_model import FlatModel
 from loscar.round_record import RoundRecord
+from loscar.session import Session
 from loscar_core.protocol.messages import ServerMessage, WorkerMessage
 from loscar_core.worker.effects import SendMessage, WorkerEffect
 from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_core.worker.sync_schedule import TrainingAction
 
-__all__ = ["DRIFT_RATE", "DRIFT_STRENGTH", "DriftCorrection", "FlatModel", "SimulatedSync", "SyncScheduleOverrides"]
+__all__ = [
+    "DRIFT_RATE",
+    "DRIFT_STRENGTH",
+    "DriftCorrection",
+    "FlatModel",
+    "SimulatedSync",
+    "SyncScheduleOverrides",
+    "merge_only_in_step",
+]
+
+
+def merge_only_in_step(session: Session) -> None:
+    """Synchronize in `session.step` instead of the optimizer's step, so that an emulated machine can sleep between."""
+    session._worker.step_counter.counts_in_hook = False
 
 
 class SimulatedSync(ServerGroup):

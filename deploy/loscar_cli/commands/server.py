@@ -62,9 +62,6 @@ def run(args: Namespace) -> int:
         from loscar_cli.run_dir.writer import RunDirectory
         from loscar_cli.tls.join_urls import (
             enable_join_urls,
-            format_invite_help,
-            format_join_help,
-            format_private_address_note,
             issue_server_join_url,
         )
         from loscar_core.system import event_loops
@@ -77,19 +74,8 @@ def run(args: Namespace) -> int:
     log.addHandler(warnings := log_format.WarningRelay())
     tune_malloc_for_server()
     threadpool_limits(1, "blas")  # The outer step's matrices are small, so further threads would only spin.
-    config = options.read_run_config(args)
-    server = ServerOptions(
-        **options.read_dataclass_options(ServerOptions, args),
-        config=config,
-        explicit_options=frozenset(options.explicit_options(RunConfig, args)),
-        limits=options.read_server_limits(args),
-        security=ServerSecurity(options.read_token(args), args.tls_cert, args.tls_key, args.insecure),
-        stream_limits=StreamLimits(**options.read_dataclass_options(StreamLimits, args)),
-    )
-    if server.resume and server.checkpoint_dir is None:
-        raise ConfigError("--resume needs --checkpoint-dir: the directory to resume from")
-    if args.report_to and args.output is None:
-        raise ConfigError("--report-to needs --output: the directory for its files")
+
+    server = _read_options(args)
     check_trackers(args.report_to or ())
     if (clock_problem := detect_wrong_clock()) is not None:
         log.warning("%s: join URLs will not expire, and certificates may be rejected", clock_problem)
@@ -136,20 +122,8 @@ def run(args: Namespace) -> int:
                 info["join"] = issue_server_join_url(issuer, process.address, args.advertise, iroh)
             if args.json:
                 print_json(info)
-                return
-            suffix = "" if endpoint is None else f", metrics at http://{endpoint.address}/metrics"
-            suffix += "" if dashboard is None else f", dashboard at {dashboard.url}"
-            message = f"listening on {process.address}, run {process.service.machine.run_name}{suffix}"
-            if log_format.stdout_goes_to_log_collector():
-                log.info(message)
-                if isinstance(issuer, JoinUrlIssuer):  # The join URL contains a secret, so keep it out of the log.
-                    log.info(format_invite_help(issuer, first=True))
-                    if (note := format_private_address_note(info["join"])) is not None:
-                        log.info(note)
             else:
-                print(message, flush=True)
-                if isinstance(issuer, JoinUrlIssuer):
-                    print(format_join_help(info["join"]), format_invite_help(issuer), sep="\n", flush=True)
+                _announce(info, process.service.machine.run_name, issuer)
 
         async def serve_and_write() -> bool:
             paused = await serve(server, on_ready, metrics)
@@ -160,3 +134,43 @@ def run(args: Namespace) -> int:
         paused = event_loops.run(serve_and_write())
     # Exit as if killed by SIGTERM, so that a script or supervisor can see that the run has not finished.
     return 128 + signal.SIGTERM if paused else 0
+
+
+def _read_options(args: Namespace) -> ServerOptions:
+    config = options.read_run_config(args)
+    server = ServerOptions(
+        **options.read_dataclass_options(ServerOptions, args),
+        config=config,
+        explicit_options=frozenset(options.explicit_options(RunConfig, args)),
+        limits=options.read_server_limits(args),
+        security=ServerSecurity(options.read_token(args), args.tls_cert, args.tls_key, args.insecure),
+        stream_limits=StreamLimits(**options.read_dataclass_options(StreamLimits, args)),
+    )
+    if server.resume and server.checkpoint_dir is None:
+        raise ConfigError("--resume needs --checkpoint-dir: the directory to resume from")
+    if args.report_to and args.output is None:
+        raise ConfigError("--report-to needs --output: the directory for its files")
+    return server
+
+
+def _announce(info: dict[str, str], run_name: str, issuer: object) -> None:
+    """Tell the user where the server listens, and how to join it if `issuer` creates join URLs."""
+    from loscar_cli.tls.join_urls import format_invite_help, format_join_help, format_private_address_note
+    from loscar_proto.rpc.join_url import JoinUrlIssuer
+
+    message = f"listening on {info['listening']}, run {run_name}"
+    if "metrics" in info:
+        message += f", metrics at http://{info['metrics']}/metrics"
+    if "dashboard" in info:
+        message += f", dashboard at {info['dashboard']}"
+
+    if log_format.stdout_goes_to_log_collector():
+        log.info(message)
+        if isinstance(issuer, JoinUrlIssuer):  # The join URL contains a secret, so keep it out of the log.
+            log.info(format_invite_help(issuer, first=True))
+            if (note := format_private_address_note(info["join"])) is not None:
+                log.info(note)
+    else:
+        print(message, flush=True)
+        if isinstance(issuer, JoinUrlIssuer):
+            print(format_join_help(info["join"]), format_invite_help(issuer), sep="\n", flush=True)

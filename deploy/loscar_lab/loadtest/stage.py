@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 from statistics import fmean
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 
@@ -78,8 +78,8 @@ def measure_stage(
     # A process that waits for a core, as under a container's CPU limit, delays a round as much as one that computes.
     period_s = seconds * len(active) / len(samples)
     busy_s = {
-        name: period_s * min(1, max(b.cpu_s + b.cpu_wait_s - a.cpu_s - a.cpu_wait_s for a, b in processes) / seconds)
-        for name, processes in (("server", servers), ("load generator", generators))
+        "server": period_s * _busy_fraction(servers, seconds),
+        "load generator": period_s * _busy_fraction(generators, seconds),
     }
     links, num_workers = options.links, len(workers) // len(servers)
     emulated_s = max(_link_time_s(links[worker.index], worker.samples, len(servers)) for worker in active)
@@ -114,6 +114,12 @@ def measure_stage(
         busy_s=busy_s,
         bottleneck=max(busy_s, key=busy_s.__getitem__),
     )
+
+
+def _busy_fraction(processes: Sequence[tuple[Any, Any]], seconds: float) -> float:
+    """Return the fraction of `seconds` in which the busiest process has run or waited for a core."""
+    busy_s: float = max(b.cpu_s + b.cpu_wait_s - a.cpu_s - a.cpu_wait_s for a, b in processes)
+    return min(1, busy_s / seconds)
 
 
 def _link_time_s(link: LinkSpec, samples: Sequence[RoundSample], num_streams: int) -> float:

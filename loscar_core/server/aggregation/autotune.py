@@ -342,16 +342,40 @@ class AutoTuner:
             self.link_dtype = self._avoid_rare_int1(self._choose_dtype(per_byte_s, step_s), per_byte_s, step_s)
             self.wire_dtype = self._limit_dtype(steps)
 
-        min_interval_s = self._min_interval_s(speeds, step_s or 0.0)
+        self._tune_size_and_pause(speeds, per_byte_s=per_byte_s, fixed_s=fixed_s, step_s=step_s or 0.0, stride=stride)
+
+        if self.round_bytes != measured_bytes:
+            self._timer.on_size_changed(measured_bytes, measured_s)
+        elif self._has_reported:  # The pause changes too often to be logged.
+            return None
+        self._has_reported = True
+        return self._describe(measured_s, fixed_s, step_s)
+
+    def _tune_size_and_pause(
+        self,
+        speeds: Collection[WorkerSpeedEstimator],
+        *,
+        per_byte_s: float,
+        fixed_s: float,
+        step_s: float,
+        stride: float,
+    ) -> None:
+        """Adapt the density and the pause to a round's cost. `step_s` is the fastest worker's step time, or 0."""
+        steps = max((speed.steps for speed in speeds), default=0)
+        rtt_s = max((speed.rtt_s for speed in speeds), default=0.0)
+
+        # Averaging after only a few steps costs more than it helps. With split work, the interval grows with the run.
+        min_interval_s = self._min_interval_s(speeds, step_s)
         is_prefetch_limited = self._memory_policy.works_in_ranges and self._tunes_density
         min_steps = MIN_SWEEP_STEPS_LARGE_MODEL if is_prefetch_limited else MIN_SWEEP_STEPS
-        min_sweep_s = min_steps * (step_s or 0.0)
+        min_sweep_s = min_steps * step_s
         grown_s = 0.0
         if self._training_policy.stretches_sweeps and step_s:
             grown = min(SWEEP_FRACTION_OF_STEPS * steps, SWEEP_STEPS_PER_ROOT * math.sqrt(steps), MAX_GROWN_SWEEP_STEPS)
             initial = MIN_SWEEP_STEPS_SPLIT_WORK * min(1.0, 2 / stride)
             grown_s = min(grown * step_s, self._max_grown_sweep_s)
             min_sweep_s = max(min_sweep_s, initial * step_s, min(grown_s, MAX_DRAINING_SWEEP_S))
+
         if self._tunes_density:
             self._tune_density(per_byte_s, max(fixed_s, min_interval_s), rtt_s, min_sweep_s)
         if self._tunes_pause:
@@ -360,13 +384,6 @@ class AutoTuner:
             interval_s = max(min_interval_s, max(min_sweep_s, grown_s) * self.count / self._num_parameters)
             margin = PAUSE_HYSTERESIS_FACTOR_LARGE_MODEL if is_prefetch_limited else math.sqrt(HYSTERESIS_FACTOR)
             self._tune_pause(interval_s, round_s=fixed_s + per_byte_s * self.round_bytes, margin=margin)
-
-        if self.round_bytes != measured_bytes:
-            self._timer.on_size_changed(measured_bytes, measured_s)
-        elif self._has_reported:  # The pause changes too often to be logged.
-            return None
-        self._has_reported = True
-        return self._describe(measured_s, fixed_s, step_s)
 
     def _min_interval_s(self, speeds: Collection[WorkerSpeedEstimator], step_s: float) -> float:
         """Return the shortest time between rounds that keeps the workers' sync overhead acceptable."""

@@ -203,6 +203,8 @@ class DivergenceGuard:
         senders = {name: self._workers[name] for name in rms_by_worker if name in self._workers}
         for name, worker in senders.items():
             worker.record_size(rms_by_worker[name], fraction)
+
+        # Compare each worker with the median trusted worker, or with its own past if that worker has only just begun.
         trusted = (worker for worker in self._workers.values() if worker.size and worker.quarantine_steps is None)
         by_size = sorted(trusted, key=lambda worker: worker.size)
         middle = by_size[(len(by_size) - 1) // 2 :][:2]
@@ -210,30 +212,39 @@ class DivergenceGuard:
             peer = next((other for other in middle if other is not worker), worker)
             if peer.steps < min(NEWCOMER_STEPS, worker.steps / 2) and worker.peak_size:
                 peer = worker
-            usual_size = worker.accepted_size if peer is worker else peer.size
-            ratio = worker.size / self._factor / max(usual_size, MIN_FRACTION_OF_PEAK_SIZE * peer.peak_size, 1e-30)
-            min_ratio = 1.0 if worker.quarantine_steps is None else QUARANTINE_SIZE_FRACTION
-            if worker.verdict is Verdict.DISCARD:
-                if worker.verdict_sweeps >= 1 and worker.steps >= worker.verdict_steps + LOSS_WINDOW_STEPS:
-                    worker.size = 0.0
-                    worker.set_verdict(Verdict.DISCARD if is_last else Verdict.DEFER)
-            elif num_workers == 1:  # There is nobody to protect.
-                self._accept(name, is_large=False)
-            elif ratio > min_ratio and usual_size and _is_harmful(worker, peer, ratio):
-                # A plain loop joins after its first backward pass, so only its second step has a loss.
-                if worker.latest.loss is None and worker.steps == 1 and not is_last:
-                    worker.set_verdict(Verdict.DEFER)
-                else:
-                    self._quarantine(name)
-            elif not self._awaits_evidence(name, is_large=ratio > 1):
-                self._accept(name, is_large=ratio > 1)
-            elif is_last and worker.quarantine_steps is not None:
-                self._quarantine(name)
-            elif is_last:
-                self._accept(name, is_large=True)
-            elif worker.verdict is Verdict.ACCEPT:
-                worker.set_verdict(Verdict.DEFER)
+            self._renew_verdict(name, peer, is_alone=num_workers == 1, is_last=is_last)
         self._release_if_all_are_quarantined()
+
+    def _renew_verdict(self, name: str, peer: _Worker, *, is_alone: bool, is_last: bool) -> None:
+        """Accept, defer or discard a worker's updates, by their size relative to those of `peer` and by its loss."""
+        worker = self._workers[name]
+        usual_size = worker.accepted_size if peer is worker else peer.size
+        ratio = worker.size / self._factor / max(usual_size, MIN_FRACTION_OF_PEAK_SIZE * peer.peak_size, 1e-30)
+        min_ratio = 1.0 if worker.quarantine_steps is None else QUARANTINE_SIZE_FRACTION
+
+        # After a sweep of discarded updates, a worker is back at the global model and gets another trial.
+        if worker.verdict is Verdict.DISCARD:
+            if worker.verdict_sweeps >= 1 and worker.steps >= worker.verdict_steps + LOSS_WINDOW_STEPS:
+                worker.size = 0.0
+                worker.set_verdict(Verdict.DISCARD if is_last else Verdict.DEFER)
+        elif is_alone:  # There is nobody to protect.
+            self._accept(name, is_large=False)
+        elif ratio > min_ratio and usual_size and _is_harmful(worker, peer, ratio):
+            # A plain loop joins after its first backward pass, so only its second step has a loss.
+            if worker.latest.loss is None and worker.steps == 1 and not is_last:
+                worker.set_verdict(Verdict.DEFER)
+            else:
+                self._quarantine(name)
+
+        # A large update that has not proved harmful waits for more losses, unless no later round could take it.
+        elif not self._awaits_evidence(name, is_large=ratio > 1):
+            self._accept(name, is_large=ratio > 1)
+        elif is_last and worker.quarantine_steps is not None:
+            self._quarantine(name)
+        elif is_last:
+            self._accept(name, is_large=True)
+        elif worker.verdict is Verdict.ACCEPT:
+            worker.set_verdict(Verdict.DEFER)
 
     def _awaits_evidence(self, name: str, *, is_large: bool) -> bool:
         """Return whether a trial must begin or continue, for a worker against which there is no evidence so far."""

@@ -160,14 +160,9 @@ class Recovery(PhaseHandler):
         joins_ended = self.now >= self.members.join_wait_start_s + self.limits.start_delay_s
         self._is_confirmed = False
         if not holders:
-            all_joined = joins_ended if min_workers is None else self.server.num_arrived_workers >= min_workers
-            fallback = saved or self._abandoned
-            if fallback is None and timed_out:
-                self._restart_as_new_run()
-            elif fallback is not None and self.members.by_peer and (timed_out or (all_joined and saved is not None)):
-                return self._resume_from(fallback)
-            return None
+            return self._recover_without_replicas(timed_out=timed_out, joins_ended=joins_ended)
 
+        # Wait until the connected workers are enough to rule out a later replica elsewhere.
         donor = self._choose_donor(holders)
         latest = donor.hello
         num_current = self._count_current_workers(latest)
@@ -176,6 +171,8 @@ class Recovery(PhaseHandler):
             return None
         if len(holders) == 1 and min_workers != 1 and not joins_ended:
             return None  # This worker may have been absent while others joined and trained.
+
+        # Prefer the server's own state if it is as new, because it needs no upload.
         if (own := saved or self._abandoned) is not None and self._is_behind(latest, own):
             return self._resume_from(own)  # A majority for an earlier state does not confirm this one.
         self._is_confirmed = has_majority and num_current > 1
@@ -185,6 +182,17 @@ class Recovery(PhaseHandler):
         majority = "" if has_majority else ", which is not a majority"
         self.server.log(f"recovering round {latest.position.round}, confirmed by {num_current} workers{majority}")
         self._request_snapshot(donor, SnapshotKind.REPLICA)
+        return None
+
+    def _recover_without_replicas(self, *, timed_out: bool, joins_ended: bool) -> Training | None:
+        """Use the server's own state or start a new run, once no worker with a replica can be expected anymore."""
+        saved, min_workers = self._checkpoint, self.limits.min_workers
+        all_joined = joins_ended if min_workers is None else self.server.num_arrived_workers >= min_workers
+        fallback = saved or self._abandoned
+        if fallback is None and timed_out:
+            self._restart_as_new_run()
+        elif fallback is not None and self.members.by_peer and (timed_out or (all_joined and saved is not None)):
+            return self._resume_from(fallback)
         return None
 
     def _is_behind(self, hello: Hello, own: SavedState) -> bool:

@@ -38,6 +38,7 @@ from loscar_core.server.phases.run_ending import RunEnding
 from loscar_core.server.phases.run_start import RunStart
 from loscar_core.server.phases.stopped_workers import StoppedWorkers
 from loscar_core.server.phases.straggler_table import StragglerTable
+from loscar_core.server.phases.unconfirmed_run import UnconfirmedRun
 from loscar_core.server.replication.catch_up import CatchUpSender
 from loscar_core.server.rounds.barrier import AggregateBuckets, NoWorkers, RestartRound, RoundBarrier, WaitForWorkers
 from loscar_core.server.rounds.sync_aggregator import SyncAggregator
@@ -97,8 +98,7 @@ class Training(PhaseHandler):
         self.stragglers = StragglerTable(server, self.aggregator, self._catch_up, self.clock)
         self._start = RunStart(server, self.aggregator, self._catch_up)
         self._ending = RunEnding(server, self.aggregator, self.stragglers.completed)
-        self._recovered = run_config.generation, replica.position
-        self._unconfirmed_until_s = -math.inf if is_confirmed else math.inf
+        self._unconfirmed = UnconfirmedRun(server, replica, run_config.generation, is_confirmed=is_confirmed)
         self._gradients = GradientAverager(replica.vector.size) if run_config.drift_correction else None
         self._has_postponed_buckets = False
         self._stopped_workers = StoppedWorkers(server)
@@ -122,17 +122,10 @@ class Training(PhaseHandler):
                 self.server.check_same_start(hello)
                 if self._needs_welcome:
                     self.server.send_welcome(member)
-                self._warn_about_abandoned_rounds(hello)
+                self._unconfirmed.warn_about_abandoned_rounds(hello)
                 self.server.emit(*self._catch_up.on_join(member, hello, self.now))
             except LoscarError as error:
                 self.server.reject_peer(member.peer, error)
-
-    def _warn_about_abandoned_rounds(self, hello: Hello) -> None:
-        """Warn if a worker's replica has rounds that the run lacks, other than a last one that can be repeated."""
-        replica, last = self.aggregator.replica, hello.position.round
-        shared = replica.term_history.last_common_round(replica.position.round, hello.term_history, last)
-        if last > shared + 1:
-            self.server.warn(f"the run continues without rounds {shared + 1} to {last}, which worker {hello.name} held")
 
     def elapsed_s(self, now: float) -> float:
         return self.clock.elapsed_s(now)
@@ -145,7 +138,7 @@ class Training(PhaseHandler):
 
     def on_member_joined(self, member: Member, hello: Hello) -> None:
         self._ending.on_member_joined(member)
-        self._warn_about_abandoned_rounds(member.hello)
+        self._unconfirmed.warn_about_abandoned_rounds(member.hello)
         hello = hello if self.stragglers.try_resume(member, hello) else member.hello
         if member.hello.position.term > 0 and member.straggler_aggregator is None:
             # However long the worker was away, it has progress for which the final round must wait.
@@ -208,20 +201,9 @@ class Training(PhaseHandler):
         return super().is_straggler_replica(hello) or hello.incarnation in self.stragglers
 
     def should_adopt_worker_replica(self, hello: Hello) -> bool:
-        # A new worker may have reached this server first, so that it started the run again or from an old checkpoint.
-        server = self.server
-        if not server.has_committed_model:
+        if not self.server.has_committed_model:
             return super().should_adopt_worker_replica(hello)
-        is_ending = server.ending.stop_reason is not None or server.phase is ServerPhase.FINISHED
-        if is_ending or self.now >= self._unconfirmed_until_s:
-            return False
-        if hello.is_from_another_start(server.config):
-            return server.config.start_id == server.own_start_id
-        ours = server.config.generation, self.aggregator.replica.position.round
-        # A replica from before the recovered term is an abandoned branch, however many rounds it has.
-        is_live_branch = (hello.generation, hello.position) > self._recovered
-        is_ahead = is_live_branch and (hello.generation, hello.position.round) > ours
-        return (is_ahead or hello.position.term > server.terms.current) and not self.is_straggler_replica(hello)
+        return self._unconfirmed.yields_to(hello, is_straggler=self.is_straggler_replica(hello))
 
     def advance(self) -> None:
         if self.server.phase is ServerPhase.SYNCING and self._start.poll():
@@ -251,7 +233,7 @@ class Training(PhaseHandler):
 
     def _open_first_round(self) -> None:
         self.clock.start(self.now)
-        self._unconfirmed_until_s = min(self._unconfirmed_until_s, self.now + self.limits.recovery_timeout_s)
+        self._unconfirmed.on_first_round()
         self.server.enter_phase(ServerPhase.RUNNING)
         for member in self.members.workers():
             member.is_contributing = True  # The first round includes every ready member.

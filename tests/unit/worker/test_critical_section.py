@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 
 from loscar._attach.splitting.work_splitting import WorkSplitter
-from loscar._sync.critical_section import critical_section, is_in_critical_section
 from loscar._sync.model_sync import ModelSync
 from loscar._sync.server_group import ServerGroup
 from loscar._sync.training_stats import TrainingStats
+from loscar_core.system.critical_section import critical_section, is_in_critical_section
 
 
 class Probe:

@@ -15,7 +15,7 @@ import torch
 from paths import ROOT
 
 from loscar._attach.attach import TRAINERS
-from loscar._attach.loops.loop import MODEL_READERS
+from loscar._attach.loops.end_detector import MODEL_READERS
 from loscar._torch.patch_table import PATCHES, TESTED_VERSIONS, Patch
 
 MAX_PATCHES = 40
@@ -24,7 +24,6 @@ DATA_ATTRIBUTES = {
     "base": "training",
     "batch_loading": "_num_yielded _sampler_iter _tasks_outstanding",
     "buffers": "self.key",
-    "connection": "call_number id",
     "ddp_ranks": "__cause__",
     "flat_model": "buffers is_enabled",
     "huggingface": "best_model_checkpoint callbacks eval_on_start is_world_process_zero "
@@ -44,7 +43,7 @@ DATA_ATTRIBUTES = {
 
 COMPUTED_NAMES = {
     ("attach", "method"): {method for method, _ in TRAINERS.values()},
-    ("loop", "name"): set(MODEL_READERS),
+    ("end_detector", "name"): set(MODEL_READERS),
     ("patches", "name"): set(),  # The callers of `Patches.replace` give these names.
 }
 """The values of each module's variable that holds the name of a patched attribute."""

@@ -12,13 +12,11 @@ import os
 import sys
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, ExitStack, suppress
-from enum import Enum, auto
 from functools import cache, partial
 from importlib import import_module
 from pathlib import Path
 from types import ModuleType, TracebackType
 from typing import Any
-from weakref import WeakKeyDictionary, WeakSet, WeakValueDictionary
 
 import torch
 import wrapt
@@ -27,25 +25,24 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 from typing_extensions import Self
 
+from loscar._attach.found_training import FoundTraining
+from loscar._attach.life_cycle import LifeCycle, Phase
 from loscar._attach.loop_gate import LoopFactory, LoopGate
 from loscar._attach.loops.interception import is_tuning
 from loscar._attach.loops.loop import Loop
 from loscar._attach.main_worker import record_role
 from loscar._attach.model_discovery import (
-    find_model,
-    has_stepped,
-    is_in_open_session,
     live_instances,
     single_search,
-    trainable_parameters,
     watch_optimizers,
 )
+from loscar._attach.optimizer_roles import OptimizerRoles, new_parameters_error
 from loscar._attach.schedule_check import ScheduleCutOffCheck
 from loscar._attach.splitting.batch_fingerprint import BatchFingerprinter
-from loscar._attach.splitting.local_state import POSITION_KEY, find_saved_position, state_root
+from loscar._attach.splitting.local_state import state_root
 from loscar._attach.splitting.work_splitting import DRAIN_TIMEOUT_S
-from loscar._attach.unfreezing import find_followed
 from loscar._join import check_join_arguments, join, override_arguments
+from loscar._sync.worker import Worker
 from loscar._torch.backward_pass import after_backward, is_in_backward
 from loscar._torch.model_metadata import dataset_metadata, tokenizer_metadata
 from loscar._torch.module_calls import set_observing
@@ -53,9 +50,9 @@ from loscar._torch.optimizer_hooks import parameters_of
 from loscar._torch.patch_table import warn_if_untested
 from loscar._torch.patches import Patches
 from loscar._torch.private_api import check_private_api
-from loscar._torch.shadow_weights import find_exact_copies, unwrap_optimizer
+from loscar._torch.shadow_weights import unwrap_optimizer
 from loscar.session import Session
-from loscar_core.errors import ConfigError, LoscarError, ModelChangedError
+from loscar_core.errors import LoscarError
 from loscar_core.system.earlier_files import keep_earlier_files
 from loscar_core.system.script_report import ATTACH_ENV_VAR, no_optimizer_step_error
 
@@ -71,23 +68,9 @@ TRAINERS = {
 attached_blocks: list[AttachContext] = []
 """The open `attach` blocks. A trainer's callback uses the session of the innermost."""
 
-_optimizer_groups: WeakKeyDictionary[Optimizer, object] = WeakKeyDictionary()
-"""Optimizers whose models have joined from this process. Optimizers that joined together map to the same object."""
-
 
 class RunFinishedExit(SystemExit):
     """Exits the `attach` block or the process when the run finishes. Libraries do not catch a `SystemExit`."""
-
-
-class Phase(Enum):
-    """How far the script of an `attach` block has come."""
-
-    WAITING = auto()  # For the first optimizer step, or for a trainer.
-    JOINING = auto()  # The current call of `loscar.join` is the block's and not the script's.
-    TRAINING = auto()
-    ENDED = auto()
-    ONE_STEP_LATE = auto()  # A single step after the end may be the unused last one of the loop.
-    ALONE = auto()  # The script trains on outside of the run, and has been warned.
 
 
 class AttachContext:
@@ -102,6 +85,8 @@ class AttachContext:
     Attributes:
         session: The session, or None before the first optimizer step.
     """
+
+    _roles: OptimizerRoles  # It exists from the join on.
 
     def __init__(
         self,
@@ -118,14 +103,11 @@ class AttachContext:
         self.global_model_scope = ExitStack()  # Open while a trainer's module holds the global model.
         self.servers = servers
         self.gate: LoopGate | None = None
-        self.phase = Phase.WAITING
+        self.life = LifeCycle()
         self.exit_on_finish = exit_on_finish
         self.is_superfluous: Callable[[], bool] = lambda: False  # If true, it acts like `exit_on_finish`.
         self._spans_process = spans_process
         self._schedule = ScheduleCutOffCheck()
-        self._last_step_of: WeakKeyDictionary[Optimizer, int] = WeakKeyDictionary()  # Values of `session.steps`.
-        self._unrelated: WeakSet[Optimizer] = WeakSet()  # Optimizers that train no averaged parameter.
-        self._frozen: WeakValueDictionary[int, torch.Tensor] = WeakValueDictionary()  # At the join, by ID.
         self._patches = Patches()
 
     @property
@@ -139,14 +121,12 @@ class AttachContext:
         return 0.0 if self.session is None else self.session.progress
 
     @property
-    def loop(self) -> Loop | None:
-        return None if self.gate is None else self.gate.loop
+    def worker(self) -> Worker | None:
+        return None if self.session is None else self.session._worker
 
     @property
-    def has_training_ended(self) -> bool:
-        """Whether the script has reached the end of the training with which it joined."""
-        has_loop_ended = self.loop is not None and self.loop.has_ended
-        return has_loop_ended or self.phase in (Phase.ENDED, Phase.ONE_STEP_LATE, Phase.ALONE)
+    def loop(self) -> Loop | None:
+        return None if self.gate is None else self.gate.loop
 
     def __reduce__(self) -> tuple[Callable[[], AttachContext], tuple[()]]:
         """Pickle only the arguments. Lightning's `ddp_spawn` sends the callbacks to its processes in this way."""
@@ -163,8 +143,7 @@ class AttachContext:
         watch_optimizers(self._patches)
         set_observing(self._record_call, observing=True)
         self._patches.callback(set_observing, self._record_call, observing=False)
-        self.gate = LoopGate()
-        self._first_loss_inputs = self.gate.early_leaves
+        self.gate = LoopGate(self.life)
         attached_blocks.append(self)
         self._patches.callback(attached_blocks.remove, self)
         watch_trainings()
@@ -207,17 +186,17 @@ class AttachContext:
 
     def send_remaining_progress(self) -> None:
         """Send the training that no round has collected yet before the script ends early, if its weights are finite."""
-        session = self.session
-        if session is None or session.finished or session.closed or session.internals.ranks is not None:
+        worker = self.worker
+        if worker is None or worker.finished or worker.closed or worker.ranks is not None:
             return
         with suppress(Exception, KeyboardInterrupt):  # The device may have failed, and the user may not want to wait.
             self.global_model_scope.close()
-            storages = session.internals.flat_model.storages
+            storages = worker.flat_model.storages
             if not all(values.sum(dtype=torch.float32).isfinite() for values in storages):
                 return
-            if self.loop is not None:
-                self.loop.on_interrupt()
-            if session.status.connected and not session.drain(DRAIN_TIMEOUT_S):
+            if self.loop is not None and self.loop.splitter is not None:
+                self.loop.splitter.on_interrupt()
+            if worker.status.connected and not worker.drain(DRAIN_TIMEOUT_S):
                 log.warning("the last steps could not be sent within %.0f s", DRAIN_TIMEOUT_S)
 
     def _close_gate(self, error: BaseException | None = None) -> None:
@@ -237,56 +216,35 @@ class AttachContext:
     def finish_training(self) -> None:
         """Wait for the final model. This must precede the loading of a best model, which would count as training."""
         self.global_model_scope.close()
-        if self.session is not None and not self.session.closed and not self.has_training_ended:
+        if self.worker is not None and not self.worker.closed and not self.life.has_ended:
             if self.finished:
                 self._schedule.warn_if_cut_off()
-            self.phase = Phase.ENDED
-            (self.loop or self.session).finish()
-            self.session.internals.step_counter.keeps_edits = True
+            (self.loop or self.worker).finish()
+            self.life.enter(Phase.ENDED)
+            self.worker.step_counter.keeps_edits = True
         self._release_model()
 
     def _release_model(self) -> None:
         """Let a script free its trained model, unless it may still use the session, whose methods need that."""
-        session = self.session
-        if not self._spans_process or session is None or session.closed or session.internals.ranks is not None:
+        worker = self.worker
+        if not self._spans_process or worker is None or worker.closed or worker.ranks is not None:
             return
-        assert session.internals.servers is not None
-        if session.finished and session.internals.servers.final_model() is not None:
+        assert worker.servers is not None
+        if worker.finished and worker.servers.final_model() is not None:
             self._close_gate()
-            self.phase = Phase.ENDED
-            session.internals.release_model()
+            worker.release_model()
 
-    def _on_late_step(self, optimizer: Optimizer, session: Session) -> None:
+    def _on_late_step(self, worker: Worker) -> None:
         """Leave the finished run, whose model a further training must be free to change."""
-        session.close()
-        if self.phase is not Phase.ONE_STEP_LATE:
-            self.phase = Phase.ONE_STEP_LATE
+        worker.close()
+        if self.life.phase is not Phase.ONE_STEP_LATE:
+            self.life.enter(Phase.ONE_STEP_LATE)
             return
-        self.phase = Phase.ALONE
+        self.life.enter(Phase.ALONE)
         log.warning(
             "the script trains again after the end of the run, and each machine does that alone, so the run's model "
             "lacks these steps. Launch one run for each model. If plain loops train one model in stages, give --steps "
             "for all stages together"
-        )
-
-    def _refuse_new_parameters(self, optimizer: Optimizer, session: Session) -> None:
-        """Raise ModelChangedError if the script has unfrozen or added parameters that the run does not average."""
-        if self.loop is not None and not self.loop.is_within_run and session.status.is_main_worker:
-            return  # The run was stopped earlier, so all remaining steps are skipped.
-        trained = set(map(id, trainable_parameters(optimizer)))
-        unsynced = trained.difference(map(id, session.internals.flat_model.parameters))
-        if not (0 < len(unsynced) < len(trained) or any(key in self._frozen for key in unsynced)):
-            return
-
-        # The corrected script has other parameters, so it cannot resume this run. Finishing the run saves its model.
-        session.internals.flat_model.stop_checks()
-        (self.loop or session).finish()
-        raise ModelChangedError(
-            "the script now trains parameters that were frozen or missing when it joined, which the run cannot average"
-        ).with_hint(
-            "give these layers to the optimizer from the start, unfrozen and with a learning rate of 0. Or load the "
-            "run's final model, which has all steps so far, and launch the next stage as a new run "
-            "(docs/guides/split-work.md#unfreezing-layers)"
         )
 
     def _record_call(self, module: torch.nn.Module, _: object) -> AbstractContextManager[None] | None:
@@ -295,171 +253,100 @@ class AttachContext:
 
     def _before_step(self, optimizer: Optimizer) -> None:
         optimizer = unwrap_optimizer(optimizer)
-        if self.session is None:
+        if self.worker is None:
             if is_tuning():
                 self._close_gate()  # The passes so far are not part of the training.
-                self.gate = LoopGate()
+                self.gate = LoopGate(self.life)
             elif is_in_backward():
                 after_backward(partial(self._join_after_step, optimizer))
             else:
                 self._find_model_and_join(optimizer)
             return
-        if not self.has_training_ended:
-            self._before_training_step(optimizer, self.session)
-        elif self.phase is not Phase.ALONE and optimizer not in self._last_step_of:  # It may complete the last step.
-            self._on_late_step(optimizer, self.session)
+        if not self.life.has_ended:
+            self._before_training_step(optimizer, self.worker)
+        elif self.life.phase is not Phase.ALONE and not self._roles.is_further_optimizer(optimizer):
+            # A further optimizer may only be completing the last step, whereas this one begins another.
+            self._on_late_step(self.worker)
 
-    def _before_training_step(self, optimizer: Optimizer, session: Session) -> None:
-        self._refuse_new_parameters(optimizer, session)
-        step_counter = session.internals.step_counter
-        if optimizer in self._unrelated:
-            # An evaluation that fits a model of its own ends before the next step, whereas a part of the training
-            # takes turns with the model's optimizer.
-            takes_turns = session.steps != self._last_step_of[optimizer]
-            if takes_turns and trainable_parameters(optimizer):
-                raise _partial_average_error(optimizer)
-        elif optimizer is not step_counter.optimizer:
-            self._on_other_optimizer(optimizer, session)
-        if optimizer is step_counter.optimizer:
-            if session.internals.servers is not None and self.loop is None:  # Split work keeps the whole schedule.
-                self._schedule.before_step(optimizer, has_run_finished=session.finished)
-            self._start_gate_if_needed(session, optimizer)
-        if session.finished and optimizer not in self._unrelated and (self.exit_on_finish or self.is_superfluous()):
+    def _before_training_step(self, optimizer: Optimizer, worker: Worker) -> None:
+        # If the run was stopped earlier, the main worker skips all remaining steps, whatever they would train.
+        was_stopped = self.loop is not None and not self.loop.is_within_run and worker.status.is_main_worker
+        if not was_stopped and self._roles.trains_new_parameters(optimizer):
+            # A corrected script has other parameters and cannot resume this run. Finishing the run saves its model.
+            worker.flat_model.stop_checks()
+            (self.loop or worker).finish()
+            raise new_parameters_error()
+
+        self._roles.before_step(optimizer)
+        if optimizer is worker.step_counter.optimizer and self.gate is None:
+            if worker.servers is not None:
+                self._schedule.before_step(optimizer, has_run_finished=worker.finished)
+            if worker.finished:  # The run has not split the work, but now all remaining passes are skipped.
+                self.gate = LoopGate(self.life)
+                self.gate.start(worker, optimizer)
+
+        should_exit = worker.finished and (self.exit_on_finish or self.is_superfluous())
+        if should_exit and optimizer not in self._roles.unrelated:
             raise RunFinishedExit
 
     def _join_after_step(self, optimizer: Optimizer) -> None:
         """Join at the end of the first backward pass in which optimizers have stepped, and count it as one step."""
         if self.session is None:
-            self._find_model_and_join(optimizer).internals.step_counter.on_optimizer_step(optimizer)
-
-    def _start_gate_if_needed(
-        self, session: Session, optimizer: Optimizer, make_loop: LoopFactory | None = None
-    ) -> None:
-        """Begin to skip passes if the run splits the script's work or has finished."""
-        if self.gate is None:
-            if session.finished:
-                self.gate = LoopGate()
-                self.gate.start(session, optimizer)
-        elif self.gate.loop is not None:
-            return
-        elif session.status.splits_work:
-            self.gate.history.on_training_end = self._release_model
-            self.gate.start(session, optimizer, make_loop)
-        else:
-            self._close_gate()  # Training runs without any patches until the run has finished.
-
-    def _on_other_optimizer(self, optimizer: Optimizer, session: Session) -> None:
-        """Handle a step of an optimizer other than the one whose steps count as the worker's training steps.
-
-        An optimizer that shares parameters with the counted optimizer replaces it immediately. Any other optimizer is
-        assumed to alternate with it, as in a GAN, and replaces it only after two steps in a row.
-        """
-        counted = session.internals.step_counter.optimizer
-        assert counted is not None
-        previous_step = self._last_step_of.get(optimizer)
-        self._last_step_of[optimizer] = session.steps
-        if previous_step is None:
-            trained_ids = set(map(id, trainable_parameters(optimizer)))
-            synced_ids = set(map(id, session.internals.flat_model.parameters))
-            if not trained_ids <= synced_ids:
-                if any(key in self._first_loss_inputs for key in trained_ids - synced_ids):
-                    raise _partial_average_error(optimizer)
-                log.warning(
-                    "%s trains parameters that the run does not average, because no optimizer had them when the model "
-                    "joined",
-                    type(optimizer).__name__,
-                )
-            if trained_ids.isdisjoint(synced_ids):
-                self._unrelated.add(optimizer)
-            if trained_ids.isdisjoint(map(id, trainable_parameters(counted))):
-                return
-        elif previous_step != session.steps:
-            return
-        self._last_step_of.pop(optimizer)
-        session.register_optimizer(optimizer)
+            self._find_model_and_join(optimizer).step_counter.on_optimizer_step(optimizer)
 
     def _find_model_and_join(
         self, optimizer: Optimizer, metadata: Mapping[str, Any] | None = None, make_loop: LoopFactory | None = None
-    ) -> Session:
+    ) -> Worker:
+        """Find the model that `optimizer` and the script's other optimizers train, and join the run with it."""
+        gate = self.gate
+        assert gate is not None
         set_observing(self._record_call, observing=False)
         gc.collect()  # Otherwise discarded models, as from a learning rate search, would join too.
         tokenization = sys.modules.get("transformers.tokenization_utils_base")
         tokenizer_classes = [] if tokenization is None else [tokenization.PreTrainedTokenizerBase]
-        with single_search(torch.nn.Module, Optimizer, LRScheduler, Session, *tokenizer_classes):
-            detected = dataset_metadata(self.gate and self.gate.history.latest_dataset)
+        with single_search(torch.nn.Module, Optimizer, LRScheduler, Worker, *tokenizer_classes):
+            # Find the training.
+            training = FoundTraining(optimizer, is_plain_loop=make_loop is None)
+            detected = dataset_metadata(gate.history.latest_dataset)
             detected |= tokenizer_metadata(tokenizer for cls in tokenizer_classes for tokenizer in live_instances(cls))
-            return self._join_with_live_objects(optimizer, {**detected, **(metadata or {})}, make_loop)
 
-    def _join_with_live_objects(
-        self, optimizer: Optimizer, metadata: Mapping[str, Any], make_loop: LoopFactory | None
-    ) -> Session:
-        """Find the model that `optimizer` and the script's other optimizers train, and join the run with it."""
-        others = _group_with_live_optimizers(optimizer)
-        if any(is_in_open_session(other, optimizer) for other in live_instances(Session)):
-            raise ConfigError("this model has joined a run already through an explicit call").with_hint(
-                "use only one of loscar.join, loscar.attach and LoscarCallback"
-            )
-        if make_loop is None and (position := find_saved_position(optimizer)):
-            optimizer.param_groups[0].setdefault(POSITION_KEY, position)
-        # A GAN's critic may be frozen while the generator takes the first step.
-        frozen = [p for other in others if not trainable_parameters(other) for p in parameters_of(other)]
-        modules = live_instances(torch.nn.Module)
-        self._frozen.update((id(p), p) for m in modules for p in m.parameters(recurse=False) if not p.requires_grad)
-        for p in frozen:
-            p.requires_grad_(True)
-        try:
-            model = find_model([optimizer, *others], self._called_ids)
-            if followed := find_followed(model, [optimizer, *others], override_arguments(self.options)):
-                frozen += [p.requires_grad_(True) for p in followed]
-                model = find_model([optimizer, *others], self._called_ids)
-            is_resumed = has_stepped(optimizer) or POSITION_KEY in optimizer.param_groups[0]
-            tensors = [*(p for p in model.parameters() if p.requires_grad), *model.buffers()] if is_resumed else []
-            own_checkpoint = [(tensor, tensor.detach().to("cpu", copy=True)) for tensor in tensors]
-            new_optimizers = [] if is_resumed else [optimizer, *others]
-            copies = [pair for owner in new_optimizers for pair in find_exact_copies(owner).items()]
-            session = self._join(model, metadata, optimizer=optimizer)
-            session.__enter__()
-        finally:
-            for p in frozen:
-                p.requires_grad_(False)
-        log.info("%s joined run %s with %s", session.name, session.status.run_name, type(model).__name__)
-        session.internals.step_counter.began_within_step = make_loop is None
-        servers = session.internals.servers
-        # In a run that splits the work, the batches must be equal, and a worker may finish before the last step.
-        if servers is not None and not servers.status.splits_work:
-            BatchFingerprinter(servers, self._patches)
-        self._start_gate_if_needed(session, optimizer, make_loop)
+            # Join the run.
+            with training.prepare_model(self._called_ids, override_arguments(self.options)) as model:
+                worker = self._join(model, {**detected, **(metadata or {})}, optimizer)
+            worker.step_counter.began_within_step = make_loop is None
+            self._roles = OptimizerRoles(worker, training.frozen, gate.early_leaves)
+            if worker.status.splits_work:
+                gate.history.on_training_end = self._release_model
+                gate.start(worker, optimizer, make_loop)
+            else:
+                self._train_all_batches(worker)
+
+        # Joining has replaced the weights by the global model.
         splitter = self.loop.splitter if self.loop else None
-        if own_checkpoint and splitter is not None and splitter.try_advance_run():
+        if training.has_own_checkpoint and splitter is not None and splitter.try_advance_run():
             log.info("continuing from the script's own checkpoint, because the server has no later one")
-            for tensor, values in own_checkpoint:  # Joining has replaced them by the older global model.
-                tensor.data.copy_(values)
-            flat_model = session.internals.flat_model
-            flat_model.shadow_weights.reset_to_model(flat_model.storages)
-        for copy, parameter in copies:  # A copy from an optimizer's constructor would take the model back.
-            copy.data.copy_(parameter.data)
-        return session
+            training.restore_checkpoint(worker)
+        training.update_optimizer_copies()
+        return worker
 
-    def _join(self, model: torch.nn.Module, metadata: Mapping[str, Any], optimizer: Optimizer) -> Session:
+    def _join(self, model: torch.nn.Module, metadata: Mapping[str, Any], optimizer: Optimizer) -> Worker:
         """Call `loscar.join`. The user's metadata takes precedence over the detected `metadata`."""
         options = {**self.options, "metadata": {**metadata, **(self.options.get("metadata") or {})}}
-        self.phase = Phase.JOINING
+        self.life.enter(Phase.JOINING)
         try:
-            self.session = join(self.servers, model, optimizer=optimizer, **options)
+            self.session = session = join(self.servers, model, optimizer=optimizer, **options).__enter__()
         finally:
-            self.phase = Phase.WAITING if self.session is None else Phase.TRAINING
-        record_role(is_main=self.session.status.is_main_worker)
-        return self.session
+            self.life.enter(Phase.WAITING if self.session is None else Phase.JOINED)
+        record_role(is_main=session.status.is_main_worker)
+        log.info("%s joined run %s with %s", session.name, session.status.run_name, type(model).__name__)
+        return session._worker
 
-
-def _partial_average_error(optimizer: Optimizer) -> LoscarError:
-    return ConfigError(
-        "the run would average only some of the trained parameters, because the script has created a further "
-        f"optimizer ({type(optimizer).__name__}) after its first step"
-    ).with_hint(
-        "create all optimizers before the first step, also with --no-split-work. With Pyro, replace `SVI` by a "
-        "PyTorch optimizer (docs/guides/libraries.md#pyro)"
-    )
+    def _train_all_batches(self, worker: Worker) -> None:
+        """Remove the gate in a run that splits no work, and check that this worker has batches of its own."""
+        self.life.enter(Phase.TRAINING)
+        if worker.servers is not None:
+            BatchFingerprinter(worker.servers, self._patches)
+        self._close_gate()
 
 
 @cache
@@ -480,21 +367,6 @@ def _patch_trainer(module: ModuleType) -> None:
         return callback.run_training(original, trainer, *args, **kwargs)
 
     Patches().replace(module.Trainer, method, train)
-
-
-def _group_with_live_optimizers(optimizer: Optimizer) -> list[Optimizer]:
-    """Find the other optimizers that belong to the same training as `optimizer`, record the group, and return them."""
-    group = _optimizer_groups.get(optimizer)
-    is_fresh = group is None and not has_stepped(optimizer)
-    others = []
-    for other in live_instances(Optimizer):
-        if other is optimizer or _optimizer_groups.get(other) is not group:
-            continue
-        if is_fresh and has_stepped(other):  # Probably left over from an earlier notebook cell.
-            continue
-        others.append(other)
-    _optimizer_groups.update(dict.fromkeys([optimizer, *others], group or object()))
-    return others
 
 
 def attach(

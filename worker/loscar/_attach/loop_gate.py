@@ -20,21 +20,23 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.utils.weak import WeakTensorKeyDictionary
 
+from loscar._attach.life_cycle import LifeCycle
 from loscar._attach.loading.batch_loading import BatchLoading
 from loscar._attach.loops.asking_loop import AskingLoop
 from loscar._attach.loops.interception import call_site, module_depth
-from loscar._attach.loops.loop import BackwardCall, Loop, ScriptHistory, scale_losses
+from loscar._attach.loops.loop import BackwardCall, Loop, LoopAdapter, scale_losses
 from loscar._attach.loops.loop_end import current_stack, is_library_code
+from loscar._attach.loops.script_history import ScriptHistory
 from loscar._attach.model_discovery import live_instances, trainable_parameters
 from loscar._attach.random_numbers import OwnRandomNumbers, unless_checkpointed
 from loscar._attach.replay.replayed_loop import ReplayedLoop
 from loscar._attach.splitting.work_splitting import cannot_split_error
+from loscar._sync.worker import Worker
 from loscar._torch.backward_pass import iter_graph
 from loscar._torch.patches import Patches
 from loscar._torch.private_api import disable_dynamo, find_update_rule
 from loscar._torch.script_clock import script_clock
 from loscar._torch.shadow_weights import unwrap_optimizer
-from loscar.session import Session
 from loscar_core.errors import ConfigError, LoscarError
 from loscar_core.system.script_report import no_optimizer_step_error
 
@@ -50,7 +52,7 @@ MACHINE_ERRORS = LoscarError, OSError, MemoryError, ImportError, torch.cuda.OutO
 MACHINE_ERROR_TEXT = re.compile(r"out of memory|allocate memory|CUDA error|DataLoader worker")
 """Errors that skipping does not cause. PyTorch reports some of them as a plain RuntimeError."""
 
-LoopFactory = Callable[[Session, Optimizer, Patches, ScriptHistory], Loop]
+LoopFactory = Callable[[Worker, Optimizer, Patches, ScriptHistory], LoopAdapter]
 
 _open_gates: list[LoopGate] = []
 
@@ -95,22 +97,41 @@ def _iter_parameters(losses: object) -> Iterator[torch.Tensor]:
     return (leaf for leaf in _iter_leaves(losses) if isinstance(leaf, torch.nn.Parameter))
 
 
+def _check_start(worker: Worker, *, is_in_backward: bool) -> None:
+    """Say why a script will skip all of its passes, or raise ConfigError if it cannot share them."""
+    if worker.status.splits_work and worker.finished:
+        log.warning("the run has already finished, so the script skips its training and gets the final model")
+    elif worker.finished:
+        log.info(
+            "the run has finished, so the script's remaining training steps are skipped; "
+            "`loscar join --exit-on-finish` would end the script now, without its own evaluation and saving"
+        )
+    elif _joined_runs.get(worker.flat_model.parameters[0]) == worker.status.start_id:
+        raise repeated_training_error("model")
+    elif is_in_backward:
+        raise cannot_split_error(*STEP_IN_BACKWARD)
+    elif worker.ranks is not None:
+        raise cannot_split_error("it runs in several processes, as with DDP", "start one worker for each GPU")
+
+
 class LoopGate:
-    """Passes a script's backward calls and optimizer steps to the `Loop` that suits it.
+    """Passes a script's backward calls and optimizer steps to the `LoopAdapter` that suits it.
 
     Until `start`, it only records them. A script may take steps before it joins, because a gradient scaler omits the
     optimizer's step after an overflow.
 
     Attributes:
-        loop: The loop, or None before `start`.
+        adapter: The adapter, or None before `start`.
+        loop: The loop of that adapter.
         early_leaves: The tensors to which the backward calls before `start` have given a gradient, by ID.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, life: LifeCycle) -> None:
+        self.adapter: LoopAdapter | None = None
         self.loop: Loop | None = None
         self.early_leaves: WeakValueDictionary[int, torch.Tensor] = WeakValueDictionary()
-        self._session: Session | None = None
-        self.history = ScriptHistory([current_stack()])
+        self._worker: Worker | None = None
+        self.history = ScriptHistory([current_stack()], life)
         self._patches = Patches()
         self._patched_rules: list[object] = []
         self._step_depth = sys.maxsize  # The `module_depth` of the optimizer's steps.
@@ -154,39 +175,30 @@ class LoopGate:
             return None
         return unless_checkpointed(self._early_random_numbers, call_site())
 
-    def start(self, session: Session, optimizer: Optimizer, make_loop: LoopFactory | None = None) -> None:
+    def start(self, worker: Worker, optimizer: Optimizer, make_loop: LoopFactory | None = None) -> None:
         """Begin to skip work. Call this before a step of `optimizer` or a trainer's first pass, in the training thread.
 
         Raises:
             ConfigError: If the run splits the script's work, and this script does not allow that.
         """
         self._early_pass.close()
-        self._session = session
+        self._worker = worker
         self._patches.thread_id = threading.get_ident()
-        splits_work = session.status.splits_work
-        first_parameter = session.internals.flat_model.parameters[0]
-        if splits_work and session.finished:
-            log.warning("the run has already finished, so the script skips its training and gets the final model")
-        elif session.finished:
-            log.info(
-                "the run has finished, so the script's remaining training steps are skipped; "
-                "`loscar join --exit-on-finish` would end the script now, without its own evaluation and saving"
-            )
-        elif _joined_runs.get(first_parameter) == session.status.start_id:
-            raise repeated_training_error("model")
-        elif self._is_in_backward:
-            raise cannot_split_error(*STEP_IN_BACKWARD)
-        elif session.internals.ranks is not None:
-            raise cannot_split_error("it runs in several processes, as with DDP", "start one worker for each GPU")
-        if session.internals.ranks is not None:
+        splits_work = worker.status.splits_work
+        first_parameter = worker.flat_model.parameters[0]
+        _check_start(worker, is_in_backward=self._is_in_backward)
+        if worker.ranks is not None:
             for ddp in live_instances(DistributedDataParallel):
                 ddp.broadcast_buffers = False  # Ranks whose batches differ in shape do not replay the same calls.
+
+        # Choose the adapter by what the script has done in its first step.
         history = self.history
         self._step_depth = module_depth(call_site())
         history.backward_sites[:] = [site for site in history.backward_sites if module_depth(site) <= self._step_depth]
         make_loop = make_loop or (AskingLoop if history.num_questions and splits_work else ReplayedLoop)
-        self.loop = make_loop(session, optimizer, self._patches, history)
-        _joined_runs[first_parameter] = session.status.start_id
+        self.adapter = make_loop(worker, optimizer, self._patches, history)
+        self.loop = self.adapter.loop
+        _joined_runs[first_parameter] = worker.status.start_id
         self._patch_step(optimizer)
         self._patches.before_step(self._patch_step)
         self._patches.after_step(self._after_step)
@@ -195,33 +207,37 @@ class LoopGate:
         """Undo all patches. If the script has failed with `error` because of a skipped pass, add a note to it."""
         _open_gates.remove(self)
         self._patches.close()
-        if self._session is not None:
-            self._session.internals.step_counter.is_step_skipped = False
+        if self._worker is not None:
+            self._worker.step_counter.is_step_skipped = False
         if self.loop is not None:
             self.loop.close()
         self.explain(error)
 
     def explain(self, error: BaseException | None) -> None:
         """Add a note to an exception that a skipped pass may have caused."""
-        if self.loop is None or not self.loop.may_fail_from_skipping or not isinstance(error, Exception):
+        if self.adapter is None or not self.adapter.may_fail_from_skipping or not isinstance(error, Exception):
             return
-        if not _has_own_cause(error) and self.loop.skip_note not in getattr(error, "__notes__", ()):
+        if not _has_own_cause(error) and self.adapter.skip_note not in getattr(error, "__notes__", ()):
             with suppress(AttributeError):
-                error.__notes__ = [*getattr(error, "__notes__", ()), self.loop.skip_note]  # type: ignore[attr-defined]
+                error.__notes__ = [*getattr(error, "__notes__", ()), self.adapter.skip_note]  # type: ignore[attr-defined]
 
     def should_compute(self, batch: object) -> bool:
         self.history.num_questions += 1
         self._early_pass.close()
         if self.loop is None:
             self._early_pass.enter_context(self._early_random_numbers)
-        return not isinstance(self.loop, AskingLoop) or self.loop.has_ended or self.loop.should_compute(batch)
+        return (
+            not isinstance(self.adapter, AskingLoop)
+            or self.history.life.has_ended
+            or self.adapter.should_compute(batch)
+        )
 
     def _prepare_loading(self) -> Loop | None:
         """Restore the script's generators for a sampler, and return the loop if it runs in the calling thread."""
         if self._patches.thread_id != threading.get_ident():
             return None
-        if isinstance(self.loop, AskingLoop) and torch.is_grad_enabled():
-            self.loop.use_script_random_numbers()  # The loop may have abandoned its pass, as after a NaN.
+        if isinstance(self.adapter, AskingLoop) and torch.is_grad_enabled():
+            self.adapter.use_script_random_numbers()  # The loop may have abandoned its pass, as after a NaN.
         return self.loop
 
     # --- Backward passes ------------------------------------------------------------------------------------
@@ -243,7 +259,7 @@ class LoopGate:
                 self._is_in_backward = False
 
         retains_graph = any([*args[1:3], kwargs.get("retain_graph"), kwargs.get("create_graph")])
-        if self.loop is None:
+        if self.adapter is None:
             sites = self.history.backward_sites
             is_further_loss = self._is_graph_retained and sites[:1] not in ([], [site])
             self._is_graph_retained = retains_graph
@@ -256,16 +272,16 @@ class LoopGate:
             self._early_pass.close()
         else:
             with script_clock.paused():
-                self.loop.on_backward(BackwardCall(run, site, tensors, retains_graph))
+                self.adapter.on_backward(BackwardCall(run, site, tensors, retains_graph))
 
     def _trains_other_model(self, losses: object) -> bool:
         """Return whether a backward pass reaches only a model that the script has created after joining."""
-        if self._session is None or not self._has_new_parameters or not isinstance(self.loop, ReplayedLoop):
+        if self._worker is None or not self._has_new_parameters or not isinstance(self.adapter, ReplayedLoop):
             return False
-        if self.loop.has_called_model:
+        if self.adapter.has_called_model:
             return False
         reached = set(map(id, _iter_parameters(losses)))
-        return bool(reached) and reached.isdisjoint(map(id, self._session.internals.flat_model.parameters))
+        return bool(reached) and reached.isdisjoint(map(id, self._worker.flat_model.parameters))
 
     def _refuse_updates_by_hand(self, losses: object) -> None:
         count = len(self.history.backward_sites)
@@ -283,7 +299,7 @@ class LoopGate:
         """Whether only some of the parameters may have received the current step."""
         if self.loop is None or self.loop.splitter is None:
             return False
-        return bool(self._unfinished) and self._passes_at_update == self.loop.num_passes
+        return bool(self._unfinished) and self._passes_at_update == self.loop.position.num_passes
 
     def _patch_step(self, optimizer: Optimizer) -> None:
         """Put `_on_step` between PyTorch's step hooks and the update rule of the optimizer's class."""
@@ -294,7 +310,7 @@ class LoopGate:
 
     @disable_dynamo
     def _is_own(self, optimizer: Optimizer) -> bool:
-        return self._session is not None and self._session.internals.flat_model.shadow_weights.trains_model(optimizer)
+        return self._worker is not None and self._worker.flat_model.shadow_weights.trains_model(optimizer)
 
     @disable_dynamo
     def _ensure_gradient(self, optimizer: Any) -> None:
@@ -343,8 +359,8 @@ class LoopGate:
         undo = ExitStack()
 
         def run_closure() -> Any:
-            if losses and self.loop is not None:
-                self.loop.on_closure_repeated(optimizer)
+            if losses and self.adapter is not None:
+                self.adapter.on_closure_repeated(optimizer)
             losses.append(closure())
             if len(losses) == 1 and not self._begin_step(optimizer, undo):
                 raise _SkippedStepError
@@ -371,31 +387,32 @@ class LoopGate:
     @disable_dynamo
     def _begin_step(self, optimizer: Optimizer, undo: ExitStack | None = None) -> bool:
         """Return whether `optimizer` should change the parameters. Closing `undo` restores its settings."""
-        session, loop = self._session, self.loop
-        assert session is not None
+        worker, loop = self._worker, self.loop
+        assert worker is not None
         assert loop is not None
+        assert self.adapter is not None
         self._num_step_calls += 1
         self._optimizers.add(optimizer)
-        if self._passes_at_update != loop.num_passes:
+        if self._passes_at_update != loop.position.num_passes:
             self._unfinished = self._optimizers.copy()
-            self._passes_at_update = loop.num_passes
+            self._passes_at_update = loop.position.num_passes
         with script_clock.paused():
-            applies = loop.on_step(optimizer)
+            applies = self.adapter.on_step(optimizer)
         splitter = loop.splitter
         # After the end of the run, the session still has to undo what a forward pass did to the buffers.
-        was_idle = not loop.has_run_model and session.internals.ranks is None
-        session.internals.step_counter.is_step_skipped = not applies and (splitter is not None or was_idle)
+        was_idle = not loop.has_run_model and worker.ranks is None
+        worker.step_counter.is_step_skipped = not applies and (splitter is not None or was_idle)
         loop.has_run_model = False
         if applies and splitter is not None and undo is not None:
             with script_clock.paused():
                 undo.enter_context(loop.random_numbers)  # Some update rules round stochastically.
-                splitter.scale_step(optimizer, undo)
+                splitter.optimizers.scale_step(optimizer, undo)
         return applies
 
     def _after_step(self, optimizer: Optimizer) -> None:
-        if self.loop is not None and not self._is_in_step and self._is_own(optimizer):
+        if self.adapter is not None and not self._is_in_step and self._is_own(optimizer):
             self._unfinished.discard(optimizer)
-            self.loop.after_step()
+            self.adapter.after_step()
 
 
 def should_compute(batch: object = None) -> bool:

@@ -15,13 +15,13 @@ import torch
 from torch import nn
 from torch.optim import Optimizer
 
+from loscar._sync.worker import Worker
 from loscar._torch.master_weights import reject_master_weights
 from loscar._torch.module_calls import iter_tensors
 from loscar._torch.module_wrappers import ExtraTensors, ModelWithTensors, iter_wrapped_modules
 from loscar._torch.optimizer_hooks import parameters_of
 from loscar._torch.patches import Patches
 from loscar._torch.shadow_weights import find_exact_copies, unwrap_optimizer
-from loscar.session import Session
 from loscar_core.errors import ConfigError
 
 T = TypeVar("T")
@@ -92,10 +92,10 @@ def live_instances(cls: type[T]) -> list[T]:
     return [instance for instance in instances if issubclass(type(instance), cls)]
 
 
-def is_in_open_session(session: Session, optimizer: Optimizer) -> bool:
-    """Return whether `session` is open and averages any parameter that `optimizer` trains."""
-    joined_ids = {id(p) for p in session.internals.flat_model.parameters}
-    return not session.closed and any(id(p) in joined_ids for p in trainable_parameters(optimizer))
+def is_in_open_session(worker: Worker, optimizer: Optimizer) -> bool:
+    """Return whether `worker` is open and averages any parameter that `optimizer` trains."""
+    joined_ids = {id(p) for p in worker.flat_model.parameters}
+    return not worker.closed and any(id(p) in joined_ids for p in trainable_parameters(optimizer))
 
 
 def has_stepped(optimizer: Optimizer) -> bool:

@@ -19,12 +19,12 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
-from loscar._sync.critical_section import critical_section
 from loscar._sync.status import SessionStatus
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.module_wrappers import iter_wrapped_modules
 from loscar_core.errors import ConfigError, InterruptedRunError, LoscarError, SessionFailedError
 from loscar_core.protocol.model_layout import require_same_layout
+from loscar_core.system.critical_section import critical_section
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup

@@ -17,7 +17,6 @@ import numpy as np
 from torch import Tensor
 
 from loscar._sync.communicator import Communicator
-from loscar._sync.critical_section import critical_section
 from loscar._sync.round_reporter import RoundReporter
 from loscar._sync.thread_mailbox import PendingRound, PreparedUpdate
 from loscar._sync.training_stats import TrainingStats
@@ -30,6 +29,7 @@ from loscar_core.methods.loscar_sgd import rejoin_projection_factor
 from loscar_core.protocol.config import DEFAULT_SYNC_INTERVAL_S
 from loscar_core.protocol.round_plan import RoundKind
 from loscar_core.selection.selectors import Indexer
+from loscar_core.system.critical_section import critical_section
 from loscar_core.worker.effects import (
     AggregateUpdate,
     CatchUpUpdate,

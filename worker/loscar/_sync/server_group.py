@@ -18,7 +18,6 @@ from typing import Any
 import numpy as np
 
 from loscar._sync.communicator import Communicator
-from loscar._sync.critical_section import critical_section
 from loscar._sync.model_sync import ModelSync, SyncScheduleOverrides
 from loscar._sync.status import EngineStatus, SessionStatus
 from loscar._sync.thread_mailbox import MailboxVersions, wait_for_change
@@ -36,6 +35,7 @@ from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.messages import LeaveReason, WorkerReport
 from loscar_core.protocol.shard import Shard
+from loscar_core.system.critical_section import critical_section
 from loscar_core.system.memory import allocate_in_temp_file_or_warn, release_freed_memory
 from loscar_core.system.processes import read_core_wait_s
 from loscar_core.worker.replica import UnreadParameters

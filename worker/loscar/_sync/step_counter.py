@@ -11,10 +11,10 @@ from collections.abc import Callable
 
 from torch.optim import Optimizer
 
-from loscar._sync.critical_section import critical_section
 from loscar._torch.backward_pass import after_backward
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.optimizer_hooks import iter_stepping_optimizers
+from loscar_core.system.critical_section import critical_section
 
 
 @critical_section

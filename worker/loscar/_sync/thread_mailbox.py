@@ -12,7 +12,6 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from loscar._sync.critical_section import critical_section
 from loscar._torch.device_decoding import add_encoded
 from loscar._torch.host_copy import HostCopy, round_to_dtype
 from loscar._torch.indexing import PreparedSelection
@@ -20,6 +19,7 @@ from loscar.devices import copy_to_device
 from loscar_core.compression.encoded_vector import EncodedVector
 from loscar_core.errors import LoscarError, SessionFailedError
 from loscar_core.protocol.round_plan import RoundPlan
+from loscar_core.system.critical_section import critical_section
 from loscar_core.worker.effects import ModelUpdate, RoundOpened, RunEnded
 
 

@@ -14,13 +14,13 @@ from contextlib import contextmanager
 import torch
 from torch import Tensor
 
-from loscar._sync.critical_section import critical_section
 from loscar._sync.status import EngineStatus
 from loscar._sync.work_meter import WorkMeter
 from loscar._torch.host_copy import HostCopy, copy_to_host
 from loscar._torch.script_clock import script_clock
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.messages import LOSS_WINDOW_STEPS, WorkerReport
+from loscar_core.system.critical_section import critical_section
 from loscar_core.worker.run_steps import to_run_steps
 
 MAX_PENDING_LOSSES = 64

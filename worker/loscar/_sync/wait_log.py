@@ -56,8 +56,16 @@ class WaitLogger:
             pending_label = "workers still training"
         else:
             return "rounds that include its last progress"
+
+        details = self._list_details(pending_label)
+        return f"{event} ({', '.join(details)})" if details else event
+
+    def _list_details(self, pending_label: str) -> list[str]:
+        """Return how far the awaited event still is. `pending_label` describes the awaited workers."""
+        stats, status, connection = self._servers.stats, self._communicator.status, self._servers.primary_connection
+        awaits_end = stats.draining and not self._servers.in_final_round
         details = []
-        if stats.draining and not in_final_round and status.config is not None:
+        if awaits_end and status.config is not None:
             if status.config.rounds is not None:
                 details.append(f"round {status.position.round} of {status.config.rounds}")
             if status.config.duration_s is not None:
@@ -68,8 +76,9 @@ class WaitLogger:
             details.append(f"{connection.download_progress:.0%} received")
         if status.pending_workers:
             details.append(f"{pending_label}: {status.pending_workers}")
+
         # Without a limit, workers that train a task never finish. Split work does, and stopping would drop its rest.
         is_open_ended = stats.progress is None and not self._servers.status.splits_work
-        if stats.draining and not in_final_round and is_open_ended:
+        if awaits_end and is_open_ended:
             details.append("`loscar stop` ends it now")
-        return f"{event} ({', '.join(details)})" if details else event
+        return details

@@ -22,7 +22,7 @@ UNMEASURED_OVERHEAD_S = 0.001
 """Time that the run adds to a computed pass without pausing the script's clock, as through colder caches."""
 
 UNMEASURED_JOIN_S = 0.7
-"""Time that a script needs to join a run and to leave it, which the run's duration omits."""
+"""Time by which joining and leaving may take longer than the server assumes for the speedup."""
 
 
 class _Durations:

@@ -222,10 +222,23 @@ def classify_tensors(
             non_persistent.append(ref)
         else:
             (state if is_state else frozen).append((ref, real))
+
+    # Each name that was found has been removed from `extra_buffers`.
     if extra_buffers:
         raise ConfigError(f"the model has no buffer {min(extra_buffers)!r} to average")
     if not sync_frozen:
         return always_synced + optimizer_state, [], []
+    synced, compared = _fill_budgets(state, frozen, num_trainable, sizes)
+    return always_synced + synced + optimizer_state, compared, non_persistent
+
+
+def _fill_budgets(
+    state: list[tuple[TensorRef, Tensor]],
+    frozen: list[tuple[TensorRef, Tensor]],
+    num_trainable: int,
+    sizes: TransferSizes,
+) -> tuple[list[TensorRef], list[TensorRef]]:
+    """Return the smallest tensors that fit into the budgets for synchronization, and the tensors to compare."""
     compared = list(frozen)
     synced = []
     for group, budget in ((state, max(sizes.memory.synced_buffer_budget, num_trainable)), (frozen, num_trainable)):
@@ -238,7 +251,7 @@ def classify_tensors(
             elif group is state:
                 compared.append((ref, tensor))
     synced.sort(key=lambda ref: ref.spec.size)
-    return always_synced + synced + optimizer_state, [ref for ref, _ in compared], non_persistent
+    return synced, [ref for ref, _ in compared]
 
 
 def require_plain_tensor(name: str, tensor: Tensor) -> None:

@@ -543,6 +543,8 @@ def _move_to_storages(parameters: Sequence[Tensor], *, separate: bool = False) -
     """
     kernels = [(p.shape[1], p.shape[2:].numel()) if _is_channels_last(p) else (1, 1) for p in parameters]
     strides = tuple((p if _is_channels_last(p) else torch.empty(p.shape, device="meta")).stride() for p in parameters)
+
+    # Give each parameter an aligned place in the storage of its device and dtype.
     keys: dict[tuple[torch.device, torch.dtype, int | None], int] = {}
     sizes: list[int] = []
     offsets: list[tuple[int, int]] = []
@@ -555,30 +557,10 @@ def _move_to_storages(parameters: Sequence[Tensor], *, separate: bool = False) -
         offsets.append((storage, start))
         sizes[storage] = start + p.numel()
     with torch.no_grad():
-        host_copies: dict[Tensor, Tensor] = {}  # A GPU may lack the memory for a second copy of the model.
-        for p in parameters:
-            if not separate and p.device.type not in ("cpu", "meta"):
-                host_copies[p] = p.detach().cpu()
-                p.data = p.new_empty(0)  # Stay on the device, or DDP would lose the gradients.
-        try:
-            storages = tuple(  # Zeros, because the padding is copied and compared too.
-                torch.zeros(size, device=device, dtype=dtype)
-                for (device, dtype, _), size in zip(keys, sizes, strict=True)
-            )
-        except RuntimeError:
-            for p, values in host_copies.items():
-                p.data = values.to(p.device)
-            raise
-        freed = 0
-        for p, (storage, start), stride in zip(parameters, offsets, strides, strict=True):
-            values = host_copies.pop(p, p.data)
-            p.data = _independent_view(storages[storage], start, values.shape, stride).copy_(values)
-            freed += values.nbytes
-            del values
-            # Otherwise the C library may hold on to the memory of an entire model.
-            if freed >= MALLOC_TRIM_INTERVAL_BYTES:
-                release_freed_memory()
-                freed = 0
+        specs = [(device, dtype, size) for (device, dtype, _), size in zip(keys, sizes, strict=True)]
+        storages = _fill_storages(parameters, specs, offsets, strides, via_host=not separate)
+
+    # Describe where each range of the flat vector is stored.
     starts = [0, *accumulate(p.numel() for p in parameters)]
     shifts = [(storage, start - first) for (storage, start), first in zip(offsets, starts, strict=False)]
     # A new span starts at each padding gap, and at each change of storage or memory order.
@@ -595,6 +577,43 @@ def _move_to_storages(parameters: Sequence[Tensor], *, separate: bool = False) -
         np.array([shifts[i][1] for i in span_heads], np.int64),
         np.array([kernels[i] for i in span_heads], np.int64),
     )
+
+
+def _fill_storages(
+    parameters: Sequence[Tensor],
+    specs: Sequence[tuple[torch.device, torch.dtype, int]],
+    offsets: Sequence[tuple[int, int]],
+    strides: Sequence[tuple[int, ...]],
+    *,
+    via_host: bool,
+) -> tuple[Tensor, ...]:
+    """Allocate a tensor for each of `specs`, and make each parameter a view at its storage index and offset."""
+    host_copies: dict[Tensor, Tensor] = {}  # A GPU may lack the memory for a second copy of the model.
+    for p in parameters:
+        if via_host and p.device.type not in ("cpu", "meta"):
+            host_copies[p] = p.detach().cpu()
+            p.data = p.new_empty(0)  # Stay on the device, or DDP would lose the gradients.
+
+    try:
+        storages = tuple(  # Zeros, because the padding is copied and compared too.
+            torch.zeros(size, device=device, dtype=dtype) for device, dtype, size in specs
+        )
+    except RuntimeError:
+        for p, values in host_copies.items():
+            p.data = values.to(p.device)
+        raise
+
+    freed = 0
+    for p, (storage, start), stride in zip(parameters, offsets, strides, strict=True):
+        values = host_copies.pop(p, p.data)
+        p.data = _independent_view(storages[storage], start, values.shape, stride).copy_(values)
+        freed += values.nbytes
+        del values
+        # Otherwise the C library may hold on to the memory of an entire model.
+        if freed >= MALLOC_TRIM_INTERVAL_BYTES:
+            release_freed_memory()
+            freed = 0
+    return storages
 
 
 def _is_channels_last(parameter: Tensor) -> bool:

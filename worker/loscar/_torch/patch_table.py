@@ -49,16 +49,26 @@ PATCHES = (
     Patch("torch.optim:Optimizer.__init__", "model_discovery", "Records the order and first state of optimizers."),
     Patch("types:CellType.cell_contents", "loop_gate", "Omits an optimizer's update rule, but runs its hooks."),
     Patch("torch.nn:Module._compiled_call_impl", "module_calls interception", "Observes or replays a forward pass."),
-    Patch("torch.nn:Module.state_dict", "loop", "Ends the run before a plain loop saves its weights."),
-    Patch("torch.nn:Module.__getstate__", "loop", "Ends the run before a plain loop pickles or copies its model."),
-    Patch("torch.nn:Module.load_state_dict", "loop", "Ends the run before a plain loop loads its best weights."),
-    Patch("torch.nn:Module.eval", "loop", "Ends the run before a model's own `train` method reads its weights."),
-    Patch("torch.nn:Module.named_modules", "loop", "Ends the run before a plain loop reads its parameters."),
-    Patch("torch.nn:Module.named_children", "loop", "Ends the run before a plain loop evaluates or casts its model."),
+    Patch("torch.nn:Module.state_dict", "end_detector", "Ends the run before a plain loop saves its weights."),
+    Patch(
+        "torch.nn:Module.__getstate__", "end_detector", "Ends the run before a plain loop pickles or copies its model."
+    ),
+    Patch(
+        "torch.nn:Module.load_state_dict", "end_detector", "Ends the run before a plain loop loads its best weights."
+    ),
+    Patch(
+        "torch.nn:Module.eval", "end_detector", "Ends the run before a model's own `train` method reads its weights."
+    ),
+    Patch("torch.nn:Module.named_modules", "end_detector", "Ends the run before a plain loop reads its parameters."),
+    Patch(
+        "torch.nn:Module.named_children",
+        "end_detector",
+        "Ends the run before a plain loop evaluates or casts its model.",
+    ),
     Patch(f"{_LOADER}._next_index", "batch_loading", "Withholds the indices of other workers' batches."),
     Patch(f"{_LOADER}.__next__", "batch_loading", "Records each batch, or yields its stand-in."),
-    Patch("torch:save", "loop", "Records the step and the directory of a checkpoint."),
-    Patch("safetensors.torch:serialize_file", "loop", "Records the step and the directory of a checkpoint."),
+    Patch("torch:save", "end_detector restart_state", "Ends the run before a save, or records its step."),
+    Patch("safetensors.torch:serialize_file", "end_detector restart_state", "Does the same for safetensors."),
     # Transformers
     Patch("transformers:Trainer.train", "attach", "Adds the callback, and finds the role before trackers open."),
     Patch("transformers:Trainer.training_step", "trainer_loops", "Skips the micro-batches of other workers."),

@@ -19,7 +19,7 @@ from collections.abc import Callable
 from functools import cache
 from typing import TypeVar
 
-from loscar._sync.critical_section import critical_section
+from loscar_core.system.critical_section import critical_section
 from loscar_core.system.event_loops import new_event_loop
 from loscar_core.system.sockets import close_in_forked_children
 

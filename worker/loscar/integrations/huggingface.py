@@ -21,7 +21,7 @@ from typing_extensions import Self
 
 from loscar._attach.attach import attached_blocks
 from loscar._attach.trainers.trackers import disable_wandb, mute_transformers
-from loscar._attach.trainers.trainer_integration import JoinPhase, Role, TrainerIntegration, is_early_stopping
+from loscar._attach.trainers.trainer_integration import Role, TrainerIntegration, is_early_stopping
 from loscar._attach.trainers.trainer_loops import TransformersLoop
 from loscar._attach.trainers.transformers_logs import TransformersLogs
 from loscar._torch.model_metadata import dataset_metadata, tokenizer_metadata
@@ -170,7 +170,7 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
 
     def _take_role_if_joined(self, args: TrainingArguments, state: TrainerState) -> None:
         """Prepare the trainer for its part in the run."""
-        if self._phase is not JoinPhase.JOINING or self.session is None:
+        if not self._awaits_role or self.session is None:
             return
         trainer = _find_trainer()
         callbacks = trainer.callback_handler.callbacks
@@ -182,7 +182,7 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
             return
 
         self._patches.replace(trainer, "evaluate", self._evaluate)
-        if isinstance(loop := self._run.loop, TransformersLoop):
+        if self._run.gate is not None and isinstance(loop := self._run.gate.adapter, TransformersLoop):
             self._patches.replace(trainer, "log", loop.logs.log)
             # The trainer may be iterating over the old list.
             trainer.callback_handler.callbacks = [_LogFilter(loop.logs), *callbacks]

@@ -131,8 +131,8 @@ class MixVR(torch.optim.Optimizer):
         """
         if not session.layout.has_mixvr_state:
             raise MissingStateError("the model joined without the buffers of MixVR")
-        if session.internals.ranks is not None:
-            self._average_over_ranks = session.internals.ranks.average
+        if session._worker.ranks is not None:
+            self._average_over_ranks = session._worker.ranks.average
         while not session.finished and self.prepare_round(session.status):
             if not session.sync():
                 return False

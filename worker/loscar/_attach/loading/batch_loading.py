@@ -32,7 +32,8 @@ from loscar._attach.deferred.safe_types import describe_layout, describe_type, f
 from loscar._attach.deferred.stand_in import Call
 from loscar._attach.loading.known_sizes import find_known_sizes
 from loscar._attach.loops.interception import CallSite, call_site
-from loscar._attach.loops.loop import Loop, ScriptHistory
+from loscar._attach.loops.loop import Loop
+from loscar._attach.loops.script_history import ScriptHistory
 from loscar._attach.loops.skipping_cost import Obstacle
 from loscar._attach.random_numbers import record_generators
 from loscar._attach.splitting.batch_fingerprint import BatchHasher, SampleSelection, digest_indices
@@ -193,7 +194,7 @@ class _Epoch:
         if not _has_fixed_order(iterator._index_sampler) or number + 1 >= self.count_batches(iterator):
             return False
         # A batch whose owner is still unknown would be loaded. A later skip shows that the server has decided.
-        distance = self.first_pass + number - loop.total_passes
+        distance = self.first_pass + number - loop.position.total_passes
         return any(map(loop.will_skip, range(distance, distance + window)))
 
 
@@ -262,7 +263,7 @@ class BatchLoading:
     def _count_passes(self) -> int:
         """Return the calling thread's training passes, also before joining, which overflows may delay."""
         loop = self._get_loop()
-        return loop.total_passes if loop else self._history.early_passes[threading.get_ident()]
+        return loop.position.total_passes if loop else self._history.early_passes[threading.get_ident()]
 
     def _find_epoch(self, iterator: Any) -> _Epoch | None:
         """Return the iterator's current epoch, or None if the indices do not tell what it will yield."""
@@ -281,7 +282,9 @@ class BatchLoading:
             first_pass = self._count_passes() - iterator._num_yielded
             requests = deque([_Request()] * (getattr(iterator, "_send_idx", 0) - iterator._num_yielded))
             loop = self._get_loop()
-            epoch = _Epoch(iterator._sampler_iter, source, first_pass, loop.steps_taken if loop else 0, requests)
+            epoch = _Epoch(
+                iterator._sampler_iter, source, first_pass, loop.position.steps_taken if loop else 0, requests
+            )
             self._epochs[iterator] = epoch
         return epoch
 
@@ -301,7 +304,9 @@ class BatchLoading:
         seed = self._choose_seed(iterator, epoch, number, indices)
         # The first batch shows whether the epoch has other shapes, and Lightning's loop may have to compute it.
         can_defer = number > 0 and source.is_checked and not source.obstacle and len(indices) == source.size
-        is_deferred = can_defer and loop is not None and loop.will_skip(epoch.first_pass + number - loop.total_passes)
+        is_deferred = (
+            can_defer and loop is not None and loop.will_skip(epoch.first_pass + number - loop.position.total_passes)
+        )
         epoch.requests.append(_Request(indices, seed, is_deferred))
         if is_deferred:
             raise StopIteration
@@ -336,7 +341,7 @@ class BatchLoading:
             if epoch is not None:
                 reload = partial(_load_batch, iterator)
                 epoch.yielded.appendleft(request.indices)
-                num_ahead = max(0, epoch.first_pass + iterator._num_yielded - 1 - loop.total_passes)
+                num_ahead = max(0, epoch.first_pass + iterator._num_yielded - 1 - loop.position.total_passes)
                 next_indices = epoch.yielded[num_ahead] if num_ahead < len(epoch.yielded) else None
                 history.loaded_samples = SampleSelection(request.indices, len(iterator._dataset), reload, next_indices)
                 if length := epoch.count_batches(iterator):

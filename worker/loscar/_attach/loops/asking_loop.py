@@ -9,14 +9,21 @@ from __future__ import annotations
 import logging
 import sys
 from collections import Counter
+from collections.abc import Callable
 from contextlib import ExitStack
+from dataclasses import replace
+from typing import Any
 
+from torch import nn
 from torch.optim import Optimizer
 
 from loscar._attach.deferred.deferred_batch import count_samples
-from loscar._attach.loops.loop import BackwardCall, LoopPhase, ScriptHistory, ScriptLoop
+from loscar._attach.loops.interception import ModuleInterceptor
+from loscar._attach.loops.loop import BackwardCall, Loop, LoopAdapter
+from loscar._attach.loops.script_history import ScriptHistory
+from loscar._attach.loops.step_position import StepPosition
+from loscar._sync.worker import Worker
 from loscar._torch.patches import Patches
-from loscar.session import Session
 
 log = logging.getLogger("loscar.worker")
 
@@ -27,61 +34,70 @@ MAX_LONG_STEPS = 3
 """Number of computed steps in a row without an optimizer step at which the loop is refused. A NaN may cause one."""
 
 
-class AskingLoop(ScriptLoop):
+class AskingLoop(LoopAdapter):
     """A loop that asks whether a micro-batch is this worker's."""
 
     skip_note = (
         "This error occurred after `loscar.should_compute` had returned False. It may do so for a whole epoch, so the "
         "script must not rely on what the loop's body leaves behind (docs/guides/split-work.md)."
     )
+    log_note = "means and totals that the script computes with its model cover only this machine's batches"
 
-    def __init__(self, session: Session, optimizer: Optimizer, patches: Patches, history: ScriptHistory) -> None:
-        super().__init__(session, optimizer, patches, history)
-        splitter = self._start_at_saved_position()
+    def __init__(self, worker: Worker, optimizer: Optimizer, patches: Patches, history: ScriptHistory) -> None:
+        position = StepPosition(lambda: self._per_step)
+        super().__init__(Loop(worker, optimizer, patches, history, position, self.log_note), history)
+        self._worker = worker
+        self._interceptor = ModuleInterceptor(worker.flat_model.parameters, self._call_module)
+        patches.callback(self._interceptor.close)
+        splitter = self.loop.start_splitting_plain_loop()
         # If the loop skips the line with the optimizer's step, gradients must not be left over from a part of a step.
-        splitter.takes_whole_steps = True
-        self._questions_per_step = max(1, history.num_questions // (1 + history.num_omitted_steps))
+        splitter.settings = replace(splitter.settings, takes_whole_steps=True)
+        self._per_step: int = max(1, history.num_questions // (1 + history.num_omitted_steps))
         self._own_generators = ExitStack()  # Open from the answer to the end of the pass's last backward call.
         self._num_backward_calls = len(history.backward_sites) // self._per_step  # In the current pass.
         self._backward_calls_per_pass = sys.maxsize
         self._has_own_pass = True  # In the current step.
         self._num_long_steps = 0
-        self._counts = {s: s.last_epoch for s in self._schedulers if hasattr(s, "last_epoch")}
+        self._counts = {s: s.last_epoch for s in self.loop.schedulers if hasattr(s, "last_epoch")}
         self._advances: Counter[tuple[object, bool]] = Counter()  # By scheduler, and whether the step was computed.
         self._num_steps: Counter[bool] = Counter()
-        self.skipping_cost.remedy = "move all use of a batch under `if loscar.should_compute():`"
+        self.loop.skipping_cost.remedy = "move all use of a batch under `if loscar.should_compute():`"
         patches.callback(self.use_script_random_numbers)
 
-    @property
-    def _per_step(self) -> int:
-        return self._questions_per_step
+    def _call_module(self, module: nn.Module, call: Callable[..., Any], args: Any, kwargs: Any) -> Any:
+        """Call a trained module, which may be the script's first use of its final model."""
+        assert self.loop.end_detector is not None
+        self.loop.end_detector.on_read()
+        return call(*args, **kwargs)
 
     def should_compute(self, batch: object) -> bool:
         """Begin the next micro-batch, and return whether it is this worker's."""
         self.use_script_random_numbers()
-        self._advance(LoopPhase.BETWEEN_PASSES, LoopPhase.TRAINING)
+        self.loop.set_between_passes(False)
         if self._num_backward_calls:
             self._backward_calls_per_pass = min(self._backward_calls_per_pass, self._num_backward_calls)
         self._num_backward_calls = 0
-        if not self._index:
+        if not self._position.index:
             self._end_step()
+
         data = self._history.loaded_batch if batch is None else batch
-        if not self.num_passes and data is None:
+        if not self._position.num_passes and data is None:
             log.warning(
                 "should_compute() sees no batch, so the machines cannot check their data. If the script loads a batch "
                 "only after that call, they all train the same ones. Load it first, and call should_compute(batch)"
             )
-        self._decide(data, count_samples(data))
-        if self._index == self._per_step:
-            self._step += 1
-            self._index = 0
-        self.is_skipping = not self._weight
-        if self._weight:
-            self.has_run_model = self._has_own_pass = True
-            self._own_generators.enter_context(self.random_numbers)
+        self.loop.begin_pass(data, count_samples(data))
+        if self._position.index == self._per_step:
+            self._position.begin_step(self._position.step + 1)
+
+        # The code under the `if` runs on only one machine, so it must not advance the shared generators.
+        self.loop.is_skipping = not self._position.weight
+        if self._position.weight:
+            self.loop.has_run_model = self._has_own_pass = True
+            self._own_generators.enter_context(self.loop.random_numbers)
         else:
             self.after_step()
-        return self._weight > 0
+        return self._position.weight > 0
 
     def use_script_random_numbers(self) -> None:
         """Give the script its random numbers back, because code that every machine runs may follow."""
@@ -95,26 +111,31 @@ class AskingLoop(ScriptLoop):
             self._counts[scheduler] = scheduler.last_epoch
             follows_steps = 2 * self._advances[scheduler, True] > self._num_steps[True]
             if follows_steps and not self._advances[scheduler, False] and self._num_steps[False] >= MAX_SCHEDULER_LAG:
-                self.refuse(f"its {type(scheduler).__name__} falls behind in the steps that this machine skips")
+                self.loop.refuse(f"its {type(scheduler).__name__} falls behind in the steps that this machine skips")
 
     def _end_step(self) -> None:
         """Do what the loop has left out in the step that has just ended, and check that it had the expected length."""
-        has_updated = self.num_passes - self._passes_at_update < self._per_step
+        has_updated = self._position.num_pending < self._per_step
         if self._has_own_pass:
             self._num_long_steps = 0 if has_updated else self._num_long_steps + 1
         elif not has_updated:
-            self._session.internals.step_counter.count_skipped_step()
+            self._worker.step_counter.count_skipped_step()
         self._check_schedulers()
         self._has_own_pass = False
         if self._num_long_steps >= MAX_LONG_STEPS:
-            self.refuse(
+            self.loop.refuse(
                 f"its later steps have more micro-batches than the {self._per_step} of its first step",
                 "take the first optimizer step after as many micro-batches as the others",
             )
 
     def on_backward(self, call: BackwardCall) -> None:
-        if self._history.loaded_batch is not None and self._weight and self.num_passes and not self._num_backward_calls:
-            self.refuse(
+        if (
+            self._history.loaded_batch is not None
+            and self._position.weight
+            and self._position.num_passes
+            and not self._num_backward_calls
+        ):
+            self.loop.refuse(
                 "it loads a batch only if should_compute() is true, so all machines would train the same batches",
                 "load each batch before that call",
             )
@@ -122,20 +143,21 @@ class AskingLoop(ScriptLoop):
         self._num_backward_calls += 1
         if self._num_backward_calls >= self._backward_calls_per_pass:
             self.use_script_random_numbers()
-        self._advance(LoopPhase.TRAINING, LoopPhase.BETWEEN_PASSES)  # The last passes may not make up a step.
+        self.loop.set_between_passes(True)  # The last passes may not make up a step.
 
     def on_closure_repeated(self, optimizer: Optimizer) -> None:
         """Allow it, because the whole step belongs to one worker."""
-        if self.num_passes:
+        if self._position.num_passes:
             self.use_script_random_numbers()
-            self._own_generators.enter_context(self.random_numbers)
+            self._own_generators.enter_context(self.loop.random_numbers)
         self._num_backward_calls -= 1  # The number of repetitions varies.
 
     def on_step(self, optimizer: Optimizer) -> bool:
-        splitter = self.splitter
-        if splitter is not None and not self._weight:  # The loop takes its optimizer steps also if it skips a pass.
-            splitter.takes_whole_steps = False
-        was_first_step = self.is_first_step
+        splitter = self.loop.splitter
+        # If the loop takes its optimizer step after a skipped pass, several workers can share a step after all.
+        if splitter is not None and not self._position.weight:
+            splitter.settings = replace(splitter.settings, takes_whole_steps=False)
+        was_first_step = self._position.is_first_step
         applies = super().on_step(optimizer)
-        self._step += was_first_step
+        self._position.step += was_first_step
         return applies

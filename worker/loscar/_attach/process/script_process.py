@@ -21,6 +21,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from enum import Enum, auto
+from functools import partial
 from pathlib import Path
 from traceback import walk_stack
 from types import FrameType, TracebackType
@@ -28,16 +29,17 @@ from typing import Any
 
 import torch
 
-from loscar._attach.attach import AttachContext, Phase, RunFinishedExit, attached_blocks
+from loscar._attach.attach import AttachContext, RunFinishedExit, attached_blocks
+from loscar._attach.life_cycle import Phase
 from loscar._attach.main_worker import is_main_worker, record_role, share_role
 from loscar._attach.process.final_model import FinalModelWriter
 from loscar._attach.trainers.trackers import mute_future_trackers
 from loscar._join import intercept_joins, internal_join_options
-from loscar._sync.critical_section import is_in_critical_section
 from loscar._torch.patches import Patches
 from loscar.network_options import NetworkOptions
 from loscar.session import Session
 from loscar_core.errors import ConfigError, LoscarError, SessionFailedError
+from loscar_core.system.critical_section import is_in_critical_section
 from loscar_core.system.log_handler import JsonFormatter, TqdmLogHandler
 from loscar_core.system.processes import terminate_when_unlocked
 from loscar_core.system.script_report import (
@@ -132,7 +134,7 @@ class ScriptProcess:
             )
         # An orphaned script would train on beside the one that the user starts next.
         terminate_when_unlocked(self._report_dir / PARENT_LOCK_FILE)
-        joining_block = next((block for block in attached_blocks if block.phase is Phase.JOINING), None)
+        joining_block = next((block for block in attached_blocks if block.life.phase is Phase.JOINING), None)
         self._script_owns_session = joining_block is None
         self._block = joining_block or self._outer_block
         self._block.exit_on_finish |= self._settings["exit_on_finish"]
@@ -165,7 +167,7 @@ class ScriptProcess:
         self._block.session = session
         log.info("%s joined run %s with %s", session.name, session.status.run_name, type(model).__name__)
         if self._block.exit_on_finish:
-            session.internals.step_listeners.append(lambda _: _exit_if_finished(session))
+            session._worker.on_step = partial(_exit_if_finished, session)
 
     def _report_join(self, session: Session) -> None:
         if self._json_formatter is not None:
@@ -174,11 +176,11 @@ class ScriptProcess:
             log.warning(
                 "the script sets CUDA_VISIBLE_DEVICES, so its copies share a GPU; remove that, or add --workers 1"
             )
-        servers = session.internals.servers  # Of several ranks, only the first has them.
+        servers = session._worker.servers  # Of several ranks, only the first has them.
         if servers is not None and (model_file := self._settings["final_model"]) is not None:
             path = model_file["path"] and Path(model_file["path"])
             writer = FinalModelWriter(servers, path, Path(model_file["directory"]), self._report_dir)
-            session.internals.on_final_model = writer.write  # It is saved on arrival, before a crash can lose it.
+            session._worker.on_final_model = writer.write  # It is saved on arrival, before a crash can lose it.
         FailureRecord.file_in(self._report_dir).unlink(missing_ok=True)  # The command may have made an earlier attempt.
         (self._report_dir / JOINED_FILE).touch()
         share_role(self._report_dir)
@@ -208,7 +210,7 @@ class ScriptProcess:
         error = self._exit_watcher.find_failure()
         if not (session.finished or session.closed):
             # Scripts cast, move or merge their model to save it. Their training must still reach the final round.
-            session.internals.flat_model.reclaim_parameters()
+            session._worker.flat_model.reclaim_parameters()
             if self._stop_signal:  # Lightning and many scripts catch the interrupt, and exit with another status.
                 error = KeyboardInterrupt()
                 FailureRecord(128 + self._stop_signal, "the script was interrupted").write(self._report_dir)

@@ -142,22 +142,26 @@ class ModelPass(Recorder):
         # Numbers enter running totals, which no recording describes. But an old sum needs the divisor of its own batch.
         needs_recording = not has_only_numbers or call.name in DIVISIONS
         is_log = self.phase is PassPhase.AFTER_BACKWARD and not needs_recording and call.target is None
+
         if call.function is torch.autograd.grad:
             self.compute(DIFFERENTIATES)
         elif self._context.is_suspended or self.phase is PassPhase.SUPERSEDED or is_log:
             return call.run(as_plain)
+
+        # Find what the same operation has returned in a computed pass, and reuse that if possible.
         site = call_site()
         self._repetitions[site, call.function] += 1
         recording = self._context.operations[site, call.function, self._repetitions[site, call.function]]
         own = list(filter(self.owns, tracked))
         has_only_metrics = has_only_numbers and all(isinstance(tensor, Metric) for tensor in own)
-        if own and (needs_recording or not has_only_metrics) and self._can_replay(call, recording):
-            return self.replay(call, recording, partial(_classify, call))
-        if own and not has_only_metrics:
-            operand = f" with {describe_type(call.unsafe_leaves[0])}" if call.unsafe_leaves else ""
-            self.compute(f"the script needs the model's true outputs for `{call.name}`{operand}")
-        elif own:
-            return self._apply_to_metrics(call)
+        if own:
+            if (needs_recording or not has_only_metrics) and self._can_replay(call, recording):
+                return self.replay(call, recording, partial(_classify, call))
+            if has_only_metrics:
+                return self._apply_to_metrics(call)
+            self.compute(_explain_need_for_outputs(call))
+
+        # Run the operation on true values.
         load_stand_ins([tensor for tensor in tracked if isinstance(tensor, StandIn) and not tensor.recorder.priority])
         return self.track(self._run_and_record(call, recording, site), call)
 
@@ -272,3 +276,8 @@ def _classify(call: Call, template: Tensor) -> type[StandIn]:
     is_extreme = call.name in ("max", "min") and len(call.leaves) == 1  # With a dimension, they select predictions.
     is_reduced = is_extreme or REDUCTIONS.fullmatch(call.name) or all(isinstance(leaf, Metric) for leaf in predictions)
     return Metric if is_reduced and template.numel() == 1 else Prediction
+
+
+def _explain_need_for_outputs(call: Call) -> str:
+    operand = f" with {describe_type(call.unsafe_leaves[0])}" if call.unsafe_leaves else ""
+    return f"the script needs the model's true outputs for `{call.name}`{operand}"

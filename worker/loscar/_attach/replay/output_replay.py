@@ -200,13 +200,7 @@ class OutputReplay:
         key = site, id(module), module.training
         known = self._calls.get(key) or self._calls.setdefault(key, _ModelCall(module, function))
         if not known.is_training:
-            output = self._compute(known, site, -1, args, kwargs)
-            self._has_unconfirmed_calls = True
-            self.obstacle = known.obstacle or self.obstacle
-            for leaf in flatten(output)[0]:
-                if isinstance(leaf, Tensor) and leaf.grad_fn is not None:
-                    leaf.grad_fn.metadata[__name__] = key  # type: ignore[index]
-            return output
+            return self._compute_unconfirmed(known, key, args, kwargs)
 
         is_skipped = self._should_skip((args, kwargs))
         current = self.open_pass or self._begin_pass()
@@ -223,6 +217,16 @@ class OutputReplay:
                 _keep_statistics(known, undo)
             output = self._compute(known, site, current.priority if is_tracked else -1, args, kwargs)
         return current.track(output, call) if is_tracked and not known.obstacle else output
+
+    def _compute_unconfirmed(self, known: _ModelCall, key: tuple[CallSite, int, bool], args: Any, kwargs: Any) -> Any:
+        """Compute a call that may not be training, and mark its outputs, so that a backward pass can confirm it."""
+        output = self._compute(known, key[0], -1, args, kwargs)
+        self._has_unconfirmed_calls = True
+        self.obstacle = known.obstacle or self.obstacle
+        for leaf in flatten(output)[0]:
+            if isinstance(leaf, Tensor) and leaf.grad_fn is not None:
+                leaf.grad_fn.metadata[__name__] = key  # type: ignore[index]
+        return output
 
     def _begin_pass(self) -> ModelPass:
         number = 1 + (self.passes[-1].priority if self.passes else 0)

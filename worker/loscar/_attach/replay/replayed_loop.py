@@ -15,17 +15,19 @@ from torch import nn
 from torch.optim import Optimizer
 
 from loscar._attach.deferred.deferred_batch import count_samples
-from loscar._attach.loops.interception import CallSite
-from loscar._attach.loops.loop import MIN_SKIPPED_PASSES, BackwardCall, LoopPhase, ScriptHistory, ScriptLoop
+from loscar._attach.loops.interception import CallSite, ModuleInterceptor
+from loscar._attach.loops.loop import MIN_SKIPPED_PASSES, BackwardCall, Loop, LoopAdapter
 from loscar._attach.loops.loop_end import find_loop_library
+from loscar._attach.loops.script_history import ScriptHistory
 from loscar._attach.loops.skipping_cost import Obstacle
+from loscar._attach.loops.step_position import StepPosition
 from loscar._attach.replay.model_pass import ModelPass, ReplayContext
 from loscar._attach.replay.output_replay import OutputReplay
 from loscar._attach.replay.zero_gradients import ZeroGradients
+from loscar._sync.worker import Worker
 from loscar._torch.backward_pass import release_saved_tensors
 from loscar._torch.patches import Patches
 from loscar._torch.script_clock import script_clock
-from loscar.session import Session
 
 NUM_DISCOVERY_PASSES = 3
 """Number of first passes in which the calls that are part of training are usually found."""
@@ -34,7 +36,7 @@ WEIGHT_CHECK_INTERVAL = 32
 """The weights' values are compared after each of this many first computed passes, and then after one in this many."""
 
 
-class ReplayedLoop(ScriptLoop):
+class ReplayedLoop(LoopAdapter):
     """A loop that knows nothing of the run."""
 
     log_note = (
@@ -42,12 +44,16 @@ class ReplayedLoop(ScriptLoop):
         "gradient, so clip_grad_norm_ may return 0"
     )
 
-    def __init__(self, session: Session, optimizer: Optimizer, patches: Patches, history: ScriptHistory) -> None:
-        super().__init__(session, optimizer, patches, history)
-        if session.status.splits_work:
-            self._start_at_saved_position()
+    def __init__(self, worker: Worker, optimizer: Optimizer, patches: Patches, history: ScriptHistory) -> None:
+        position = StepPosition(lambda: self._per_step)
+        super().__init__(Loop(worker, optimizer, patches, history, position, self.log_note), history)
+        self._worker = worker
+        self._interceptor = ModuleInterceptor(worker.flat_model.parameters, self._call_module)
+        patches.callback(self._interceptor.close)
+        if worker.status.splits_work:
+            self.loop.start_splitting_plain_loop()
         self._choose_advice()
-        self._parameters = list(session.internals.flat_model.parameters)
+        self._parameters = list(worker.flat_model.parameters)
         self._training_sites: set[CallSite] = set()
         self._is_decided = False  # Whether `_weight` belongs to the current pass.
         self._recent_lengths: deque[int] = deque(maxlen=2)  # The last step of an epoch may be short.
@@ -60,37 +66,37 @@ class ReplayedLoop(ScriptLoop):
         self._is_graph_retained = False  # By the latest backward call of the current step.
         self._calls_modules = False  # Whether training passes reach the weights through intercepted calls.
         self._skipped: deque[ModelPass | None] = deque(maxlen=MIN_SKIPPED_PASSES)  # None without a replayable call.
-        model = session.internals.flat_model.module
-        self._context = ReplayContext(self.random_numbers, {len(p) for p in model.parameters() if p.dim()})
+        model = worker.flat_model.module
+        self._context = ReplayContext(self.loop.random_numbers, {len(p) for p in model.parameters() if p.dim()})
         self._replay = OutputReplay(
             model,
             self._context,
             should_skip=lambda inputs: not self._pass_weight(inputs),
-            needs_recording=lambda: self.splitter is None or not self.splitter.owns_next_step,
+            needs_recording=lambda: self.loop.splitter is None or not self.loop.splitter.owns_next_step,
         )
         patches.callback(self._replay.close)
         self._zero_gradients.watch(patches, model)
+        self.loop.before_finish = self._replay.close_passes  # No further pass would close them.
+        if self.loop.end_detector is not None:  # A deferred call uses the model too.
+            self.loop.end_detector.is_own_use = lambda: self._context.is_suspended
 
     def _choose_advice(self) -> None:
         """Recommend `should_compute` only to a user who can edit the loop."""
-        self.skipping_cost.remedy = self.remedy
+        self.loop.skipping_cost.remedy = self.loop.remedy
         if (library := find_loop_library()) is not None:
-            self.remedy = f"turn off any option or callback of {library} that causes this"
-            self.skipping_cost.remedy = f"{self.remedy}, such as a score on the training batches"
+            self.loop.remedy = f"turn off any option or callback of {library} that causes this"
+            self.loop.skipping_cost.remedy = f"{self.loop.remedy}, such as a score on the training batches"
         self.skip_note = (
             "This error occurred in a skipped micro-batch, which LOSCAR leaves to another machine. The model then "
             "returns stand-ins, and neither its hooks nor the backward pass run. If the script needs them, "
-            f"{self.remedy} (docs/guides/split-work.md)."
+            f"{self.loop.remedy} (docs/guides/split-work.md)."
         )
 
     def _call_module(self, module: nn.Module, call: Callable[..., Any], args: Any, kwargs: Any) -> Any:
         with script_clock.paused():
-            self._on_read()
+            if self.loop.end_detector is not None:
+                self.loop.end_detector.on_read()
             return self._replay.call_module(module, call, args, kwargs)
-
-    def _on_read(self, *, is_save: bool = False) -> None:
-        if not self._context.is_suspended:  # Otherwise a deferred call uses the model.
-            super()._on_read(is_save=is_save)
 
     # --- Passes ---------------------------------------------------------------------------------------------
 
@@ -101,7 +107,7 @@ class ReplayedLoop(ScriptLoop):
     @property
     def may_fail_from_skipping(self) -> bool:
         index, length = self._history.loader_position or (0, 0)
-        is_between_epochs = index + 1 == length and not self._has_new_passes
+        is_between_epochs = index + 1 == length and not self._position.num_pending
         return super().may_fail_from_skipping and not is_between_epochs
 
     @property
@@ -113,17 +119,17 @@ class ReplayedLoop(ScriptLoop):
         if not self._is_decided:
             has_changed = self._weight_sums is not None and self._weight_sums != self._sum_weights()
             if has_changed or self._version not in (None, self._parameters[0]._version):
-                self.refuse("it changes the weights between two backward passes of one step, as SAM and FGM do")
-            self._decide(inputs, count_samples(inputs))
+                self.loop.refuse("it changes the weights between two backward passes of one step, as SAM and FGM do")
+            self.loop.begin_pass(inputs, count_samples(inputs))
             self._is_decided = True
-            self.is_skipping = not self._weight
-            if self._weight:
+            self.loop.is_skipping = not self._position.weight
+            if self._position.weight:
                 self._zero_gradients.remove()
-        return self._weight
+        return self._position.weight
 
     def _sum_weights(self) -> list[float]:
         """Return a checksum of the weights. Their version counters miss changes through `.data`."""
-        sums = [storage.sum(dtype=torch.float32) for storage in self._session.internals.flat_model.storages]
+        sums = [storage.sum(dtype=torch.float32) for storage in self._worker.flat_model.storages]
         return torch.stack([value.to(sums[0].device) for value in sums]).nan_to_num().tolist()
 
     def on_backward(self, call: BackwardCall) -> None:
@@ -138,34 +144,38 @@ class ReplayedLoop(ScriptLoop):
         # Several losses of one forward pass make up one micro-batch.
         is_further_loss = not replay.has_called_model and (self._calls_modules or self._is_graph_retained)
         is_replayable = replay.open_pass is not None or (is_further_loss and bool(replay.passes))
-        if not (is_further_loss and self._index):
+        if not (is_further_loss and self._position.index):
             self._end_forward_pass(call.losses)
         self._is_graph_retained = call.retains_graph
         # After the end of a run without split work, the script may still use its gradients for anything.
-        if self._weight or (self._splitter is None and not is_replayable):
+        if self._position.weight or (self.loop.end_detector is None and not is_replayable):
             self._zero_gradients.remove()
             with self._context.suspend():
-                call.run(self._weight or 1.0)
+                call.run(self._position.weight or 1.0)
         else:
-            if not self._num_computed:  # Otherwise the step has true gradients already.
+            if not self._position.num_pending_computed:  # Otherwise the step has true gradients already.
                 self._zero_gradients.fill()
             if not call.retains_graph:
                 release_saved_tensors(call.losses)
-        self._advance(LoopPhase.TRAINING, LoopPhase.BETWEEN_PASSES)  # The last passes may not make up a step.
+        self.loop.set_between_passes(True)  # The last passes may not make up a step.
 
     def _end_forward_pass(self, losses: object) -> None:
         replay, weight = self._replay, self._pass_weight()
         if self._skipped:
             reasons = Counter(replay.obstacle if done is None else done.reason_to_compute for done in self._skipped)
             is_usual = 2 * reasons.pop("", 0) < len(self._skipped)
-            self.skipping_cost.forward = Obstacle(reasons.most_common(1)[0][0]) if is_usual else None
+            self.loop.skipping_cost.forward = Obstacle(reasons.most_common(1)[0][0]) if is_usual else None
         if not weight:
             self._skipped.append(replay.open_pass)
-        if self.splitter is not None and replay.open_pass is None and self.num_passes <= NUM_DISCOVERY_PASSES:
-            self.splitter.ignore_pass_duration()  # The time would lack the forward pass, if the next one is replayed.
-        num_computed = self.num_passes - self.num_skipped
+        if (
+            self.loop.splitter is not None
+            and replay.open_pass is None
+            and self._position.num_passes <= NUM_DISCOVERY_PASSES
+        ):
+            self.loop.splitter.ignore_pass_duration()  # If the next pass is replayed, its time lacks the forward pass.
+        num_computed = self._position.num_passes - self._position.num_skipped
         is_due = num_computed < WEIGHT_CHECK_INTERVAL or num_computed % WEIGHT_CHECK_INTERVAL == 0
-        has_next_pass = self._index < self._per_step
+        has_next_pass = self._position.index < self._per_step
         self._weight_sums = self._sum_weights() if weight and is_due and has_next_pass else None
         self._version = self._parameters[0]._version
         self._is_decided = False
@@ -177,34 +187,31 @@ class ReplayedLoop(ScriptLoop):
 
     def on_step(self, optimizer: Optimizer) -> bool:
         unknown_sites = self._history.backward_sites
-        if self._stepped and not self._index and not unknown_sites and optimizer not in self._stepped:
+        if self._stepped and not self._position.index and not unknown_sites and optimizer not in self._stepped:
             self._stepped.append(optimizer)
             return super().on_step(optimizer)
         if optimizer in self._leaders[:-1]:
-            self.refuse("its optimizers take turns, as in a GAN, so its passes depend on each other")
+            self.loop.refuse("its optimizers take turns, as in a GAN, so its passes depend on each other")
         if self._leaders[-1:] != [optimizer]:
             self._leaders.append(optimizer)
-        if not self._index:
+        if not self._position.index:
             if not unknown_sites:
-                self.refuse("it takes an optimizer step without a call of backward()")
+                self.loop.refuse("it takes an optimizer step without a call of backward()")
             self._training_sites.update(unknown_sites)
-            if not self.is_first_step:
+            if not self._position.is_first_step:
                 for _ in unknown_sites:  # Every machine has computed these passes, but only their owner applies them.
-                    self._decide(None, 0)
-        self._zero_gradients.on_step(was_computed=self._num_computed > 0 or self.is_first_step)
-        self._recent_lengths.append(max(1, self._index or len(unknown_sites) - self._history.num_further_losses))
+                    self.loop.begin_pass(None, 0)
+        self._zero_gradients.on_step(
+            was_computed=self._position.num_pending_computed > 0 or self._position.is_first_step
+        )
+        self._recent_lengths.append(
+            max(1, self._position.index or len(unknown_sites) - self._history.num_further_losses)
+        )
         applies = super().on_step(optimizer)
         has_run_model = self._replay.num_computed_calls != self._computed_calls_at_step
-        self.has_run_model = has_run_model or not self._replay.passes
+        self.loop.has_run_model = has_run_model or not self._replay.passes
         self._computed_calls_at_step = self._replay.num_computed_calls
-        self._step += 1
+        self._position.begin_step(self._position.step + 1)
         self._stepped = [optimizer]
-        self._index = 0
         self._version = self._weight_sums = None
         return applies
-
-    def finish(self) -> None:
-        self._advance(LoopPhase.BETWEEN_PASSES, LoopPhase.TRAINING)
-        if self.splitter is not None:
-            self._replay.close_passes()  # No further pass would do so.
-        super().finish()

@@ -24,9 +24,9 @@ from torch.optim import Optimizer
 
 from loscar._attach.model_discovery import has_stepped
 from loscar._attach.splitting.batch_fingerprint import digest_weights
+from loscar._sync.worker import Worker
 from loscar._torch.private_api import pytree
 from loscar._torch.shadow_weights import is_schedule_free
-from loscar.session import Session
 from loscar_core.system.atomic_files import open_atomic
 from loscar_core.system.script_report import (
     FIRST_START_FILE,
@@ -114,14 +114,14 @@ class LocalState:
         created_at: The `time.time()` at which the run first had a worker in this directory, or None if that is now.
     """
 
-    def __init__(self, session: Session, generation: int) -> None:
-        self._session = session
-        self._directory = state_root() / f"state-{session.status.start_id}-{generation}"
+    def __init__(self, worker: Worker, generation: int) -> None:
+        self._worker = worker
+        self._directory = state_root() / f"state-{worker.status.start_id}-{generation}"
         self._indices: WeakKeyDictionary[Optimizer, int] = WeakKeyDictionary()
         self._updated: WeakSet[Optimizer] = WeakSet()
         self._num_optimizers = 0
         self._has_warned = False
-        self._schedule_save(session.layout.num_parameters / EXPECTED_PARAMETERS_PER_S)
+        self._schedule_save(worker.flat_model.layout.num_parameters / EXPECTED_PARAMETERS_PER_S)
         marker = self._directory / ".gitignore"
         self.created_at = marker.stat().st_mtime if marker.exists() else None
         if self.created_at is None:
@@ -130,7 +130,7 @@ class LocalState:
                 marker.write_text("*\n", encoding="ascii")
 
     def _path(self, kind: str) -> Path:
-        return self._directory / f"{kind}-{quote(self._session.name, safe='')}.pt"
+        return self._directory / f"{kind}-{quote(self._worker.status.name, safe='')}.pt"
 
     def save(self, kind: str, value: object) -> None:
         try:
@@ -178,7 +178,7 @@ class LocalState:
         return f"optimizer-{type(optimizer).__name__}{self._indices[optimizer]}"
 
     def _schedule_save(self, duration_s: float) -> None:
-        interval_s = max(MIN_SAVE_INTERVAL_S, duration_s / MAX_SAVING_FRACTION, self._session.status.elapsed_s / 50)
+        interval_s = max(MIN_SAVE_INTERVAL_S, duration_s / MAX_SAVING_FRACTION, self._worker.status.elapsed_s / 50)
         self.save_due_s = time.perf_counter() + interval_s
 
     def _find_states(self, optimizer: Optimizer) -> list[_SavedState]:
@@ -214,7 +214,7 @@ class LocalState:
         outcome = "keeps the state that it has" if has_stepped(optimizer) else "starts afresh"
         usable = [state for state in states if step / 2 <= state.step <= step]
         # A further optimizer may belong to a later stage of the training, and have had no state yet.
-        is_restarted = self.created_at is not None and self._session.status.is_main_worker
+        is_restarted = self.created_at is not None and self._worker.status.is_main_worker
         had_state = any(state.is_own for state in states) or (is_restarted and self._indices[optimizer] == 1)
         state_step = first_step
         if usable:
@@ -228,7 +228,7 @@ class LocalState:
         elif step > first_step and had_state:
             log.warning("no saved state is from step %d or shortly before, so the optimizer %s", step, outcome)
         self._updated.add(optimizer)
-        model = self._session.internals.flat_model
+        model = self._worker.flat_model
         model.shadow_weights.match_memory_order(optimizer)
         if state_step != step and has_stepped(optimizer):  # Its own copy of the weights would take the model back.
             model.shadow_weights.find_shadow_weights(model.storages, wait=True)

@@ -9,7 +9,7 @@ from collections.abc import Callable, Sized
 
 from loscar._attach.splitting.pass_timing import PassTimer
 from loscar._sync.server_group import ServerGroup
-from loscar.session import Session
+from loscar._sync.worker import Worker
 from loscar_core.split_work.micro_batches import REQUEST_INTERVAL_S, Lookahead
 
 log = logging.getLogger("loscar.worker")
@@ -25,10 +25,10 @@ class WorkRequester:
         is_interrupted: Whether an error or a signal has ended the loop, so that it gives its work back.
     """
 
-    def __init__(self, session: Session, servers: ServerGroup, timer: PassTimer) -> None:
+    def __init__(self, worker: Worker, servers: ServerGroup, timer: PassTimer) -> None:
         self.prefetch_distance = 0
         self.is_interrupted = False
-        self._session = session
+        self._worker = worker
         self._sync = servers.primary
         self._connection = servers.primary_connection
         self._mailbox = self._connection.micro_batches
@@ -76,7 +76,7 @@ class WorkRequester:
         warning_due_s = started_s + OUTAGE_WARNING_S
         while not is_done():
             self._sync.mailbox.raise_if_failed()
-            if self.is_run_ending or self._session.closed or self._sync.stats.draining:
+            if self.is_run_ending or self._worker.closed or self._sync.stats.draining:
                 break
             is_outage = not (self._connection.connected or self._connection.awaits_admission)
             if is_outage and time.perf_counter() > warning_due_s:

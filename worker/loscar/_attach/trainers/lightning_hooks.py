@@ -21,7 +21,7 @@ from loscar._attach.loop_gate import repeated_training_error
 from loscar._attach.loops.interception import is_tuning
 from loscar._attach.trainers.lightning_logs import LightningLogs
 from loscar._attach.trainers.trackers import disable_wandb, mute_lightning, scratch_directory
-from loscar._attach.trainers.trainer_integration import JoinPhase, Role, TrainerIntegration, is_early_stopping
+from loscar._attach.trainers.trainer_integration import Role, TrainerIntegration, is_early_stopping
 from loscar._attach.trainers.trainer_loops import LightningLoop, has_epoch_hook
 from loscar._torch.model_metadata import dataset_metadata, tokenizer_metadata
 from loscar._torch.patches import Patches
@@ -106,7 +106,7 @@ class LightningHooks(TrainerIntegration):
 
     def _take_role_if_joined(self, trainer: Any) -> None:
         """Prepare the trainer for its part in the run."""
-        if self._phase is not JoinPhase.JOINING or self.session is None:
+        if not self._awaits_role or self.session is None:
             return
         is_logging = bool(trainer.loggers) and not _import_from_lightning(trainer, "utilities").rank_zero_only.rank
         self._take_role(_list_outputs(trainer), has_open_trackers=is_logging)
@@ -192,7 +192,7 @@ class LightningHooks(TrainerIntegration):
     def _validate(self, trainer: Any, run: Callable[[], Any]) -> Any:
         """Validate unless the trainer is behind or only trains. Either way, the next epoch gets the same shuffle."""
         trainer.fit_loop.epoch_loop.val_loop.setup_data()
-        if self._phase is JoinPhase.ALONE:  # The sanity check may have to initialize lazy parameters.
+        if not self._is_in_run:  # The sanity check may have to initialize lazy parameters.
             is_needed = self._role is not Role.TRAINS_ONLY or any(map(is_lazy, trainer.lightning_module.parameters()))
             return run() if is_needed else []
         random_state = torch.get_rng_state()

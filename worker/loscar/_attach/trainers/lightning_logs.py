@@ -50,7 +50,7 @@ class LightningLogs:
 
     @property
     def _is_gradient_inexact(self) -> bool:
-        return self._loop.num_reweighted > self._num_reweighted_before_step
+        return self._loop.position.num_reweighted > self._num_reweighted_before_step
 
     @disable_dynamo
     def _log(self, log: Callable[..., None], hook: str, name: str, *args: Any, **kwargs: Any) -> None:
@@ -92,13 +92,13 @@ class LightningLogs:
 
     def on_step_start(self) -> None:
         self._measured.clear()
-        self._num_reweighted_before_step = self._loop.num_reweighted
+        self._num_reweighted_before_step = self._loop.position.num_reweighted
 
     def on_batch_end(self) -> None:
         """If the step of the last entry was skipped, write the next computed one, so that the curve continues."""
         connector = self._trainer._logger_connector
-        if self._loop.num_skipped > self._num_skipped:
-            self._num_skipped = self._loop.num_skipped
+        if self._loop.position.num_skipped > self._num_skipped:
+            self._num_skipped = self._loop.position.num_skipped
             self._last_shared_epoch = self._trainer.current_epoch
             if self._loop.skips_earlier_training:
                 self._last_resumed_epoch = self._trainer.current_epoch

@@ -6,7 +6,7 @@ import logging
 import os
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from enum import Enum, auto
 from pathlib import Path
 from typing import Any
@@ -46,14 +46,6 @@ class Role(Enum):
     TRAINS_ONLY = auto()
 
 
-class JoinPhase(Enum):
-    """How far a training has come. Before `JOINED`, its role is only a prediction."""
-
-    ALONE = auto()  # It has not begun, or takes no part in a run.
-    JOINING = auto()  # With lazy parameters or manual optimization, this lasts until the first step.
-    JOINED = auto()
-
-
 class TrainerIntegration:
     """Joins a run for a trainer through the enclosing `attach` block, and opens such a block if there is none.
 
@@ -69,7 +61,9 @@ class TrainerIntegration:
         self._run = self._make_block()  # Without a session, it makes the hooks do nothing until a training joins.
         self._patches = Patches()
         self._role = Role.EQUAL
-        self._phase = JoinPhase.ALONE
+        self._is_in_run = False  # Whether the current training is the one that `_run` follows.
+        # Until the join, the role is a prediction. Lazy parameters and manual optimization delay it to the first step.
+        self._awaits_role = False
         self._has_new_results = False  # Whether the trainer has evaluated or saved since `_save_results`.
         self._evaluated_until = 0  # The step up to which an earlier process has evaluated and saved.
         watch_trainings()
@@ -85,7 +79,7 @@ class TrainerIntegration:
     @property
     def _training_session(self) -> Session | None:
         session = self.session
-        return None if session is None or session.closed or self._run.has_training_ended else session
+        return None if session is None or session.closed or self._run.life.has_ended else session
 
     @property
     def _splitter(self) -> WorkSplitter | None:
@@ -126,7 +120,7 @@ class TrainerIntegration:
         """
         assert self.session is not None
         status = self.session.status
-        self._phase = JoinPhase.JOINED
+        self._awaits_role = False
         if not status.splits_work:
             self._role = Role.EQUAL
             _claim_outputs(outputs)
@@ -150,8 +144,11 @@ class TrainerIntegration:
         if self._role is Role.EQUAL:
             yield
             return
-        with self._run.loop.random_numbers if self._run.loop else nullcontext(), ExitStack() as undo:
-            undo.callback(record_generators())
+        with ExitStack() as undo:
+            if self._run.loop is None:
+                undo.callback(record_generators())
+            else:
+                undo.enter_context(self._run.loop.random_numbers)
             yield
 
     def _evaluate(self, evaluate: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
@@ -186,7 +183,7 @@ class TrainerIntegration:
             self._run.__enter__()
             _block_owners.add(self)
         self._run.join_trainer(model, unwrap_optimizer(optimizer), metadata, make_loop)
-        self._phase = JoinPhase.JOINING
+        self._is_in_run = self._awaits_role = True
 
     def _load_results(self) -> Any:
         """Return what an earlier process has saved if the trainer has to skip forward, or else None."""
@@ -199,7 +196,7 @@ class TrainerIntegration:
         """Keep the trainer's record of its evaluations, which a restarted trainer does not repeat."""
         self._has_new_results = False
         if self._role is Role.MAIN and self._splitter is not None and not self._is_quiet(step):
-            self._splitter.local_state.save("trainer", (step, results))
+            self._splitter.optimizers.local_state.save("trainer", (step, results))
 
     def _is_quiet(self, step: int) -> bool:
         """Return whether the trainer must not evaluate, save or log, because the model does not belong to `step`."""
@@ -221,7 +218,7 @@ class TrainerIntegration:
         if session is None or self._splitter is not None:
             return False
         # Schedule-free optimizers derive the evaluated weights from their own copy.
-        if session.internals.ranks is None and session.internals.flat_model.shadow_weights.tensors:
+        if session._worker.ranks is None and session._worker.flat_model.shadow_weights.tensors:
             return False
         self._run.global_model_scope.enter_context(session.global_model())
         return True
@@ -235,7 +232,7 @@ class TrainerIntegration:
         """Clean up after a training that may have failed, and exit the block if this callback has opened it."""
         self._patches.close()
         self._patches = Patches()
-        self._phase = JoinPhase.ALONE
+        self._is_in_run = self._awaits_role = False
         error_type = None if error is None else type(error)
         if self in _block_owners:
             _block_owners.remove(self)
@@ -258,7 +255,7 @@ class TrainerIntegration:
 
         # The rest of the script loads the best checkpoint, evaluates, saves and uploads. This worker has no
         # checkpoints, and in a shared directory it would replace the main worker's files.
-        if self._phase is JoinPhase.JOINED and self._role is Role.TRAINS_ONLY:
+        if self._is_in_run and not self._awaits_role and self._role is Role.TRAINS_ONLY:
             log.info("the training has ended, and only the main worker runs the rest of the script")
             raise SystemExit(0)
 

@@ -10,6 +10,7 @@ import logging
 import math
 from collections.abc import Callable, Mapping
 from contextlib import nullcontext
+from dataclasses import replace
 from functools import cache, partial
 from typing import Any
 
@@ -19,12 +20,14 @@ from torch.optim import Optimizer
 
 from loscar._attach.deferred.deferred_batch import count_samples
 from loscar._attach.deferred.stand_in import has_stand_ins
-from loscar._attach.loops.loop import Loop, LoopPhase, ScriptHistory
+from loscar._attach.loops.loop import Loop, LoopAdapter
+from loscar._attach.loops.script_history import ScriptHistory
 from loscar._attach.loops.side_effects import DataFlowTracker, ModuleState
+from loscar._attach.loops.step_position import StepPosition
 from loscar._attach.splitting.work_splitting import WorkSplitter
 from loscar._attach.trainers.transformers_logs import TransformersLogs
+from loscar._sync.worker import Worker
 from loscar._torch.patches import Patches
-from loscar.session import Session
 
 log = logging.getLogger("loscar.worker")
 
@@ -40,7 +43,7 @@ def has_epoch_hook(trainer: Any) -> bool:
     return any(hook.__module__.partition(".")[0] not in LIGHTNING_PACKAGES for hook in hooks)
 
 
-class _TrainerLoop(Loop):
+class _TrainerLoop(LoopAdapter):
     """The part that both trainers share. A subclass calls `_start`, and `_begin_pass` and `_compute` in each pass."""
 
     skip_note = (
@@ -51,66 +54,78 @@ class _TrainerLoop(Loop):
         "the trainer logs means over this machine's batches, and omits the gradient norms and totals that would need "
         "the others. Totals that the script keeps in its training step cover only this machine's batches"
     )
-    remedy = "use another optimizer"
 
     def __init__(
-        self, trainer: Any, session: Session, optimizer: Optimizer, patches: Patches, history: ScriptHistory
+        self, trainer: Any, worker: Worker, optimizer: Optimizer, patches: Patches, history: ScriptHistory
     ) -> None:
-        super().__init__(session, optimizer, patches, history)
+        # The callback joins before the first pass, so no step has begun yet.
+        position = StepPosition(lambda: self._per_step, lambda: self.steps_taken, is_first_step=False)
+        super().__init__(Loop(worker, optimizer, patches, history, position, self.log_note), history)
+        self._worker = worker
+        self.loop.remedy = "use another optimizer"
         self._trainer = trainer
-        self._step = self.steps_taken
+        self._position.step = self.steps_taken
         self._num_checked_passes = 0
         self._changed_attributes: list[str] = []  # By the last computed pass.
-        self.phase = LoopPhase.TRAINING  # The callback joins before the first pass.
+
+    @property
+    def steps_taken(self) -> int:
+        raise NotImplementedError
+
+    @property
+    def _per_step(self) -> int:
+        raise NotImplementedError
 
     def _start(self, total_steps: int, settings: dict[str, object]) -> None:
         """Start splitting the trainer's `total_steps` (0 if unknown). `settings` should be equal on all machines."""
-        splitter = self._start_splitting(self._step, settings)
+        splitter = self.loop.start_splitting(self._position.step, settings)
         if total_steps and splitter.expected_steps not in (None, total_steps):
             log.warning("ignoring --steps %d, because the trainer takes %d", splitter.expected_steps, total_steps)
-        splitter.total_steps = total_steps
-        if splitter.is_behind(self._step + 1):
+        splitter.settings = replace(splitter.settings, total_steps=total_steps)
+        if splitter.is_behind(self._position.step + 1):
             log.info("catching up: the trainer skips the steps that the run has already trained")
 
     def _begin_pass(self, batch: object, num_samples: int) -> None:
-        """Decide whether the trainer's next micro-batch is this worker's, and set `_weight`."""
+        """Decide whether the trainer's next micro-batch is this worker's, and set the position's weight."""
         step = self.steps_taken
-        if step < self._step or (step == self._step and self._index and not self._has_new_passes):
-            self.refuse(
+        if step < self._position.step or (
+            step == self._position.step and self._position.index and not self._position.num_pending
+        ):
+            self.loop.refuse(
                 "its trainer has started again, as for a second training or a smaller batch size",
                 "train once for each run, with a fixed batch size",
             )
-        if step != self._step:
-            self._step, self._index = step, 0
-        self._decide(batch, num_samples)
+        if step != self._position.step:
+            self._position.begin_step(step)
+        self.loop.begin_pass(batch, num_samples)
 
     def _compute(self, model: nn.Module, training_step: Callable[[], Any]) -> Any:
         """Call `training_step`, and refuse a model whose loss depends on what the previous pass has left in it."""
-        self.has_run_model = True
-        self.is_skipping = False
-        splitter = self.splitter
-        if splitter is not None and not self._weight:
+        self.loop.has_run_model = True
+        self.loop.is_skipping = False
+        splitter = self.loop.splitter
+        if splitter is not None and not self._position.weight:
             splitter.ignore_pass_duration()
         if splitter is None or self._num_checked_passes >= STATE_CHECK_PASSES:
-            with self.random_numbers:
+            with self.loop.random_numbers:
                 return training_step()
         self._num_checked_passes += 1
         before = ModuleState(model, with_buffers=False)
         tensors = [(name, tensor) for name in self._changed_attributes for tensor in before.tensors_of(name)]
         tracker = DataFlowTracker(tensors) if tensors else None
-        with self.random_numbers, tracker or nullcontext():
+        with self.loop.random_numbers, tracker or nullcontext():
             output = training_step()
         earlier_changes = self._changed_attributes
         self._changed_attributes = ModuleState(model, with_buffers=False).changed_since(before)
         loss = output.get("loss") if isinstance(output, Mapping) else output
         for name in self._changed_attributes:
             if name in earlier_changes and before.is_number(name):
-                self.refuse(
+                self.loop.refuse(
                     f"`training_step` changes and reads `{name}`, which would then differ between machines",
                     "derive that number from the trainer's global_step",
                 )
             if tracker is not None and name in tracker.sources_of(loss):
-                self.refuse(
+                self.loop.refuse(
                     f"its loss depends on `{name}`, which the previous micro-batch has left in the model",
                     "make the micro-batches independent",
                 )
@@ -121,19 +136,21 @@ class TransformersLoop(_TrainerLoop):
     """The loop of `transformers.Trainer` and its descendants."""
 
     def __init__(
-        self, trainer: Any, session: Session, optimizer: Optimizer, patches: Patches, history: ScriptHistory
+        self, trainer: Any, worker: Worker, optimizer: Optimizer, patches: Patches, history: ScriptHistory
     ) -> None:
-        super().__init__(trainer, session, optimizer, patches, history)
+        super().__init__(trainer, worker, optimizer, patches, history)
         names = "lr_scheduler_type", "warmup_steps", "max_grad_norm", "data_seed"
         settings: dict[str, object] = {f"the trainer's {name}": getattr(trainer.args, name, None) for name in names}
         self._start(int(trainer.state.max_steps), settings)
         self._has_buffer = hasattr(trainer, "_buffered_inputs")  # TRL generates several micro-batches at once.
-        if self._has_buffer and self.splitter is not None:
-            self._assign_whole_generations(self.splitter)
+        if self._has_buffer and self.loop.splitter is not None:
+            self._assign_whole_generations(self.loop.splitter)
         self.logs = TransformersLogs(trainer)
         self._count_step_labels: Callable[[], Any] | None = None  # If counting has been postponed.
         if type(trainer.lr_scheduler).__name__ == "GreedyLR":
-            self.refuse("GreedyLR follows the evaluations, which only the main worker runs", "use a fixed schedule")
+            self.loop.refuse(
+                "GreedyLR follows the evaluations, which only the main worker runs", "use a fixed schedule"
+            )
         patches.replace(trainer, "training_step", self._training_step)
         if hasattr(trainer, "_get_num_items_in_batch"):
             patches.replace(trainer, "_get_num_items_in_batch", self._count_labels)
@@ -143,12 +160,13 @@ class TransformersLoop(_TrainerLoop):
         args, per_step = self._trainer.args, self._per_step
         num_passes = getattr(args, "steps_per_generation", per_step) * getattr(args, "num_iterations", 1)
         if num_passes % per_step and per_step % num_passes:
-            self.refuse(
+            self.loop.refuse(
                 f"each generation serves {num_passes} micro-batches, which does not line up with steps of {per_step}",
                 f"set steps_per_generation to a multiple of {per_step}",
             )
-        splitter.takes_whole_steps = num_passes > 1
-        splitter.steps_per_group = num_passes // per_step
+        splitter.settings = replace(
+            splitter.settings, takes_whole_steps=num_passes > 1, steps_per_group=num_passes // per_step
+        )
 
     def _count_labels(self, count: Callable[..., Any], batches: list[Any], *args: Any, **kwargs: Any) -> Any:
         """Count the labels of a step, which loads its batches. Postpone that if the whole step may be skipped."""
@@ -168,20 +186,20 @@ class TransformersLoop(_TrainerLoop):
         self, training_step: Callable[..., Tensor], model: Any, inputs: Any, num_items_in_batch: Any = None
     ) -> Tensor:
         self._begin_pass(inputs, self._trainer.args.train_batch_size)
-        if not self._weight:
-            self.is_skipping = True
+        if not self._position.weight:
+            self.loop.is_skipping = True
             if self._has_buffer:  # If this worker takes over within a generation, TRL repeats it, as after resuming.
                 self._trainer._buffered_inputs = None
                 self._trainer._step = getattr(self._trainer, "_step", 0) + 1
-            self.logs.on_skipped_pass(is_earlier_training=self.skips_earlier_training)
+            self.logs.on_skipped_pass(is_earlier_training=self.loop.skips_earlier_training)
             return torch.zeros((), device=self._trainer.args.device)
         if num_items_in_batch is None and self._count_step_labels is not None:
             num_items_in_batch = self._count_step_labels()
         fraction = self._fraction_of_step(inputs, num_items_in_batch)
         with self.logs.find_counters():
             loss: Tensor = self._compute(self._trainer.model, lambda: training_step(model, inputs, num_items_in_batch))
-        self.logs.on_computed_pass(loss, fraction, is_scaled=self._weight != 1)
-        self._session.report_loss(loss.detach().float() / fraction)
+        self.logs.on_computed_pass(loss, fraction, is_scaled=self._position.weight != 1)
+        self._worker.reporter.report_loss(loss.detach().float() / fraction)
         return loss
 
     def _fraction_of_step(self, inputs: Any, num_items_in_batch: Any) -> Any:
@@ -198,16 +216,16 @@ class TransformersLoop(_TrainerLoop):
 
     def after_step(self) -> None:
         if self.steps_taken + 1 >= int(self._trainer.state.max_steps):
-            self.finish()
+            self.loop.finish()
 
 
 class LightningLoop(_TrainerLoop):
     """The loop of Lightning's `Trainer` with automatic optimization."""
 
     def __init__(
-        self, trainer: Any, session: Session, optimizer: Optimizer, patches: Patches, history: ScriptHistory
+        self, trainer: Any, worker: Worker, optimizer: Optimizer, patches: Patches, history: ScriptHistory
     ) -> None:
-        super().__init__(trainer, session, optimizer, patches, history)
+        super().__init__(trainer, worker, optimizer, patches, history)
         estimate = trainer.estimated_stepping_batches
         total_steps = int(estimate) if 0 < estimate < math.inf else 0
         self._start(total_steps, {"the trainer's gradient_clip_val": trainer.gradient_clip_val})
@@ -238,8 +256,8 @@ class LightningLoop(_TrainerLoop):
     def _training_step(self, training_step: Callable[..., Any], batch: Any, *args: Any, **kwargs: Any) -> Any:
         module = self._trainer.lightning_module
         self._begin_pass(batch, count_samples(batch))
-        if not self._weight and not self._needs_results():
-            self.is_skipping = True
+        if not self._position.weight and not self._needs_results():
+            self.loop.is_skipping = True
             previous = self._own_loss.clone().requires_grad_()  # Callbacks expect the usual outputs.
             return previous if self._other_outputs is None else {**self._other_outputs, "loss": previous}
 
@@ -248,7 +266,7 @@ class LightningLoop(_TrainerLoop):
         if isinstance(loss, Tensor):
             self._computed_epoch = self._trainer.current_epoch
             self._own_loss = loss.detach().float().mean()
-            self._session.report_loss(self._own_loss)
+            self._worker.reporter.report_loss(self._own_loss)
             self._other_outputs = {**output, "loss": None} if isinstance(output, Mapping) else None
         return output
 
@@ -259,4 +277,4 @@ class LightningLoop(_TrainerLoop):
         )
         is_last_epoch = trainer.current_epoch + 1 == trainer.max_epochs
         if trainer.global_step + 1 == trainer.max_steps or (is_last_batch and is_last_epoch):
-            self.finish()
+            self.loop.finish()

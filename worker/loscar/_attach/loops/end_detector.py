@@ -1,0 +1,177 @@
+"""Finds the end of a plain loop, so that the script evaluates and saves the run's final model.
+
+Such a loop does not say when it has taken its last step. But the script uses its model afterward, so each use of a
+module between two passes asks `TrainingLoops` whether another optimizer step can still follow.
+"""
+
+from __future__ import annotations
+
+import functools
+import logging
+import os
+import sys
+import threading
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from itertools import islice
+from types import FrameType
+from typing import Any
+
+import torch
+from torch import nn
+from torch.optim.lr_scheduler import LRScheduler
+
+from loscar._attach.loops.interception import iter_frames
+from loscar._attach.loops.loop_end import TrainingLoops
+from loscar._attach.loops.restart_state import MODEL_WRITERS
+from loscar._attach.loops.script_history import ScriptHistory
+from loscar._attach.loops.step_position import StepPosition
+from loscar._attach.splitting.script_settings import scheduled_steps
+from loscar._attach.splitting.work_splitting import WorkSplitter
+from loscar._torch.patches import Patches
+
+log = logging.getLogger("loscar.worker")
+
+ESTIMATE_INTERVAL_STEPS = 16
+"""Steps between two estimates of the script's length, after the first ones."""
+
+MODEL_READERS = "state_dict", "__getstate__", "load_state_dict", "eval", "named_modules", "named_children"
+"""The methods of `nn.Module` through which scripts save, replace, search, evaluate, cast or move their model."""
+
+
+class EndDetector:
+    """Calls `on_end` when the script uses its model at a line that no optimizer step can follow.
+
+    Attributes:
+        loops: The loops of the script's source that enclose its optimizer steps.
+        is_between_passes: Whether the latest pass is complete, so that the loop may have ended. The owner sets it.
+        is_own_use: Returns whether LOSCAR and not the script is using the model.
+    """
+
+    def __init__(
+        self,
+        splitter: WorkSplitter,
+        position: StepPosition,
+        loops: TrainingLoops,
+        history: ScriptHistory,
+        on_end: Callable[[], None],
+    ) -> None:
+        self.loops = loops
+        self.is_between_passes = False
+        self.is_own_use: Callable[[], bool] = lambda: False
+        self._splitter = splitter
+        self._position = position
+        self._history = history
+        self._on_end = on_end
+        self._owner = os.getpid(), threading.get_ident()
+        self._saved_at_step: int | None = None  # When the script has last saved its unfinished model.
+
+    def watch(self, patches: Patches) -> None:
+        """Observe the uses of all modules until `patches` is closed."""
+        for name in MODEL_READERS:
+            self._watch_reads(name, patches)
+        for owner, name in MODEL_WRITERS:
+            patches.replace(owner, name, self._on_write)
+
+    def _watch_reads(self, name: str, patches: Patches) -> None:
+        """Call `on_read` before a method of any module. A function of `Patches` would break a compiled graph."""
+        method = getattr(nn.Module, name)
+
+        @functools.wraps(method)
+        def read(*args: Any, **kwargs: Any) -> Any:
+            if not torch.compiler.is_compiling() and self.is_between_passes:
+                caller = sys._getframe(1)
+                is_recursive = caller.f_code is method.__code__ or _is_in_recursive_conversion(caller)
+                if not is_recursive:
+                    self.on_read(is_save=name in ("state_dict", "__getstate__"))
+            return method(*args, **kwargs)
+
+        setattr(nn.Module, name, read)
+        patches.callback(setattr, nn.Module, name, method)
+
+    def on_read(self, *, is_save: bool = False) -> None:
+        """End the run before the script uses its model, if no optimizer step can follow."""
+        if not self.is_between_passes or self._history.is_interrupted or self.is_own_use():
+            return
+        if (os.getpid(), threading.get_ident()) != self._owner:  # A loader's forked process has the same call stack.
+            return
+        step, expected_steps = self._position.step, self._splitter.expected_steps
+        if step < (expected_steps or 0):  # The user has said that the script goes on.
+            return
+
+        # A loop that counts from 0 to its limit inclusive, as in nanoGPT, saves before a last step that nothing uses.
+        is_expected_end = is_save and step == expected_steps and not self._position.num_pending_computed
+        if is_expected_end or not self.loops.may_step_again():
+            with torch.inference_mode(mode=False):
+                self._on_end()
+            self._history.on_training_end()
+
+    def _on_write(self, write: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        self.on_read(is_save=True)
+        if self._shares_training and os.getpid() == self._owner[0]:
+            if self._saved_at_step is None:
+                log.info("checkpoints before the last step hold this machine's local model, which is near the run's")
+            self._saved_at_step = self._position.step
+        return write(*args, **kwargs)
+
+    @property
+    def _shares_training(self) -> bool:
+        """Whether other workers are training too, so that the local model lacks their latest updates."""
+        splitter = self._splitter
+        return splitter.is_active and splitter.has_peers and not splitter.is_behind(self._position.step)
+
+    def on_pass(self) -> None:
+        """Record that the loop goes on, possibly beyond the length that the user has given."""
+        self.is_between_passes = False
+        settings = self._splitter.settings
+        if 0 < settings.total_steps <= self._position.step and self._splitter.is_active:
+            log.info("the script takes more than %d steps, so the run continues until it ends", settings.total_steps)
+            self._splitter.settings = replace(settings, total_steps=0)
+
+    def after_step(self) -> None:
+        """End the run after `--steps` steps if the script's source is unavailable, as in an interactive session."""
+        is_last = self._position.step == self._splitter.expected_steps
+        if is_last and self._splitter.is_active and not self.loops.has_source:
+            self._on_end()
+
+    def estimate_total_steps(self, num_steps: int, schedulers: Sequence[LRScheduler]) -> int | None:
+        """Extrapolate the script's length after `num_steps` steps, for the progress bar. It never ends the run.
+
+        Returns:
+            The number of steps, 0 if it is unknown, or None if no new estimate is due.
+        """
+        first_step, step = self._splitter.settings.first_step, self._position.step
+        own_steps = num_steps - first_step
+        if own_steps <= 0 or (own_steps > ESTIMATE_INTERVAL_STEPS and own_steps % ESTIMATE_INTERVAL_STEPS):
+            return None
+        if fraction := self.loops.completed_fraction(self._history.loader_position):
+            return first_step + round(own_steps / fraction)
+
+        # The loops do not show their length, but a scheduler that advances with each step may.
+        per_step = (scheduler for scheduler in schedulers if 2 * getattr(scheduler, "last_epoch", 0) >= step)
+        return max((length for length in map(scheduled_steps, per_step) if length and length >= step), default=0)
+
+    def warn_about_missed_end(self) -> None:
+        """Tell the user that the script is exiting, and has not used the run's final model."""
+        splitter, step = self._splitter, self._position.step
+        if step < (splitter.expected_steps or 0):
+            log.warning(
+                "the script took %d steps, not %d, so it used its model before the run's final round; use the run's "
+                "final model, and next time omit --steps (`loscar server` then needs --split-work)",
+                step,
+                splitter.expected_steps,
+            )
+        elif splitter.is_main and self._shares_training:
+            is_recent = self._saved_at_step is not None and step - self._saved_at_step <= 1
+            log.warning(
+                "the end of the script's training was not visible before its exit, so its own results lack the other "
+                "workers' last updates. Use the run's final model, and next time %s",
+                f"--steps {self._saved_at_step}" if is_recent else "call model.eval() after the loop",
+            )
+
+
+def _is_in_recursive_conversion(frame: FrameType) -> bool:
+    """Return whether `frame` belongs to a submodule's part of a call such as `model.train()` or `model.to()`."""
+    # A model that overrides `train` calls `super().train()`, so equal names would not prove a recursion.
+    callers = [caller.f_code for caller in islice(iter_frames(frame), 1, 3)]
+    return callers in ([nn.Module.train.__code__] * 2, [nn.Module._apply.__code__] * 2)

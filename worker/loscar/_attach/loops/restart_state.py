@@ -1,0 +1,114 @@
+"""Lets a plain loop continue after a restart, from its own checkpoint or by skipping forward from its first step."""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Callable
+from typing import Any
+
+import safetensors.torch
+import torch
+from torch.optim import Optimizer
+
+from loscar._attach.loops.step_position import StepPosition
+from loscar._attach.model_discovery import has_stepped
+from loscar._attach.splitting.local_state import POSITION_KEY
+from loscar._attach.splitting.work_splitting import WorkSplitter, cannot_split_error
+from loscar._torch.patches import Patches
+from loscar_core.split_work.micro_batches import behind_run_error
+
+log = logging.getLogger("loscar.worker")
+
+CATCHING_UP_WARNING = (
+    "catching up: the script skips forward from step %d with the run's latest model. Its own variables, such as a "
+    "moving average or a history, are not restored, so what it computes, logs and saves for the skipped steps is "
+    "wrong. Copies of its earlier files are kept. Leave out such code while `loscar.is_catching_up()`. To keep the "
+    "variables, save them with the model in a checkpoint of your own, and resume from that (docs/guides/runs.md)"
+)
+
+MODEL_WRITERS = (torch, "save"), (safetensors.torch, "serialize_file")
+"""The functions through which scripts write their weights. The second argument is the file."""
+
+
+def find_first_step(optimizer: Optimizer, start_id: str) -> int:
+    """Return the step that the optimizer's loaded state shows, or 0. Raises ConfigError if another run has saved it."""
+    saved_id, _, step = optimizer.param_groups[0].get(POSITION_KEY, "").partition(":")
+    if saved_id == start_id:
+        return int(step)
+    if has_stepped(optimizer):
+        raise cannot_split_error(
+            "it resumes from a checkpoint that this run did not write, so its step is unknown",
+            "start the script from its first step with a new optimizer, and it will skip forward",
+        )
+    return 0
+
+
+class RestartState:
+    """Labels the script's checkpoints with their step, and notices if skipping forward has misled the script.
+
+    Args:
+        start_id: Identifies the run, even among runs with the same name.
+    """
+
+    def __init__(self, splitter: WorkSplitter, position: StepPosition, optimizer: Optimizer, start_id: str) -> None:
+        self._splitter = splitter
+        self._position = position
+        self._optimizer = optimizer
+        self._start_id = start_id
+        self._files = splitter.optimizers.local_state
+        self._pid = os.getpid()
+        self._skipped_until = 0
+        self._may_stop_by_mistake = False
+
+    def watch(self, patches: Patches) -> None:
+        """Say if the script has to skip forward, and label its checkpoints until `patches` is closed."""
+        first_step = self._splitter.settings.first_step
+        if self._splitter.is_behind(first_step + 1):
+            if self._splitter.is_main or self._files.created_at is not None:
+                log.warning(CATCHING_UP_WARNING, first_step)
+            else:
+                log.info("catching up: the script skips the steps that the run has already trained")
+
+        for owner, name in MODEL_WRITERS:
+            patches.replace(owner, name, self._on_write)
+        patches.callback(self._optimizer.register_state_dict_post_hook(self._add_position).remove)
+
+    def _add_position(self, _: Optimizer, state_dict: dict[str, Any]) -> None:
+        # In the optimizer itself, a changing value would make `torch.compile` compile every step again.
+        state_dict["param_groups"][0][POSITION_KEY] = f"{self._start_id}:{self._position.step}"
+
+    def _on_write(self, write: Callable[..., Any], obj: object, f: object, *args: Any, **kwargs: Any) -> Any:
+        """Record the step of the current weights, because a script may save them without its optimizer."""
+        self._files.record_output(f)
+        step = self._position.step
+        has_own_weights = self._splitter.is_active and not self._splitter.is_behind(step) and os.getpid() == self._pid
+        # After a first step with a learning rate of 0, the weights are those of a new start.
+        if has_own_weights and step > 1:
+            self._files.record_position(self._optimizer, f"{self._start_id}:{step}")
+        return write(obj, f, *args, **kwargs)
+
+    def on_step(self, may_stop_early: Callable[[], bool]) -> None:
+        """Track whether early stopping could now be a mistake.
+
+        While the script skips, all of its evaluations see the same model, which looks like a plateau. That can mislead
+        it for as many further steps as it has skipped.
+        """
+        step = self._position.step
+        if self._splitter.is_behind(step):
+            self._skipped_until = step + 1
+        is_recent = step - self._skipped_until < self._skipped_until - self._splitter.settings.first_step
+        self._may_stop_by_mistake = is_recent and may_stop_early()
+
+    def check_end(self) -> None:
+        """Raise ConfigError or warn if the main worker's loop may have ended because of its skipped steps."""
+        splitter, step = self._splitter, self._position.step
+        if not (self._may_stop_by_mistake and splitter.is_main and step != splitter.expected_steps):
+            return
+        if splitter.is_behind(step):  # The server cannot judge a loop that ends exactly at the run's position.
+            raise behind_run_error(f"has ended at step {step}")
+        log.warning(
+            "the script has left its loop at step %d. If that is early stopping, the evaluations of the skipped "
+            "steps have used up some of its patience; see loscar.is_catching_up",
+            step,
+        )

@@ -1,0 +1,107 @@
+"""Decides which optimizer's steps count as a script's steps, and finds optimizers that train what the run lacks."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Container
+from weakref import WeakKeyDictionary, WeakSet
+
+from torch.optim import Optimizer
+
+from loscar._attach.model_discovery import (
+    trainable_parameters,
+)
+from loscar._sync.worker import Worker
+from loscar_core.errors import ConfigError, LoscarError, ModelChangedError
+
+log = logging.getLogger("loscar.worker")
+
+
+class OptimizerRoles:
+    """Classifies the optimizers that take steps after a script has joined.
+
+    One optimizer is *counted*. Others alternate with it, as in a GAN, or replace it in a later stage of the training.
+    An *unrelated* optimizer trains no parameter of the run, such as that of a linear probe in an evaluation.
+
+    Args:
+        frozen: The IDs of the parameters that were frozen when the script joined.
+        first_loss_inputs: The IDs of the tensors to which the script's first step has given a gradient.
+    """
+
+    def __init__(self, worker: Worker, frozen: Container[int], first_loss_inputs: Container[int]) -> None:
+        self.unrelated: WeakSet[Optimizer] = WeakSet()
+        self._worker = worker
+        self._frozen = frozen
+        self._first_loss_inputs = first_loss_inputs
+        self._last_step_of: WeakKeyDictionary[Optimizer, int] = WeakKeyDictionary()  # Values of `worker.steps`.
+
+    def is_further_optimizer(self, optimizer: Optimizer) -> bool:
+        """Return whether `optimizer` has taken steps beside the counted one."""
+        return optimizer in self._last_step_of
+
+    def trains_new_parameters(self, optimizer: Optimizer) -> bool:
+        """Return whether the script has unfrozen or added parameters that the run does not average."""
+        trained = set(map(id, trainable_parameters(optimizer)))
+        unsynced = trained.difference(map(id, self._worker.flat_model.parameters))
+        return 0 < len(unsynced) < len(trained) or any(key in self._frozen for key in unsynced)
+
+    def before_step(self, optimizer: Optimizer) -> None:
+        """Update the roles. Raises ConfigError if `optimizer` trains a part of the model that has not joined."""
+        if optimizer in self.unrelated:
+            # An evaluation that fits a model of its own ends before the next step, whereas a part of the training
+            # takes turns with the model's optimizer.
+            takes_turns = self._worker.steps != self._last_step_of[optimizer]
+            if takes_turns and trainable_parameters(optimizer):
+                raise _partial_average_error(optimizer)
+        elif optimizer is not self._worker.step_counter.optimizer:
+            self._on_other_optimizer(optimizer)
+
+    def _on_other_optimizer(self, optimizer: Optimizer) -> None:
+        """Handle a step of an optimizer other than the one whose steps count as the worker's training steps.
+
+        An optimizer that shares parameters with the counted optimizer replaces it immediately. Any other optimizer is
+        assumed to alternate with it, as in a GAN, and replaces it only after two steps in a row.
+        """
+        counted = self._worker.step_counter.optimizer
+        assert counted is not None
+        previous_step = self._last_step_of.get(optimizer)
+        self._last_step_of[optimizer] = self._worker.steps
+        if previous_step is None:
+            trained_ids = set(map(id, trainable_parameters(optimizer)))
+            synced_ids = set(map(id, self._worker.flat_model.parameters))
+            if not trained_ids <= synced_ids:
+                if any(key in self._first_loss_inputs for key in trained_ids - synced_ids):
+                    raise _partial_average_error(optimizer)
+                log.warning(
+                    "%s trains parameters that the run does not average, because no optimizer had them when the model "
+                    "joined",
+                    type(optimizer).__name__,
+                )
+            if trained_ids.isdisjoint(synced_ids):
+                self.unrelated.add(optimizer)
+            if trained_ids.isdisjoint(map(id, trainable_parameters(counted))):
+                return
+        elif previous_step != self._worker.steps:
+            return
+        self._last_step_of.pop(optimizer)
+        self._worker.step_counter.optimizer = optimizer
+
+
+def _partial_average_error(optimizer: Optimizer) -> LoscarError:
+    return ConfigError(
+        "the run would average only some of the trained parameters, because the script has created a further "
+        f"optimizer ({type(optimizer).__name__}) after its first step"
+    ).with_hint(
+        "create all optimizers before the first step, also with --no-split-work. With Pyro, replace `SVI` by a "
+        "PyTorch optimizer (docs/guides/libraries.md#pyro)"
+    )
+
+
+def new_parameters_error() -> LoscarError:
+    return ModelChangedError(
+        "the script now trains parameters that were frozen or missing when it joined, which the run cannot average"
+    ).with_hint(
+        "give these layers to the optimizer from the start, unfrozen and with a learning rate of 0. Or load the "
+        "run's final model, which has all steps so far, and launch the next stage as a new run "
+        "(docs/guides/split-work.md#unfreezing-layers)"
+    )

@@ -1,0 +1,92 @@
+"""What a worker does for its optimizers because it takes only some of the script's steps, and may be restarted."""
+
+from __future__ import annotations
+
+import time
+from contextlib import ExitStack
+from weakref import WeakKeyDictionary, WeakSet
+
+from torch.optim import Optimizer
+
+from loscar._attach.model_discovery import has_stepped
+from loscar._attach.splitting.local_state import LocalState
+from loscar._attach.splitting.step_scaling import OptimizerScaler, scale_running_statistics
+from loscar._sync.server_group import ServerGroup
+from loscar._sync.worker import Worker
+from loscar._torch.private_api import NormBase
+from loscar._torch.shadow_weights import averaged_weights
+from loscar_core.protocol.config import RunConfig
+from loscar_core.protocol.training_policy import TrainingPolicy
+from loscar_core.split_work.micro_batches import (
+    TICKS_PER_STEP,
+)
+from loscar_core.system.critical_section import critical_section
+from loscar_core.units import ceil_div
+
+
+@critical_section
+class SplitOptimizers:
+    """Scales, saves and restores the script's optimizers and running statistics. The training thread owns it.
+
+    Args:
+        first_step: The script's step at which this process has started.
+
+    Attributes:
+        local_state: The files with which this machine continues after a restart.
+    """
+
+    def __init__(self, worker: Worker, servers: ServerGroup, config: RunConfig, first_step: int) -> None:
+        self.local_state = LocalState(worker, config.generation)
+        self._sync = servers.primary
+        self._connection = servers.primary_connection
+        self._cursor = self._connection.micro_batches.cursor
+        self._stats = servers.stats
+        self._policy = TrainingPolicy.for_run(config)
+        self._first_step = first_step
+        self._scalers: WeakKeyDictionary[Optimizer, OptimizerScaler] = WeakKeyDictionary()
+        self._norm_layers = WeakSet(m for m in worker.flat_model.module.modules() if isinstance(m, NormBase))
+        self._scaled_statistics = ExitStack()
+        self._sync.copies_sweeps = False  # `save_if_due` makes these copies, between two of the script's steps.
+
+    def scale_statistics(self, stride: int) -> None:
+        """Let each further batch count as `stride` batches in normalization layers. A stride of 1 undoes that."""
+        self._scaled_statistics.close()
+        if stride > 1:
+            scale_running_statistics(self._norm_layers, stride, self._scaled_statistics)
+
+    def scale_step(self, optimizer: Optimizer, undo: ExitStack) -> None:
+        """Let the optimizer make up for the steps that this worker omits, until `undo` is closed."""
+        if optimizer not in self._scalers:
+            step = ceil_div(self._cursor.position, TICKS_PER_STEP) - 1
+            self.local_state.restore_optimizer(optimizer, step, self._first_step)
+            missed_steps = 0 if has_stepped(optimizer) else max(0, self._stats.script_steps[0] - 1)
+            self._scalers[optimizer] = OptimizerScaler(optimizer, missed_steps)
+        if not self._policy.scales_optimizer:
+            return
+
+        with self._connection.micro_batches.condition:
+            assignment = self._cursor.assignment
+            own_stride = max(1.0, self._cursor.stride / assignment.cells_per_step)
+        rate_factor = self._policy.learning_rate_factor(1 / assignment.largest_share, assignment.fastest_stride)
+        self._scalers[optimizer].scale(optimizer, rate_factor, own_stride, undo, assignment.rate_backoff)
+        self._stats.has_unknown_momentum |= self._scalers[optimizer].has_unknown_momentum
+
+    def save_if_due(self, step: int) -> None:
+        """Copy a lone worker's model and save the optimizers as far as that is due, after `step` complete steps."""
+        has_copied = self._sync.copy_sweep()
+        if has_copied:
+            self._connection.request_heartbeat()  # The checkpoint's ledger needs all steps of the copy.
+        if time.perf_counter() < self.local_state.save_due_s:
+            return
+        # A lone worker's run resumes from one of its copies, so the optimizers should be from the same step.
+        if has_copied or not self._sync.communicator.is_in_lone_sweep:
+            self.local_state.save_optimizers(step, self._cursor.assignment.checkpoint_step)
+
+    def save_last_step(self) -> None:
+        """Save the optimizers of a script that is about to exit early."""
+        if self._stats.script_steps:
+            self.local_state.save_optimizers(self._stats.script_steps[-1], self._cursor.assignment.checkpoint_step)
+
+    def averaged_weights(self) -> ExitStack:
+        """Return a context in which the model has the weights that a schedule-free optimizer would evaluate."""
+        return averaged_weights(self._scalers)

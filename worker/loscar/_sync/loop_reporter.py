@@ -1,0 +1,128 @@
+"""Observes a training loop for the server: its losses, its samples per step, and its own edits of the weights."""
+
+from __future__ import annotations
+
+import logging
+import math
+import os
+import time
+
+import torch
+from torch import Tensor
+
+from loscar._sync.sample_counter import SampleCounter
+from loscar._sync.server_group import ServerGroup
+from loscar._sync.step_counter import StepCounter
+from loscar._torch.flat_model import FlatModel
+from loscar._torch.loop_observer import BackwardLossObserver, find_enlargement
+from loscar._torch.patches import Patches
+from loscar._torch.validation import watch_validation
+from loscar_core.errors import (
+    ModelChangedError,
+)
+from loscar_core.protocol.config import Aggregation, FinalRound
+from loscar_core.protocol.messages import Validation
+from loscar_core.protocol.model_layout import tensor_offsets
+from loscar_core.protocol.training_policy import TrainingPolicy
+from loscar_core.worker.run_steps import to_run_steps
+
+log = logging.getLogger("loscar.worker")
+
+NUM_COMPARED_EDITED_VALUES = 1024
+
+SAMPLE_WARNING_STEP = 20
+
+
+class LoopReporter:
+    """Writes what it observes into the statistics that the worker's heartbeats carry. The training thread owns it.
+
+    Args:
+        world_size: Number of ranks that form the worker. Only the first has a reporter.
+    """
+
+    def __init__(self, servers: ServerGroup, flat_model: FlatModel, samples: SampleCounter, world_size: int) -> None:
+        self._servers = servers
+        self._flat_model = flat_model
+        self._samples = samples
+        self._world_size = world_size
+        self._pid = os.getpid()
+        self._backward_losses = BackwardLossObserver()
+        self._reported_loss_step = -math.inf
+        self._warned_about_samples = False
+
+    def watch(self, patches: Patches) -> None:
+        """Observe the backward passes, the validations and the model's inputs until `patches` is closed."""
+        self._backward_losses.watch(patches)
+        watch_validation(patches, self.report_validation_loss)
+        patches.callback(self._samples.stop_observing)
+        if not (self._servers.finished or self._servers.status.splits_work):
+            self._samples.start_observing()
+
+    def report_loss(self, loss: Tensor | float) -> None:
+        """Record a loss that the loop has given explicitly."""
+        stats = self._servers.stats
+        started_s = time.perf_counter()
+        self._reported_loss_step = stats.steps
+        stats.losses.add(loss)
+        stats.overhead_s += time.perf_counter() - started_s
+
+    def collect_losses(self, step_counter: StepCounter) -> None:
+        """Record the losses of a step's backward passes, unless the loop reports its loss itself."""
+        losses, stats = self._backward_losses.pop_losses(), self._servers.stats
+        is_needed = stats.steps > self._reported_loss_step + 1  # Some loops report only rarely.
+        is_complete = stats.steps > 0 or not step_counter.began_within_step
+        is_trained = not (step_counter.is_step_skipped or self._servers.finished)
+        if losses and is_needed and is_complete and is_trained:
+            stats.losses.add(self._backward_losses.combine(losses, stats.pass_weights))
+
+    def report_validation_loss(self, loss: float) -> None:
+        servers = self._servers
+        run = servers.primary.communicator.status
+        assert run.config is not None
+        step = servers.stats.work.position or max(0, to_run_steps(servers.stats.steps, run.step_offset))
+        is_final = servers.finished and run.config.final_round is FinalRound.DENSE
+        servers.stats.work.validation = Validation(loss, step, is_final)
+        # The summary may be printed before the next regular heartbeat. A forked process has no I/O thread.
+        if servers.finished and os.getpid() == self._pid:
+            servers.primary_connection.request_heartbeat()
+
+    def on_edit(self, indices: list[int]) -> None:
+        """Tell the server that the loop has edited its weights, and reject an enlargement that would be repeated."""
+        servers = self._servers
+        if servers.finished:
+            return
+        servers.stats.num_edits += 1
+        if not servers.primary.communicator.status.has_peers:
+            return
+
+        specs = self._flat_model.layout.parameters
+        offsets = tensor_offsets(specs)
+        for index in indices:
+            values = self._flat_model.parameters[index].detach().flatten()[:NUM_COMPARED_EDITED_VALUES].float().cpu()
+            global_values = servers.read_global_values(offsets[index], offsets[index] + values.numel())
+            if (factor := find_enlargement(torch.from_numpy(global_values), values)) is not None:
+                raise ModelChangedError(
+                    f"the training loop has multiplied {specs[index].name} by {factor:.3g} at step "
+                    f"{servers.stats.steps}, and each other worker would multiply the result again"
+                ).with_hint("finish such a calibration on one machine, and start the run from its weights")
+
+    def count_samples(self) -> None:
+        """Update the number of samples per step, and warn once if the server needs it but it is unknown."""
+        run = self._servers.primary.communicator.status
+        assert run.config is not None
+        policy = TrainingPolicy.for_run(run.config)
+        if not policy.weighs_by_batch_size:  # The server assigns the work itself.
+            return
+        samples = self._samples.on_step() * self._world_size
+        self._servers.stats.samples_per_step = samples
+        self._servers.stats.work.on_step(samples)
+
+        is_needed = run.members > 1 and policy.aggregation is Aggregation.ADAPTIVE
+        is_unknown = not samples and self._samples.num_steps > SAMPLE_WARNING_STEP
+        if is_needed and is_unknown and not self._warned_about_samples:
+            self._warned_about_samples = True
+            log.warning(
+                "%s cannot see how many samples its steps contain, so the server weights it by its steps. Use the same "
+                "batch size on all workers, or call session.step(loss, samples=N)",
+                run.name,
+            )

@@ -1,0 +1,136 @@
+"""The operations in which the training thread waits for the run, on top of the non-blocking `ServerGroup`."""
+
+from __future__ import annotations
+
+import contextlib
+import math
+import time
+from collections.abc import Callable, Iterator
+
+from loscar._sync.server_group import ServerGroup
+from loscar._sync.thread_mailbox import MailboxVersions, wait_for_change
+from loscar._sync.wait_log import WaitLogger
+from loscar._torch.flat_model import FlatModel
+from loscar_core.errors import (
+    SessionFailedError,
+)
+from loscar_core.protocol.config import FinalRound
+from loscar_core.worker.sync_schedule import TrainingAction
+
+WAIT_POLL_INTERVAL_S = 1.0
+
+
+class Synchronizer:
+    """Takes part in rounds until the training thread may continue, has sent all of its training, or the run has ended.
+
+    Args:
+        on_finished: Called whenever the model is found to have its final values.
+
+    Attributes:
+        is_interrupted: Ends all waits within `WAIT_POLL_INTERVAL_S`. Any thread may set it.
+    """
+
+    def __init__(self, servers: ServerGroup, flat_model: FlatModel, on_finished: Callable[[], None]) -> None:
+        self.is_interrupted = False
+        self._servers = servers
+        self._flat_model = flat_model
+        self._on_finished = on_finished
+        self._deadline_s = math.inf  # At which `finish` or `drain` stops waiting.
+        self._wait_log: WaitLogger | None = None  # Created when the worker starts to wait for the end of the run.
+        self._holds_global_model = False
+
+    def synchronize(self, should_leave: Callable[[], bool] = lambda: False) -> None:
+        """Merge received updates and copy out model values for open rounds, blocking until the next step is allowed."""
+        while True:
+            action, versions = self._advance()
+            if action is TrainingAction.TRAIN or self._should_stop_waiting or should_leave():
+                return
+            self._wait(versions)
+
+    def run_round(self) -> bool:
+        """Contribute to the open round now and wait for its average. Return whether training can go on."""
+        self.require_local_model()
+        self._servers.request_round()
+        with self._servers.stats.count_overhead():
+            self.synchronize()
+        return not (self._servers.finished or self._should_stop_waiting)
+
+    def drain(self, timeout_s: float) -> bool:
+        """Send all local training before the worker leaves, and return whether that has succeeded in time."""
+        self.require_local_model()
+        self.is_interrupted = False  # An interrupt that ended the training loop must not end the drain as well.
+        self._deadline_s = time.perf_counter() + timeout_s
+        self._servers.start_drain(leave_when_drained=True)
+        return self._wait_until_drained()
+
+    def finish(self, timeout_s: float | None, should_leave: Callable[[], bool] = lambda: False) -> bool:
+        """Wait for the end of the run, at most until `should_leave` returns True. Return whether it has ended."""
+        self.require_local_model()
+        servers = self._servers
+        self._flat_model.frozen_check.on_step(is_last=True)
+        self._deadline_s = math.inf if timeout_s is None else time.perf_counter() + timeout_s
+        servers.start_drain(leave_when_drained=False)
+        config = servers.primary.communicator.status.config
+        if config is not None and config.final_round is FinalRound.NONE:
+            self._wait_until_drained(should_leave)  # No final round will collect the remaining progress.
+
+        servers.stats.draining = True
+        if not servers.stop_requested:  # Otherwise the run ends anyway, and the heartbeat would overtake the reason.
+            servers.primary_connection.request_heartbeat()
+        self.synchronize(should_leave)
+        return servers.finished
+
+    def require_local_model(self) -> None:
+        """Raise an error if a merge would be lost, or the module no longer has the parameters that the run averages."""
+        if self._holds_global_model:
+            raise SessionFailedError("this call is not allowed within global_model()")
+        if not self._servers.finished:
+            self._flat_model.change_detector.check()
+
+    @contextlib.contextmanager
+    def swap_in_global_model(self) -> Iterator[None]:
+        if self._servers.finished:
+            yield
+            return
+        self.require_local_model()
+        parameters, buffers = self._servers.copy_global_model()
+        self._holds_global_model = True
+        try:
+            with self._flat_model.swap_values(parameters, buffers):
+                del parameters, buffers
+                yield
+        finally:
+            self._holds_global_model = False
+
+    def _wait_until_drained(self, should_leave: Callable[[], bool] = lambda: False) -> bool:
+        """Take part in rounds until all local training has been sent. Return False after a timeout or an interrupt."""
+        while True:
+            _, versions = self._advance()
+            drained = self._servers.drained
+            if drained or self._should_stop_waiting or should_leave():
+                return drained
+            self._wait(versions)
+
+    def _advance(self) -> tuple[TrainingAction, MailboxVersions]:
+        """Call `ServerGroup.advance`, and reapply the weight constraints if that changed the model."""
+        servers = self._servers
+        model_versions = self._flat_model.versions
+        result = servers.advance()
+        if self._flat_model.versions != model_versions:
+            self._flat_model.apply_constraints()
+        if servers.finished:
+            self._on_finished()
+        return result
+
+    def _wait(self, versions: MailboxVersions) -> None:
+        """Block until the I/O thread has queued work newer than `versions`, for at most `WAIT_POLL_INTERVAL_S`."""
+        servers = self._servers
+        timeout_s = min(WAIT_POLL_INTERVAL_S, max(0.0, self._deadline_s - time.perf_counter()))
+        servers.stats.record_wait(wait_for_change(versions, timeout_s))
+        if servers.primary.drain_started or servers.in_final_round:  # Without steps, nothing else logs the progress.
+            self._wait_log = self._wait_log or WaitLogger(servers)
+            self._wait_log.log_if_due()
+
+    @property
+    def _should_stop_waiting(self) -> bool:
+        return self.is_interrupted or time.perf_counter() >= self._deadline_s

@@ -1,0 +1,365 @@
+"""`Worker`, which implements a `Session`. `loscar.attach` and the integrations use it directly.
+
+The training thread owns it. If several ranks form one worker, only rank 0 has servers: `Worker._call` runs an operation
+there, and gives the other ranks its result, the new status and the model.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import logging
+import os
+import sys
+from collections.abc import Callable, Iterator
+from typing import TypeVar
+
+import torch
+from torch.optim import Optimizer
+
+from loscar._sync.ddp_ranks import RankBroadcast
+from loscar._sync.drift_correction import CorrectionChange, DriftCorrection
+from loscar._sync.loop_reporter import LoopReporter
+from loscar._sync.model_sync import SyncScheduleOverrides
+from loscar._sync.sample_counter import SampleCounter
+from loscar._sync.server_group import ServerGroup
+from loscar._sync.status import SessionStatus
+from loscar._sync.step_counter import StepCounter
+from loscar._sync.synchronizer import Synchronizer
+from loscar._sync.wait_log import WaitLogger
+from loscar._torch.flat_model import FlatModel
+from loscar._torch.loop_observer import ConstraintObserver, EditObserver
+from loscar._torch.merge_check import MergeCheck
+from loscar._torch.patches import Patches
+from loscar._torch.shadow_weights import unwrap_optimizer
+from loscar._torch.validation import watch_validation
+from loscar_core.errors import (
+    NO_SPLIT_REMEDY,
+    ConfigError,
+    SessionFailedError,
+)
+from loscar_core.protocol.config import RunConfig
+from loscar_core.protocol.messages import LeaveReason
+from loscar_core.redaction import redact_message
+
+T = TypeVar("T")
+
+log = logging.getLogger("loscar.worker")
+
+MAX_ERROR_DETAIL_LENGTH = 500
+
+
+class Worker:
+    """Joins a run with a model, synchronizes after each optimizer step, and leaves the run.
+
+    `Session` documents the methods and properties that have the same names there.
+
+    Attributes:
+        ranks: The ranks that form the worker, or None if this process is a worker by itself.
+        servers: The worker's side of the run. None on all ranks but the first, which alone has the next two attributes.
+        synchronizer: Waits for the run.
+        reporter: Tells the server about the loop's losses and samples.
+        on_step: Called after each computed step.
+        on_final_model: Called when the model has received its final values, and again before `close` frees their copy.
+        is_in_block: Whether a `with` block will close the worker.
+    """
+
+    synchronizer: Synchronizer
+    reporter: LoopReporter
+
+    def __init__(
+        self,
+        flat_model: FlatModel,
+        ranks: RankBroadcast | None,
+        make_servers: Callable[[], ServerGroup],
+        overrides: SyncScheduleOverrides,
+        optimizer: Optimizer | None,
+        project: Callable[[], object] | None,
+    ) -> None:
+        self.closed = False
+        self.flat_model = flat_model
+        self.ranks = ranks
+        self.servers: ServerGroup | None = None
+        self.step_counter = StepCounter(flat_model, self._count_step, lambda: self.finished)
+        self.samples = SampleCounter(flat_model.parameters)
+        self.on_step: Callable[[], None] = lambda: None
+        self.on_final_model: Callable[[], None] = lambda: None
+        self.is_in_block = False
+        self._merge_check = MergeCheck(flat_model)
+        self._pid = os.getpid()
+        self._warned_about_late_steps = False
+        self._patches = Patches()
+        self._drift_correction: DriftCorrection | None = None
+
+        def join() -> RunConfig | None:
+            servers = self.servers = make_servers()
+            self.synchronizer = Synchronizer(servers, flat_model, self._on_finished)
+            self.reporter = LoopReporter(servers, flat_model, self.samples, ranks.world_size if ranks else 1)
+            for sync in servers.model_syncs:
+                sync.spreads_merges = ranks is None  # Every time slice would cost a broadcast of the model.
+            servers.connect(WaitLogger(servers).log_if_due)
+            servers.start_training(overrides)
+            self.synchronizer.synchronize()  # With `local_steps=0`, a contribution is due before the first step.
+            return servers.primary.communicator.status.config
+
+        try:
+            config = self._call("join", join)
+            if config is not None and config.drift_correction:
+                self._drift_correction = DriftCorrection(flat_model, self.servers)
+        except BaseException as error:
+            self._close_after(error)
+            raise
+
+        # This also keeps the worker and its optimizer hook alive if the caller drops the result of `join`. Exit
+        # handlers run in reverse order, so this one runs before the I/O thread stops.
+        atexit.register(self._disconnect)
+        self._watch_loop(optimizer, project)
+
+    def _watch_loop(self, optimizer: Optimizer | None, project: Callable[[], object] | None) -> None:
+        """Start all observers of the training loop. They see each optimizer step in this order."""
+        model, patches = self.flat_model, self._patches
+        model.shadow_weights.watch(patches)
+        if self.servers is not None:
+            self.reporter.watch(patches)
+        if self._drift_correction is not None:
+            self._drift_correction.watch(patches, lambda: self.finished)
+            patches.callback(setattr, self, "_drift_correction", None)  # Frees its tensors.
+        self._merge_check.watch(patches)
+        patches.after_step(self.step_counter.on_optimizer_step)
+        if self.servers is not None:
+            EditObserver(model, self.reporter.on_edit).watch(patches)
+            ConstraintObserver(model, lambda: self.step_counter.is_step_skipped).watch(patches)
+        model.project = project
+        if optimizer is not None:
+            model.shadow_weights.match_memory_order(unwrap_optimizer(optimizer))  # It may be about to take a step.
+            self.step_counter.optimizer = unwrap_optimizer(optimizer)
+
+    def _call(self, description: str, function: Callable[[], T]) -> T:
+        """Call `function` in the process that talks to the servers. With several ranks, all get rank 0's result."""
+        if self.ranks is None:
+            return function()
+        if self.closed:
+            raise SessionFailedError("the session was closed")
+        return self.ranks.call(description, function, lambda: self._servers.status)
+
+    @property
+    def _servers(self) -> ServerGroup:
+        """The servers, for code that runs within `_call`."""
+        assert self.servers is not None
+        return self.servers
+
+    @property
+    def _is_open(self) -> bool:
+        """Whether the worker has not left, and this is the process that joined rather than a forked child."""
+        return not self.closed and os.getpid() == self._pid
+
+    @property
+    def _can_call(self) -> bool:
+        """Whether `_call` is still possible. A script may destroy its process group before the session."""
+        return not self.closed and (self.ranks is None or torch.distributed.is_initialized())
+
+    @property
+    def status(self) -> SessionStatus:
+        return self._servers.status if self.ranks is None else self.ranks.status
+
+    @property
+    def finished(self) -> bool:
+        return self._servers.finished if self.ranks is None else self.ranks.status.finished
+
+    @property
+    def steps(self) -> int:
+        return self._servers.stats.steps if self.ranks is None else self.ranks.status.steps
+
+    @property
+    def round(self) -> int:
+        return self._servers.primary.round if self.ranks is None else self.ranks.status.round
+
+    @property
+    def progress(self) -> float | None:
+        return self._servers.stats.progress if self.ranks is None else self.ranks.status.progress
+
+    # --- Training -------------------------------------------------------------------------------------------
+
+    def sync(self) -> bool:
+        def sync() -> bool:
+            if not self.status.method.syncs_explicitly:
+                raise ConfigError(f"sync() is not for method {self.status.method.name}, whose rounds follow the steps")
+            self._require_open("sync")
+            return self.synchronizer.run_round()
+
+        return self._call("sync", sync)
+
+    def _require_open(self, method: str) -> None:
+        if not self._is_open:
+            raise SessionFailedError(f"{method}() after the session was closed, or in a forked process")
+
+    def _count_step(self) -> None:
+        servers = self.servers
+        if servers is not None:
+            self.reporter.collect_losses(self.step_counter)
+
+        # Another worker has computed this step, so it does not count here. The rounds must go on nevertheless.
+        if self.step_counter.is_step_skipped:
+            if servers is not None and not self.finished and any(sync.has_work for sync in servers.model_syncs):
+                with servers.stats.count_overhead():
+                    self.synchronizer.require_local_model()
+                    self._synchronize_after_step()
+            return
+
+        if self.finished:
+            self._restore_final_model(keep_parameters=False)
+        else:
+            changes = self._call("step" if self.ranks is None else self.ranks.describe_step(), self._record_step)
+            if self._drift_correction is not None:
+                self._drift_correction.apply(changes)
+        self.on_step()
+
+    def _record_step(self) -> list[CorrectionChange]:
+        """Count a step and synchronize. Return the changes of the drift correction, which all ranks need."""
+        if self.closed:
+            raise SessionFailedError("step() after the session was closed")
+        self.synchronizer.require_local_model()
+        servers = self._servers
+        stats = servers.stats
+        micro_batches = servers.primary_connection.micro_batches
+        if not stats.steps and servers.status.splits_work and not micro_batches.follows_micro_batches:
+            raise ConfigError("this run splits the work of a script, but this worker would train all of it").with_hint(
+                f"replace the script's call of loscar.join by loscar.attach or a LoscarCallback, or {NO_SPLIT_REMEDY}"
+            )
+        with stats.count_overhead():
+            self.reporter.count_samples()
+            servers.record_step()
+            if stats.steps.bit_count() == 1:  # Only at powers of two, because it may wait for a GPU.
+                self.flat_model.shadow_weights.reject_trained_copies()
+            self._synchronize_after_step()
+            return [] if self._drift_correction is None else self._drift_correction.exchange(stats.steps)
+
+    def _synchronize_after_step(self) -> None:
+        """Synchronize, and check that training neither overwrites the merges nor changes frozen tensors."""
+        servers = self._servers
+        with self._merge_check.observe_merges(servers.stats.steps):
+            self.synchronizer.synchronize()
+        if servers.finished:
+            self._merge_check.forget_merges()
+        self.flat_model.frozen_check.on_step(is_last=servers.finished)
+
+    def _on_finished(self) -> None:
+        self.samples.stop_observing()
+        self.on_final_model()
+
+    def _restore_final_model(self, *, keep_parameters: bool) -> None:
+        """Undo changes to the model since the end of the run, because some libraries take a few more steps.
+
+        With `keep_parameters`, only the buffers are restored, so that the loop's clamping or normalization stays.
+        """
+
+        def restore() -> None:
+            final = self._servers.final_model()
+            # With `--final-round none`, each worker keeps its own model. A released model has no parameters.
+            if final is None or not self.flat_model.parameters:
+                return
+            parameters, buffers = final
+            if not self.flat_model.restore(None if keep_parameters else parameters, buffers):
+                return
+            if self.ranks is not None:
+                self.ranks.mark_model_changed()
+            if not self._warned_about_late_steps:
+                self._warned_about_late_steps = True
+                log.warning(
+                    "%s: steps after the run's end are undone. The model keeps the run's final values until the "
+                    "session is closed",
+                    self.status.name,
+                )
+
+        if self._can_call:
+            self._call("the end", restore)
+
+    @contextlib.contextmanager
+    def global_model(self) -> Iterator[None]:
+        if self.finished:
+            self._restore_final_model(keep_parameters=self.step_counter.keeps_edits)
+        with contextlib.ExitStack() as stack:
+            self._call("global_model", lambda: stack.enter_context(self.synchronizer.swap_in_global_model()))
+            yield
+            self._call("the end of global_model", stack.close)
+
+    # --- Leaving --------------------------------------------------------------------------------------------
+
+    def drain(self, timeout_s: float) -> bool:
+        return self._call("drain", lambda: self.synchronizer.drain(timeout_s))
+
+    def finish(self, timeout_s: float | None = None, should_leave: Callable[[], bool] = lambda: False) -> bool:
+        """Wait for the final model, at most until `should_leave` returns True. Return whether it has arrived."""
+
+        def finish() -> bool:
+            self._require_open("finish")
+            return self.synchronizer.finish(timeout_s, should_leave)
+
+        return self.finished or self._call("finish", finish)
+
+    def exit_block(self, error: BaseException | None) -> None:
+        """Leave the run at the end of a `with` block: after an error at once, and otherwise after the run's end."""
+        self.is_in_block = False
+        try:
+            if error is not None:
+                return
+            if self.finished:
+                self._restore_final_model(keep_parameters=self.step_counter.keeps_edits)
+            elif self._can_call:
+                self._call("the end of the block", self._finish_unless_leaving)
+            elif self.servers is not None:  # Rank 0 finishes without the other ranks.
+                self._finish_unless_leaving()
+        except BaseException as exit_error:
+            error = exit_error
+            raise
+        finally:
+            self._close_after(error)
+
+    def _finish_unless_leaving(self) -> None:
+        if self._is_open and not self.synchronizer.is_interrupted and not self._servers.primary.drain_started:
+            self.synchronizer.finish(timeout_s=None)
+
+    def close(self, reason: LeaveReason | None = None, detail: str = "") -> None:
+        if reason is None and self._is_open and self.servers is not None:
+            self.flat_model.frozen_check.finish_comparison()
+        atexit.unregister(self._disconnect)
+        self._patches.close()
+        if not self._is_open:
+            return
+        self._disconnect(reason, detail)
+        servers = self.servers
+        if servers is not None and servers.finished:
+            self.on_final_model()
+            servers.free_final_model()  # First, because unflattening temporarily needs more memory.
+        self.flat_model.unflatten()
+
+    def release_model(self) -> None:
+        """Let go of the model of a finished run. The session still reports validation losses and writes its file."""
+        self._patches.close()
+        self._patches = Patches()
+        watch_validation(self._patches, self.reporter.report_validation_loss)
+        self.step_counter.optimizer = None
+        self.flat_model.release()
+
+    def _close_after(self, error: BaseException | None) -> None:
+        """Close the session, and report `error` to the server as the reason unless it is None or Ctrl+C."""
+        if error is None or isinstance(error, KeyboardInterrupt):
+            self.close()
+        else:
+            detail = redact_message(f"{type(error).__name__}: {error}", sys.argv, os.environ)
+            self.close(LeaveReason.FAILED, detail[:MAX_ERROR_DETAIL_LENGTH])
+
+    def _disconnect(self, reason: LeaveReason | None = None, detail: str = "") -> None:
+        """Leave the run without touching the model. Does nothing if already closed, or in a forked child."""
+        if not self._is_open:
+            return
+        self.closed = True
+        servers = self.servers
+        if servers is None:
+            return
+        if reason is None:
+            reason = LeaveReason.FINISHED if servers.finished else LeaveReason.LEFT
+            if servers.stats.started and not servers.finished:
+                name = servers.primary.communicator.status.name
+                log.warning("%s has left before the run's end, so its own copy of the model is not final", name)
+        servers.disconnect(reason, detail)
