@@ -31,13 +31,13 @@ def test_environment_page_lists_exactly_the_variables_in_use() -> None:
 def test_api_page_lists_every_exported_name() -> None:
     listed = set(re.findall(r"^::: (\S+)$", (REFERENCE / "api.md").read_text(encoding="utf-8"), re.MULTILINE))
     exported: set[str] = set()
-    modules = ["", "methods", "optim", "tasks", "tasks/models"]
-    modules += [f"integrations/{path.stem}" for path in (ROOT / "worker/loscar/integrations").glob("[!_]*.py")]
-    for module in modules:
-        path = ROOT / "worker" / "loscar" / module
+    paths = [ROOT / "worker/loscar" / module for module in ("", "methods", "optim")]
+    paths += [ROOT / "deploy/loscar_lab" / module for module in ("tasks", "tasks/models")]
+    paths += [path.with_suffix("") for path in (ROOT / "worker/loscar/integrations").glob("[!_]*.py")]
+    for path in paths:
         source = (path / "__init__.py" if path.is_dir() else path.with_suffix(".py")).read_text(encoding="utf-8")
         [names] = re.findall(r"^__all__ = (\[[^\]]*\])", source, re.MULTILINE)
-        prefix = ".".join(path.relative_to(ROOT / "worker").parts)
+        prefix = ".".join(path.relative_to(ROOT).parts[1:])
         exported.update(f"{prefix}.{name}" for name in ast.literal_eval(names))
     assert exported - listed == {"loscar.methods.ConfigError"}  # It is listed as loscar.ConfigError.
 

@@ -165,7 +165,7 @@ def test_rounds_take_the_cpu_time_of_their_values(costs: CpuCosts, total_ns: flo
     plan = replace(plan, step_s=(0.01,) * 3, payload_scale=payload_scale, cpu_costs=costs)
     simulation = Simulation(plan)
     result = simulation.run()
-    cpu_s = 1e-9 * total_ns * payload_scale * simulation._server.handler.aggregator.tuner.count
+    cpu_s = 1e-9 * total_ns * payload_scale * simulation._server.handler.aggregator.planner.tuner.count
     # The run ends at the last commit, before the workers merge it.
     last_merge_s = cpu_s / 2 if costs.worker_ns else 0
     assert result.status.elapsed_s == pytest.approx(4 * (3 * 0.01 + cpu_s) - last_merge_s, rel=0.01)

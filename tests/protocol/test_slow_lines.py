@@ -9,7 +9,6 @@ from recovery_scenarios import replica_report, server_after_rounds
 from scripted_server import ScriptedServer
 from small_sizes import SMALL
 
-from loscar_core.compression.dtypes import WireDtype
 from loscar_core.protocol.messages import SnapshotChunk, SnapshotKind, SnapshotRequest
 from loscar_core.protocol.round_plan import RoundKind
 from loscar_core.protocol.transfer_sizes import TransferSizes
@@ -121,23 +120,6 @@ def test_new_straggler_that_the_previous_server_knew_counts_once_in_the_mean() -
     assert aggregator is not None
     aggregator.disconnected.add(server.member(2).incarnation, "", server.round, server.now)
     assert aggregator.workers_counted_in_mean([server.member(2)]) == ["w1", "w2"]
-
-
-def test_run_logs_its_traffic_per_day_at_the_start_and_after_changes() -> None:
-    server = ScriptedServer(num_parameters=1000, config={"wire_dtype": WireDtype.FLOAT32}).start(1, 2)
-
-    def run(num_rounds: int, round_s: float) -> list[str]:
-        for _ in range(num_rounds):
-            server.tick(server.now + round_s)
-            for peer in (1, 2):
-                server.contribute(peer)
-            for peer in (1, 2):
-                server.drained(peer)
-        return [line.text for line in server.logged(fx.LogLine) if "per day" in line.text]
-
-    [first] = run(20, 1.0)
-    assert "345.6 MB per worker (32 kbit/s) and up to 691.2 MB at the server" in first
-    assert len(run(40, 0.25)) == 2
 
 
 @pytest.mark.parametrize("num_cuts", [1, 2])

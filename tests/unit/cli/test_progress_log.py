@@ -106,7 +106,7 @@ def test_tuning_decisions_are_logged_at_debug_level() -> None:
 
 
 def test_summary_of_a_stopped_script_counts_its_skipped_steps() -> None:
-    assert format_summary(replace(HELPED, phase="finished", stop_reason="asked to stop")).startswith(
+    assert format_summary(replace(HELPED, phase="finished", stop_reason="asked to stop", ended_early=True)).startswith(
         "Ended early at step 1,200 of 4,380, after 52 min: asked to stop. The script's remaining 3,180 steps were"
     )
 

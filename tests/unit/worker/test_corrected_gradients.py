@@ -12,7 +12,7 @@ import torch
 from torch import nn
 from torch.optim import LBFGS, SGD
 
-from loscar._sync.drift_correction import RATE, STRENGTH, CorrectionChange, DriftCorrection
+from loscar._sync.drift_correction import DRIFT_RATE, DRIFT_STRENGTH, CorrectionChange, DriftCorrection
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.patches import Patches
 from loscar_core.compression.dtypes import encode
@@ -39,7 +39,7 @@ class CorrectedModel(nn.Linear):
         return self(torch.ones(3)).sum()
 
     def assert_one_step(self, mean_gradient: float = 1.0) -> None:
-        assert self.flat.read_parameters() == pytest.approx([-1 - RATE * STRENGTH * 7] * SIZE)
+        assert self.flat.read_parameters() == pytest.approx([-1 - DRIFT_RATE * DRIFT_STRENGTH * 7] * SIZE)
         for start, stop in ((0, 5), (5, SIZE)):
             assert self.correction._pop_mean(start, stop).values() == pytest.approx(mean_gradient)
 

@@ -453,7 +453,7 @@ def test_a_worker_keeps_the_indices_of_one_sweep_only() -> None:
     (worker,) = bench.workers
     bench.deliver()
     assert bench.machine.handler.aggregator is not None
-    tuner = bench.machine.handler.aggregator.tuner
+    tuner = bench.machine.handler.aggregator.planner.tuner
     tracemalloc.start()
     try:
         for length, wire_dtype in product((4, 8), WireDtype):

@@ -21,7 +21,6 @@ from loscar._torch.patch_table import PATCHES, TESTED_VERSIONS, Patch
 MAX_PATCHES = 40
 
 DATA_ATTRIBUTES = {
-    "base": "training",
     "batch_loading": "_num_yielded _sampler_iter _tasks_outstanding",
     "buffers": "self.key",
     "ddp_ranks": "__cause__",

@@ -104,14 +104,14 @@ def _fields(report: WorkerReport) -> dict[str, object]:
 def test_moderate_link_gets_int4_and_a_sweep_of_four_rounds() -> None:
     link = Link()  # Sending the full model takes 200 ms in int4.
     link.run(60)
-    assert (link.length, link.planner.tuner.wire_dtype) == (4, WireDtype.INT4)
+    assert (link.length, link.tuner.wire_dtype) == (4, WireDtype.INT4)
     assert link.sweep_s < 0.5
 
 
 def test_fast_link_gets_float32_and_a_sweep_time_near_the_step_time() -> None:
     link = Link(rate=1e9, fixed_s=0.002, rtt_s=0.001)
     link.run(60)
-    assert (link.length, link.planner.tuner.wire_dtype) == (4, WireDtype.FLOAT32)
+    assert (link.length, link.tuner.wire_dtype) == (4, WireDtype.FLOAT32)
     assert 1.5 * link.step_s / 1.6 <= link.sweep_s <= 1.6 * 1.5 * link.step_s
     assert link.sweep_s >= link.length * MIN_ROUND_INTERVAL_S / 1.6
 
@@ -146,7 +146,7 @@ def test_large_model_gets_rounds_so_large_that_round_trips_leave_the_link_mostly
 def test_slow_link_gets_int1_and_many_small_rounds() -> None:
     link = Link(dimension=100_000_000, rate=2.5e6)  # 20 s in int4, 100 steps
     link.run(300)
-    assert link.planner.tuner.wire_dtype is WireDtype.INT1
+    assert link.tuner.wire_dtype is WireDtype.INT1
     assert 16 <= link.length <= 64
     assert link.sweep_s < 1.25 * 10
 
@@ -196,13 +196,13 @@ def test_tuner_converges_within_its_bounds(
 def test_tuner_follows_a_tenfold_bandwidth_drop_and_recovery() -> None:
     link = Link(dimension=4_000_000, rate=10e6)
     link.run(60)
-    before, before_bytes = (link.length, link.planner.tuner.wire_dtype), link.planner.tuner.round_bytes
+    before, before_bytes = (link.length, link.tuner.wire_dtype), link.tuner.round_bytes
     link.rate /= 10
     link.run(30)
-    assert link.planner.tuner.round_bytes < 0.6 * before_bytes
+    assert link.tuner.round_bytes < 0.6 * before_bytes
     link.rate *= 10
     link.run(30)
-    assert (link.length, link.planner.tuner.wire_dtype) == before
+    assert (link.length, link.tuner.wire_dtype) == before
 
 
 @pytest.mark.parametrize("seconds", range(60, 70))
@@ -280,7 +280,7 @@ def test_replicas_stay_equal_when_settings_change_between_rounds(seed: int) -> N
 
 def test_tuner_on_a_new_server_resumes_from_the_last_plan() -> None:
     link = Link(dimension=100_000_000)
-    count, dtype = link.run(100).count, link.planner.tuner.wire_dtype
+    count, dtype = link.run(100).count, link.tuner.wire_dtype
     last = plan_round(link.config, link.dimension, TransferSizes(), 7, count, dtype, stopping=False)
     assert last.kind is RoundKind.TRAIN
     resumed = AutoTuner(link.config, link.dimension, TransferSizes(), last)
@@ -300,12 +300,12 @@ def test_split_run_averages_less_often_as_it_advances_and_with_at_most_eight_bit
     link = Link(rate=1e9, config=RunConfig(split_work=True))
     link.run(15)
     assert 2.5 < link.sweep_s / link.step_s < 4.5
-    assert link.planner.tuner.wire_dtype is WireDtype.INT8
+    assert link.tuner.wire_dtype is WireDtype.INT8
     link.run(65)
     assert 9 < link.sweep_s / link.step_s < 15
     link.run(3000)
     assert 50 < link.sweep_s / link.step_s < 80
-    assert link.planner.tuner.wire_dtype.value == "int2"
+    assert link.tuner.wire_dtype.value == "int2"
 
 
 def test_split_run_averages_after_fewer_updates_if_each_stands_for_many_steps() -> None:

@@ -159,5 +159,6 @@ class AskingLoop(LoopAdapter):
             splitter.settings = replace(splitter.settings, takes_whole_steps=False)
         was_first_step = self._position.is_first_step
         applies = super().on_step(optimizer)
-        self._position.step += was_first_step
+        if was_first_step:
+            self._position.begin_step(self._position.step + 1)
         return applies

@@ -64,7 +64,7 @@ class _TrainerLoop(LoopAdapter):
         self._worker = worker
         self.loop.remedy = "use another optimizer"
         self._trainer = trainer
-        self._position.step = self.steps_taken
+        position.begin_step(self.steps_taken)
         self._num_checked_passes = 0
         self._changed_attributes: list[str] = []  # By the last computed pass.
 
