@@ -21,6 +21,7 @@ HEALTH_COMMAND = ("loscar-entry", "health")
 
 STOPPED_STATUS = 143
 POLL_INTERVAL_S = 2.0
+MAX_LOG_COMMANDS_PER_S = 4
 LOG_TIMEOUT_S = 5.0
 """The log of a node that is cut off does not arrive."""
 
@@ -166,6 +167,7 @@ class Monitor:
 
     def _watch(self, is_done: Callable[[Sequence[Container]], bool]) -> None:
         slow_start_s: float | None = time.monotonic() + SLOW_START_S
+        containers: list[Container] = []
         while True:
             try:
                 containers = self._deployment.inspect()
@@ -179,7 +181,8 @@ class Monitor:
                 if slow_start_s is not None and time.monotonic() > slow_start_s:
                     slow_start_s = None
                     self._explain_slow_start(containers)
-            time.sleep(POLL_INTERVAL_S)
+            # A poll starts a log command for each container, so a large deployment is polled less often.
+            time.sleep(max(POLL_INTERVAL_S, len(containers) / MAX_LOG_COMMANDS_PER_S))
 
     def _check(self, containers: Sequence[Container]) -> None:
         """Report failed and stopped containers, and give up if the others cannot finish the run."""

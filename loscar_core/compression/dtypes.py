@@ -52,6 +52,10 @@ class WireDtype(Enum):
         return self.codec.itemsize
 
 
+NOISE_FRACTION = {WireDtype.INT4: 0.03, WireDtype.INT2: 0.25, WireDtype.INT1: 0.5}
+"""Upper estimate of the mean square of the quantization error, as a fraction of that of the surrounding block."""
+
+
 def payload_size(wire_dtype: WireDtype, count: int) -> int:
     """Return the size in bytes of `count` encoded values. Raise MalformedMessageError if `count` is negative."""
     if count < 0:

@@ -8,7 +8,6 @@ from loscar_core.compression.dtypes import QUANTIZATION_BLOCK_SIZE, WireDtype, p
 from loscar_core.protocol.buckets import Bucket, make_buckets
 from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.protocol.transfer_sizes import TransferSizes
-from loscar_core.units import ceil_div
 
 GRADIENT_DTYPE = WireDtype.INT4
 """At equal traffic, rare exchanges with four bits trained better than frequent ones with one or two."""
@@ -19,8 +18,7 @@ TRAFFIC_FRACTION = 0.24
 
 def make_gradient_blocks(num_parameters: int) -> tuple[Bucket, ...]:
     """Divide a server's coordinates into about four blocks, or into more if they would be larger than a bucket."""
-    quarter = ceil_div(num_parameters, 4 * QUANTIZATION_BLOCK_SIZE) * QUANTIZATION_BLOCK_SIZE
-    return make_buckets(num_parameters, bucket_size=min(quarter, TransferSizes().max_bucket_size))
+    return make_buckets(num_parameters, sizes=TransferSizes(min_bucket_size=QUANTIZATION_BLOCK_SIZE))
 
 
 def find_due_blocks(plan: RoundPlan, previous_round: int, num_parameters: int, num_blocks: int) -> list[int]:

@@ -116,7 +116,7 @@ class TrainingPolicy:
     def learning_rate_factor(self, num_workers: float, stride: float) -> float:
         """Return the factor for the learning rates of workers that split a script's work.
 
-        A higher rate also lengthens the steps in steep directions, whereas the whitening lengthens only those in flat
+        A higher rate also amplifies the steps in steep directions, whereas the whitening amplifies only those in flat
         ones. A run that whitens therefore leaves most of the scaling to the server. Other runs follow the square root
         rule (Malladi et al., arXiv 2205.10287), up to twice the script's rate.
 

@@ -166,7 +166,6 @@ def test_every_duration_and_size_option_uses_the_common_parser(run_failing: RunF
         ("--slowdown 0.5", "--slowdown must be at least 1, got '0.5'"),
         ("--slowdown nan", "--slowdown must be a finite number, got 'nan'"),
         ("--step-time fast", "--step-time must be a duration such as 15ms (units: us, ms, s, m, h or d), got 'fast'"),
-        ("--target-loss 1 --eval-every 0", "--target-loss needs evaluations, but --eval-every 0 disables them"),
         ("--batch-size 0", "--batch-size must be at least 1, got '0'"),
         ("--lr nan", "--lr must be a finite number, got 'nan'"),
         ("--device cpu,cpu", "--device must be one value, or one for each of the 4 workers, got 'cpu,cpu'"),
@@ -496,3 +495,7 @@ def test_unwritable_standard_output_gives_no_traceback(processes: Processes) -> 
 
 def test_target_loss_must_be_finite(run_failing: RunFailing) -> None:
     assert "--target-loss must be a finite number" in run_failing(3, "simulate", "--target-loss", "nan")
+
+
+def test_target_loss_needs_evaluations(run_failing: RunFailing) -> None:
+    assert "--eval-every 0 disables them" in run_failing(3, "simulate", "--target-loss", "1", "--eval-every", "0")

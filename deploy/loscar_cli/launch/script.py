@@ -15,6 +15,7 @@ import signal
 import socket
 import subprocess
 import tempfile
+import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
@@ -44,6 +45,7 @@ from loscar_proto.rpc.address import LAUNCH_DIR
 log = logging.getLogger("loscar")
 
 POLL_INTERVAL_S = 0.05
+LOG_ROTATION_INTERVAL_S = 1.0
 EARLY_FAILURE_STEPS = 10
 
 
@@ -267,11 +269,15 @@ class ScriptWorkers:
             (worker.report_dir / script_report.SERVER_READY_FILE).touch()
         running = list(self._workers)
         first_failure = 0
+        rotation_due_s = 0.0
         while running:
             await asyncio.sleep(POLL_INTERVAL_S)
-            for log_file in filter(None, (worker.log_file for worker in running)):
-                with suppress(OSError):  # A full disk must not end the run.
-                    rotate_if_large(log_file)
+            if time.monotonic() >= rotation_due_s:
+                rotation_due_s = time.monotonic() + LOG_ROTATION_INTERVAL_S
+                for log_file in filter(None, (worker.log_file for worker in running)):
+                    with suppress(OSError):  # A full disk must not end the run.
+                        rotate_if_large(log_file)
+
             for worker in [worker for worker in running if worker.process.poll() is not None]:
                 running.remove(worker)
                 status = self._on_exit(worker, running)

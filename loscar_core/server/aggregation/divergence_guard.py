@@ -78,7 +78,7 @@ class _Worker:
         verdict_steps: Step count at which `verdict` began.
         verdict_sweeps: How often its updates have covered the model since then.
         quarantine_steps: Step count at which its quarantine began, or None. A new trial does not end the quarantine.
-        run_losses: In a quarantine, all workers' losses at the time to which `losses` refers, by incarnation.
+        peer_losses: In a quarantine, all workers' losses at the time to which `losses` refers, by incarnation.
     """
 
     incarnation: bytes
@@ -93,7 +93,7 @@ class _Worker:
     verdict_steps: int = 0
     verdict_sweeps: float = 0.0
     quarantine_steps: int | None = None
-    run_losses: dict[bytes, float] = field(default_factory=dict)
+    peer_losses: dict[bytes, float] = field(default_factory=dict)
 
     @property
     def steps(self) -> int:
@@ -268,7 +268,7 @@ class DivergenceGuard:
             worker.record_loss(worker.latest.loss)
         if worker.quarantine_steps is not None:
             worker.quarantine_steps = None
-            worker.run_losses.clear()
+            worker.peer_losses.clear()
             self.notices.append((name, f"worker {name} has recovered; its updates are used again"))
 
     def _quarantine(self, name: str) -> None:
@@ -282,7 +282,7 @@ class DivergenceGuard:
         has_old_history = len(worker.losses) == 1 and worker.steps > worker.losses[0][0] + NEWCOMER_STEPS
         for other in self._workers.values():
             run_loss = other.latest.first_loss if has_old_history else other.latest.loss
-            worker.run_losses[other.incarnation] = run_loss or 0.0
+            worker.peer_losses[other.incarnation] = run_loss or 0.0
 
         # A worker copies its values in advance, so the last accepted update may have come with a later, harmed loss.
         if len(worker.losses) > 1:
@@ -309,7 +309,7 @@ def _is_harmful(worker: _Worker, peer: _Worker, size_ratio: float) -> bool:
     if worker.latest.loss is None:
         return size_ratio > EXTREME_SIZE_FACTOR
     limit = worker.loss_limit
-    earlier_run_loss = worker.run_losses.get(peer.incarnation, 0.0)
+    earlier_run_loss = worker.peer_losses.get(peer.incarnation, 0.0)
     if limit > 0 and 0 < peer.loss_limit < earlier_run_loss:
         # A quarantined worker restarts from a model that has improved since its last accepted loss.
         limit *= peer.loss_limit / earlier_run_loss

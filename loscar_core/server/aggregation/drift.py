@@ -20,7 +20,7 @@ from loscar_core.protocol.gradient_blocks import GRADIENT_DTYPE, make_gradient_b
 from loscar_core.protocol.messages import GradientBlock
 from loscar_core.protocol.model_buffers import MAX_MAGNITUDE
 
-NUM_SAMPLED_VALUES, MAX_SAMPLED_WORKERS = 2048, 8
+NUM_SAMPLED_VALUES = 2048
 
 START_DRIFT, STOP_DRIFT = 0.5, 0.25
 """The correction starts above the first of these drifts of the gradients, and stops below the second."""
@@ -135,5 +135,6 @@ class GradientAverager:
         drift = fmean([other.meter.drift for other in self._blocks if other.meter.drift is not None] or [0.0])
         self.is_correcting = len(trusted_peers) > 1 and drift > (STOP_DRIFT if self.is_correcting else START_DRIFT)
         corrected_peers = set(samples) if self.is_correcting and len(block.gradients) > 1 else set()
-        replies = (corrected_peers, encode(mean, GRADIENT_DTYPE)), (waiting_peers - corrected_peers, b"")
+        encoded_mean = encode(mean, GRADIENT_DTYPE) if corrected_peers else b""
+        replies = (corrected_peers, encoded_mean), (waiting_peers - corrected_peers, b"")
         return [(tuple(peers), GradientBlock(index, payload)) for peers, payload in replies if peers]

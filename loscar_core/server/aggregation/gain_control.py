@@ -42,7 +42,7 @@ WINDOW_SWEEPS = 0.45
 
 
 class GainController:
-    """Chooses how much the outer step may lengthen the updates of a model with `num_parameters` coordinates.
+    """Chooses how much the outer step may amplify the updates of a model with `num_parameters` coordinates.
 
     Attributes:
         level: The level λ, from `MIN_LEVEL` to 1.

@@ -1,4 +1,4 @@
-"""The outer step: shrinks what oscillates in the aggregated updates, and lengthens what persists.
+"""The outer step: shrinks what oscillates in the aggregated updates, and amplifies what persists.
 
 A few singular directions dominate the update of a weight matrix. They are the steep ones, in which the workers already
 oscillate, while the many flat directions move too little. IsoLoCo (Horoi et al., arXiv 2607.03011) therefore gives all
@@ -112,7 +112,7 @@ class OuterStep:
 
     Attributes:
         matrices: The matrices that the bucket holds, at positions relative to the bucket.
-        max_gain: Largest factor by which a row is lengthened (b), at least 1.
+        max_gain: Largest factor by which a row is amplified (b), at least 1.
         strength: Weight of the whitened update, in [0, 1]. The rest of the weight goes to the unchanged update.
         total_speed: Sum of the workers' speeds relative to the fastest (k).
         steady_gain: Factor for an update that stays the same (D), or None if the workers train at their own pace.

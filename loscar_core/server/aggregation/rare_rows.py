@@ -17,7 +17,7 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-from loscar_core.compression.dtypes import QUANTIZATION_BLOCK_SIZE, WireDtype
+from loscar_core.compression.dtypes import NOISE_FRACTION, QUANTIZATION_BLOCK_SIZE, WireDtype
 from loscar_core.compression.encoded_vector import EncodedVector
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.model_layout import Layout, tensor_offsets
@@ -30,8 +30,6 @@ MAX_UNTRAINED_RATIO = 0.25
 MAX_UNEXPLAINED_FRACTION = 0.2
 """Fraction of such a row's sum of squares that may be neither weight decay nor noise, since the weights have moved."""
 
-NOISE_FRACTION = {WireDtype.INT4: 0.03, WireDtype.INT2: 0.25, WireDtype.INT1: 0.5}
-"""Upper estimate of the mean square of the quantization error, as a fraction of that of the surrounding block."""
 
 ROUNDING_FRACTIONS = 2.0**-16, 2.0**-24
 """A merge leaves rounding errors below these fractions of the squares of the longest update and of the weights."""

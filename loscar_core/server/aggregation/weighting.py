@@ -9,6 +9,7 @@ import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 
+from loscar_core.compression.dtypes import NOISE_FRACTION
 from loscar_core.protocol.buckets import Bucket
 from loscar_core.protocol.config import Aggregation, RunConfig
 from loscar_core.protocol.messages import Contribution
@@ -26,7 +27,6 @@ from loscar_core.server.aggregation.outer_step import (
     OuterStep,
     estimate_noise_cosine,
 )
-from loscar_core.server.aggregation.rare_rows import NOISE_FRACTION
 from loscar_core.server.aggregation.step_tracker import WorkerStepTracker
 from loscar_core.server.aggregation.update_rule import UPDATE_NORM_EXPONENT, BucketWeights
 
@@ -34,7 +34,7 @@ MIN_RELATIVE_WORKER_SPEED = 0.01
 """Lowest relative speed of a worker that sends an update. It bounds the effect of another worker's false step count."""
 
 MAX_FLEET_GAIN = 4.0
-"""The mean of k workers at their own pace has less noise, so whitening may lengthen it k times as much, up to this."""
+"""The mean of k workers at their own pace has less noise, so whitening may amplify it k times as much, up to this."""
 
 
 class ContributionWeighting:

@@ -90,12 +90,6 @@ def model_file_bytes(layout: Layout) -> int:
     return sum(len(spec.saved_names) * np.dtype(_file_dtype(spec)).itemsize * math.prod(spec.shape) for spec in specs)
 
 
-def iter_named_tensors(layout: Layout, vector: Floats, buffers: Floats) -> Iterator[tuple[str, NDArray[Any]]]:
-    """Yield the first name and the values of each tensor that `save_model` would write. Some values are views."""
-    for spec, values in _persistent_tensors(layout, vector, buffers):
-        yield spec.name, _to_file_values(spec, values).reshape(spec.shape)
-
-
 def _persistent_tensors(layout: Layout, vector: Floats, buffers: Floats) -> Iterator[tuple[TensorSpec, Floats]]:
     for specs, values in ((layout.parameters, vector), (layout.buffers, buffers)):
         for spec, start in zip(specs, tensor_offsets(specs), strict=False):

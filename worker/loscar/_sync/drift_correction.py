@@ -18,7 +18,6 @@ from __future__ import annotations
 import math
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator
-from itertools import accumulate
 from typing import Any, NamedTuple
 from weakref import WeakSet
 
@@ -38,6 +37,7 @@ from loscar_core.array_pool import ArrayPool
 from loscar_core.compression.dtypes import decode
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.gradient_blocks import GRADIENT_DTYPE, find_due_blocks, make_gradient_blocks
+from loscar_core.protocol.model_layout import tensor_offsets
 from loscar_core.protocol.round_plan import MAX_COPY_FRACTION_PER_STEP
 from loscar_core.worker.run_steps import to_run_steps
 
@@ -76,7 +76,7 @@ class DriftCorrection:
         parameters = model.parameters
         self._trains_model = model.shadow_weights.trains_model
         self._index_by_id = {id(p): index for index, p in enumerate(parameters)}
-        self._offsets = [0, *accumulate(p.numel() for p in parameters)]
+        self._offsets = tensor_offsets(model.layout.parameters)
         self._sums = [p.new_zeros(p.shape, dtype=torch.float32) for p in parameters]
         self._corrections = [p.new_zeros(p.shape) for p in parameters]
         self._counts = [0] * len(parameters)  # Of the steps of each parameter's optimizer.

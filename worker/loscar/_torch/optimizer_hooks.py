@@ -9,7 +9,6 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from types import FrameType
 from typing import Any
 from weakref import WeakValueDictionary
 
@@ -17,6 +16,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook, register_optimizer_step_pre_hook
 
+from loscar._torch.frames import iter_frames
 from loscar._torch.private_api import disable_dynamo
 from loscar._torch.script_clock import script_clock
 
@@ -72,12 +72,10 @@ def _is_nested_step(optimizer: Optimizer) -> bool:
 
 def iter_stepping_optimizers() -> Iterator[Optimizer]:
     """Yield the optimizer of each `step` call that encloses the caller and runs PyTorch's hooks, innermost first."""
-    frame: FrameType | None = sys._getframe()
-    while frame is not None:
+    for frame in iter_frames(sys._getframe()):
         code = frame.f_code
         if (code.co_name, code.co_filename) == STEP_WRAPPER_LOCATION:
             yield frame.f_locals["self"]
-        frame = frame.f_back
 
 
 pre_step_hook = OptimizerStepHook(register_optimizer_step_pre_hook)

@@ -99,6 +99,9 @@ def _find_missing() -> Iterator[str]:
     yield from (f"torch.nn.Module.{name}" for name in MODULE_ATTRIBUTES if name not in vars(torch.nn.Module()))
     if not hasattr(torch.amp.GradScaler("cpu"), "_per_optimizer_states"):
         yield "torch.amp.GradScaler._per_optimizer_states"
+    if not hasattr(getattr(torch._C._functions, "MulBackward0", None), "_raw_saved_self"):
+        yield "the `_raw_saved_` attributes of autograd nodes"
+
     # Without a generator of its own, the loader would advance the script's.
     iterator = iter(
         torch.utils.data.DataLoader(torch.utils.data.TensorDataset(torch.ones(1)), generator=torch.Generator())

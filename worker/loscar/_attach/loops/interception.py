@@ -3,26 +3,19 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from pathlib import Path
-from types import FrameType
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
 from loscar._attach.model_discovery import live_instances
+from loscar._torch.frames import iter_frames
 
 CallSite = tuple[tuple[str, int], ...]
 
 _OWN_DIRECTORY = str(Path(__file__).parents[1])
-
-
-def iter_frames(frame: FrameType | None) -> Iterator[FrameType]:
-    """Yield a frame and its callers. `traceback.walk_stack` would also decode their line numbers, which is slow."""
-    while frame is not None:
-        yield frame
-        frame = frame.f_back
 
 
 def call_site() -> CallSite:

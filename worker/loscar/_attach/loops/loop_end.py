@@ -28,7 +28,7 @@ from typing import Any
 
 import torch
 
-from loscar._attach.loops.interception import iter_frames
+from loscar._torch.frames import iter_frames
 
 Line = tuple[CodeType, int]
 LoopNode = ast.For | ast.While | ast.ListComp | ast.GeneratorExp
