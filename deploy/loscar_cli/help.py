@@ -112,6 +112,7 @@ class CommandParser(_Parser):
 
         In the result, `command` holds the words after `--`, and `from_environment` the options that variables set.
         """
+        # Set the training command aside.
         positionals = {action.dest for action in self._actions if not action.option_strings}
         command = []
         if "command" in positionals and "--" in args:
@@ -119,6 +120,8 @@ class CommandParser(_Parser):
             separator = args.index("--")
             command = args[separator + 1 :]
             args = args[:separator]
+
+        # Turn variables and the file into leading arguments, which those on the command line then override.
         if self._reads_environment:
             # The server of `launch` or `run` gets all of its options from that command, which reads no variables.
             self._from_environment = {} if "--exit-with-parent" in args else read_environment(self, args)
@@ -127,12 +130,15 @@ class CommandParser(_Parser):
         settings = {name.replace("-", "_"): value for name, value in in_file.items()} | self._from_environment
         if "server" in positionals and "server" in settings:
             self.set_defaults(server=str(settings.pop("server")))
+
         parsed, unknown = super().parse_known_args([*to_arguments(settings), *args], namespace)
         if "command" in positionals:
             if parsed.command and not command:
                 self.error(f"put `--` before the training command, as in `{self.prog} ... -- python train.py`")
             unknown = [*parsed.command, *unknown]
             parsed.command = command
+
+        # Explain the arguments that are left over.
         if "--" in unknown:
             self.error(
                 "only `launch` and `join` run a script. For emulated machines, see docs/guides/docker-compose.md"

@@ -114,6 +114,8 @@ def add_dataclass_options(group: Group, cls: type, *names: str, exclude: Collect
     for name, field, spec in iter_options(cls):
         if name in exclude or (names and name not in names):
             continue
+
+        # Values stay strings here, and `_parse_field` converts them once all sources of options are merged.
         types = _field_types(cls)[field.name]
         kwargs: dict[str, Any]
         if types == (bool,):
@@ -125,6 +127,7 @@ def add_dataclass_options(group: Group, cls: type, *names: str, exclude: Collect
             kwargs = {"default": None if default is None else DefaultOptionValue(default), "metavar": spec.metavar}
             if types == (Path,):
                 kwargs["type"] = Path
+
         group.add_argument(to_flag(name), help=spec.help or argparse.SUPPRESS, **kwargs)
 
 
@@ -151,6 +154,8 @@ def _parse_field(flag: str, field: str, spec: Option, types: tuple[Any, ...], te
     if not isinstance(text, str):  # argparse has already converted paths and flags.
         return text
     text = str(text)  # Some libraries reject subclasses of str, such as `DefaultOptionValue`.
+
+    # The word `auto` and an option's own parser take precedence over its type.
     if spec.allows_auto and text == "auto":
         return text if str in types else None
     if spec.allows_auto and int in types:
@@ -163,6 +168,8 @@ def _parse_field(flag: str, field: str, spec: Option, types: tuple[Any, ...], te
             return spec.parse(text)
         except ConfigError as error:
             raise ConfigError(f"{flag}: {error}") from None
+
+    # Numbers may have a unit, and must lie within the field's bounds.
     if types == (int,):
         maximum = _MAX_INT if spec.maximum is None else int(spec.maximum)
         return parse_int(flag, text, int(spec.minimum or 0), maximum, in_bytes=field.endswith("_bytes"))
@@ -175,6 +182,7 @@ def _parse_field(flag: str, field: str, spec: Option, types: tuple[Any, ...], te
         if not spec.allows(value):
             raise ConfigError(f"{flag} must be in {spec.bounds}, got {text}")
         return value
+
     if types[-1] is str:
         return reject_empty(flag, text)
     try:

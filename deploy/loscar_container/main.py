@@ -62,6 +62,8 @@ class EntryPoint:
         is_worker = self._role == "join"
         settings = CommandSettings(["join" if is_worker else "server", *arguments])
         self._from_environment = settings.args.from_environment
+
+        # Configure logging first, so that all later errors have the chosen format.
         root = self._options.project
         if root is not None:
             settings.set_defaults(log_format="text")
@@ -71,11 +73,13 @@ class EntryPoint:
         if is_worker:
             settings.set_defaults(name=self._name)
             log_format.set_context(worker=settings.args.name)
+
         if root is not None:
             if is_worker and self._options.project_port is not None:
                 root = find_download_directory(root)
             self._project = Project(root, settings.args.run_name)
             self._project.enter()
+
         if is_worker:
             return WorkerContainer(self._supervisor, settings, self._options).run(self._project)
         if self._role == "server":

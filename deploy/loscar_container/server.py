@@ -34,17 +34,22 @@ def run_server(
     has_own_security = bool(options.read_token(args) or args.tls_cert or args.insecure)
     if project is not None:
         _set_project_defaults(settings, project, uses_join_urls=not has_own_security)
+
+    # The project's defaults may have changed the arguments.
     args = settings.args
     host, port = parse_address(args.listen, "--listen")
     if project is not None and project_port is not None:
         arguments = str(project.root), project.run_dir.name, host, str(project_port)
         supervisor.start_service("loscar_container.project_transfer", *arguments)
+
+    # Tell the container's health check how to reach the server.
     uses_join_urls = not has_own_security and (args.advertise or args.nat or not is_loopback(host))
     if uses_join_urls:
         credentials_dir = args.credentials_dir or args.checkpoint_dir or default_state_dir(port)
         write_probe(f"@{credentials_dir / JoinUrlIssuer.LOCAL_URL_FILE}", args)
     else:
         write_probe(format_address(local_host(host), port), args)
+
     # The server prints its join URL, which is a secret, and logs everything else to standard error.
     output = subprocess.DEVNULL if uses_join_urls and project is not None else None
     return supervisor.run(module_command("loscar_cli", *settings.arguments), stdout=output)
@@ -57,6 +62,8 @@ def _set_project_defaults(settings: CommandSettings, project: Project, *, uses_j
         settings.set_defaults(split_work=True)
     if not (settings.args.split_work or settings.args.steps):
         settings.withhold("main_worker")  # It only decides which worker runs in the project's directory.
+
+    # Further shards keep only their checkpoints.
     shard = options.read_dataclass_options(RunConfig, settings.args, "shard")["shard"]
     if shard.index:
         settings.withhold("rounds", "duration", "max_steps", "report_to")  # The first shard ends and reports the run.
@@ -66,6 +73,8 @@ def _set_project_defaults(settings: CommandSettings, project: Project, *, uses_j
             shutil.copy(project.state_dir / JoinUrlIssuer.IDENTITY_FILE, tempfile.gettempdir())
             settings.set_defaults(credentials_dir=tempfile.gettempdir())
         return
+
+    # The first shard also writes the run's results and serves the dashboard.
     settings.set_defaults(output=run_dir, checkpoint_dir=run_dir / "checkpoints", dashboard="http://0.0.0.0:8080")
     if uses_join_urls:
         settings.set_defaults(credentials_dir=project.state_dir)

@@ -86,21 +86,27 @@ class WorkerContainer:
             self._settings.withhold(*SERVER_SETTINGS)
         if project is None:
             return self._join(None)
+
         self._settings.set_defaults(connect_timeout="10m")
         if self._has_nothing_left(project):  # An engine may restart a container after the run.
             log_format.announce(f"Run {project.run_dir.name} has finished. Set LOSCAR_RUN_NAME to start another one.")
             return 0
+
         self._prepare_files(project)
         if not self._settings.args.command:
             self._settings.set_defaults(task="digits")
         if self._placement is Placement.SEPARATE:
             return self._join(project)  # It does not know the run's name, so each run gets a new model file.
+
+        # This worker shares the server's files, so it saves its model in the run's directory.
         args = self._settings.args
         model = "model" if args.command else f"models/{args.name}"
         self._settings.set_defaults(save_model=project.run_dir / f"{model}.safetensors")
         status = self._join(project)
         if status and not self._was_unneeded(status, project):
             return status
+
+        # The training has ended. Show a built-in task's accuracy, and clean up.
         if self._placement is Placement.MAIN and not args.command and log_format.json_context() is None:
             self._run_loscar("evaluate", "--task", args.task, str(self._settings.args.save_model))
         if self._placement is Placement.COPY:
@@ -205,9 +211,12 @@ class WorkerContainer:
             if link:
                 raise ConfigError("an emulated link needs the server in LOSCAR_JOIN, not on the command line")
             return
+
+        # A worker that shares the server's files reads the certificate's fingerprint and the token from them.
         shares_credentials = self._placement in (Placement.MAIN, Placement.COPY) and not options.read_token(args)
         if not (link or shares_credentials):
             return
+
         targets = []
         for server in parse_servers(None):
             url = server

@@ -61,6 +61,7 @@ class ComposeDeployment(DockerDeployment):
     advice_for_stopped = "To restart it, repeat the command."
 
     def __init__(self, arguments: Sequence[str]) -> None:
+        # The Compose files determine whether this host runs a server, workers or both.
         self._scale, self._arguments = split_scale(arguments)
         os.environ["COMPOSE_FILE"] = listed = os.environ.get("COMPOSE_FILE") or DEFAULT_FILE
         files = listed.replace("compose.gpu.yaml", "compose.worker.yaml").split(":")
@@ -71,16 +72,20 @@ class ComposeDeployment(DockerDeployment):
             raise DeploymentError("start a separate server and a separate worker with one command each")
         if missing := [file for file in files if not os.path.isfile(file)]:
             raise DeploymentError(f"COMPOSE_FILE names '{missing[0]}', which does not exist in {Path.cwd()}")
+
+        # Compose ignores variables that no file uses, which would hide a mistyped setting.
         files += ["deploy/options/server.env"] * self.has_server + ["deploy/options/worker.env"] * self.has_workers
         reject_unused_settings({"BASE_IMAGE", *find_used_settings([*files, "deploy/compose.base.yaml"])}, listed)
         super().__init__("compose")
         if not (self.has_server or JOIN_URL_FILE.is_file()):
             raise DeploymentError(f"{JOIN_URL_FILE} is missing. Copy it from the server, where 'make up' names it.")
+
         settings = read_settings()
         if settings.keys() >= {"ADVERTISE", "PUBLISH"}:  # The server knows only its port inside the container.
             port = settings["PUBLISH"].rpartition(":")[2]
             hosts = settings["ADVERTISE"].split(",")
             export(ADVERTISE=",".join(host if re.search(r":\d+$", host) else f"{host}:{port}" for host in hosts))
+
         self._services = call(*compose_command(), "config", "--services").split()
         for service in self._scale.keys() - self._services:
             raise DeploymentError(f"--scale must name one of {', '.join(sorted(self._services))}, got {service!r}")

@@ -156,6 +156,7 @@ class DockerDeployment(Deployment):
             announce(f"Report: {self._run_dir(self.project)}/report.html")
 
     def _start_or_repair(self) -> None:
+        # Compare the existing containers with the settings of this command.
         containers = self.inspect()
         deployed_project = self.find_deployed_project() or self.project
         self.record = self._load_record(deployed_project)
@@ -163,6 +164,7 @@ class DockerDeployment(Deployment):
         is_finished = self._has_finished_in(deployed_project, containers)
         is_replaceable = is_finished or (needs_new_start(containers) and deployed_project == self.project)
         alive = [] if is_replaceable else [container for container in containers if container.is_alive]
+
         if is_finished and containers and self.record.is_unseen and not changed:
             announce("The run that you were following has finished. To start another one, repeat the command.")
         elif alive and not changed:
@@ -178,6 +180,7 @@ class DockerDeployment(Deployment):
             build_images(["server"] * self.has_server + ["worker"] * self.has_workers)
             self.record = Record(self._checksums)
             self.start()
+
         self.record.is_unseen = False
         self.save_record()
 

@@ -192,8 +192,10 @@ class Monitor:
                 self._on_failure(container, containers)
             elif container.last_lines or container.state is State.STARTING:  # An empty log may be a timeout.
                 self._tolerated_s.pop(container.name, None)  # After a repair, the next failure is news again.
+
         stopped = (container.name for container in containers if container.state is State.STOPPED)
         self._notify({name: f"{name} has stopped. {self._deployment.advice_for_stopped}" for name in stopped})
+
         # The main worker's script may evaluate for longer than the server lingers.
         states = {container.state for container in containers if container.is_server}
         lacks_server = self._deployment.has_server and (not states or State.STOPPED in states)
@@ -210,6 +212,8 @@ class Monitor:
         is_fatal = failed.is_server or not (self._deployment.is_active(containers) or has_result)
         is_new = failed.name not in self._tolerated_s
         is_due = is_new or (failed.is_main and time.monotonic() > self._tolerated_s[failed.name] + PHASE_INTERVAL_S)
+
+        # The other containers could train on, so the run's phase decides.
         if not is_fatal:
             if not is_due:
                 return
@@ -218,6 +222,7 @@ class Monitor:
             is_fatal = (is_new and phase in PHASES_BEFORE_TRAINING) or (failed.is_main and phase == "finished")
             if not is_fatal and phase not in ("running", "finished"):
                 return  # The server is still starting.
+
         if is_new and not self._is_followed(failed):
             announce(failed.last_lines, is_error=True)
         if is_fatal:

@@ -85,6 +85,7 @@ class SwarmDeployment(DockerDeployment):
 
     def _describe(self, tasks: Sequence[dict[str, Any]]) -> Container:
         """Return the container of a service on one node, whose `tasks` are listed from the newest to the oldest."""
+        # Translate the state of the newest task.
         task = tasks[0]
         service = task["Name"].removeprefix(f"{self.name}_").partition(".")[0]
         local_name = f"{task['Name']}.{task['ID']}"
@@ -104,6 +105,8 @@ class SwarmDeployment(DockerDeployment):
             is_main=service == "main",
             last_lines=task["Error"],
         )
+
+        # Swarm keeps retrying a task that cannot start, so several failed starts count as a failure.
         if state is not State.STARTING:
             self._started_tasks.update(task["ID"] for task in tasks)
         errors = [task["Error"] for task in tasks if task["Error"] and task["ID"] not in self._started_tasks]

@@ -188,6 +188,7 @@ def draw_comparison(trials: Sequence[Trial], level: float, title: str, path: Pat
                 continue
             if trial.method != BASELINE:
                 label += f" ({trial.runs[0].selection}, {trial.runs[0].merge})"
+
             # The seeds are evaluated at different times. A run that has ended keeps its final loss.
             times = sorted({point.elapsed_s for run in trial.runs for point in run.curve})
             losses = [
@@ -196,5 +197,6 @@ def draw_comparison(trials: Sequence[Trial], level: float, title: str, path: Pat
             ]
             [line] = axes.plot(times, np.mean(losses, 0), "k--" if trial.method == BASELINE else "-", label=label)
             axes.fill_between(times, np.min(losses, 0), np.max(losses, 0), facecolor=line.get_color(), alpha=0.12)
+
         axes.axhline(level, color="gray", linestyle=":", label=f"compared loss: {level:.3g}")
         axes.set(xlabel="run time (s)", ylabel="test loss", yscale="log" if axes.dataLim.ymin > 0 else "linear")

@@ -48,6 +48,8 @@ def read_machines(args: Namespace) -> EmulatedMachines:
     """
     if args.rounds is None and args.duration is None and args.max_steps is None:
         args.duration = "30s"
+
+    # Each of these options has either one value for all workers, or one value for each.
     count = parse_int("--workers", args.workers, 1)
     args.slowdown = args.slowdown or ("1,1,1,2" if count == 4 else "1")
     sizes = None if args.batch_size is None else split_per_worker("--batch-size", args.batch_size, count)
@@ -59,6 +61,7 @@ def read_machines(args: Namespace) -> EmulatedMachines:
     slowdown = tuple(parse_float("--slowdown", item) for item in split_per_worker("--slowdown", args.slowdown, count))
     if min(slowdown) < 1:
         raise ConfigError(f"--slowdown must be at least 1, got {args.slowdown!r}")
+
     return EmulatedMachines(
         count,
         parse_links(args.link, count),

@@ -270,16 +270,19 @@ def _parse_value(annotation: Any, text: str) -> Any:
     if typing.get_origin(annotation) in (UnionType, typing.Union) and NoneType in arguments and len(arguments) == 2:
         [required] = (argument for argument in arguments if argument is not NoneType)
         return None if text.lower() == "none" else _parse_value(required, text)
+
     if annotation is bool:
         if text.lower() not in _BOOLEANS:
             raise ValueError("must be true or false")
         return _BOOLEANS[text.lower()]
+
     is_literal = typing.get_origin(annotation) is typing.Literal
     if is_literal or isinstance(annotation, EnumMeta):
         choices = {unquote(_format_value(choice)): choice for choice in (arguments if is_literal else annotation)}
         if unquote(text) not in choices:
             raise ValueError(f"must be one of {', '.join(choices)}")
         return choices[unquote(text)]
+
     if annotation not in (int, float, str):
         raise ValueError(f"has the type {annotation}, but options must be bool, int, float, str, an enum or a Literal")
     try:
@@ -310,6 +313,8 @@ def apply_method_config(method: Method, values: Mapping[str, Any], user_specifie
             option = name.replace("_", "-")
             raise ConfigError(f"--{option} {given} is not {method.name}, which has {required}: leave it out")
         settings[name] = value
+
+    # Refuse the options that the method cannot work with.
     if "merge" in user_specified and not method.has_merge_setting:
         raise ConfigError(f"--merge is a setting of --method loscar and paper: {method.name} has a merge of its own")
     if method.requires_run_length and all(settings.get(name) is None for name in ("rounds", "duration_s", "max_steps")):

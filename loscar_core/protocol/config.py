@@ -144,20 +144,26 @@ class RunConfig:
 
     def __post_init__(self) -> None:
         check_bounds(self)
+
+        # Check how the run ends.
         if self.shard.index and (self.rounds, self.duration_s, self.max_steps) != (None, None, None):
             raise ConfigError("only shard 0 ends a run: give --rounds, --duration and --max-steps to its server")
         if self.steps is not None:
             object.__setattr__(self, "split_work", True)
         if self.split_work and self.max_steps is not None:
             raise ConfigError("--max-steps cannot end a run that splits work, which ends with its script")
+
         if self.drift_correction:
             self._check_drift_correction()
         if self.local_steps == 0 and self.overlap_steps == 0:
             raise ConfigError("local steps 0 with overlap steps 0 would average without ever training")
+
         if len(self.method) > MAX_METHOD_LENGTH:
             raise ConfigError(f"method must have at most {MAX_METHOD_LENGTH} characters, got {len(self.method)}")
         if len(self.name) > MAX_RUN_NAME_LENGTH or not self.name.isprintable():
             raise ConfigError(f"a run's name must have at most {MAX_RUN_NAME_LENGTH} printable characters")
+
+        # Fill in the automatic settings that this run does not tune.
         for name, value in self._defaults_without_tuning():
             if getattr(self, name) is None:
                 object.__setattr__(self, name, value)

@@ -76,6 +76,8 @@ class InclusionTable:
         """Convert the recorded bitmaps into entries, and evict the oldest entries if the table is over capacity."""
         if not self._pending:
             return
+
+        # A round lists the workers of each bucket, whereas the table lists the buckets of each worker.
         for round_, bitmaps, roster in self._pending:
             masks: dict[int, int] = {}
             for bucket, bitmap in enumerate(bitmaps):
@@ -88,6 +90,8 @@ class InclusionTable:
                     # Reinsert the entry, so that the dict stays ordered from oldest to newest.
                     self._entries.pop(incarnation, None)
                     self._entries[incarnation] = entry_by_mask[mask]
+
+        # A special entry keeps the newest evicted round. Up to that round, a missing entry proves nothing.
         capacity = max(MIN_INCLUSION_TABLE_CAPACITY, 2 * len(self._pending[-1].roster))
         self._pending.clear()
         if len(self._entries) > capacity:

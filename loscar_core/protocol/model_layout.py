@@ -253,6 +253,8 @@ def fingerprints_match(first: TensorSpec, second: TensorSpec) -> bool:
     if (first.dtype, first.shape[1:]) == ("uint8", (1,)):
         # The 4-bit weights of bitsandbytes. A few of them depend on the dtype from which they were quantized.
         return 2 * sum(a == b for a, b in samples) >= len(samples)
+
+    # The first two values of a fingerprint summarize the whole tensor, and the others are sampled weights.
     norm = max(first.fingerprint[0], second.fingerprint[0])
     epsilon = max((DTYPE_EPSILON[spec.dtype] for spec in (first, second) if spec.dtype in DTYPE_EPSILON), default=None)
     tolerance = norm * (FROZEN_INTEGER_TOLERANCE if epsilon is None else FROZEN_FLOAT_TOLERANCE + 4 * epsilon)
@@ -260,6 +262,7 @@ def fingerprints_match(first: TensorSpec, second: TensorSpec) -> bool:
         return False
     if epsilon is None:
         return True
+
     # Fine-tuning changes all weights by similar amounts, while rounding errors are proportional to the weight. The
     # samples therefore reveal a fine-tuned model even if its norm is within the tolerance of its base model's.
     rms = norm / max(1, first.size) ** 0.5

@@ -94,6 +94,7 @@ def concat_shard_layouts(layouts: Sequence[Layout]) -> Layout:
     """
     if len(layouts) == 1:
         return layouts[0]
+
     specs: list[TensorSpec] = []
     filled = 0  # Number of values seen so far of the tensor that is being reassembled.
     for piece in (spec for layout in layouts for spec in layout.parameters):
@@ -105,6 +106,8 @@ def concat_shard_layouts(layouts: Sequence[Layout]) -> Layout:
                 )
             specs.append(piece)
             continue
+
+        # The boundary between two shards cuts this tensor, so each piece must begin where the last one ended.
         if low == 0 and not filled:
             specs.append(tensor)
         # The shards may have their layouts from workers with different precisions.
@@ -114,6 +117,7 @@ def concat_shard_layouts(layouts: Sequence[Layout]) -> Layout:
                 f"the shards do not fit together: {piece.name} comes after {filled} of its values"
             )
         filled = high if high < tensor.size else 0
+
     if filled:
         raise MalformedMessageError(f"the shards do not fit together: {specs[-1].name} ends after {filled} values")
     if len({tuple(spec.structure for spec in layout.frozen) for layout in layouts}) != 1:

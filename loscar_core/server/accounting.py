@@ -171,7 +171,9 @@ class Accountant:
         new = replace(
             old, current=WorkReport(work.batches, work.amount, work.alone_s, alone_error_s=work.alone_error_s)
         )
+
         if num_new := work.batches - old.current.batches:
+            # A worker's time counts as shared only if another worker has advanced since its last report.
             shared = self._shared.setdefault(name, _SharedTime(last_total_work=self._total_work))
             has_company = old.current.batches and self._total_work > shared.last_total_work
             self._total_work += work.amount - old.current.amount if work.amount else num_new
@@ -179,10 +181,13 @@ class Accountant:
                 shared.seconds += now_s - old.advanced_s
                 shared.work += self._total_work - shared.last_total_work
             shared.last_total_work = self._total_work
+
+            # Smooth the loss over the most recent batches.
             if loss is not None and old.loss is not None:
                 weight = min(1.0, num_new / min(work.batches, LOSS_WINDOW_BATCHES))
                 loss = weight * loss + (1 - weight) * old.loss
             new = replace(new, loss=loss if math.isfinite(loss or 0.0) else None, advanced_s=now_s)
+
         self.workers[name] = new
         self.batch_rates.setdefault(name, RecentRate()).add(now_s, new.total.batches)
 

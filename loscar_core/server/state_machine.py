@@ -348,6 +348,7 @@ class ServerStateMachine(ServerState):
         max_steps = self.config.max_steps
         has_reached_limit = max_steps is not None and member.stats.report.run_steps >= max_steps
         was_accepted_elsewhere = request.relayed and (self.terms.current > 1 or self.config.shard.index > 0)
+
         if member.caller.may_stop or self.ending.stop_reason is not None or has_reached_limit or was_accepted_elsewhere:
             member.stop_acked = True
             if self.ending.stop_reason is None and member.caller.address:

@@ -416,11 +416,14 @@ def _with_account(status: RunStatus, machine: ServerStateMachine) -> RunStatus:
     trained_steps = machine.split_run.scheduler.trained_steps if machine.config.split_work else None
     # Until a resumed run trains again, its clock and its account are from different times.
     gain = accountant.estimate_gain(duration_s if machine.has_opened_round else 0, trained_steps, is_final=is_finished)
+
+    # Extrapolate the recent rate of progress, or the mean rate until a recent one is known.
     eta_s = alone_eta_s = None
     if status.progress and not is_finished:
         rate = accountant.progress_rate.per_s
         eta_s = (1 - status.progress) / rate if rate else duration_s * (1 / status.progress - 1)
         alone_eta_s = gain.alone_s and gain.alone_s * (1 / status.progress - 1)
+
     shares = (
         ShareStatus(name=name, share_fraction=fraction, saved_s=saved_s, helps=helps, alone_s=alone_s)
         for name, (fraction, saved_s, helps, alone_s) in gain.shares.items()

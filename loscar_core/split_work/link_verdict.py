@@ -90,15 +90,19 @@ def judge(server: ServerState, incarnation: bytes, measured: LinkSpeed) -> Verdi
     record = server.split_run.links.get(incarnation)
     if record is None or record.admission in (Admission.ADMITTED, Admission.DRAINING):
         return Verdict(may_join=True)  # A restarted server learns of the worker from its next hello.
+
+    # A worker whose link has become much faster gets a new verdict.
     record.asked_s = server.now
     if record.speed is not None and measured.rate >= CHANGE_FACTOR * record.speed.rate:
         record.speed = measured
         record.admission = Admission.WAITING
     elif record.speed is None:
         record.speed = measured
+
     verdict = _predict(server, record, record.speed) if record.admission is Admission.WAITING else Verdict(False)
     if verdict.may_join:  # The link may have become slower while the worker waited for the run to grow.
         verdict = _predict(server, record, measured)
+
     if verdict.may_join:
         _admit(server, record)
     elif server.phase is ServerPhase.FINISHED:

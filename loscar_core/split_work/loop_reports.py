@@ -123,6 +123,7 @@ def report_counts(server: ServerState, complete_workers: set[bytes]) -> None:
     """
     for incarnation, worker in server.split_run.scheduler.workers.items():
         server.split_run.scheduler.close_account(worker, is_complete=incarnation in complete_workers)
+
     # Both conditions also cover a worker that only a previous server has seen.
     idle = {worker.name for worker in server.split_run.scheduler.workers.values() if not worker.has_trained}
     ledger = server.split_run.scheduler.ledger
@@ -131,6 +132,7 @@ def report_counts(server: ServerState, complete_workers: set[bytes]) -> None:
     for member in server.members.workers():
         if member.name in server.ending.lost_progress:
             server.split_run.scheduler.drop(server.count_unsent_micro_batches(member))
+
     counts = server.split_run.scheduler.counts
     text = "micro-batches: " + ", ".join(f"{count} {name.replace('_', ' ')}" for name, count in counts.known.items())
     if not server.split_run.scheduler.loop_end:

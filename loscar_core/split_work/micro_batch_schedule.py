@@ -494,12 +494,16 @@ class MicroBatchScheduler:
             worker.is_account_open = report.ledger.num_arrivals > 0
             if report.frontier:  # A previous server has assigned work to it.
                 self.add_uncertainty(Uncertainty.RESTART)
+
+        # Count the micro-batches that are new in this report.
         already_counted = set(worker.report.trained)
         worker.num_trained += len(set(report.trained) - already_counted)
         done_before = self.ledger.done
         self._count(report, already_counted)
         # No two workers hold the same tick, so the others are affected only by ticks that this one did not hold.
         affects_others = subtract_ranges(subtract_merged_ranges(self.ledger.done, done_before), worker.held)
+
+        # Update what is known about the worker.
         if report.position != worker.report.position:
             worker.advanced_s = now
         worker.report = self._last_report = report
@@ -512,20 +516,25 @@ class MicroBatchScheduler:
         if is_returning:
             self._adopt_assignments(worker, now)
             self._count_loop(worker, is_present=True)
+
         # The loop may have passed ticks before their assignment arrived.
         passed = subtract_ranges([(0, report.position)], report.held)
         worker.held = subtract_ranges(worker.held, passed)
         if not report.lookahead_s:
             worker.held = []
+
         if is_main:
             self.main = worker
         worker.measure_lag(self._run_position(now), now)
         if not self.loop_end:
             self.ended_worker = self._find_ended_worker(now)
             self.loop_ended_s = now
+
+        # Finished work is no longer assigned to anyone.
         affected = self.workers.values() if affects_others else [worker]
         for other in affected:
             other.held = subtract_merged_ranges(other.held, self.ledger.done)
+
         if now < self._inherited_s + RECONNECT_WINDOW_S:
             return  # A loop that has not returned yet may be further behind.
         # No tick before this position is assigned again, so it must not pass the first ticks of a new worker.

@@ -212,6 +212,7 @@ class ContributionLog:
         corrections = []
         # A straggler's rounds are numbered separately, so its entry may be ahead of `round_`.
         last_round = round_ if entry is None else max(round_, entry.round)
+
         for record in self.all_records():
             if record.plan.kind.is_async and not record.async_applied:
                 if entry is None or entry.async_round != record.plan.round:
@@ -219,6 +220,8 @@ class ContributionLog:
                         self.record_outcome(record, 0)
                     continue
                 record.async_applied = entry.round
+
+            # The inclusion table has only this worker's last included contribution. Compare the record with it.
             run_round = record.sort_key[0]
             term = term_history.term_of(run_round)
             if run_round > last_round:
@@ -230,6 +233,7 @@ class ContributionLog:
                 correction = self.record_outcome(record, entry.buckets if term in record.terms else 0, term)
             else:
                 correction = self.record_outcome(record, 0, term)
+
             if correction.subtract or correction.add_back:
                 corrections.append(correction)
         return corrections

@@ -37,6 +37,7 @@ def reconcile(
     Returns:
         Updates to apply in addition to the change of the global model itself.
     """
+    # Determine which of this worker's contributions the downloaded model contains.
     in_flight = [record for record in contribution_log.all_records() if not record.decided]
     entry = replica.inclusion.entry_for(incarnation)
     known_entry = entry if entry.round > 0 or replica.inclusion.knows_if_included(incarnation, 1) else None
@@ -46,13 +47,18 @@ def reconcile(
     corrections = contribution_log.reconcile(known_entry, replica.position.round, replica.term_history)
     resolved_round = max((record.plan.round for record in in_flight if record.decided), default=None)
     updates: list[ModelUpdate] = [] if resolved_round is None else [ContributionsResolved(resolved_round)]
+
+    # If the model no longer says so, a correction could count an update twice, which is worse than losing it.
     if is_ambiguous:
         return updates + discard_local_progress(contribution_log, replica)
+
     for record, subtract, add_back in corrections:
         if (sent := record.values_of_buckets(subtract)) is not None:
             updates.append(CorrectionUpdate(record.indexer, -sent))
         if (sent := record.values_of_buckets(add_back)) is not None:
             updates.append(CorrectionUpdate(record.indexer, sent))
+
+    # After a correction, the contributions to the final rounds no longer match the local model.
     restored = _restore_lost_residual(contribution_log, replica, seed, residual_lost_round)
     if restored or any(correction.record.plan.kind is not RoundKind.FINAL for correction in corrections):
         contribution_log.mark_final_contributions_outdated()

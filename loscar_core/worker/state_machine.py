@@ -287,6 +287,8 @@ class WorkerStateMachine:
         match message:
             case AggregateChunk() | Commit() | OpenRound() if self._awaits_resync:
                 return []  # The message refers to the diverged replica.
+
+            # These messages advance the replica of the global model.
             case AggregateChunk():
                 return self._on_aggregate_chunk(message)
             case Commit():
@@ -295,11 +297,14 @@ class WorkerStateMachine:
                 return self._on_snapshot_chunk(message)
             case OpenRound():
                 return self._open_round(message.plan, message.elapsed_s, message.pause_ms)
+
             case HeartbeatReply():
                 self.progress.on_heartbeat_reply(message)
                 if message.is_discarded:
                     self.builder.run_steps.reset()
                 return [message]
+
+            # These concern membership and recovery.
             case RosterChange():
                 self._on_roster_change(message)
             case Welcome():
@@ -308,6 +313,7 @@ class WorkerStateMachine:
                 return self._on_catch_up(message)
             case SnapshotRequest():
                 return self._on_snapshot_request(message)
+
             case StopRun():
                 self.run.stop_request = message
                 return [SendMessage(message)]

@@ -103,6 +103,7 @@ def effect_to_event(effect: fx.ServerEffect) -> dict[str, Any] | None:
                 "reason": departure.reason.value,
                 "detail": departure.detail,
             }
+
         case fx.RunStarted(position, members, elapsed_s, has_residual, async_applied):
             return {
                 "event": "running",
@@ -113,6 +114,8 @@ def effect_to_event(effect: fx.ServerEffect) -> dict[str, Any] | None:
                 "has_residual": has_residual,
                 "async_applied": {incarnation.hex(): number for incarnation, number in async_applied.items()},
             }
+
+        # The audit replays these two events, so they record the plan and the weights of each update.
         case fx.AsyncUpdateApplied(position, plan, weights, incarnation, previous):
             origin = {"member": incarnation.hex(), "previous": previous, "position": [position.term, position.round]}
             return {"event": "async-update", **plan_to_fields(plan), "weights": list(map(asdict, weights)), **origin}
@@ -129,6 +132,7 @@ def effect_to_event(effect: fx.ServerEffect) -> dict[str, Any] | None:
                     [(commit.roster[slot] or b"").hex() for slot in decode_bitmap(bitmap)] for bitmap in commit.bitmaps
                 ],
             }
+
         case fx.RunFinished(reason):
             return {"event": "finished", "text": reason}
         case fx.SteppedDown(detail):

@@ -62,6 +62,7 @@ def format_effect(effect: fx.ServerEffect) -> tuple[int, str] | None:
             return logging.INFO, f"{name} joined" + (f" ({caller})" if caller.address else "")
         case Departure() as departure:
             return logging.INFO, f"{departure.name} left" + (f": {departure.detail}" if departure.detail else "")
+
         case fx.RunStarted(position, members):
             action = f"resumed training at round {position.round}" if position.round > 0 else "started training"
             return logging.INFO, f"{action} with {members} worker{'' if members == 1 else 's'}"
@@ -73,6 +74,7 @@ def format_effect(effect: fx.ServerEffect) -> tuple[int, str] | None:
             return logging.INFO, f"run finished: {reason}"
         case fx.SteppedDown(detail):
             return logging.WARNING, f"this server stops, because another one has continued its run: {detail}"
+
         case fx.LogLine(text, is_debug=True):
             return logging.DEBUG, text
         case fx.LogLine(text, is_warning):
@@ -334,6 +336,7 @@ async def serve(
         nonlocal pause_timer, may_scripts_end_too
         machine = process.service.machine
         has_run = machine.replica is not None or len(machine.members) > 0
+
         if pause_requested.is_set():
             if is_repeated:
                 log.warning("exiting immediately; only the workers hold the unsaved progress")
@@ -350,6 +353,7 @@ async def serve(
             if pause_timer is not None:
                 pause_timer.cancel()
         elif pause_timer is None:
+            # Ctrl+C may mean to pause the run or to end it, so the server waits briefly for a second one.
             text = "stopping in %g s: workers keep training and wait for the next server; Ctrl+C again ends the run"
             log.info(text, SECOND_INTERRUPT_WINDOW_S)
             pause_timer = loop.call_later(SECOND_INTERRUPT_WINDOW_S, on_signal, signal.SIGTERM, False)

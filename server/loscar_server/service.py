@@ -207,6 +207,7 @@ class ParameterService:
     def _on_data(self, stream: WorkerStream, data: bytes) -> None:
         peer, now = stream.peer, self.clock()
         try:
+            # A large message arrives in parts. A peer that has not joined must not make the server buffer many.
             arrival = stream.receive(data)
             if peer not in self.machine.members.by_peer and len(stream.partial_message or b"") > MAX_MESSAGE_BYTES:
                 raise MalformedMessageError(f"a hello must have at most {MAX_MESSAGE_BYTES} bytes")
@@ -214,6 +215,7 @@ class ParameterService:
                 self.machine.on_transfer(peer, now)
             if arrival.message is None:
                 return
+
             message = decode_worker_message(arrival.message)
             if isinstance(message, Hello):
                 stream.name = message.name
@@ -228,6 +230,7 @@ class ParameterService:
                 "internal error while handling a message from %s %s", stream.caller.address, stream.name, exc_info=error
             )
             effects = self.machine.reject(peer, LoscarError(f"{type(error).__name__} in the server"), now)
+
         self._apply_effects(effects)
 
     def _reject(self, peer: int, error: LoscarError) -> None:

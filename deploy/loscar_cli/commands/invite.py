@@ -43,9 +43,12 @@ def run(args: Namespace) -> int:
         if (problem := detect_wrong_clock()) is not None:
             raise ConfigError(f"{problem}: the join URL would already be expired").with_hint("set the clock first")
         expires = int(time.time() + options.parse_seconds("--expires", args.expires, positive=True))
+
+    # The server keeps its key on disk, so join URLs are issued and revoked without a connection to it.
     directory = args.directory or (LAUNCH_DIR if LAUNCH_DIR.is_dir() else default_state_dir(DEFAULT_PORT))
     _wait_for_server(directory)
     issuer = load_join_url_issuer(directory)
+
     if args.revoke is not None:
         issuer.revoke(args.revoke)
         if args.json:
@@ -53,6 +56,7 @@ def run(args: Namespace) -> int:
         else:
             print(f"revoked the join URLs named {args.revoke}; their workers are disconnected")
         return 0
+
     if expires and args.name is None:
         raise ConfigError("--expires needs --name: the server's own join URL never expires")
     if args.allow_stop and args.name is None:

@@ -91,15 +91,20 @@ def run(args: Namespace) -> int:
         options.read_dataclass_options(cls, args)
     if options.read_run_config(args).drift_correction and not args.no_split_work:
         raise ConfigError("--drift-correction needs --no-split-work: otherwise all machines read the same data")
+
     require_torch()
     silence_grpc_log()
     os.environ.pop("LOSCAR_TOKEN", None)  # The join URL has its own token.
+
+    # Resume the unfinished run of the same command, or begin a new one.
     history = RunHistory(args.output)
     run_options = {**options.explicit_options(RunConfig, args), "no_split_work": args.no_split_work}
     invocation = Invocation.describe(args.command, run_options)
     selected = history.claim(history.select(invocation, args.run_name))
     settings = _make_server_settings(args, selected.name, history)
     invocation = history.record(selected.name, invocation)
+
+    # A new run that ends before it has produced anything is removed, so that mistakes leave no empty runs.
     run_dir = args.output / selected.name
     may_discard = selected.is_new
     try:
@@ -119,6 +124,8 @@ def _make_server_settings(args: Namespace, run_name: str, history: RunHistory) -
         for name, value in vars(args).items()
         if name not in _OWN_OPTIONS and value is not None and not isinstance(value, options.DefaultOptionValue)
     }
+
+    # Other machines may still have the previous join URL, so the directory's earlier port is preferred.
     host, port = parse_address(args.listen or "0.0.0.0:0", "--listen")
     preferred_port = 0 if args.listen else parse_address(DEFAULT_SERVER, "server")[1]
     history.port = port or history.port or find_free_port(host, preferred_port)
@@ -126,6 +133,7 @@ def _make_server_settings(args: Namespace, run_name: str, history: RunHistory) -
         _wait_for_port(host, history.port)
     dashboard_host, dashboard_port = parse_address(args.dashboard or "127.0.0.1:0", "--dashboard")
     dashboard_port = dashboard_port or find_free_port(dashboard_host, 0 if args.dashboard else DASHBOARD_PORT)
+
     run_dir = args.output.absolute() / run_name
     main_worker = options.reject_empty("--name", args.name) or socket.gethostname().partition(".")[0]
     return {

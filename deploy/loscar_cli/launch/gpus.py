@@ -38,6 +38,7 @@ def plan_worker_environments(command: Sequence[str], num_workers: int | None) ->
     Raises:
         ConfigError: If the GPUs cannot be divided equally among the workers.
     """
+    # A single worker keeps the environment as it is.
     starts_own_processes = any(Path(word).name in MULTI_GPU_LAUNCHERS for word in command)
     if num_workers == 1 or (num_workers is None and starts_own_processes):
         return [{}]
@@ -45,11 +46,15 @@ def plan_worker_environments(command: Sequence[str], num_workers: int | None) ->
     count = num_workers or max(1, len(gpus))
     if count == 1:
         return [{}]
+
+    # Several workers divide the cores.
     threads = {"OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS") or str(max(1, (os.cpu_count() or 1) // count))}
     if len(gpus) < count:
         log.warning("these workers share a processor, so the run gains less than its comparison with one worker shows")
     if not gpus:
         return [threads] * count
+
+    # They also divide the GPUs, or share each of them equally.
     if len(gpus) % count and count % len(gpus):
         raise ConfigError(f"--workers {count} cannot share {len(gpus)} GPUs equally").with_hint(
             f"omit the option, or select the GPUs with {VISIBLE_DEVICES}"

@@ -156,12 +156,15 @@ class ScriptWorkers:
                 "several workers run this command in the same directory. Let your own code write files only "
                 "`if loscar.is_main_worker()`, or give each worker its own path"
             )
+
+        # Name the workers `host`, `host-2` and so on, and leave out the names that the run already has.
         base = self._options.name or socket.gethostname().partition(".")[0]
         names_in_order = chain([base], (f"{base}-{number}" for number in count(2)))
         names: Iterator[str] = names_in_order
         if monitor is not None and not self._options.name:
             was_main = is_first_command and self._pending_file.exists()
             names = (name for name in names_in_order if monitor.try_claim_name(name, was_main=was_main))
+
         with ExitStack() as stack:
             stack.enter_context(ShutdownSignalHandler(lambda number, _: self.stop(number)))
             if is_first_command:
@@ -179,11 +182,14 @@ class ScriptWorkers:
             ConfigError: If the command exits successfully without having joined.
             ResourceError: If the final model could not be saved.
         """
+        # Tell the workers whose role is already known that they are not the main worker.
         monitor.own_names = [worker.name for worker in self._workers]
         for worker in self._workers:
             monitor.try_claim_name(worker.name)
             if monitor.status.config["split_work"] and monitor.status.main_worker not in ("", worker.name):
                 (worker.report_dir / script_report.NOT_MAIN_FILE).touch()
+
+        # The marker outlives a failed main worker, so that the same command can take its name again.
         first = self._workers[0]
         may_be_main = monitor.status.config["split_work"] and monitor.status.main_worker in ("", first.name)
         if may_be_main:
@@ -194,6 +200,8 @@ class ScriptWorkers:
             status = await self.wait()
         if may_be_main and not (first.read_exit_status() and monitor.status.config["split_work"]):
             self._remove_finished_state()
+
+        # Explain the failures whose cause the script's own output does not show.
         if status == 0 and not first.joined_marker.exists():
             if lacks_hook.is_set():
                 raise ConfigError("the command ran without LOSCAR and did not join").with_hint(MISSING_HOOK_HINT)
@@ -201,6 +209,7 @@ class ScriptWorkers:
         is_early_failure = status and self.stop_signal is None and monitor.status.step < EARLY_FAILURE_STEPS
         if is_early_failure and VISIBLE_DEVICES in self._environments[0]:
             log.error("each copy of the script saw only some of the GPUs; if it needs them all, add --workers 1")
+
         await monitor.summarize()
         record = script_report.FinalModelRecord.read(first.report_dir)
         _log_final_model(record, succeeded=status == 0 and self.stop_signal is None)

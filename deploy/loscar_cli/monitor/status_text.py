@@ -45,6 +45,7 @@ def format_field(name: str, value: Any) -> str:
     """Format the value of a status field. The unit is inferred from the field's `name`."""
     if value is None or value == "":
         return NO_VALUE
+
     if name.endswith("_s"):
         is_age = name.endswith("_ago_s") or name == "last_seen_s"
         return f"{format_duration(value)} ago" if is_age else format_duration(value)
@@ -52,6 +53,8 @@ def format_field(name: str, value: Any) -> str:
         return format_bytes(value)
     if is_fraction(name):
         return f"{value:.1%}"
+
+    # Other fields are plain numbers or text.
     if isinstance(value, float):
         return f"{value:,.0f}" if 1e3 <= value < 1e7 else f"{value:.4g}"
     return f"{value:,d}" if isinstance(value, int) else str(value)
@@ -193,12 +196,16 @@ def format_progress(status: RunStatus) -> str:
         parts.append(f"loss {format_field('loss', status.loss)}")
     if status.validation_loss is not None:
         parts.append(f"validation loss {format_field('loss', status.validation_loss)}")
+
+    # Compare the run with its fastest worker: by the remaining time if the end is known, else by throughput.
     if status.eta_s is not None:
         parts.append(f"{format_estimate(status.eta_s)} left")
         if status.alone_eta_s is not None:
             parts[-1] += f" ({status.fastest_worker} alone: about {format_estimate(status.alone_eta_s)})"
     elif status.speedup is not None:
         parts.append(f"{status.speedup:.2f}× the throughput of {status.fastest_worker} alone")
+
+    # Name the workers that add nothing at the moment.
     present = {member.name for member in status.members}
     if unhelpful := [share.name for share in status.shares if share.helps is False and share.name in present]:
         parts.append(f"not helping: {', '.join(unhelpful[:MAX_LISTED_SHARES])}")

@@ -54,6 +54,8 @@ class TrafficLog:
         if status.phase != ServerPhase.RUNNING or not is_in_rounds or has_new_stream:
             self._start = None
             return []
+
+        # Measure over windows of growing length, so that the first figure comes early and later ones are steady.
         start = self._start = self._start or now
         if now.elapsed_s < start.elapsed_s + self._window_s:
             return []
@@ -61,6 +63,8 @@ class TrafficLog:
         self._window_s = min(2 * self._window_s, MAX_WINDOW_S)
         num_bytes = self._num_shards * (now.stream_bytes - start.stream_bytes) + now.status_bytes - start.status_bytes
         per_hour = num_bytes * HOUR_S / (now.elapsed_s - start.elapsed_s)
+
+        # Small changes are not worth another line.
         if self._reported_bytes / REPORT_CHANGE_FACTOR <= per_hour <= self._reported_bytes * REPORT_CHANGE_FACTOR:
             return []
         self._reported_bytes = per_hour

@@ -51,6 +51,7 @@ def build_summary(
     """
     method = load_method(config.method)
     final_rounds = num_final_rounds(config, status.num_parameters, TransferSizes()) if status.num_parameters else 0
+
     return {
         "task": None,
         "method": method.name,

@@ -114,9 +114,12 @@ class LoadTest:
         """
         if MemoryPolicy.for_model(self._options.num_parameters).compiles_codecs:
             start_loading_kernels().join()  # The measured cost of a real worker's round depends on them.
+
         async with AsyncExitStack() as stack:
             directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="loscar-load-")))
             stack.push_async_callback(self._children.aclose)
+
+            # Start the servers unless the user has named some, and check that none of them holds a real run.
             servers = servers or [await self._start_server(i, settings, directory) for i in range(self._options.shards)]
             for index, server in enumerate(servers):
                 self._clients.append(await stack.enter_async_context(AdminClient(server, self._security)))
@@ -125,6 +128,8 @@ class LoadTest:
             status = await self._clients[0].status()
             self.server_settings = status.config | {"tls": has_tls}
             self._main_worker = status.reserved_name or self._main_worker  # A run waits for its main worker.
+
+            # Each stage keeps the workers of the previous stage and adds more.
             targets = await self._start_links(servers, directory)
             stack.push_async_callback(self._remove_workers)
             for count in self._options.stages:
@@ -155,10 +160,12 @@ class LoadTest:
         return JoinUrl.parse((await child.read_announcement())["join"])
 
     def _check_server(self, server: str, shard: Shard, status: RunStatus) -> None:
+        # Synthetic updates would destroy a real model, so the server must be new or have served only load tests.
         is_unused = status.phase == "waiting" and not status.num_parameters
         if status.members or status.phase == "finished" or not (is_unused or status.script == SCRIPT_NAME):
             text = f"{server} holds run {status.run_name} ({status.phase}), so it was not tested and is unchanged"
             raise RunMismatchError(text).with_hint(FRESH_SERVER_HINT)
+
         if status.config["shard"] != str(shard):
             raise ConfigError(f"{server} is shard {status.config['shard']}: name all shards in order, separated by ;")
         if status.num_parameters not in (0, shard.slice_layout(self._layout).num_parameters):

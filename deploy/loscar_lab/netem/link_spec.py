@@ -124,11 +124,13 @@ class LinkSpec:
 
     def _apply_item(self, item: str) -> LinkSpec:
         """Return a copy of this link with one item, such as `rtt=80ms`, applied."""
+        # A value without a key is a round-trip time or a rate, depending on its unit.
         if bare_value := re.fullmatch(r"[\d.]+ ?([um]?s|([kmg]?b).*)", item, re.IGNORECASE):
             item = f"{'rate' if bare_value[2] else 'rtt'}={item}"
         key, _, value = (part.strip() for part in item.partition("="))
         key, label = key.lower(), f"link: {key}"
         sides = [side for side in ("up", "down") if key.endswith(side)] or ["up", "down"]
+
         change: dict[str, Any]
         match key.removesuffix("up").removesuffix("down").removesuffix("-"):
             case "rtt":
@@ -150,6 +152,7 @@ class LinkSpec:
                     "rtt=200ms, delay-up=10ms, jitter=20ms, dist=normal, rate=10mbit, up=1mbit, outage=5s@30s "
                     "or reset@20s"
                 )
+
         return replace(self, **{side: replace(getattr(self, side), **change) for side in sides})
 
     def __str__(self) -> str:
@@ -159,6 +162,8 @@ class LinkSpec:
             items = [f"rtt={write_duration(2 * up.delay_s)}"] if up.delay_s else []
         else:
             items = [f"delay-up={write_duration(up.delay_s)}", f"delay-down={write_duration(down.delay_s)}"]
+
+        # Settings that are equal in both directions appear once, and defaults are omitted.
         for key, field, write in (
             ("jitter", "jitter_s", write_duration),
             ("rate", "rate_bytes_per_s", lambda rate: "unlimited" if rate is None else write_rate(rate)),
@@ -169,6 +174,7 @@ class LinkSpec:
                 items += [f"{key}-up={write(up_value)}", f"{key}-down={write(down_value)}"]
             elif up_value != default:
                 items.append(f"{key}={write(up_value)}")
+
         items += [
             f"outage={write_duration(duration_s)}@{write_duration(start_s)}" for start_s, duration_s in self.outages
         ]

@@ -280,12 +280,15 @@ class Simulation:
         metrics = self._evaluator.add(round_, index, vector, num_expected)
         if metrics is None:
             return
+
+        # The last expected model has arrived, so the evaluation is complete.
         elapsed_s = self._server.handler.elapsed_s(self._events.now)
         steps = [worker.session.stats.steps for worker in self._workers]
         evaluation = SimulatedEvaluation(round_, elapsed_s, steps, metrics.loss, metrics.accuracy)
         self._result.evaluations.append(evaluation)
         if self._recorder is not None:
             self._recorder.record_evaluation(evaluation)
+
         target = self._plan.target_loss
         if target is not None and metrics.loss <= target and self._result.seconds_to_target is None:
             self._result.seconds_to_target = elapsed_s

@@ -173,10 +173,14 @@ class WorkerSpeedEstimator:
             self._reports.append(report)
         if report.rtt_s is not None:
             self._rtt_samples_s.append(report.rtt_s)
+
+        # Reports hold totals, so estimates are differences to an earlier report. A restart resets the totals.
         start = self._window_start
         if start is None or report.steps < start.steps:
             self._window_start = report
             return
+
+        # Until a window is full for the first time, a rough step time is better than none.
         steps, sent = report.steps - start.steps, report.sent - start.sent
         is_window_full = steps >= STEP_TIME_WINDOW_STEPS
         if steps and (is_window_full or self.step_s is None or start.steps < STEP_TIME_WINDOW_STEPS):
@@ -264,6 +268,8 @@ class AutoTuner:
         fixed_count = num_parameters if is_dense else resolve_num_coordinates(config, num_parameters, sizes)
         self._num_parameters = num_parameters
         self._memory_policy = MemoryPolicy.for_model(num_parameters, sizes)
+
+        # Only the settings that the user has left open are tuned.
         self._tunes_density = fixed_count is None
         self._tunes_dtype = config.wire_dtype is None
         self._tunes_pause = config.sync_interval_s is None and not config.has_fixed_sync_schedule
@@ -275,6 +281,8 @@ class AutoTuner:
         # Only the first shard learns that a worker is interrupted.
         self._max_grown_sweep_s = MAX_GROWN_SWEEP_S if config.shard.count == 1 else MAX_DRAINING_SWEEP_S
         self._has_reported = False
+
+        # Choose the initial settings. A resumed run continues with those of its last round.
         self.wire_dtype = config.wire_dtype or (WireDtype.INT4 if last_plan is None else last_plan.wire_dtype)
         self.pause_s = 0.0 if config.has_fixed_sync_schedule else config.sync_interval_s or MIN_ROUND_INTERVAL_S
         self.sweep_length = 1

@@ -123,6 +123,8 @@ class GradientAverager:
         waiting_peers = block.waiting_peers
         block.gradients = {p: g for p, g in block.gradients.items() if p in trusted_peers and g.num_uses < MAX_USES}
         block.drop_outliers()
+
+        # Compute the mean, and sample the new gradients to measure how much the workers disagree.
         mean = np.zeros(block.size, np.float32)
         samples = {}
         for peer, gradient in block.gradients.items():
@@ -131,9 +133,13 @@ class GradientAverager:
             if not gradient.num_uses:  # An odd stride reaches all columns of the usual matrices.
                 samples[peer] = values[:: block.size // NUM_SAMPLED_VALUES | 1].copy()
             gradient.num_uses += 1
+
+        # Separate thresholds for starting and stopping keep the correction from switching back and forth.
         block.meter.add_window(samples)
         drift = fmean([other.meter.drift for other in self._blocks if other.meter.drift is not None] or [0.0])
         self.is_correcting = len(trusted_peers) > 1 and drift > (STOP_DRIFT if self.is_correcting else START_DRIFT)
+
+        # An empty reply tells a worker not to correct this block.
         corrected_peers = set(samples) if self.is_correcting and len(block.gradients) > 1 else set()
         encoded_mean = encode(mean, GRADIENT_DTYPE) if corrected_peers else b""
         replies = (corrected_peers, encoded_mean), (waiting_peers - corrected_peers, b"")

@@ -165,6 +165,8 @@ class WorkerStepTracker:
             sweeps = max(1.0, update_steps / self._fastest_rate) if self._fastest_rate else 1.0
             first = self._clock - sweeps, max(0, total_steps - update_steps)
             record = self.records[name] = WorkerStepHistory(incarnation, [first], stepped_at=self._clock)
+
+        # Find out whether the worker has been absent, in which case its update is stale.
         history = record.history
         gap = self._clock - history[-1][0]
         reserved = self._round_fraction + RESERVED_SWEEPS
@@ -175,6 +177,8 @@ class WorkerStepTracker:
                 record.late_until = self._clock + 1
         elif is_late and self._clock > reserved and update_steps and not is_straggler:
             self._scale_late_update(name, update_steps, missed_steps)
+
+        # Record the count, and forget the entries that are too old to matter.
         total_steps = max(total_steps, record.total_steps)
         if gap == 0 or (len(history) > 1 and history[-2][1] == total_steps):
             history.pop()

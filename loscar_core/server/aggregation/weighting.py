@@ -219,6 +219,7 @@ class ContributionWeighting:
             # All have stopped, but only some may have anything left to send.
             work = {name: float(self.work.records[name].max_steps > 0) for name in work}
             fastest = max(work.values(), default=0.0)
+
         if self._aggregation is not self._policy.aggregation and fastest > 0:
             # The user has not asked for equal weights, so a worker that has run out of data must not dilute the mean.
             return {name: float(work.get(name, fastest) > 0) for name in workers}

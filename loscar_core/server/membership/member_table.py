@@ -241,14 +241,19 @@ class MemberTable:
             raise MalformedMessageError(f"the hello reports round {hello.position.round} without a term")
         if not 0 < len(hello.name) <= MAX_WORKER_NAME_LENGTH or not hello.name.isprintable():
             raise ConfigError(f"a worker's name must be 1 to {MAX_WORKER_NAME_LENGTH} printable characters")
+
+        # Check the worker's identity.
         hello = replace(hello, name=self.names.resolve(hello, self._limits.worker_timeout_s, now))
         if hello.incarnation == EVICTED_ENTRIES_KEY:
             raise ConfigError("an incarnation of zeros is reserved and cannot identify a worker")
         if hello.incarnation in self.departures.superseded:
             raise SupersededError(f"a newer worker named {hello.name!r} has taken over")
+
+        # A worker that replaces a member of the same name needs no additional place.
         replaces_member = self.names.by_name.get(hello.name) is not None
         if len(self) - replaces_member >= self._limits.max_workers:
             raise RejectedError(f"the server is full: {self._limits.max_workers} members")
+
         if hello.slot is not None:
             if not 0 <= hello.slot < self._limits.max_workers:
                 raise ConfigError(f"--slot {hello.slot} is outside 0..{self._limits.max_workers - 1}")

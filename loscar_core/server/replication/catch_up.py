@@ -74,6 +74,7 @@ class CatchUpSender:
         """Return the effects that catch up a joining worker."""
         state = self._aggregator.aggregator_for(member).replica
         worker_round = hello.position.round
+
         if worker_round == 0:
             # A new worker with the initial model lacks only what the rounds have changed.
             has_rounds = state.position.round > 0
@@ -86,9 +87,12 @@ class CatchUpSender:
                 else None
             )
             return self.catch_up(member, now, 0, [pending.plan] if pending else [], is_usable=is_usable)
+
+        # A returning worker continues from the last round that its history shares with this server's.
         base_round = state.term_history.last_common_round(state.position.round, hello.term_history, worker_round)
         if state.digest_at_position(hello.position) not in (None, hello.digest):
             return [_report_differing_copy(member, worker_round), *self.catch_up(member, now)]
+
         # Two servers may have used the same term, so only the digests show that the common round is the same.
         base = Position(state.term_history.term_of(base_round), base_round)
         digests = {entry.position: entry.digest for entry in hello.recent_rounds} | {hello.position: hello.digest}
@@ -275,6 +279,8 @@ class CatchUpSender:
         }
         if not stale_by_peer:
             return []
+
+        # A worker will download its stale blocks later, so it does not need their averages.
         sends = []
         for chunk in accumulator.aggregated_chunks():
             bucket = accumulator.buckets[chunk.bucket]

@@ -249,6 +249,7 @@ class RoundBarrier:
             if self._is_idle(member) or member.incarnation in self.abandoned:
                 done |= {member.incarnation, *self._disconnected.matching_incarnations(member)}
         deadlines = self._absent_worker_deadlines(done, now)
+
         if self._round.has_aggregated_buckets:
             # The round cannot restart anymore, so only its participants can still contribute.
             participants = self._participant_ids()
@@ -260,6 +261,7 @@ class RoundBarrier:
             outside = [member for member in members if member.is_ready and not self._is_participant(member)]
             if returned := [member for member in outside if self._disconnected.matching_incarnations(member) - done]:
                 return RestartRound(returned)
+
         return WaitForWorkers(deadlines) if deadlines else None
 
     def _absent_worker_deadlines(self, done: set[bytes], now: float) -> dict[bytes, float]:

@@ -164,12 +164,15 @@ def inclusion_from_pb(message: pb.InclusionTable) -> dict[bytes, InclusionEntry]
     rounds = list(message.rounds)
     mask_indices = list(message.mask_indices) or [0] * len(rounds)
     async_rounds = list(message.async_rounds) or [0] * len(rounds)
+
+    # The table arrives as columns from an untrusted peer, so check them before they are combined.
     if len(packed_ids) != size * len(rounds) or {len(mask_indices), len(async_rounds)} != {len(rounds)}:
         raise MalformedMessageError("the columns of the inclusion table differ in length")
     check_at_most(max([*rounds, *async_rounds], default=0), "round")
     max_mask_bytes = max(map(len, message.masks), default=0)
     if max_mask_bytes > MAX_BUCKET_MASK_BYTES or max(mask_indices, default=-1) >= len(message.masks):
         raise MalformedMessageError("an entry of the inclusion table is malformed")
+
     masks = [int.from_bytes(mask, "little") for mask in message.masks]
     # Equal rows share one entry object to save memory, because the table is kept for the entire run.
     rows = list(zip(rounds, mask_indices, async_rounds, strict=True))

@@ -102,6 +102,8 @@ class DataclassConverter:
         """Return the functions that convert a type to and from protobuf. None means that no conversion is needed."""
         if hint in self._type_converters:
             return self._type_converters[hint]
+
+        # Optional values and tuples use the converters of the type that they contain.
         if NoneType in get_args(hint):
             write, read = self._make_converters(next(arg for arg in get_args(hint) if arg is not NoneType), name)
             if not optional:  # The .proto field has no presence, so its zero value stands for None.
@@ -110,6 +112,7 @@ class DataclassConverter:
         if get_origin(hint) is tuple:
             write, read = self._make_converters(get_args(hint)[0], name)
             return write and partial(map, write), (lambda values: tuple(map(read, values))) if read else tuple
+
         if hint is float and name.endswith("_s"):
             return None, lambda seconds: check_duration(seconds, name)
         if hint in (int, float, bool, str, bytes):

@@ -25,6 +25,7 @@ def parse_address(text: str, option: str) -> tuple[str, int]:
         raise ConfigError(f"{option} {text!r}: expected HOST:PORT without {text.partition('://')[0].strip()}://")
     if "," in text or ";" in text:
         raise ConfigError(f"{option} {text!r}: expected a single HOST:PORT")
+
     host, colon, port_text = text.strip().rpartition(":")
     if host.startswith("[") and host.endswith("]"):
         host = host[1:-1]
@@ -33,6 +34,7 @@ def parse_address(text: str, option: str) -> tuple[str, int]:
     is_valid_port = port_text.isascii() and port_text.isdigit() and int(port_text) <= 65535
     if not (colon and host and is_valid_port):
         raise ConfigError(f"{option} {text!r}: expected HOST:PORT with a port up to 65535, such as 127.0.0.1:50051")
+
     try:
         host.encode("idna")  # The resolver applies the same encoding.
     except UnicodeError:
@@ -160,6 +162,8 @@ def explain_unreachable(error: LoscarError, target: str) -> LoscarError:
         )
     if error.hint != ConnectError.hint:  # A more specific cause is known.
         return error
+
+    # Users often pass on an address that only the server's own machine or network can reach.
     hosts = [parse_address(address, "server")[0] for address in target.split(",")]
     if all(map(is_loopback, hosts)):
         prefix = "" if isinstance(target, JoinUrl) else "no join URL was given, and "

@@ -125,11 +125,14 @@ def from_status(code: grpc.StatusCode, details: str | None, target: str | None =
     `ProxyError` if something else answered, and a `ConnectError` otherwise. The last two are retriable.
     If `target`, the address that was called, is given, a failure to connect names the HTTP proxy that was used.
     """
+    # A LOSCAR server puts the name of the error's class before its message.
     details = details or code.name.lower()
     name, _, text = details.partition(": ")
     cls = _ERROR_CLASSES.get(name)
     if cls is not None:
         return cls(text)
+
+    # All other statuses come from gRPC or a proxy, and only their text shows the cause.
     for marker, (reason, hint) in _TLS_FAILURES.items():
         _, matched, rest = details.partition(marker)
         if matched:
@@ -144,6 +147,7 @@ def from_status(code: grpc.StatusCode, details: str | None, target: str | None =
             "or a tunnel's MTU is too high"
         )
         return error.with_hint(_UPSTREAM_DOWN[1])
+
     error = ConnectError(_explain_connect_failure(details))
     may_require_tls = CONNECTION_CLOSED_MESSAGE in str(error) or NOT_GRPC_MESSAGE in str(error)
     if may_require_tls:

@@ -189,11 +189,13 @@ class AttachContext:
         worker = self.worker
         if worker is None or worker.finished or worker.closed or worker.ranks is not None:
             return
+
         with suppress(Exception, KeyboardInterrupt):  # The device may have failed, and the user may not want to wait.
             self.global_model_scope.close()
             storages = worker.flat_model.storages
             if not all(values.sum(dtype=torch.float32).isfinite() for values in storages):
                 return
+
             if self.loop is not None and self.loop.splitter is not None:
                 self.loop.splitter.on_interrupt()
             if worker.status.connected and not worker.drain(DRAIN_TIMEOUT_S):

@@ -31,6 +31,8 @@ def find_followed(model: nn.Module, optimizers: Sequence[Optimizer], options: Ma
     held = {p for optimizer in optimizers for p in parameters_of(optimizer)} - buffers
     frozen = [p for p in held if not p.requires_grad]
     trained = [p for p in held if p.requires_grad]
+
+    # Large or quantized weights, and the base model of adapters, nearly always stay frozen.
     size = sum(map(Tensor.numel, frozen))
     is_large = size > max(MAX_FOLLOWED_VALUES, sum(map(Tensor.numel, trained)))
     is_quantized = any(type(p) is not nn.Parameter or p.dtype not in FLOAT_DTYPES for p in frozen)
@@ -40,6 +42,7 @@ def find_followed(model: nn.Module, optimizers: Sequence[Optimizer], options: Ma
     may_be_copy = 2 * sum(shape.numel() for shape in twins.elements()) > size
     if not size or not options.get("sync_frozen", True) or any((is_large, is_quantized, has_adapters, may_be_copy)):
         return []
+
     log.info(
         "the run also averages the optimizer's %d frozen values, so that the script can unfreeze them. If it never "
         "does, leave them out of the optimizer to save traffic",

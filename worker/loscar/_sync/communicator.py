@@ -270,6 +270,7 @@ class Communicator:
         items = [item for effect in effects if (item := self._prepare(effect)) is not None]
         if not items:
             return
+
         mailbox = self.mailbox
         prefetcher = self._prefetcher
         round_to_prefetch = None
@@ -295,6 +296,7 @@ class Communicator:
                         mailbox.pending_round = round_to_prefetch = None
                         if prefetcher is not None:
                             prefetcher.cancel_round()
+
         if prefetcher is not None and round_to_prefetch is not None:
             prefetcher.on_round_open(round_to_prefetch)
 
@@ -386,6 +388,8 @@ class Communicator:
                 return self._prepare_round(effect)
             case AggregateUpdate():
                 return self._prepare_aggregate(effect, now)
+
+            # These updates are split by storage here, so that the training thread only has to apply them.
             case CatchUpUpdate(indices, replica, new_replica):
                 selection = model.select(indices)
                 return PreparedUpdate(
@@ -404,6 +408,7 @@ class Communicator:
                 return PreparedUpdate(effect, now, selection, model.split_by_segment(selection, values), keep=1.0)
             case ContributionsResolved():
                 return PreparedUpdate(effect, now, EMPTY_SELECTION)
+
             case InitializeModel(vector) if not model.is_thread_safe:
                 self.deferred_initialization = replace(effect, vector=None if vector is None else vector.copy())
                 return effect
@@ -414,6 +419,7 @@ class Communicator:
             case InitialModelRequested(request):
                 self._send(self._engine.initial_model_chunks(request, model.read_parameters()))
                 return None
+
             case GradientBlock(block) if block in self._sent_gradients:
                 self.gradient_replies.append((self._sent_gradients.pop(block), effect))
                 return None
@@ -517,6 +523,8 @@ class PendingUpdateCompactor:
         """
         if not _is_sweep_aggregate(new.update) or not new.selection.size:
             return new
+
+        # If an older update of the same coordinates is still queued, the two can be combined into one.
         num_parameters = self._engine.layout.num_parameters
         spills = self._engine.memory_policy.spills_to_disk
         sweep_plan = canonical_round_plan(new.update.plan, num_parameters)
@@ -531,6 +539,7 @@ class PendingUpdateCompactor:
                 for total, values in zip(totals, new.iter_values(), strict=True):
                     torch.add(values, total, alpha=new.keep, out=total)
                 return replace(new, values=totals, encoded_terms=(), keep=old.keep * new.keep)
+
         return self._spill_if_full(new) if spills else new
 
     @property

@@ -54,6 +54,7 @@ def resolve_process_group(model: nn.Module, process_group: ProcessGroup | str | 
     ddp = next((module for module in iter_wrapped_modules(model) if isinstance(module, DistributedDataParallel)), None)
     ddp_group: Any = None if ddp is None else ddp.process_group
     group: Any = process_group
+
     if isinstance(process_group, str):
         if process_group != "auto":
             raise ConfigError(f"process_group must be a process group, None or 'auto', got {process_group!r}")
@@ -64,6 +65,8 @@ def resolve_process_group(model: nn.Module, process_group: ProcessGroup | str | 
                 "call torch.distributed.init_process_group() before joining, to make them one worker; with "
                 "join(process_group=None) each is a worker of its own"
             )
+
+    # DistributedDataParallel needs equal weights on all of its ranks, so they must merge together.
     if ddp_group is not None and ddp_group.size() > 1 and group is not ddp_group:
         raise ConfigError(
             "process_group= is not the group over which DistributedDataParallel averages the gradients"

@@ -218,6 +218,7 @@ class ModelSync:
         # Allow one time slice per waiting update, so that merging keeps up with the rounds.
         backlog = len(mailbox.updates) + (self._merge_in_progress is not None)
         deadline_s = clock() + slice_s * max(1, backlog)
+
         while not (self.finished or self._is_ready_to_leave):
             mailbox.raise_if_failed()
             if self._merge_in_progress is not None:
@@ -225,12 +226,14 @@ class ModelSync:
                     continue
                 self.copier.prefetch(slice_s, schedule, is_merging=True)
                 break
+
             with mailbox.condition:  # Read atomically: the open round may build on an update that is not merged yet.
                 prepared = mailbox.updates[0] if mailbox.updates else None
                 pending = mailbox.pending_round
                 run_end = mailbox.run_end
                 version = mailbox.version
                 rejected_round, mailbox.rejected_round = mailbox.rejected_round, None
+
             if run_end is not None and prepared is None:
                 self.run_end = run_end
                 self.finished = True
@@ -239,6 +242,8 @@ class ModelSync:
                 schedule.on_capture_rejected(rejected_round)
             if prepared is None and self.communicator.status.run_finished:
                 return TrainingAction.WAIT, version  # The final model is on its way and would overwrite further steps.
+
+            # The schedule decides between training, merging, copying for the round, and waiting.
             update = None if prepared is None else prepared.update
             announcement = None if pending is None else pending.announcement
             match schedule.next_action(update, announcement, clock()):
@@ -254,6 +259,7 @@ class ModelSync:
                     self._capture(pending)
                 case TrainingAction.WAIT:
                     return TrainingAction.WAIT, version
+
         self._step_started_s = clock()
         return TrainingAction.TRAIN, mailbox.version
 
@@ -293,10 +299,14 @@ class ModelSync:
         observer = self.communicator.observer
         if observer is not None:
             observer.before_merge(update)
+
+        # The steps between two slices do not count toward the duration of the merge.
         for _ in self._update_parameters(prepared):
             paused_s = clock()
             yield
             started_s += clock() - paused_s
+
+        # Update the state other than the parameters.
         match update:
             case AggregateUpdate(plan=plan):
                 self.round = plan.round
@@ -317,6 +327,7 @@ class ModelSync:
         if isinstance(update, AggregateUpdate | CatchUpUpdate) and update.buffers is not None:
             self.copier.save_buffers()
             self._flat_model.buffers.load(update.buffers, only_changed=True)
+
         if observer is not None:
             observer.after_merge(update)
         if isinstance(update, AggregateUpdate):

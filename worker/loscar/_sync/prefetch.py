@@ -225,15 +225,18 @@ class Prefetcher:
         staged = self._staged
         if announcement is None or staged is None:
             return
+
         plan = canonical_round_plan(announcement.plan, self._num_parameters)
         is_outdated = any(missed is None or not missed.equals_except_round(plan) for missed in self._missed_updates)
         copies = staged.values.copy()  # The training thread may remove the entries at any time.
         if is_outdated or plan not in copies:
             return
+
         # If these coordinates were in a round since the copy was made, the copy holds no new progress.
         values = None if plan in self._missed_updates else copies[plan]
         if values is None and (self._is_lone(plan) or not self._rate.rounds_to_prefetch):
             return  # Only a waiting round requests a new copy now, as after an outage.
+
         previous_steps = max((used.steps for used in self.used_values.values()), default=staged.steps)
         self._awaiting_copy = None
         self.used_values[announcement.plan.round] = replace(staged, values={})

@@ -278,6 +278,7 @@ class _UntrainedTensor(NamedTuple):
 def _iter_untrained(module: nn.Module) -> Iterator[_UntrainedTensor]:
     """Yield each tensor that no optimizer trains, and a tied tensor only once."""
     seen = {id(p) for p in module.parameters() if p.requires_grad}
+
     # Keras stores running means as parameters without gradients, in layers that are not submodules.
     layers: Iterable[Any] = getattr(module, "_flatten_layers", tuple)()
     variables = {id(v.value) for layer in layers for v in getattr(layer, "_non_trainable_variables", ())}

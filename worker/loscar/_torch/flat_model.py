@@ -155,6 +155,7 @@ class FlatModel:
         *_, module = iter_wrapped_modules(module)
         self.module = module
         _require_complete_model(module)
+
         named: list[tuple[str, Tensor]] = [(n, p) for n, p in module.named_parameters() if p.requires_grad]
         for name, parameter in named:
             require_plain_tensor(name, parameter)
@@ -165,6 +166,8 @@ class FlatModel:
         self.total_parameters = sum(p.numel() for _, p in named)
         self._names = [name for name, _ in named]
         self.parameters = [parameter for _, parameter in named]
+
+        # Describe the model, so that the server can check that all workers have the same one.
         metadata = metadata or {}
         excluded = {key for key, value in metadata.items() if value is None}
         buffers, frozen, non_persistent = classify_tensors(module, set(extra_buffers), sizes, sync_frozen=sync_frozen)
@@ -179,11 +182,15 @@ class FlatModel:
             tuple(spec for spec in fingerprint_tensors(non_persistent) if metadata_key(spec) not in excluded),
             has_unsaved_state=not names.are_covered_by(trained_specs + buffer_specs),
         )
+
+        # Make the parameters views of flat storages, in which a range of coordinates is cheap to copy and merge.
         self._first_coordinate = 0
         self._storage_map = _move_to_storages(self.parameters)
         self.shadow_weights = ShadowWeights(self.parameters, self._storage_map.storage_offsets)
         self.project: Callable[[], object] | None = None
         self._views: list[FlatModel] = []
+
+        # Watch for later changes that would make the workers' models differ unnoticed.
         self.change_detector = ModelChangeDetector(module, dict(named))
         self.buffers = BufferSync(buffers, self.layout.parameters)
         synced = {spec.name for spec in self.layout.buffers}

@@ -61,14 +61,18 @@ def model_metadata(model: nn.Module) -> dict[str, Any]:
                 seen.add(id(config))
                 # The outermost configuration wins, and includes those of its submodules.
                 metadata = dict(_config_entries("config", config, is_model_only=name == "_internal_dict")) | metadata
+
         adapters = attributes.get("peft_config")
         if isinstance(adapters, Mapping):
             for adapter, config in adapters.items():
                 prefix = "" if adapter == "default" else f"{adapter}."
                 metadata |= {prefix + name: getattr(config, name) for name in _ADAPTER_FIELDS if hasattr(config, name)}
+
+        # These settings change what a layer computes, but not the shapes of its weights.
         for name in ("num_heads", "lora_alpha"):
             if isinstance(attributes.get(name), int | float):
                 layer_settings.setdefault(name, set()).add(attributes[name])
+
     return {name: sorted(values) for name, values in layer_settings.items()} | metadata
 
 
@@ -83,9 +87,12 @@ def _config_entries(prefix: str, config: Any, *, is_model_only: bool) -> Iterato
         fields = dict(config)
     else:
         fields = getattr(config, "__dict__", {})
+
+    # Workers must agree on the meaning of each class. Names such as LABEL_0 are only placeholders.
     labels = fields.get("id2label")
     if isinstance(labels, Mapping) and not all(str(label).startswith("LABEL_") for label in labels.values()):
         yield from _label_entries(f"{prefix}.id2label", {int(index): label for index, label in labels.items()})
+
     for name, value in fields.items():
         is_compared = is_model_only or _ARCHITECTURE.search(str(name))
         if not is_compared or _is_machine_specific(str(name), value):
@@ -168,12 +175,14 @@ def _plain(value: Any) -> Any:
     """Return a JSON value that is equal for equal settings, such as 8 and 8.0, and contains no memory address."""
     if isinstance(value, Enum):
         return _plain(value.value)
+
     if isinstance(value, Mapping):
         return {str(key): _plain(item) for key, item in value.items()}
     if isinstance(value, set | frozenset):
         return sorted(map(_plain, value), key=repr)
     if isinstance(value, list | tuple):
         return [_plain(item) for item in value]
+
     if isinstance(value, float) and value.is_integer():
         return int(value)
     if hasattr(value, "tolist"):

@@ -60,6 +60,7 @@ def _observe_call(module: nn.Module, /, *args: Any, **kwargs: Any) -> Any:
         _forget_observers()  # A loader's spawned process has attached like a script, but never joins.
     if torch.compiler.is_compiling() or not (module._parameters or module._modules):  # A transform has neither.
         return call(*args, **kwargs)
+
     with ExitStack() as contexts:
         if torch.is_grad_enabled() and not torch._C._is_tracing():
             for observer, thread_id in _thread_ids.copy().items():
@@ -78,6 +79,8 @@ def iter_tensors(value: Any, depth: int = 0) -> Iterator[Tensor]:
         if is_dense:
             yield value
         return
+
+    # Reduce the other containers to lists.
     if type(value) not in (tuple, list, dict) and is_dataclass(value):
         value = getattr(value, "__dict__", {})
     if isinstance(value, Mapping):

@@ -121,6 +121,8 @@ def _step_lengths(optimizer: Optimizer, group: Group, gradients: Tensor) -> list
     # A `step` that calls another one adds the script's own actions, such as logging, which must not be repeated.
     classes: list[Any] = [cls for cls in type(optimizer).__mro__ if issubclass(cls, Optimizer)]
     cls = next(cls for cls in classes if "step" not in inspect.unwrap(cls.step).__code__.co_names)
+
+    # Create an optimizer with the same settings for one small weight.
     example = max(group["params"], key=Tensor.dim)
     shape = (math.isqrt(NUM_VALUES), -1) if example.dim() > 1 else (-1,)
     weight = nn.Parameter(_noise(1, seed=1).view(shape).to(example.device, torch.float32))
@@ -130,11 +132,13 @@ def _step_lengths(optimizer: Optimizer, group: Group, gradients: Tensor) -> list
         options["lr"] = 1e-3  # The script's schedule may be at zero.
     if options.get("weight_decay"):
         options["weight_decay"] = 0.0
+
     # Some classes keep their switches as attributes, and bitsandbytes keeps its argument `momentum` in `betas`.
     arguments = {name: value for name, value in vars(optimizer).items() if isinstance(value, int | float | str)}
     arguments |= {"momentum": max(read_momenta(group).values(), default=0.0), **options}
     accepted = arguments.keys() & inspect.signature(cls).parameters.keys()
     probe = cls([{**options, "params": [weight]}], **{name: arguments[name] for name in accepted})
+
     step = inspect.unwrap(cls.step)  # Without PyTorch's hooks.
     path = [weight.flatten().clone()]
     for gradient in gradients.to(weight, copy=True).view(-1, *weight.shape):

@@ -92,11 +92,13 @@ class ModelChangeDetector:
         present = dict(self._module.named_parameters(remove_duplicate=False))
         present_ids = {id(p) for p in present.values()} | {id(submodule) for submodule in self._module.modules()}
         known_ids = {id(p) for p in (*self._synced.values(), *self._unsynced)}
+
         for name, p in self._synced.items():
             if id(p) not in present_ids:  # A parameter that was only renamed is still averaged.
                 self._raise_changed(
                     name, "was replaced after joining" if name in present else "was removed after joining"
                 )
+
         for name, submodule in list(self._buffer_owners.items()):
             if submodule is not None and id(submodule) not in present_ids:
                 if isinstance(submodule, NormBase):  # Training always changes its running statistics.
@@ -107,6 +109,7 @@ class ModelChangeDetector:
             if name not in self._buffer_owners and _has_persistent_buffers(submodule):
                 self._buffer_owners[name] = None
                 log.warning("%s got buffers after joining, such as a mask: each worker ends with its own", name)
+
         for name, p in present.items():
             if p.requires_grad and id(p) not in known_ids:
                 self._raise_changed(name, "was added after joining")

@@ -183,6 +183,8 @@ class ShadowWeights:
             if self._structures.get(optimizer_id) == structure and not needs_rescan:
                 continue  # This optimizer has no shadow weights.
             self._structures[optimizer_id] = structure
+
+            # Any unknown state tensor with its parameter's shape may be a copy of the weights.
             candidates: dict[_StatePath, list[_StateEntry]] = {}
             for path, entry in self._iter_state(optimizer.state, (), None):
                 tensor = entry.container[entry.key]
@@ -190,6 +192,8 @@ class ShadowWeights:
                 is_candidate = has_same_shape and tensor.is_floating_point() and entry.key not in KNOWN_STATE_KEYS
                 if is_candidate and self._is_shadow.get((optimizer_id, path), True):
                     candidates.setdefault(path, []).append(entry)
+
+            # It is one if its values are close to the weights. The result is read later, to avoid waiting for a GPU.
             for path, entries in candidates.items():
                 key = optimizer_id, path
                 if key not in self._is_shadow and key not in self._pending_distances:

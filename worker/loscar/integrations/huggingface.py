@@ -129,6 +129,7 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
             callbacks = sorted(callbacks, key=lambda callback: callback is not self)
         if event == "on_evaluate" and self._ignores_results(state.global_step):  # A script may evaluate at any step.
             callbacks = [callback for callback in callbacks if callback not in self._stoppers]
+
         for callback in callbacks:
             if self._role is Role.TRAINS_ONLY and type(callback).__name__ == "JITCheckpointCallback":
                 continue  # It saves regardless of `should_save`.
@@ -141,6 +142,7 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
                 control = dispatch(event, args, state, control, **kwargs)
             if self._role is Role.TRAINS_ONLY:
                 control.should_evaluate = control.should_save = False
+
         is_last_result = event == "on_save" or (event == "on_evaluate" and not control.should_save)
         if LOADS_BEST_MODEL_FIRST and is_last_result and control.should_training_stop:
             self._run.finish_training()

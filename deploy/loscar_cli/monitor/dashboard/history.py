@@ -88,6 +88,8 @@ class StatusHistory:
         previous, self._status = self._status, status
         self.number += 1
         self._run_time_s = max(self._run_time_s, status.elapsed_s)
+
+        # Extend each worker's loss curve. A worker that was missing from the previous status gets a gap.
         reported_s = {member.name: member.elapsed_s for member in previous.members}
         for member in status.members[:MAX_MEMBERS]:
             losses = self._losses[member.name] = self._losses.pop(member.name, DownsampledSeries())
@@ -98,8 +100,11 @@ class StatusHistory:
                 losses.add([self.number, round(self._run_time_s, 2), member.loss])
         for name in list(self._losses)[:-MAX_TRACKED_WORKERS]:
             del self._losses[name]
+
         if status.validation_loss not in (None, previous.validation_loss):
             self._validation_losses.add([self.number, round(self._run_time_s, 2), status.validation_loss])
+
+        # Several rounds may pass between two statuses, so the point is their mean duration.
         if status.round != previous.round:
             start, self._round_start = self._round_start, status
             if start.term == status.term and start.phase == status.phase == "running":

@@ -85,16 +85,21 @@ class DeferredBatch(Recorder):
     def _try_defer(self, call: Call, own: list[Any]) -> Any:
         """Return the result of an operation on the stand-ins `own`, or None if it needs their batch."""
         known = min(stand_in.slot.knows_size for stand_in in own)
+
+        # An in-place change is recorded, and applied only if the batch is loaded after all.
         if call.name in WRITERS and self.owns(call.target):
             self.defer(call, [])
             return call.target
         if call.name in FACTORIES and known is KnownSizes.ALL:
             return call.run(StandIn.peek)
+
         # The values of a mask, or of a scalar that serves as a size, decide the shape of the result.
         needs_values = any(self.owns(x) and (call.name == "getitem" or not x.dim()) for x in call.leaves[1:])
         needs_sizes = call.name == "squeeze" and known is not KnownSizes.ALL
         if call.name not in DEFERRED or call.target is not None or needs_values or needs_sizes:
             return None
+
+        # Run the operation on the templates to learn its result's dtype and shape.
         if not isinstance(template := call.run(StandIn.peek), Tensor):
             return None
         keeps_length = call.name in SAME_SIZE and all(stand_in.dim() == template.dim() for stand_in in own)

@@ -63,12 +63,15 @@ def _split_container(value: Any) -> tuple[tuple[Any, ...] | None, Iterable[Any]]
     cls = type(value)
     if not isinstance(value, CONTAINER_BASES):
         return None
+
     if cls in SEQUENCES or cls.__module__ == "torch.return_types":
         return None, value
     if cls is dict:
         return tuple(value), value.values()
     if cls is slice:
         return None, (value.start, value.stop, value.step)
+
+    # A named tuple or a mapping can be rebuilt from its items only if it has no other state.
     if isinstance(value, tuple) and hasattr(cls, "_make"):
         return None if getattr(value, "__dict__", None) else (None, value)
     if cls in MAPPINGS or library_name(cls) in LIBRARY_BATCHES or derives_from(value, LIBRARY_OUTPUTS):

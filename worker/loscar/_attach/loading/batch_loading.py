@@ -107,10 +107,13 @@ class _Source:
         """Make a loaded batch of `size` samples the template, or find the obstacle to stand-ins."""
         if self.obstacle or (self.is_checked and size != self.size):
             return
+
         tensors, structure = flatten(batch)
         if unsafe := [leaf for leaf in tensors if not is_dense_tensor(leaf) or leaf.requires_grad]:
             self.obstacle = Obstacle(f"the loader yields {describe_type(unsafe[0])}", TENSORS_REMEDY)
             return
+
+        # Compare two batches of the same size to learn what all batches have in common.
         if size == self.size:
             pairs = list(zip(flatten(self.template)[0], tensors, strict=False))
             self.has_usual_length &= count_samples(self.template) == count_samples(batch)
@@ -120,6 +123,7 @@ class _Source:
                 self.obstacle = Obstacle("the batches differ in their structure", "give all batches the same tensors")
             elif not self.is_checked:
                 self._check_loader(iterator, batch, reload)
+
         self.template, self.size = unflatten(map(torch.detach, tensors), structure), size
 
     def _check_loader(self, iterator: Any, batch: object, reload: Callable[[], object]) -> None:
@@ -295,12 +299,15 @@ class BatchLoading:
         loop = self._get_loop()
         if not epoch.may_draw(iterator, loop):
             raise StopIteration  # The iterator then loads nothing, and `_load_unless_deferred` asks again.
+
+        # The sampler always runs, so that all workers see the same order of samples.
         indices = draw(iterator)
         number, source = iterator._num_yielded + len(epoch.requests), epoch.source
         is_standard = _is_standard(iterator) and iterator._auto_collation
         if not (source.is_training and is_standard and isinstance(indices, Sized)):
             epoch.requests.append(_Request(indices))
             return indices
+
         seed = self._choose_seed(iterator, epoch, number, indices)
         # The first batch shows whether the epoch has other shapes, and Lightning's loop may have to compute it.
         can_defer = number > 0 and source.is_checked and not source.obstacle and len(indices) == source.size
@@ -310,6 +317,8 @@ class BatchLoading:
         epoch.requests.append(_Request(indices, seed, is_deferred))
         if is_deferred:
             raise StopIteration
+
+        # A loader's process seeds its own generators from the request. Without processes, they are seeded here.
         if iterator._num_workers:
             return epoch.requests[-1]
         with script_clock.paused():

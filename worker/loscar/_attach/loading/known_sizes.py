@@ -38,6 +38,7 @@ def _list_names(code: CodeType, variables: dict[str, Any]) -> set[str]:
 
 def find_known_sizes(iterator: Any, batch: object, batch_size: int) -> KnownSizes | None:
     """Return the sizes that all full batches share with `batch`, or None if not even their structure is certain."""
+    # The collate function decides the shapes, and those of PyTorch and Transformers are known.
     collate = iterator._collate_fn
     if library_name(type(collate)) == ("transformers", "RemoveColumnsCollator"):
         collate = collate.data_collator
@@ -45,6 +46,8 @@ def find_known_sizes(iterator: Any, batch: object, batch_size: int) -> KnownSize
     stacks = (package, name) in STACKING_FUNCTIONS
     if not stacks and package in ("torch", "transformers"):
         return KnownSizes.NONE  # Their other functions pad or join the samples.
+
+    # The script's own function is judged by the names that it uses. It may drop or pad samples.
     if not stacks:
         function = collate if hasattr(collate, "__code__") else getattr(collate, "func", collate.__call__)
         if not hasattr(function, "__code__"):
@@ -58,6 +61,7 @@ def find_known_sizes(iterator: Any, batch: object, batch_size: int) -> KnownSize
         lists_samples = any(len(sequence.items) == batch_size for sequence in iter_sequences(structure))
         if lists_samples or not (has_rows and names <= STACKING_NAMES):
             return KnownSizes.NONE
+
     # In a random order, samples of unequal shapes would meet in a batch, and could not be stacked.
     sampler: Any = iterator._index_sampler.sampler if type(iterator._index_sampler) is data.BatchSampler else None
     is_shuffled = isinstance(sampler, RANDOM_SAMPLERS) or (type(sampler) is data.DistributedSampler and sampler.shuffle)

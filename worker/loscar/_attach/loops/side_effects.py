@@ -93,6 +93,8 @@ def _is_read_by(cls: type, attribute: str) -> bool:
             tree = ast.parse(textwrap.dedent(inspect.getsource(base)))
         except (OSError, TypeError, SyntaxError):
             return True
+
+        # In the syntax tree, the target of `+=` counts as stored and not as loaded.
         methods = (node for node in ast.walk(tree) if isinstance(node, ast.FunctionDef))
         nodes = (n for method in methods if not method.name.startswith(_OTHER_METHODS) for n in ast.walk(method))
         if any(isinstance(n, ast.Attribute) and n.attr == attribute and isinstance(n.ctx, ast.Load) for n in nodes):
@@ -119,6 +121,8 @@ class ModuleState:
                 variables = (item for hook in owner._forward_hooks.values() for item in _hook_variables(hook).items())
                 kept = ((name, value) for name, value in variables if not isinstance(value, int | float))
                 values |= {f"{name} of a forward hook": value for name, value in kept if name not in ignored}
+
+            # A tensor's version counter reveals an in-place change without a copy of its values.
             for name, value in values.items():
                 arrays = [] if type(value) in _PLAIN_TYPES else list(_iter_arrays(value))
                 versions = [

@@ -41,6 +41,7 @@ class SkippingCost:
         self._num_checks += 1
         skip_s, compute_s = timer.skipped.mean_s, timer.computed.mean_s
         is_slow = 2 * skip_s > compute_s
+
         # The forward pass needs the batch, so only an obstacle with a remedy of its own adds to that.
         loading = None if self.forward and not (self.loading and self.loading.remedy) else self.loading
         obstacles = {"repeats the others' forward passes": self.forward, "loads all batches": loading}
@@ -48,6 +49,7 @@ class SkippingCost:
             obstacles["runs the rest of the loop"] = Obstacle("only the model and a map-style DataLoader are skipped")
         if self._has_reported or not any(obstacles.values()):
             return
+
         self._has_reported = True
         remedies = {obstacle.remedy or self.remedy: None for obstacle in obstacles.values() if obstacle}
         edits = ". Also ".join(filter(None, remedies))

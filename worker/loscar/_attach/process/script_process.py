@@ -227,17 +227,22 @@ class ScriptProcess:
             return True
         if self._shutdown is _Shutdown.TERMINATING and number != signal.SIGINT:
             return False  # The supervisor forwards signals that the whole process group may have received.
+
+        # Record the signal for the supervisor and for the training loop.
         if number == signal.SIGINT and self._stop_signal is None:
             with suppress(OSError):
                 (self._report_dir / INTERRUPT_RECEIPT_FILE).touch()
         self._stop_signal = self._stop_signal or number
         if (gate := self._block.gate) is not None:
             gate.history.is_interrupted = True
+
+        # The signal may arrive in the middle of a change to the weights. It is then raised again a little later.
         self._first_signal_s = min(self._first_signal_s, time.monotonic())
         would_tear_model = gate and gate.is_updating and time.monotonic() < self._first_signal_s + MAX_UPDATE_WAIT_S
         if would_tear_model or is_in_critical_section(frame):
             threading.Timer(SIGNAL_RETRY_S, _thread.interrupt_main, [number]).start()
             return False
+
         previous = self._shutdown
         self._shutdown = _Shutdown.INTERRUPTED if number == signal.SIGINT else _Shutdown.TERMINATING
         if self._shutdown is _Shutdown.TERMINATING:

@@ -169,6 +169,8 @@ class ModelPass(Recorder):
         is_current = recording.pass_number >= self.recorded_since and recording.arguments.layout == call.layout
         if not is_current or call.unsafe_leaves or not (call.target is None or self.owns(call.target)):
             return False
+
+        # The number of pieces of a split depends on the sizes, so these must be known and equal the recorded ones.
         if call.name not in SPLITS:
             return True
         is_known = all(leaf.slot.knows_size(d) for leaf in filter(self.owns, call.leaves) for d in range(leaf.dim()))
@@ -267,12 +269,15 @@ def _is_number(leaf: object) -> bool:
 
 def _classify(call: Call, template: Tensor) -> type[StandIn]:
     """Return the class for a result of an operation, by the arguments from which its values derive."""
+    # Conversions and factories use only the dtype, device or shape of their other arguments.
     sources = call.leaves[:1] if call.name == "to" or call.name.endswith("_as") else call.leaves
     predictions = [leaf for leaf in sources if isinstance(leaf, Prediction)]
     if not predictions or call.name.endswith("_like") or call.name.startswith("new_"):
         return StandIn
     if call.name == "broadcast_tensors" and not template.requires_grad:
         return StandIn
+
+    # A single number that summarizes predictions is a metric, such as a loss or an accuracy.
     is_extreme = call.name in ("max", "min") and len(call.leaves) == 1  # With a dimension, they select predictions.
     is_reduced = is_extreme or REDUCTIONS.fullmatch(call.name) or all(isinstance(leaf, Metric) for leaf in predictions)
     return Metric if is_reduced and template.numel() == 1 else Prediction

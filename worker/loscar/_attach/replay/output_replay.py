@@ -81,6 +81,7 @@ class _ModelCall:
             return "the previous pass was not recorded"
         if not self._has_arguments(call):
             return "the model's arguments differ between batches in other things than the values of their tensors"
+
         # A list may have an item for each row, token or chunk. Its length is known between sizes that have given it.
         if any(s.cls is list or len(s.items) > MAX_FIXED_ITEMS for s in iter_sequences(self.recording.structure)):
             sizes = zip(_first_shape(call), self._input_sizes.values(), strict=False)
@@ -254,9 +255,12 @@ class OutputReplay:
         if not known.obstacle and any(isinstance(leaf, TrackedTensor | DeferredObject) for leaf in call.leaves):
             leaves = (x.load_object() if isinstance(x, DeferredObject) else as_plain(x) for x in call.leaves)
             call = Call(known.function, *unflatten(leaves, call.structure))
+
+        # Comparing the module's attributes before and after a call is slow, so only some calls are checked.
         started_s, identities = time.perf_counter(), _identify(call.leaves)
         is_due = known.num_computed < FIRST_STATE_CHECKS or known.num_computed % STATE_CHECK_INTERVAL == 0
         is_due &= started_s >= self._check_due_s or not known.num_computed
+
         generators = unless_checkpointed(self._context.random_numbers, site)
         with self._context.suspend(), generators, ExitStack() as probing:
             before = ModuleState(known.module, with_buffers=True) if is_due or known.changed_attribute else None
@@ -272,6 +276,8 @@ class OutputReplay:
                 changes = ModuleState(known.module, with_buffers=True).changed_since(before)
                 known.changed_attribute = next(iter(changes), None)
             known.record(call, output, pass_number)
+
+        # The script may read what the model has stored in its arguments, so such a call cannot be skipped.
         if identities != _identify(flatten((call.args, call.kwargs))[0]):
             known.obstacle = known.obstacle or "the model's forward pass changes its arguments"
         return output

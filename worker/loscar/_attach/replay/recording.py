@@ -135,9 +135,13 @@ class Recording:
         def is_recorded_size(index: int, dimension: int) -> bool:
             shape: torch.Size = leaves[index].shape
             end = -1 if 0 < dimension == len(shape) - 1 else dimension
+
+            # A last dimension that no input has, such as the number of classes, comes from the model itself.
             is_own_size = end == -1 and index not in self._varying and all(shape[-1] not in other for other in shapes)
             if is_own_size and shape[-1] in feature_sizes:
                 return True
+
+            # Otherwise the size follows from those of the inputs, which must be the same as in the recording.
             if is_static and end <= 0 and (index, end) not in self._detached:
                 return readers[0](end) == shape[end]
             pairs = zip(readers, shapes, strict=True)

@@ -134,6 +134,8 @@ class ReplayedLoop(LoopAdapter):
 
     def on_backward(self, call: BackwardCall) -> None:
         replay = self._replay
+
+        # No optimizer step has followed this line of the script so far. It may not be training, so it runs as it is.
         if replay.open_pass is None and call.site not in self._training_sites:
             self._history.backward_sites.append(call.site)
             replay.end_pass(None)
@@ -141,12 +143,14 @@ class ReplayedLoop(LoopAdapter):
             with self._context.suspend():
                 call.run(1.0)
             return
+
         # Several losses of one forward pass make up one micro-batch.
         is_further_loss = not replay.has_called_model and (self._calls_modules or self._is_graph_retained)
         is_replayable = replay.open_pass is not None or (is_further_loss and bool(replay.passes))
         if not (is_further_loss and self._position.index):
             self._end_forward_pass(call.losses)
         self._is_graph_retained = call.retains_graph
+
         # After the end of a run without split work, the script may still use its gradients for anything.
         if self._position.weight or (self.loop.end_detector is None and not is_replayable):
             self._zero_gradients.remove()
@@ -157,27 +161,34 @@ class ReplayedLoop(LoopAdapter):
                 self._zero_gradients.fill()
             if not call.retains_graph:
                 release_saved_tensors(call.losses)
+
         self.loop.set_between_passes(True)  # The last passes may not make up a step.
 
     def _end_forward_pass(self, losses: object) -> None:
         replay, weight = self._replay, self._pass_weight()
+
+        # If most of the recently skipped passes had to be computed anyway, remember the most frequent reason.
         if self._skipped:
             reasons = Counter(replay.obstacle if done is None else done.reason_to_compute for done in self._skipped)
             is_usual = 2 * reasons.pop("", 0) < len(self._skipped)
             self.loop.skipping_cost.forward = Obstacle(reasons.most_common(1)[0][0]) if is_usual else None
         if not weight:
             self._skipped.append(replay.open_pass)
+
         if (
             self.loop.splitter is not None
             and replay.open_pass is None
             and self._position.num_passes <= NUM_DISCOVERY_PASSES
         ):
             self.loop.splitter.ignore_pass_duration()  # If the next pass is replayed, its time lacks the forward pass.
+
+        # Now and then, take checksums that reveal whether the script changes weights between two micro-batches.
         num_computed = self._position.num_passes - self._position.num_skipped
         is_due = num_computed < WEIGHT_CHECK_INTERVAL or num_computed % WEIGHT_CHECK_INTERVAL == 0
         has_next_pass = self._position.index < self._per_step
         self._weight_sums = self._sum_weights() if weight and is_due and has_next_pass else None
         self._version = self._parameters[0]._version
+
         self._is_decided = False
         self._calls_modules = replay.has_called_model
         replay.end_pass(losses)
@@ -187,6 +198,8 @@ class ReplayedLoop(LoopAdapter):
 
     def on_step(self, optimizer: Optimizer) -> bool:
         unknown_sites = self._history.backward_sites
+
+        # Several optimizers may step one after another on the same gradients, which counts as one step.
         if self._stepped and not self._position.index and not unknown_sites and optimizer not in self._stepped:
             self._stepped.append(optimizer)
             return super().on_step(optimizer)
@@ -194,6 +207,8 @@ class ReplayedLoop(LoopAdapter):
             self.loop.refuse("its optimizers take turns, as in a GAN, so its passes depend on each other")
         if self._leaders[-1:] != [optimizer]:
             self._leaders.append(optimizer)
+
+        # No micro-batch was recognized in this step, so its calls of `backward` are new places of training.
         if not self._position.index:
             if not unknown_sites:
                 self.loop.refuse("it takes an optimizer step without a call of backward()")
@@ -201,6 +216,7 @@ class ReplayedLoop(LoopAdapter):
             if not self._position.is_first_step:
                 for _ in unknown_sites:  # Every machine has computed these passes, but only their owner applies them.
                     self.loop.begin_pass(None, 0)
+
         self._zero_gradients.on_step(
             was_computed=self._position.num_pending_computed > 0 or self._position.is_first_step
         )
@@ -208,6 +224,8 @@ class ReplayedLoop(LoopAdapter):
             max(1, self._position.index or len(unknown_sites) - self._history.num_further_losses)
         )
         applies = super().on_step(optimizer)
+
+        # Prepare for the next step.
         has_run_model = self._replay.num_computed_calls != self._computed_calls_at_step
         self.loop.has_run_model = has_run_model or not self._replay.passes
         self._computed_calls_at_step = self._replay.num_computed_calls

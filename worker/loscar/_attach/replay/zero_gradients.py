@@ -45,6 +45,7 @@ class ZeroGradients:
         @functools.wraps(clip)
         def clip_true_gradients(parameters: Tensor | Iterable[Tensor], *args: Any, **kwargs: Any) -> Tensor:
             if not torch.compiler.is_compiling() and self._filled and not isinstance(parameters, Tensor):
+                # A skipped step has only zero gradients. Their norm is zero, so the work of computing it is saved.
                 if self._is_step_filled and id(_find_traversed_module(parameters)) == model_id:
                     return self._filled[0][0].new_zeros(())
                 pointers = {zeros.data_ptr() for zeros in self._shared}
@@ -52,6 +53,7 @@ class ZeroGradients:
                 gradients = [gradient for p in parameters if (gradient := p.grad) is not None]
                 if gradients and all(not g.is_sparse and g.data_ptr() in pointers for g in gradients):
                     return gradients[0].new_zeros(())
+
             return clip(parameters, *args, **kwargs)
 
         nn.utils.clip_grad_norm_ = clip_true_gradients

@@ -216,6 +216,8 @@ class LocalState:
         # A further optimizer may belong to a later stage of the training, and have had no state yet.
         is_restarted = self.created_at is not None and self._worker.status.is_main_worker
         had_state = any(state.is_own for state in states) or (is_restarted and self._indices[optimizer] == 1)
+
+        # An unusable state costs some progress but does not prevent training, so it causes only a warning.
         state_step = first_step
         if usable:
             try:
@@ -227,6 +229,7 @@ class LocalState:
                 log.warning("cannot load %s (%s), so the optimizer %s", usable[-1].path, reason, outcome)
         elif step > first_step and had_state:
             log.warning("no saved state is from step %d or shortly before, so the optimizer %s", step, outcome)
+
         self._updated.add(optimizer)
         model = self._worker.flat_model
         model.shadow_weights.match_memory_order(optimizer)

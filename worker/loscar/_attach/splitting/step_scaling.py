@@ -73,6 +73,7 @@ class OptimizerScaler:
             own_stride: Number of the script's steps for each update of this worker (s), at least 1.
             rate_backoff: How much of `rate_factor` an optimizer with a summed momentum gives up, from 0 to 1.
         """
+        # The factors are raised to a strength, which falls when the gradients oscillate.
         self._num_updates += 1
         if max(rate_factor, own_stride) > 1:
             self._back_off_if_oscillating(optimizer)
@@ -81,6 +82,7 @@ class OptimizerScaler:
         rate_factor = _round_factor(rate_factor**self._strength)
         s = _round_factor(min(own_stride, MAX_SCALED_WORKERS) ** self._strength)
         is_scaled = max(rate_factor, s) > 1
+
         for group in optimizer.param_groups:
             factor = self._warmup_factor()
             if is_scaled and (momentum := self._find_momentum(optimizer, group)) is not Momentum.UNKNOWN:
@@ -94,10 +96,12 @@ class OptimizerScaler:
                 if momentum is not Momentum.NONE:
                     for name, value in map_momenta(group, lambda beta: beta**s).items():
                         _override(group, name, value, undo)
+
             if isinstance(optimizer, RMSprop):
                 # RMSprop has no bias correction, so its steps are too long until its mean square has built up. That
                 # must not take a larger part of the script than on one machine, so this change does not fade in.
                 _override(group, "alpha", group["alpha"] ** _round_factor(min(own_stride, MAX_SCALED_WORKERS)), undo)
+
             if factor != 1 and group.get("lr") is not None:
                 _override(group, "lr", group["lr"] * factor, undo)
 
@@ -144,6 +148,7 @@ def _sample_gradient(optimizer: Optimizer) -> Tensor:
     gradients = (p.grad for group in reversed(optimizer.param_groups) for p in reversed(group["params"]))
     dense = (g for g in gradients if g is not None and g.numel() and g.is_floating_point() and not g.is_sparse)
     last = (gradient.detach().flatten() for gradient in islice(dense, NUM_SAMPLED_TENSORS))
+
     samples = [values[:: ceil_div(values.numel(), NUM_SAMPLED_VALUES)] for values in last]
     return torch.cat([sample.to(samples[-1].device, torch.float32) for sample in samples] or [torch.zeros(1)])
 

@@ -157,6 +157,7 @@ class WorkSplitter:
         run = self._sync.communicator.status
         is_restart = run.welcome is not None and (run.welcome.recovering or run.welcome.pending_workers > 0)
         run_position = max(run.global_steps, run.step_offset or 0) * TICKS_PER_STEP
+
         # In a later term, even the model of round 0 is from the server's checkpoint and not from this script.
         has_old_start = run.position.round == 0 and run.welcome is not None and run.welcome.term > 1
         has_own_model = self._life.phase is Phase.JOINED and not has_old_start
@@ -167,6 +168,7 @@ class WorkSplitter:
         )
         if not (continues_run or begins_run):
             return False
+
         self._cursor.position = run_position  # The first step marks the steps in between as done.
         self._life.enter(Phase.TRAINING)
         return True

@@ -113,6 +113,8 @@ class LightningHooks(TrainerIntegration):
         if self._role is Role.EQUAL:
             trainer.should_stop = trainer.should_stop or self.session.finished
             return
+
+        # The run splits work, so logged numbers must not include the micro-batches that this worker skips.
         if self._run.loop is not None:
             self._logs = LightningLogs(trainer, self._patches, self._run.loop)
         for cls in set(map(type, trainer.loggers)):  # An instance's attribute would be pickled.
@@ -122,6 +124,8 @@ class LightningHooks(TrainerIntegration):
             if trainer.enable_validation:
                 trainer._logger_connector._callback_metrics = _PartialMetrics(trainer.callback_metrics)
             return
+
+        # The main worker evaluates. After a restart, its callbacks continue from their earlier results.
         self._extra_validation = ExtraValidation.ONCE if has_epoch_hook(trainer) else ExtraValidation.NEVER
         for monitor, state in zip(_monitors(trainer), self._load_results() or (), strict=False):
             if "dirpath" in state:  # In the logger's next directory, it would forget its best checkpoints.
@@ -195,15 +199,18 @@ class LightningHooks(TrainerIntegration):
         if not self._is_in_run:  # The sanity check may have to initialize lazy parameters.
             is_needed = self._role is not Role.TRAINS_ONLY or any(map(is_lazy, trainer.lightning_module.parameters()))
             return run() if is_needed else []
+
         random_state = torch.get_rng_state()
         is_timed = getattr(trainer, "_val_check_time_interval", None) is not None  # Each machine has its own clock.
         if self._run.loop is not None and not is_timed:
             for _ in pytree.tree_leaves(trainer.val_dataloaders):
                 torch.empty((), dtype=torch.int64).random_()  # The seed that a loader would draw without LOSCAR.
+
         if self._ignores_results(trainer.global_step) and self._extra_validation is ExtraValidation.NEVER:
             return []
         if self._extra_validation is ExtraValidation.ONCE:
             self._extra_validation = ExtraValidation.NEVER
+
         # A trainer that resumes from a checkpoint of this validation repeats the validation only at an epoch's end.
         self._shared_random_state = random_state if trainer.is_last_batch else torch.get_rng_state()
         # This encloses all callbacks' hooks, some of which swap their own averaged weights in and out.

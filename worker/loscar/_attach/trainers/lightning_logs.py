@@ -66,11 +66,14 @@ class LightningLogs:
         metrics, epoch = collect(on_step), self._trainer.current_epoch
         if not (self._is_gradient_inexact if on_step else epoch == self._last_shared_epoch):
             return metrics
+
+        # This worker has skipped some micro-batches, so remove the values that would need them.
         for _, result in self._results.valid_items():
             meta = result.meta
             is_fed_by_passes = meta.fx in PASS_HOOKS or not result.is_tensor
             if not is_fed_by_passes or not (meta.on_step if on_step else meta.on_epoch):
                 continue
+
             name = meta.forked_name(on_step)
             if on_step:
                 is_false = meta.fx in GRADIENT_HOOKS or (meta.fx, meta.name) not in self._measured

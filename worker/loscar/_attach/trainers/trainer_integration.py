@@ -96,9 +96,11 @@ class TrainerIntegration:
         block = attached_blocks[-1] if attached_blocks else self._make_block()
         if world_size > 1 or block.session is not None:  # Neither training can be split.
             return
+
         if ATTACH_ENV_VAR in os.environ and not is_main_worker():  # The supervisor has asked already.
             self._role = Role.TRAINS_ONLY
             return
+
         options = {key: block.options.get(key) or self._options.get(key) for key in ("name", "network")}
         name, status = preview_join({"servers": block.servers, **options})
         if status is None or not status.config["split_work"]:

@@ -109,12 +109,15 @@ class _TrainerLoop(LoopAdapter):
         if splitter is None or self._num_checked_passes >= STATE_CHECK_PASSES:
             with self.loop.random_numbers:
                 return training_step()
+
+        # In the first passes, trace whether the attributes that the previous pass has changed flow into the loss.
         self._num_checked_passes += 1
         before = ModuleState(model, with_buffers=False)
         tensors = [(name, tensor) for name in self._changed_attributes for tensor in before.tensors_of(name)]
         tracker = DataFlowTracker(tensors) if tensors else None
         with self.loop.random_numbers, tracker or nullcontext():
             output = training_step()
+
         earlier_changes = self._changed_attributes
         self._changed_attributes = ModuleState(model, with_buffers=False).changed_since(before)
         loss = output.get("loss") if isinstance(output, Mapping) else output

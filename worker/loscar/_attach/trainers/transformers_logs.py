@@ -107,6 +107,8 @@ class TransformersLogs:
     def log(self, log: Callable[..., None], logs: dict[str, Any], *args: Any, **kwargs: Any) -> None:
         """Correct the trainer's own numbers, before a subclass derives others from them."""
         previous_step, step = self._logged_step, self._trainer._globalstep_last_logged
+
+        # The trainer logs after each interval of steps, and once more with `total_flos` when the training ends.
         if step > previous_step and "loss" in logs:
             interval_loss, self._interval_loss = self._interval_loss, _MeanLoss()
             self._logged_step = step
@@ -123,6 +125,7 @@ class TransformersLogs:
             logs["train_loss"] = mean.compute()
             if mean.longest_gap > MAX_GAP_FRACTION * mean.num_passes:
                 self._unknown.add("train_loss")
+
         unknown = dict.fromkeys(self._unknown & logs.keys(), math.nan)
         logs.update(unknown)
         log(logs, *args, **kwargs)
