@@ -30,7 +30,7 @@ run: $(VENV)/worker.stamp
 
 test: $(VENV)/test.stamp
 	$(MAKE) --no-print-directory --jobs 2 --old-file $< lint $(VENV)/bytecode.stamp $(VENV)/kernels.stamp
-	$(PYTEST) -m "not slow and not long" $(ARGS)
+	$(PYTEST) -m "not (extended or slow or long)" $(ARGS)
 
 lint: $(VENV)/test.stamp
 	@$(BIN)/python -c 'import sys; sys.exit("the checks and the full test suite need Python 3.11 or newer" if sys.version_info < (3, 11) else 0)'
@@ -47,17 +47,16 @@ check-name = $(if $(and $(filter 1,$(words $(NAME))),$(filter $1,$(NAME))),,\
 # and `needs.NAME` the environments that it needs.
 SUITES = $(patsubst suite.%,%,$(filter suite.%,$(.VARIABLES)))
 
+needs.extended := $(VENV)/dev.stamp
+suite.extended = $(PYTEST) -m "extended and not (slow or long)" $(ARGS)
+
 needs.slow := $(VENV)/dev.stamp $(PROTO_VENV)/stamp
 suite.slow = $(PYTEST) -m "slow and not long" $(ARGS)
 
 # To repeat the selection of another commit, pass its hash as COMMIT.
 COMMIT ?= $(shell git rev-parse HEAD 2>/dev/null)
 needs.rotation := $(VENV)/dev.stamp
-suite.rotation = $(suite.slow) --rotation=$(COMMIT)
-
-needs.integrations := $(VENV)/dev.stamp
-suite.integrations = $(PYTEST) $(addprefix tests/integration/test_,callbacks.py peft.py reported_losses.py saving.py ranks.py shared_outputs.py \
-	optimizer_libraries.py unfamiliar_types.py library_loops.py) $(ARGS)
+suite.rotation = $(PYTEST) -m "(extended or slow) and not long" --rotation=$(COMMIT) $(ARGS)
 
 needs.scripts := $(VENV)/dev.stamp
 suite.scripts = $(BIN)/python tests/harness/generated_scripts --jobs $(JOBS) $(ARGS)
@@ -124,6 +123,7 @@ test-all: export LOSCAR_TEST_MINUTES ?= 90
 test-all: PYTEST += --hypothesis-profile=random
 test-all: test $(needs.slow)
 	$(suite.types)
+	$(suite.extended)
 	$(suite.slow)
 	$(suite.compose)
 

@@ -71,23 +71,32 @@ if sys.platform != "win32":
 SLOW_TIMEOUT_S = 600
 """Default timeout of a slow test. Many of them compute for about two minutes when four processes share two cores."""
 
-ROTATION_FRACTION = 0.02
+EXTENDED_DIRECTORIES = ("integration", "e2e")
+"""Directories whose tests need real servers or processes. `make test` runs only those that are marked `smoke`."""
+
+ROTATION_FRACTION = 0.01
 """Fraction of the slow tests that `--rotation` selects in addition to those marked `ci`."""
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    text = "run only the tests marked `ci`, and a share of the others that this text selects"
+    text = "of the slow tests, run only those marked `ci`, and a share of the others that this text selects"
     parser.addoption("--rotation", metavar="COMMIT", help=text)
 
 
+@pytest.hookimpl(tryfirst=True)  # The option -m must see the added marks.
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     for item in items:
         if item.get_closest_marker("slow") and not item.get_closest_marker("timeout"):
             item.add_marker(pytest.mark.timeout(SLOW_TIMEOUT_S))
+        if item.path.parent.name in EXTENDED_DIRECTORIES and not item.get_closest_marker("smoke"):
+            item.add_marker(pytest.mark.extended)
+
     commit = config.getoption("--rotation")
 
     def is_selected(item: pytest.Item) -> bool:
-        return bool(item.get_closest_marker("ci")) or random.Random(commit + item.nodeid).random() < ROTATION_FRACTION
+        if item.get_closest_marker("ci") or not item.get_closest_marker("slow"):
+            return True
+        return random.Random(commit + item.nodeid).random() < ROTATION_FRACTION
 
     if commit is not None:
         config.hook.pytest_deselected(items=[item for item in items if not is_selected(item)])

@@ -210,6 +210,7 @@ asyncio.run(go())
     assert python(code, TORCH).startswith("127.0.0.1:")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("command", ["join", "run", "evaluate"])
 def test_commands_report_missing_torch(command: str) -> None:
     arguments = [command, "nowhere"] if command == "evaluate" else [command, "--task", "digits"]

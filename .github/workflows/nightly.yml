@@ -32,7 +32,7 @@ jobs:
           - name: Oldest Python
             make-arguments: test-extra NAME=python310
           - name: Newest Python
-            make-arguments: test test-extra NAME=integrations PYTHON=python3.14
+            make-arguments: test test-extra NAME=rotation PYTHON=python3.14
     name: ${{ matrix.name }}
     steps:
       - uses: actions/checkout@v4

@@ -29,6 +29,7 @@ def error_of(directory: Path, target: str, settings: str = "", *, env_file: str 
     return result.stderr
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("target", "settings", "message"),
     [

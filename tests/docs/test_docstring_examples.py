@@ -137,6 +137,7 @@ def run_examples(objects: Iterable[tuple[str, Any]], processes: Processes) -> No
     assert not failures, "".join(failures)
 
 
+@pytest.mark.extended
 @pytest.mark.usefixtures("no_earlier_optimizers")
 def test_every_public_name_has_an_example_that_runs(
     processes: Processes, tmp_path: Any, monkeypatch: pytest.MonkeyPatch

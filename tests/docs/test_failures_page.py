@@ -96,6 +96,7 @@ def occurs_in(quotation: str, texts: set[str]) -> bool:
     return all(any(piece in text for text in texts) for piece in pieces) and max(map(len, pieces)) > 5
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("page", [FAILURE_MATRIX, TROUBLESHOOTING], ids=lambda page: page.name)
 def test_quoted_messages_occur_in_the_source(page: Path) -> None:
     texts = source_strings()

@@ -115,6 +115,7 @@ def find_server(launch: Process) -> psutil.Process:
     return next(child for child in descendants(launch.pid) if alive(child) and "server" in child.cmdline())
 
 
+@pytest.mark.smoke
 def test_printed_line_adds_a_machine_and_both_save_the_same_model(desktop: Machine, old_pc: Machine) -> None:
     launch, join = start_pair(desktop, old_pc)
     assert desktop.loscar("status").wait() == 0

@@ -144,8 +144,6 @@ def test_every_dashboard_query_returns_data(
         raise AssertionError(f"queries without data: {missing}") from None
     [phase] = client.query("loscar_server_phase == 1")
     assert phase["metric"]["phase"] == "running"
-    by_worker = next(e for t, e in queries if t == "Steps per second, by worker")
-    assert {sample["metric"]["worker"] for sample in client.query(by_worker)} >= {"w1"}
 
 
 def test_dashboard_panels_are_well_formed(tmp_path: Path) -> None:

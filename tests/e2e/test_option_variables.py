@@ -50,6 +50,7 @@ def test_launch_and_its_server_ignore_the_variables(monkeypatch: pytest.MonkeyPa
     assert parse("launch")["density"] == parse("server", "--exit-with-parent")["density"] == "auto"
 
 
+@pytest.mark.smoke
 def test_server_and_worker_train_with_variables_alone(processes: Processes) -> None:
     settings = {"LISTEN": "127.0.0.1:0", "JSON": "yes", "ROUNDS": "3", "MIN_WORKERS": "1", "SELECTION": "topk"}
     settings |= {"RUN_NAME": "mine", "NAME": "box", "TASK": "tiny_task:Tiny", "DENSTY": "0.5"}

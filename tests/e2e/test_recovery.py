@@ -21,6 +21,7 @@ from loscar_core.errors import ReplicaDivergedError
 pytestmark = pytest.mark.timeout(120)
 
 
+@pytest.mark.smoke
 def test_server_crash_loses_no_contributions_in_flight(processes: Processes, crew: AuditedWorkers) -> None:
     """The server is killed after two of three workers have contributed to the open round.
 

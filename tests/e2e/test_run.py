@@ -69,6 +69,7 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Run]:
         processes.kill_all()
 
 
+@pytest.mark.smoke
 def test_run_directory_is_complete(run: Run) -> None:
     names = {str(p.relative_to(run.directory)) for p in run.directory.rglob("*") if p.is_file()}
     expected = {"config.toml", "metrics.jsonl", "model.safetensors", "summary.json", "report.html"}

@@ -173,6 +173,8 @@ class Script:
 
 if __name__ == "__main__":
     main = Script(*map(int, sys.argv[2:]), pass_s=0.1)  # type: ignore[arg-type]
-    getattr(main, sys.argv[1])()
-    result = {"steps": main.steps, "model": main.model.state_dict()}
-    torch.save(result | {"evaluated": main.evaluated, "best_file": main.best_file}, "result.pt")
+    try:
+        getattr(main, sys.argv[1])()
+    finally:  # A trainer that is not the main worker exits when its training ends.
+        result = {"steps": main.steps, "model": main.model.state_dict()}
+        torch.save(result | {"evaluated": main.evaluated, "best_file": main.best_file}, "result.pt")

@@ -30,6 +30,7 @@ from loscar_proto.formats.model_file import save_model
 
 pytestmark = [
     pytest.mark.slow,
+    pytest.mark.ci,
     pytest.mark.timeout(200),
     # These warnings come from the frameworks.
     pytest.mark.filterwarnings("ignore:.*does not have many workers"),

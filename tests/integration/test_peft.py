@@ -14,7 +14,7 @@ import loscar
 from loscar._torch.flat_model import FlatModel
 from loscar_core.errors import ConfigError
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(200)]
+pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.timeout(200)]
 
 
 @pytest.fixture(autouse=True)

@@ -30,6 +30,7 @@ def start_ranks(processes: Processes, tmp_path: Path, scenario: str, server: str
     return [processes.python(script, scenario, server, RANK=str(rank), LOSCAR_STORE=store) for rank in range(2)]
 
 
+@pytest.mark.ci
 @pytest.mark.slow
 def test_two_groups_and_a_single_worker_end_in_one_model(processes: Processes, tmp_path: Path) -> None:
     server = processes.server("--min-workers", "3", "--rounds", "8")

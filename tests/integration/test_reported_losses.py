@@ -19,6 +19,7 @@ from loscar_core.split_work.micro_batches import MicroBatchCursor
 
 pytestmark = [
     pytest.mark.slow,
+    pytest.mark.ci,
     pytest.mark.timeout(200),
     pytest.mark.usefixtures("no_earlier_optimizers"),
     # These warnings come from the frameworks.

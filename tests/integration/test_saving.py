@@ -99,7 +99,7 @@ def with_accelerate_state(model: nn.Module, directory: Path) -> None:
 SAVE_FUNCTIONS = [
     with_safetensors,
     *(
-        pytest.param(function, marks=pytest.mark.slow)
+        pytest.param(function, marks=[pytest.mark.slow, pytest.mark.ci])
         for function in (with_huggingface_hub, with_accelerate, with_accelerate_state)
     ),
 ]

@@ -21,6 +21,7 @@ from loscar_core.worker.effects import AggregateUpdate
 LOW_PRECISION_DTYPES = [kind for kind in WireDtype if kind is not WireDtype.FLOAT32]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("wire_dtype", [WireDtype.FLOAT32, WireDtype.INT8, WireDtype.INT2])
 def test_global_model_does_not_depend_on_the_order_of_arrival(wire_dtype: WireDtype) -> None:
     results = set()

@@ -68,6 +68,7 @@ def residual_lost(seed: int) -> Cluster:
 # --- Correct runs -------------------------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("run", "seeds"),
     [
@@ -179,6 +180,7 @@ def records(correct_records: AuditRecords) -> AuditRecords:
     return replace(correct_records, run_records=RunRecords(list(evidence.events), sent, endings))
 
 
+@pytest.mark.extended
 def test_audit_detects_a_lost_step(records: AuditRecords) -> None:
     records.run_records.final_records[1].learned[7] += 0.5
     result = records.run_audit()

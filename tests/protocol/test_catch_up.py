@@ -214,6 +214,7 @@ def test_queued_catch_up_update_is_not_changed_by_later_rounds() -> None:
     run.check()
 
 
+@pytest.mark.extended
 def test_absence_longer_than_the_history_requires_a_full_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
     run = make_cluster(2, density=0.05, selection=SelectionKind.RANDOM, local_steps=0, overlap_steps=1, rounds=400)
     lagging, regular = run.workers
@@ -354,6 +355,7 @@ def queued_catch_up_messages(run: Cluster, name: str) -> list[SnapshotChunk | Ca
     return [m for m in queued if isinstance(m, (CatchUp, SnapshotChunk))]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("buffer_size", [0, 3])
 @pytest.mark.parametrize("chunks", [4, 7])
 @pytest.mark.parametrize("selection", [SelectionKind.RANDOM, SelectionKind.RANGE, SelectionKind.TOPK])

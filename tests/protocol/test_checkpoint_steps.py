@@ -113,6 +113,7 @@ class Machine:
         return None if self.server.is_model_torn else next(filter(None, self.server.iter_saved_state()), None)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", [*range(10), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(10, 60))])
 def test_every_checkpoint_holds_one_step_and_resuming_trains_exactly_the_rest(seed: int) -> None:
     rng = random.Random(seed)

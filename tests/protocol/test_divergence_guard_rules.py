@@ -143,6 +143,7 @@ RULES: dict[str, tuple[Callable[[], bool], object, str, object]] = {
 """The case of each rule, and the attribute and value that disable the rule."""
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("rule", RULES)
 def test_case_succeeds_with_its_rule(rule: str) -> None:
     assert RULES[rule][0]()

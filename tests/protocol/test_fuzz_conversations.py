@@ -65,6 +65,7 @@ def test_mutated_conversations_remain_parseable() -> None:
     assert any(mutated(data, rng) != data for _ in range(3))
 
 
+@pytest.mark.extended
 def test_fuzzer_command_reports_its_counts(processes: Processes, tmp_path: Path) -> None:
     fuzz = processes.python(str(FUZZ), "--blind", "--runs", "60", "--seed", "3", "--crashes", str(tmp_path / "crashes"))
     assert fuzz.wait() == 0, fuzz.err

@@ -237,6 +237,7 @@ def fuzz_stream(target: Target, script: list[tuple[str, Any, int]]) -> None:
         target.memory.append(target.resident_bytes())
 
 
+@pytest.mark.extended
 def test_fuzzed_streams_are_rejected_and_the_run_continues(target: Target) -> None:
     before, rounds, rejected = target.status(), target.honest.engine.replica.position.round, target.rejected
     fuzz_stream(target)

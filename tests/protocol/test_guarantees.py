@@ -226,6 +226,7 @@ def holds(guarantee: Callable[[int], None], seed: int) -> bool:
     return True
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("guarantee", "disable_mechanism"), MECHANISMS.items(), ids=lambda function: function.__name__)
 def test_guarantee_holds_only_with_its_mechanism(
     guarantee: Callable[[int], None], disable_mechanism: Callable[[Patch], object]

@@ -39,6 +39,7 @@ FLEETS = {
 FAST_FLEETS = ("one slow", "pauses", "leaves")
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("optimizer", ["sgd", pytest.param("adam", marks=pytest.mark.slow)])
 @pytest.mark.parametrize(
     "fleet", [name if name in FAST_FLEETS else pytest.param(name, marks=pytest.mark.slow) for name in FLEETS]
@@ -64,6 +65,7 @@ def test_different_batch_sizes_learn_as_well_as_the_better_machine(optimizer: st
     assert together <= 1.04 * min(large, small)  # With SGD, single seeds range from 0.98 to 1.05.
 
 
+@pytest.mark.extended
 def test_plain_mean_is_diluted_by_a_slow_worker() -> None:
     run = FaultyFleet(task(), [1, 0.1], config={"aggregation": Aggregation.MEAN})
     assert run.loss() > 1.2 * loss_alone()
@@ -95,6 +97,7 @@ def test_a_slow_straggler_does_not_dilute_the_fast_worker() -> None:
     assert run.logged("worker w1 is a straggler")
 
 
+@pytest.mark.extended
 def test_batch_norm_statistics_of_a_straggler_reach_the_final_model() -> None:
     run = FaultyFleet(task(batch_norm=True), [1, 1, 1], steps=400, link=f"{LINK};{LINK};{SLOW_LINK}")
     run.shift_inputs_of_layer(2, "1", at_s=1, shift=300)
@@ -152,6 +155,7 @@ def creeping(index: int, progress: float) -> float:
     return 300 ** min(1.0, 5 * max(0.0, progress - 0.5)) if index == 0 else 1.0
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("fault", "speeds", "link"),
     [
@@ -175,6 +179,7 @@ def test_a_diverging_worker_is_named_and_does_not_ruin_the_model(
     assert set(run.errors) <= {0}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("optimizer", "fault", "speeds"),
     [
@@ -193,6 +198,7 @@ def test_a_hundredfold_learning_rate_costs_at_most_five_percent(
     assert run.loss() <= 1.05 * loss_alone(optimizer)
 
 
+@pytest.mark.extended
 def test_a_restarted_server_quarantines_the_same_worker() -> None:
     run = FaultyFleet(task(), [1, 1], lr_factor=lambda index, done: 15 if index == 0 and done > 0.4 else 1)
     run.restart_server(at_s=18)
@@ -221,6 +227,7 @@ def test_the_last_trusted_worker_is_still_checked() -> None:
     assert [line.split()[1] for line in run.logged(ALARM)] == ["w0", "w1"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("config", [{}, {"selection": SelectionKind.TOPK}], ids=str)
 @pytest.mark.parametrize("link", [LINK, pytest.param(f"{SLOW_LINK};{LINK}", marks=pytest.mark.slow)])
 def test_a_step_in_the_schedule_that_the_fastest_worker_reaches_first_loses_nothing(
@@ -256,6 +263,7 @@ def test_a_worker_recovers_after_a_burst_and_counts_again(config: dict[str, Any]
     assert not run.errors
 
 
+@pytest.mark.extended
 def test_a_worker_that_does_not_recover_ends_with_an_error_and_is_not_awaited() -> None:
     run = FaultyFleet(
         task("adam"), [1, 1], steps=500, lr_factor=lambda index, done: 1e3 if index == 0 and done > 0.2 else 1
@@ -265,6 +273,7 @@ def test_a_worker_that_does_not_recover_ends_with_an_error_and_is_not_awaited() 
     assert "worker w0 has diverged" in str(run.errors[0])
 
 
+@pytest.mark.extended
 def test_the_buffers_of_a_diverging_worker_are_left_out() -> None:
     run = FaultyFleet(
         task(batch_norm=True), [1, 1], lr_factor=lambda index, done: 1e3 if index == 0 and done > 0.9 else 1
@@ -295,6 +304,7 @@ HEALTHY: dict[str, tuple[list[float], dict[str, Any]]] = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("case", HEALTHY)
 def test_healthy_runs_do_not_trigger_the_guard(case: str) -> None:
     speeds, settings = HEALTHY[case]
@@ -303,6 +313,7 @@ def test_healthy_runs_do_not_trigger_the_guard(case: str) -> None:
     assert not run.logged(ALARM)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "link",
     [pytest.param(LINK, marks=pytest.mark.slow), f"{LINK};{LINK};{SLOW_LINK}"],

@@ -16,6 +16,7 @@ def test_in_memory_example_ends_with_identical_models() -> None:
     assert workers[0].x == pytest.approx(3, abs=0.1)
 
 
+@pytest.mark.extended
 def test_exactly_once_example_prints_the_documented_output(capsys: pytest.CaptureFixture[str]) -> None:
     runpy.run_path(str(ROOT / "examples" / "exactly_once.py"), run_name="__main__")
     printed = "$ python examples/exactly_once.py\n" + capsys.readouterr().out

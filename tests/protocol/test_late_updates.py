@@ -24,6 +24,7 @@ def loss_alone() -> float:
     return make_run(0.1).loss()
 
 
+@pytest.mark.extended
 def test_training_during_an_outage_is_kept_if_the_other_worker_is_far_slower() -> None:
     run = make_run(0.1, 1.0)
     run.disconnect(0, 4, 28)

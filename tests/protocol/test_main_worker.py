@@ -87,6 +87,7 @@ class Fleet(Cluster):
         assert self.machine.split_run.scheduler.counts.never_trained >= STEPS * PER_STEP - len(trained)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", SEEDS)
 def test_run_ends_with_the_main_loop_whatever_the_other_workers_do(seed: int) -> None:
     fleet = Fleet(seed)
@@ -107,6 +108,7 @@ def test_run_ends_with_the_main_loop_whatever_the_other_workers_do(seed: int) ->
     fleet.check_final_models()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("returns", ["at once", "after the end", "never"])
 @pytest.mark.parametrize("seed", SEEDS)
 def test_others_train_on_after_the_main_worker_has_crashed(seed: int, returns: str) -> None:
@@ -125,6 +127,7 @@ def test_others_train_on_after_the_main_worker_has_crashed(seed: int, returns: s
     fleet.check_final_models()
 
 
+@pytest.mark.extended
 def test_run_waits_for_the_loop_of_a_main_worker_that_evaluates() -> None:
     fleet = Fleet(0)
     fleet.run_to_step(STEPS // 2)

@@ -89,6 +89,7 @@ MAX_RATIO_WITH_NOISE = {
 """On interleaved rows, the error of int2 can hide a slow worker, and the outer step amplifies that of int1."""
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "case", [name if name == "default" else pytest.param(name, marks=pytest.mark.slow) for name in RARE_ROW_CASES]
 )
@@ -130,6 +131,7 @@ class Pruned(Imitation):
         return model
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("dtype", "link"),
     [

@@ -39,6 +39,7 @@ MAX_SEEDS = 60
 """Number of schedules within which a disabled rule must cause a violation. The rarest case needs about 40."""
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seeds", SEEDS, ids=str)
 @pytest.mark.parametrize("name", DEATHS)
 def test_invariants_hold_when_servers_crash(name: str, seeds: range) -> None:
@@ -49,6 +50,7 @@ def test_invariants_hold_when_servers_crash(name: str, seeds: range) -> None:
 FAST_LARGE_MODEL_CASES = ["dense rounds", "stops"]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "name",
     [

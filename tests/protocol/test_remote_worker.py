@@ -19,6 +19,7 @@ from loscar_lab.simulator.result import SimulationPlan
 from loscar_lab.simulator.worker_state import SimulatedWorker
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("link", "num_stragglers"), [("rtt=100ms,rate=100mbit", 0), ("rtt=100ms,rate=1mbit", 1)])
 def test_remote_worker_is_a_straggler_only_if_its_latency_exceeds_the_pauses(link: str, num_stragglers: int) -> None:
     assert count_stragglers("none", "none", link) == num_stragglers
@@ -55,6 +56,7 @@ class LateJoinerSimulation(ObservedSimulation):
         self._events.call_later(10.0 * worker.index, partial(super()._start_worker, worker))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("link", ["rate=40mbit", "rtt=300ms,rate=40mbit"])
 def test_simulated_worker_downloads_a_large_model_once_while_rounds_go_on(link: str) -> None:
     """A real server queues the next chunk when the previous one has left, and sends rounds between the chunks."""

@@ -46,12 +46,14 @@ def test_steps_that_die_with_a_worker_do_not_count() -> None:
     assert run.steps[0] >= 135
 
 
+@pytest.mark.extended
 def test_steps_taken_side_by_side_count_once() -> None:
     run = make_run(0.5, 0.51, 0.53, link="rtt=5ms", max_steps=100)
     run.run()
     assert 100 <= run.steps[0] <= 101
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("link", [LINK, f"{SLOW_LINK};{LINK}"], ids=["synchronous", "straggler"])
 def test_slow_worker_continues_the_count_of_a_fast_one(link: str) -> None:
     run = make_run(0.5, 2.0, link=link, max_steps=100)
@@ -71,6 +73,7 @@ def test_step_count_survives_a_server_restart_between_preemptions() -> None:
     assert 100 <= run.steps[0] <= 110
 
 
+@pytest.mark.extended
 @LIMITS
 def test_rollback_takes_the_count_back_to_the_checkpoint(limit: dict[str, Any]) -> None:
     run = make_run(0.5, 1.0, **limit)
@@ -82,6 +85,7 @@ def test_rollback_takes_the_count_back_to_the_checkpoint(limit: dict[str, Any]) 
     assert 150 <= run.steps[0] <= 162
 
 
+@pytest.mark.extended
 @LIMITS
 def test_schedule_follows_a_limit_that_a_new_server_raises(limit: dict[str, Any]) -> None:
     run = make_run(0.5, **limit)

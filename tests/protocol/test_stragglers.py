@@ -31,6 +31,7 @@ from loscar_core.server.phases.base import ServerPhase
 from loscar_core.system.memory import allocate_file_backed
 
 
+@pytest.mark.extended
 def test_rounds_continue_without_a_straggler_and_lose_nothing() -> None:
     """The global model plus the residual equals the sum of all contributions."""
     run = SlowLink(aggregation=Aggregation.MEAN)
@@ -141,6 +142,7 @@ def test_reconnected_straggler_resumes_with_a_partial_catch_up() -> None:
     np.testing.assert_allclose(run.model_plus_residual, initial + run.contributed_mean, atol=1e-3)
 
 
+@pytest.mark.extended
 def test_server_recovers_from_the_synchronous_workers_and_not_the_straggler() -> None:
     """The straggler replaces its private replica with the recovered one and is demoted again."""
     run = SlowLink()
@@ -173,6 +175,7 @@ def test_straggler_that_returns_after_the_end_finishes(final: FinalRound) -> Non
     assert (run.slow_worker.live.tobytes() == run.replica.vector.tobytes()) is (final is FinalRound.DENSE)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("final", FinalRound)
 def test_straggler_gets_the_final_state_and_the_server_detects_that(final: FinalRound) -> None:
     """The straggler has had fewer rounds than the other workers. Without a final round, it keeps its local model."""
@@ -352,6 +355,7 @@ def test_straggler_is_promoted_when_all_other_workers_are_gone() -> None:
     assert run.slow_worker.live.tobytes() == run.replica.vector.tobytes()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     "config",
     [
@@ -382,6 +386,7 @@ def test_straggler_replica_is_file_backed_if_the_model_is_too_large(tmp_path: Pa
     run.finish_and_check_models()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("settings", "reason"),
     [
@@ -400,6 +405,7 @@ def test_log_explains_once_why_a_slow_worker_cannot_be_demoted(settings: dict[st
     assert reason in line
 
 
+@pytest.mark.extended
 def test_joining_worker_that_cannot_follow_the_rounds_gets_the_model_as_a_straggler() -> None:
     """The aggregates of the synchronous rounds alone would saturate its link."""
     run = SlowLink(num_parameters=10_000, sizes=TransferSizes(snapshot_chunk_size=1000, min_snapshot_chunk_size=1000))
@@ -443,6 +449,7 @@ def test_straggler_is_promoted_when_its_link_recovers() -> None:
     np.testing.assert_allclose(run.model_plus_residual, initial + run.contributed_mean, atol=1e-3)
 
 
+@pytest.mark.extended
 def test_second_demotion_may_reuse_async_round_numbers() -> None:
     """While the other workers are stalled, the straggler's round numbers overtake those of the run."""
     run = SlowLink()
@@ -482,6 +489,7 @@ def test_final_round_waits_for_a_straggler_that_missed_a_round() -> None:
     assert AuditRecords.from_cluster(run).run_audit().failures == []
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("message_s", "waits"), [(25.0, True), (35.0, False)])
 def test_final_round_waits_for_a_straggler_as_long_as_its_data_arrives(message_s: float, waits: bool) -> None:
     run = SlowLink()

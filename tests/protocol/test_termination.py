@@ -35,6 +35,7 @@ from loscar_core.server.phases.base import ServerPhase
 from loscar_core.split_work.micro_batches import MicroBatchReport
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("wire_dtype", "final_dtype"),
     [(WireDtype.FLOAT32, WireDtype.FLOAT32), (WireDtype.INT8, WireDtype.INT8), (WireDtype.INT2, WireDtype.INT8)],

@@ -34,6 +34,7 @@ def fetch(processes: Processes, *arguments: str) -> Process:
     return process
 
 
+@pytest.mark.extended
 def test_fetch_downloads_model_from_running_server(processes: Processes, tmp_path: Path) -> None:
     """The download requires the token and returns the model of the last committed round."""
     flags = ["--start-delay", "0s", "--density", "0.3", "--local-steps", "2", *token_flags("t"), "--linger", "1h"]
@@ -144,6 +145,7 @@ def test_full_disk_leaves_no_partial_file(processes: Processes, tmp_path: Path) 
     assert not (tmp_path / "model.safetensors").exists()
 
 
+@pytest.mark.extended
 def test_server_exit_waits_for_model_download(processes: Processes) -> None:
     """Downloading a billion parameters at 100 Mbit/s takes longer than a server lingers."""
     server = processes.server("--min-workers", "1", "--linger", "0s", "--final-round", "none")

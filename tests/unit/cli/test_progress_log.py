@@ -98,6 +98,7 @@ def test_script_name_replaces_the_id_of_a_run() -> None:
     assert format_title(replace(status, run_name="run-3")) == "run-3 (train.py)"
 
 
+@pytest.mark.extended
 def test_tuning_decisions_are_logged_at_debug_level() -> None:
     run = SlowLink(local_steps=None)
     run.run_for(20.0)

@@ -124,6 +124,7 @@ def schema_errors(run: RunOutput) -> list[str]:
     return [e.message for e in [*errors, *summary.iter_errors(run.summary)]]
 
 
+@pytest.mark.extended
 def test_simulated_runs_match_schemas(runs: list[RunOutput]) -> None:
     for run in runs:
         assert len(run.metrics) >= 2, run.kind

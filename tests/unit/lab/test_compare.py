@@ -86,6 +86,7 @@ def test_search_prefers_the_fastest_rate_at_which_all_seeds_arrive(level: float,
     assert search.find_best(level).lr == best_lr
 
 
+@pytest.mark.extended
 def test_method_and_baseline_each_get_their_best_rate_over_three_seeds(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -113,6 +114,7 @@ def test_given_rates_and_seeds_are_kept_and_a_diverging_rate_is_skipped(
         assert [run["seed"] for run in row["seeds"]] == [7, 8]
 
 
+@pytest.mark.extended
 def test_every_method_trains_with_its_defaults(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     flags = [*UNTUNED, "--workers", "2", "--duration", "2s", "--link", "20ms", "--eval-every", "5"]
     assert main(["compare", *flags, "--output", str(tmp_path)]) == 0
@@ -131,6 +133,7 @@ def test_every_method_trains_with_its_defaults(tmp_path: Path, capsys: pytest.Ca
     )
 
 
+@pytest.mark.extended
 def test_each_worker_takes_its_own_step_counts(tmp_path: Path, processes: Processes) -> None:
     flags = ["--method", "paper,local-sgd", "--local-steps", "3,6", "--overlap-steps", "1,2", "--rounds", "10"]
     process = processes.loscar(
@@ -155,6 +158,7 @@ def test_top_k_applies_where_it_can_and_every_output_names_it(
     assert line in capsys.readouterr().out
 
 
+@pytest.mark.extended
 def test_diverged_method_is_reported_and_fails_the_command(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     unstable, flags = "mixvr:schedule=theory,budget=8", ["--workers", "1", "--duration", "1s", "--link", "none"]
     assert main(["simulate", "--method", unstable, *flags]) == DivergedError.exit_code

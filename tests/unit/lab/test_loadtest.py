@@ -111,6 +111,7 @@ def test_server_that_splits_work_assigns_micro_batches_and_learns_the_overhead(
         process.wait()
 
 
+@pytest.mark.extended
 def test_rounds_without_a_new_step_are_empty(loadtest: Start) -> None:
     (stage,) = stages_of(
         loadtest("--workers", "2", "--step-time", "10m", "--sync-interval", "10ms", "--rounds", "20", "--json")
@@ -118,6 +119,7 @@ def test_rounds_without_a_new_step_are_empty(loadtest: Start) -> None:
     assert stage["payload_bytes_per_contribution"] < 0.5 * payload_size(WireDtype.INT4, stage["coordinates"])
 
 
+@pytest.mark.extended
 def test_missed_limit_shows_the_measurement_and_fails(loadtest: Start, tmp_path: Path) -> None:
     process = loadtest("--link", "none;100ms", "--limit", "50ms", "--density", "0.25")
     assert process.wait() == LimitMissedError.exit_code, process.err
@@ -136,6 +138,7 @@ def test_stage_whose_rounds_are_far_beyond_the_limit_is_given_up(loadtest: Start
     assert "with 2 workers, a round took more than 15 s" in process.err
 
 
+@pytest.mark.extended
 def test_shards_receive_top_k_indices_and_values(loadtest: Start) -> None:
     flags = "--selection", "topk", "--wire-dtype", "float32", "--shards", "2", "--server-link", "rate=1gbit"
     *_, stage = stages_of(loadtest(*flags, "--rounds", "10", "--json"))
@@ -144,6 +147,7 @@ def test_shards_receive_top_k_indices_and_values(loadtest: Start) -> None:
     assert bytes_down > 2 * stage["payload_bytes_per_contribution"], "an aggregate covers the indices of all workers"
 
 
+@pytest.mark.extended
 def test_paper_with_top_k_sends_exactly_k_values_in_several_buckets(loadtest: Start) -> None:
     flags = "--method", "paper", "--selection", "topk", "--params", "4500001", "--density", "0.001"
     process = loadtest(*flags, "--workers", "2", "--json")

@@ -229,6 +229,7 @@ async def measure_rate(reader: asyncio.StreamReader) -> float:
     return statistics.median((last - first) / (last_s - first_s) for (first_s, first), (last_s, last) in windows)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("text", ["rtt=20ms,up=8mbit,down=40mbit", "jitter=10ms,rtt=40ms,up=64mbit,down=3mbit"])
 def test_rates_are_limited_in_both_directions_at_once(text: str) -> None:
     spec = LinkSpec.parse(text)

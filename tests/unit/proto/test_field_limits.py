@@ -62,6 +62,7 @@ HELLO_MUTATIONS: dict[str, Callable[[pb.Hello], object]] = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("case", HELLO_MUTATIONS)
 def test_out_of_range_hello_is_rejected(case: str) -> None:
     message = hello()

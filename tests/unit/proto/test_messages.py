@@ -217,6 +217,7 @@ def message(cls: type) -> st.SearchStrategy[Any]:
     return built
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("cls", WORKER_MESSAGES)
 @settings(max_examples=20, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(data=st.data())
@@ -272,6 +273,7 @@ def test_random_bytes_raise_only_protocol_errors(data: bytes) -> None:
     assert_decodes_or_rejects(data)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("cls", [*WORKER_MESSAGES, *SERVER_MESSAGES])
 @settings(max_examples=20, deadline=None, suppress_health_check=[HealthCheck.too_slow])
 @given(data=st.data())

@@ -126,6 +126,7 @@ def test_reopened_round_counts_only_its_new_members() -> None:
         assert server.contributions() == {"included": 1, "incomplete": 1}
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", range(20))
 def test_outcomes_add_up_under_random_events(seed: int) -> None:
     """Members join, send single buckets, violate the protocol, leave and return in random order."""

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import tracemalloc
 
+import pytest
+
 from loscar_core.errors import MalformedMessageError, ModelMismatchError, RejectedError
 from loscar_server.admission import MAX_DETAIL_LENGTH, MAX_ENTRIES, MAX_NAME_LENGTH, RejectionTable
 
@@ -31,6 +33,7 @@ def test_rejections_are_counted_by_peer_and_kind() -> None:
     assert count_by_kind(table) == {"MalformedMessageError": 5, "ModelMismatchError": 1}
 
 
+@pytest.mark.extended
 def test_table_is_bounded_under_flood_of_names_and_addresses() -> None:
     table = RejectionTable()
 

@@ -98,6 +98,7 @@ def separate_channel(server: Server, window_bytes: int = 65_535) -> grpc.Channel
 # --- silent peers -------------------------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 def test_stream_without_hello_is_closed(run: LiveRun) -> None:
     before = run.count_rejections("ConnectError")
     with RawStream(run.channel) as stream:

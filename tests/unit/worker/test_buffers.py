@@ -179,6 +179,7 @@ DTYPES = [torch.float32, torch.float16, torch.bfloat16]
 SHAPES = [(1,), (7,), (64, 64), (4097, 259)]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("dtype", DTYPES, ids=str)
 @pytest.mark.parametrize("shape", SHAPES, ids=str)
 def test_frozen_weights_that_differ_in_the_last_bit_match(dtype: torch.dtype, shape: tuple[int, ...]) -> None:

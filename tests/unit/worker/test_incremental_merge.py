@@ -73,6 +73,7 @@ def make_aggregate(round_: int, size: int, rng: np.random.Generator) -> Aggregat
     )
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", range(25))
 def test_incremental_merge_gives_the_same_model_as_merging_at_once(seed: int) -> None:
     """Updates of every kind arrive at random times."""

@@ -98,6 +98,7 @@ class Pair:
         return torch.from_numpy(self.driver.machine.replica.vector)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("dtype", "missed", "replays"),
     [
@@ -130,6 +131,7 @@ def test_worker_catches_up_without_a_second_copy_of_the_model(dtype: torch.dtype
     torch.testing.assert_close(pair.model[0].detach()[exact], pair.global_model.to(dtype)[exact], rtol=1e-4, atol=0)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("can_spill", [True, False])
 def test_aggregates_are_spilled_to_disk_during_a_long_step(
     can_spill: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -162,6 +164,7 @@ def test_memory_policy_has_at_most_eight_fields() -> None:
     assert len(fields(MemoryPolicy)) <= 8
 
 
+@pytest.mark.extended
 def test_checkpoint_is_memory_mapped_until_the_run_resumes(tmp_path: Path) -> None:
     driver = ScriptedServer(num_parameters=16 * SIZE, config=RANGES, limits={"min_workers": 1}).start(1)
     driver.contribute(1, 8.0)

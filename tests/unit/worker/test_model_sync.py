@@ -218,6 +218,7 @@ def run_with_server_crash(bench: InMemoryCluster) -> None:
     bench.finish()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("density", "local_steps"),
     [(0.3, None), *(pytest.param(*case, marks=pytest.mark.slow) for case in ((1.0, None), (1.0, 3), (0.3, 3)))],
@@ -246,6 +247,7 @@ def test_only_shard_0_is_notified_that_a_worker_is_draining() -> None:
         assert make_shard_report(shard, training, make_status(engine)).done == (index == 0)
 
 
+@pytest.mark.extended
 def test_rounds_do_not_wait_for_a_slow_step() -> None:
     """One worker's step lasts as long as sixty steps of the others. It contributes to all rounds in the meantime."""
     bench = InMemoryCluster(3, density=0.25, local_steps=None, rounds=400, wire_dtype=WireDtype.FLOAT32)

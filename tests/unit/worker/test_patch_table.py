@@ -112,6 +112,7 @@ def find_foreign_writes(tree: ast.Module) -> set[tuple[str, str]]:
     return writes
 
 
+@pytest.mark.extended
 def test_table_lists_exactly_the_patches_in_the_source() -> None:
     found: Counter[tuple[str, str]] = Counter()
     for module, tree in parse_package("worker/loscar"):

@@ -41,6 +41,7 @@ def train(task: Task, steps: int, seed: int = 0) -> nn.Module:
 # The built-in tasks
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", task_names())
 def test_every_task_matches_its_documentation(name: str, tiny_data: Path) -> None:
     """Check the size, the hyperparameters, the initialization and one training step on a few synthetic samples."""

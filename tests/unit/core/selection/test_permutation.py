@@ -126,6 +126,7 @@ def test_permute_rejects_wrong_dtype_or_shape(positions: NDArray[np.int64]) -> N
         permute(positions, 10, derive_key(0, 1, 1))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("n", "k", "rounds"), [(5000, 500, 150), (100_000, 4000, 60), (25_000_000, 20_000, 30)])
 def test_images_are_uniform_and_independent(n: int, k: int, rounds: int) -> None:
     """The test covers single images, images of adjacent positions, their low bits, and successive rounds."""

@@ -146,6 +146,7 @@ def test_selection_memory_does_not_grow_with_the_dimension(kind: SelectionKind) 
 # --- random
 
 
+@pytest.mark.extended
 def test_random_takes_each_coordinate_and_each_pair_equally_often() -> None:
     dimension, count, rounds = 20, 6, 1500
     picked = np.zeros((rounds, dimension))
@@ -209,6 +210,7 @@ def test_sweep_is_independent_of_chunking() -> None:
     assert np.array_equal(unchunked, chunked)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("length", [2, 10, 100, 1000])
 def test_sweep_offsets_are_uniform_and_independent(length: int) -> None:
     """The test covers single offsets, offsets of nearby groups, and offsets under successive seeds."""

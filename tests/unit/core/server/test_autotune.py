@@ -258,6 +258,7 @@ def test_tuner_keeps_explicitly_configured_settings() -> None:
     assert (tuner.count, tuner.wire_dtype) == (250_000, WireDtype.FLOAT32)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("seed", range(3))
 def test_replicas_stay_equal_when_settings_change_between_rounds(seed: int) -> None:
     run, rng = (
