@@ -93,14 +93,16 @@ def main(kind: str, seed: int, epochs: int) -> None:
         return StackDataset(inputs=inputs, labels=((inputs @ hidden).tanh() @ output).argmax(1))
 
     train = train_with_trainer if kind == "trainer" else train_with_lightning
-    train(Classifier(), make_dataset(EPOCH_STEPS * BATCH_SIZE), make_dataset(VALIDATION_SAMPLES), epochs)
-    record = {
-        "first_pass_s": pass_starts_s[0],
-        "training_s": round(time.monotonic() - pass_starts_s[0], 2),
-        "micro_batches": len(pass_starts_s),
-        "losses": validation_losses,
-    }
-    Path("record.json").write_text(json.dumps(record), encoding="utf-8")
+    try:
+        train(Classifier(), make_dataset(EPOCH_STEPS * BATCH_SIZE), make_dataset(VALIDATION_SAMPLES), epochs)
+    finally:  # A trainer that is not the main worker exits when its training ends.
+        record = {
+            "first_pass_s": pass_starts_s[0],
+            "training_s": round(time.monotonic() - pass_starts_s[0], 2),
+            "micro_batches": len(pass_starts_s),
+            "losses": validation_losses,
+        }
+        Path("record.json").write_text(json.dumps(record), encoding="utf-8")
 
 
 if __name__ == "__main__":

@@ -77,9 +77,11 @@ def main() -> None:
         disable_tqdm=True,
     )
     trainer = TimedTrainer(model, arguments, train_dataset=samples, callbacks=[TimedSteps()])
-    trainer.train()
-    trainer.save_model("final")
-    stopwatch.write()
+    try:
+        trainer.train()
+        trainer.save_model("final")
+    finally:  # A trainer that is not the main worker exits when its training ends.
+        stopwatch.write()
 
 
 if __name__ == "__main__":

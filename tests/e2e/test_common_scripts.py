@@ -150,7 +150,8 @@ def test_each_prompt_is_generated_on_one_machine(
     pytest.importorskip("trl")
     train_on_two_machines(processes, tmp_path, command("trl", **settings))
     assert_samples_are_shared(tmp_path, num_epochs=1)
-    torch.testing.assert_close(*(torch.load(tmp_path / name / "model.pt") for name in "ab"), rtol=0, atol=0)
+    saved, final = torch.load(tmp_path / "a/model.pt"), load_file(tmp_path / "b/loscar-model.safetensors")
+    torch.testing.assert_close({name: saved[name] for name in final}, final, rtol=0, atol=0)
 
 
 @pytest.mark.long

@@ -66,7 +66,7 @@ def test_workers_split_the_work_and_save_the_final_model(
     repeated = 0 if program.has_trainer else ACCUMULATION  # A plain loop computes its first step before it joins.
     for label, worker in workers.items():
         assert worker.wait(WAIT_S) == 0, worker.out + worker.err
-        if not (program.saved.startswith("checkpoint-") and "this worker only trains" in worker.err):
+        if "this worker only trains" not in worker.err:
             assert has_saved_the_final_model(program, tmp_path / label)
         assert f"{STEPS * ACCUMULATION} trained, {repeated} repeated, 0 never trained" in worker.err
         # The loss of litgpt splits the logits into as many chunks as the batch's length needs.

@@ -122,13 +122,13 @@ def save_tiny_language_model(directory: Path) -> None:
     GPT2LMHeadModel(config).save_pretrained(directory)
 
 
-def take_common_adapter(machines: TwoMachines) -> dict[str, torch.Tensor]:
-    """Check that both machines have saved the same adapter, delete it, and return its tensors."""
-    desktop, old_pc = (load_file(directory / "adapter/adapter_model.safetensors") for directory in machines.directories)
-    torch.testing.assert_close(desktop, old_pc, rtol=0, atol=0)
-    for directory in machines.directories:
-        shutil.rmtree(directory / "adapter")
-    return desktop
+def take_adapter(machines: TwoMachines) -> dict[str, torch.Tensor]:
+    """Check that only the first machine has saved an adapter, delete it, and return its tensors."""
+    desktop, old_pc = (directory / "adapter" for directory in machines.directories)
+    assert not old_pc.exists()
+    tensors = load_file(desktop / "adapter_model.safetensors")
+    shutil.rmtree(desktop)
+    return tensors
 
 
 @pytest.mark.slow
@@ -146,10 +146,10 @@ def test_tutorial_trains_generates_and_resumes_a_second_run(
     first_launch, first_join, second_launch, second_join = loscar_commands(TUTORIAL)
 
     machines.finish(*machines.start_both(first_launch, first_join))
-    generation = processes.python("generate.py", cwd=machines.directories[1])
+    generation = processes.python("generate.py", cwd=machines.directories[0])
     assert generation.wait(WAIT_S) == 0, generation.err
     assert generation.out.startswith("When a worker joins,")
-    first_adapter = take_common_adapter(machines)
+    first_adapter = take_adapter(machines)
 
     launch, join = machines.start_both(second_launch, second_join)
     launch.signal(signal.SIGINT)
@@ -158,7 +158,7 @@ def test_tutorial_trains_generates_and_resumes_a_second_run(
     assert "Resuming run-2" in resumed.err
     resumed.wait_for_output("desktop joined", WAIT_S)
     machines.finish(resumed, join)
-    second_adapter = take_common_adapter(machines)
+    second_adapter = take_adapter(machines)
     assert not any(torch.equal(tensor, second_adapter[name]) for name, tensor in first_adapter.items())
     assert len(set(machines.join_urls)) == 1
     assert (machines.directories[0] / ".loscar" / "run-1" / "report.html").is_file()

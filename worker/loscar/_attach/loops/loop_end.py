@@ -144,7 +144,9 @@ class _TrainingLoop:
             assigned = {ast.unparse(inner) for inner in body if isinstance(getattr(inner, "ctx", None), ast.Store)}
             match node.iter:
                 case ast.Call(ast.Name("range") as name, [start, stop]) if ast.unparse(start) in assigned:
-                    self._bounds = ast.Call(name, [stop], [])  # The script advances the start for its checkpoints.
+                    # Some scripts write `for epoch in range(start, n)`, and assign `start` in the body to save it in
+                    # their checkpoints. That does not change the running loop, so only `n` matters.
+                    self._bounds = ast.Call(name, [stop], [])
             self.is_counted = assigned.isdisjoint([node.target.id, *map(ast.unparse, ast.walk(self._bounds))])
 
     def values(self, frame: FrameType) -> Sequence[object] | None:
