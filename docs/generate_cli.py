@@ -67,8 +67,8 @@ With `--json`, a command prints one JSON value to standard output and everything
 - Counts are written as `1e6`, `124M` or `7B`, and sizes as `20GB` or `16MiB`.
 - Links are described in [Network emulation](../network-emulation.md), and tasks in [Built-in tasks](../tasks.md).
 
-A run ends when it reaches the first of `--rounds`, `--duration`, `--max-steps` and `--target-loss`. If none of the
-first three is given, `loscar run` ends after 30 seconds, and `loscar server` runs until it is stopped.
+A run ends when it reaches the first of `--rounds`, `--duration` and `--max-steps`. If none of
+them is given, `loscar run` ends after 30 seconds, and `loscar server` runs until it is stopped.
 
 ## Shell completion
 

@@ -22,6 +22,9 @@ log = logging.getLogger("loscar")
 
 BLOCK_BYTES = 1 << 20
 
+TOOL_DIRECTORIES = (".git", ".loscar", ".venv", ".cache", "__pycache__", "site-packages")
+"""Prefixes of the directories in which other programs keep their own files."""
+
 
 @contextmanager
 def keep_earlier_files(project: Path, state_root: Path) -> Iterator[None]:
@@ -71,7 +74,7 @@ def _find_written_files(project: Path, state_root: Path) -> Iterator[Path]:
             directories.update(map(Path, os.fsdecode(marker.with_name(OUTPUT_DIRS_FILE).read_bytes()).splitlines()))
 
         for directory in directories:
-            for path in directory.glob("[!.]*"):
+            for path in directory.glob("*"):
                 with suppress(OSError):
                     if path.is_file() and path.stat().st_mtime >= started_at and os.access(path, os.R_OK):
                         yield path
@@ -79,13 +82,19 @@ def _find_written_files(project: Path, state_root: Path) -> Iterator[Path]:
 
 def _walk_project(project: Path, state_root: Path) -> Iterator[Path]:
     """Yield the directories of the project that may hold the script's results."""
-    for name, subdirectories, files in os.walk(project):
+    # An output directory is often a symbolic link to a larger disk. A link may also lead to a directory that was
+    # searched already, or to one above the project.
+    visited = set(project.resolve().parents)
+    for name, subdirectories, files in os.walk(project, followlinks=True):
         directory = Path(name)
-        is_internal = directory.name.startswith((".", "__pycache__", "site-packages")) or directory == state_root
+        is_repeated = directory.resolve() in visited
+        visited.add(directory.resolve())
+
+        is_internal = directory.name.startswith(TOOL_DIRECTORIES) or directory == state_root
         # The server and the `Trainer` of Transformers remember their checkpoints, and delete old ones on purpose.
         is_managed = "trainer_state.json" in files and directory.name.startswith("checkpoint-")
         is_managed |= "latest.json" in files and any(directory.glob("state-*"))
-        if directory != project and (is_internal or is_managed):
+        if directory != project and (is_repeated or is_internal or is_managed):
             subdirectories.clear()
         else:
             yield directory

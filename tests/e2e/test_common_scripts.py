@@ -120,12 +120,13 @@ def test_script_that_unfreezes_layers_is_refused_and_its_training_is_saved(
     assert not list(tmp_path.glob("*/model.pt"))
 
 
-def test_only_the_main_worker_runs_a_second_training_with_unfrozen_layers(processes: Processes, tmp_path: Path) -> None:
+def test_second_training_with_unfrozen_layers_is_refused(processes: Processes, tmp_path: Path) -> None:
     pytest.importorskip("transformers")
-    main, _ = train_on_two_machines(processes, tmp_path, command("trainer", trains_twice=True))
-    assert main.err.count("trains again after the end of the run") == 1
-    assert torch.load(tmp_path / "a/model.pt")["backbone.bias"].any()
-    assert not (tmp_path / "b/model.pt").exists()
+    script = command("trainer", trains_twice=True)
+    main, _ = train_on_two_machines(processes, tmp_path, script, ModelChangedError.exit_code)
+    assert main.err.count("the script now trains parameters") == 1
+    assert "head.weight" in load_file(tmp_path / RUN_MODEL)
+    assert not list(tmp_path.glob("*/model.pt"))
 
 
 @pytest.mark.long

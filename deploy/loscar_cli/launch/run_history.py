@@ -201,8 +201,8 @@ class RunHistory:
         # depended on a file that did not exist when it began.
         checksums = dict(invocation.checksums)
         for earlier in self._runs.values():
-            for output in _find_named_files(earlier.command) - earlier.checksums.keys():
-                checksums.pop(output, None)
+            if earlier.command == invocation.command:  # Another command may read what this one has written.
+                checksums = {path: checksums[path] for path in checksums.keys() & earlier.checksums.keys()}
 
         self._runs.pop(name, None)
         self._runs[name] = replace(invocation, checksums=checksums)

@@ -166,9 +166,10 @@ class ScriptWorkers:
             names = (name for name in names_in_order if monitor.try_claim_name(name, was_main=was_main))
 
         with ExitStack() as stack:
-            stack.enter_context(ShutdownSignalHandler(lambda number, _: self.stop(number)))
             if is_first_command:
                 stack.enter_context(keep_earlier_files(Path.cwd(), self._state_root))
+            # The copying may take long, so Ctrl+C keeps its usual effect until here.
+            stack.enter_context(ShutdownSignalHandler(lambda number, _: self.stop(number)))
             for environment, name in zip(self._environments, names, strict=False):
                 self._workers.append(self._start(self._options, name, environment, seed and seed % 2**32, stack))
             for options in self._further:

@@ -19,6 +19,7 @@ from loscar_cli.run_dir.writer import RunDirectory
 from loscar_cli.stdio import best_effort_stream
 from loscar_cli.strict_json import print_json
 from loscar_cli.worker_options import TaskOptions
+from loscar_core.errors import WorkerFailedError
 from loscar_core.protocol.config import RunConfig
 from loscar_core.system import event_loops
 from loscar_core.system.script_report import STATE_DIR_ENV_VAR
@@ -74,12 +75,14 @@ def run(args: Namespace) -> int:
         "linger": "1000h",  # The supervisor ends the server.
     }
     shared = TaskOptions(**task, num_partitions=machines.count, seed=config.seed, threads=1, output=run_dir.path)
-    outcome = event_loops.run(_launch(server, shared, machines, links, run_dir, args.log_level))
+    try:
+        outcome = event_loops.run(_launch(server, shared, machines, links, run_dir, args.log_level))
+    finally:
+        run_dir.write_options(args)  # The server has written only its own options.
 
-    run_dir.write_options(args)  # The server has written only its own options.
     if not RunDirectory.is_complete(run_dir.path):
         announce(f"The run has not finished. Its logs are in {run_dir.path}.")
-        return outcome.exit_status
+        return outcome.exit_status or WorkerFailedError.exit_code
     _report(args, config, links, run_dir)
     return 0
 

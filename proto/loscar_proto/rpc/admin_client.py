@@ -33,6 +33,7 @@ CHUNK_TIMEOUT_S = 60.0
 """Time without a chunk after which a download that has begun counts as broken."""
 
 MAX_DOWNLOAD_ATTEMPTS = 3
+DOWNLOAD_RETRY_S = 2.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,6 +98,7 @@ class AdminClient(contextlib.AbstractAsyncContextManager["AdminClient"]):
                 log.warning("the download has broken (%s); starting again", error)
                 release_calls(error)
                 await self.close()  # The connection may be dead.
+                await asyncio.sleep(DOWNLOAD_RETRY_S)
         return await self._download()
 
     async def _download(self) -> FetchedModel:

@@ -33,6 +33,18 @@ def test_only_lost_files_of_the_run_keep_a_copy(command: str, is_kept: bool, tmp
     assert [(copies / "out/log").read_text() for copies in tmp_path.glob("run/earlier-*")] == ["old"] * is_kept
 
 
+@pytest.mark.parametrize("name", ["linked/best.npy", ".checkpoints/best.npy", ".best.npy"])
+def test_hidden_files_and_linked_directories_are_covered(name: str, tmp_path: Path) -> None:
+    project = tmp_path / "project"
+    (project / ".checkpoints").mkdir(parents=True)
+    (project / "linked").symlink_to(tmp_path / "out")
+    (project / "cycle").symlink_to(tmp_path)
+    (project / name).write_text("old")
+    with earlier_files.keep_earlier_files(project, tmp_path / "run"):
+        (project / name).write_text("new")
+    assert [copy.read_text() for copy in tmp_path.glob(f"run/earlier-*/{name}")] == ["old"]
+
+
 def test_script_does_not_start_if_its_files_cannot_be_copied(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(shutil, "copy2", lambda source, _: shutil.copyfile(source, "/dev/full"))
     with (

@@ -156,7 +156,10 @@ class AttachContext:
         run_finished = exc_type is RunFinishedExit
         if error is not None and not isinstance(error, LoscarError):  # A refused script must not change the model.
             self.send_remaining_progress()
-        self._exit_session(None if run_finished else error)
+
+        # A trainer that is not the main worker exits after its training, which the run must not count as a failure.
+        has_exited_normally = self.life.has_ended and isinstance(error, SystemExit) and not error.code
+        self._exit_session(None if run_finished or has_exited_normally else error)
         if self.session is None and error is None:
             raise no_optimizer_step_error()
         return run_finished
@@ -236,15 +239,18 @@ class AttachContext:
             self._close_gate()
             worker.release_model()
 
-    def _on_late_step(self, worker: Worker) -> None:
+    def _on_late_step(self, optimizer: Optimizer, worker: Worker) -> None:
         """Leave the finished run, whose model a further training must be free to change."""
         worker.close()
         if self.life.phase is not Phase.ONE_STEP_LATE:
             self.life.enter(Phase.ONE_STEP_LATE)
             return
+        if worker.status.splits_work and self._roles.trains_unfrozen_parameters(optimizer):
+            raise new_parameters_error()
+
         self.life.enter(Phase.ALONE)
         log.warning(
-            "the script trains again after the end of the run, and each machine does that alone, so the run's model "
+            "the script trains again after the end of the run, and this machine does that alone, so the run's model "
             "lacks these steps. Launch one run for each model. If plain loops train one model in stages, give --steps "
             "for all stages together"
         )
@@ -268,9 +274,13 @@ class AttachContext:
             self._before_training_step(optimizer, self.worker)
         elif self.life.phase is not Phase.ALONE and not self._roles.is_further_optimizer(optimizer):
             # A further optimizer may only be completing the last step, whereas this one begins another.
-            self._on_late_step(self.worker)
+            self._on_late_step(optimizer, self.worker)
 
-    def _before_training_step(self, optimizer: Optimizer, worker: Worker) -> None:
+    def _refuse_new_parameters(self, optimizer: Optimizer | None, worker: Worker) -> None:
+        """Finish the run and raise ModelChangedError if `optimizer` trains parameters that the run does not average."""
+        if optimizer is None or self.life.has_ended:
+            return
+
         # If the run was stopped earlier, the main worker skips all remaining steps, whatever they would train.
         was_stopped = self.loop is not None and not self.loop.is_within_run and worker.status.is_main_worker
         if not was_stopped and self._roles.trains_new_parameters(optimizer):
@@ -279,6 +289,8 @@ class AttachContext:
             (self.loop or worker).finish()
             raise new_parameters_error()
 
+    def _before_training_step(self, optimizer: Optimizer, worker: Worker) -> None:
+        self._refuse_new_parameters(optimizer, worker)
         self._roles.before_step(optimizer)
         if optimizer is worker.step_counter.optimizer and self.gate is None:
             if worker.servers is not None:
@@ -319,6 +331,7 @@ class AttachContext:
             self._roles = OptimizerRoles(worker, training.frozen, gate.early_leaves)
             if worker.status.splits_work:
                 gate.history.on_training_end = self._release_model
+                gate.before_question = lambda: self._refuse_new_parameters(worker.step_counter.optimizer, worker)
                 gate.start(worker, optimizer, make_loop)
             else:
                 self._train_all_batches(worker)
@@ -405,6 +418,8 @@ def attach(
         ConfigError: If an option has a wrong type. At the first step, if the optimizer trains a copy of the weights.
             On exit, if no optimizer has taken a step.
         LoscarError: At any step, for the same reasons as in `loscar.join` and `Session.step`.
+        ResourceError: On entry, if the files from the script's earlier start in this run cannot be copied.
+        SystemExit: With the status 0, when a trainer ends that has split the work and is not the main worker.
 
     Example:
         >>> with loscar.attach(address) as run:

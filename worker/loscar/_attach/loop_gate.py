@@ -123,12 +123,14 @@ class LoopGate:
     Attributes:
         adapter: The adapter, or None before `start`.
         loop: The loop of that adapter.
+        before_question: Called by `should_compute`. Such a loop may skip its optimizer steps, and their checks.
         early_leaves: The tensors to which the backward calls before `start` have given a gradient, by ID.
     """
 
     def __init__(self, life: LifeCycle) -> None:
         self.adapter: LoopAdapter | None = None
         self.loop: Loop | None = None
+        self.before_question: Callable[[], None] = lambda: None
         self.early_leaves: WeakValueDictionary[int, torch.Tensor] = WeakValueDictionary()
         self._worker: Worker | None = None
         self.history = ScriptHistory([current_stack()], life)
@@ -223,6 +225,7 @@ class LoopGate:
 
     def should_compute(self, batch: object) -> bool:
         self.history.num_questions += 1
+        self.before_question()
         self._early_pass.close()
         if self.loop is None:
             self._early_pass.enter_context(self._early_random_numbers)

@@ -45,6 +45,10 @@ class OptimizerRoles:
         unsynced = trained.difference(map(id, self._worker.flat_model.parameters))
         return 0 < len(unsynced) < len(trained) or any(key in self._frozen for key in unsynced)
 
+    def trains_unfrozen_parameters(self, optimizer: Optimizer) -> bool:
+        """Return whether the script trains parameters that were frozen when it joined."""
+        return any(id(parameter) in self._frozen for parameter in trainable_parameters(optimizer))
+
     def before_step(self, optimizer: Optimizer) -> None:
         """Update the roles. Raises ConfigError if `optimizer` trains a part of the model that has not joined."""
         if optimizer in self.unrelated:

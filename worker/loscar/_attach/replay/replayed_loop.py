@@ -55,7 +55,7 @@ class ReplayedLoop(LoopAdapter):
         self._choose_advice()
         self._parameters = list(worker.flat_model.parameters)
         self._training_sites: set[CallSite] = set()
-        self._is_decided = False  # Whether `_weight` belongs to the current pass.
+        self._is_decided = False  # Whether `position.weight` belongs to the current pass.
         self._recent_lengths: deque[int] = deque(maxlen=2)  # The last step of an epoch may be short.
         self._version: int | None = None  # Of a parameter, at the end of the last pass of the current step.
         self._weight_sums: list[float] | None = None  # At the same moment, if a check is due.

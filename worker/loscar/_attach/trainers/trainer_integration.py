@@ -147,10 +147,10 @@ class TrainerIntegration:
             yield
             return
         with ExitStack() as undo:
-            if self._run.loop is None:
-                undo.callback(record_generators())
-            else:
+            if self._run.loop is not None:
                 undo.enter_context(self._run.loop.random_numbers)
+            # An evaluation may set a seed, after which the training would repeat its dropout masks.
+            undo.callback(record_generators())
             yield
 
     def _evaluate(self, evaluate: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
