@@ -224,11 +224,11 @@ def trainer(model: Network, output: Path) -> None:
         use_cpu=True,
     )
     fit = Trainer(model, arguments, train_dataset=RecordedSamples(samples), callbacks=callbacks)
-    fit.train()
-    import loscar  # Only now, so that the training above is that of an unchanged script.
-
-    assert (output.with_suffix("") / f"checkpoint-{STEPS}").exists() == loscar.is_main_worker()
-    record["logged"] = [entry["loss"] for entry in fit.state.log_history if "loss" in entry]
+    try:
+        fit.train()
+    finally:
+        record["logged"] = [entry["loss"] for entry in fit.state.log_history if "loss" in entry]
+    assert (output.with_suffix("") / f"checkpoint-{STEPS}").exists()
     if "TRAIN_TWICE" in os.environ:
         fit.train()
 
@@ -271,7 +271,11 @@ def lightning(model: Network, _: Path) -> None:
 def main(kind: str, output: Path) -> None:
     torch.manual_seed(0)
     model = Network().to(os.environ.get("DEVICE", "cpu"))
-    globals()[kind](model, output)
+    try:
+        globals()[kind](model, output)
+    except SystemExit as error:  # A trainer that is not the main worker exits when its training ends.
+        if error.code != 0 or kind not in ("trainer", "lightning"):
+            raise
     inputs, targets = make_data(256)
     model.cpu().eval()
     test_loss = model(inputs, targets)["loss"].item()  # With gradients, which must not lead to a replayed output.

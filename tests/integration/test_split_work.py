@@ -499,15 +499,16 @@ def test_worker_that_would_train_all_micro_batches_is_refused(processes: Process
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("optimizer_class", [SGD, partial(LBFGS, line_search_fn="strong_wolfe")], ids=["SGD", "LBFGS"])
+@pytest.mark.parametrize("optimizer_class", [SGD, partial(LBFGS, max_iter=3)], ids=["SGD", "LBFGS"])
 def test_asking_loop_may_do_what_replay_refuses(optimizer_class: Any, processes: Processes) -> None:
-    torch.manual_seed(0)  # LBFGS can diverge, because each evaluation of the closure draws another batch.
+    torch.manual_seed(0)
     model = make_model()
+    batch = torch.randn(3, 2)  # LBFGS can diverge if each evaluation of its closure draws another batch.
     optimizers = [optimizer_class(layer.parameters(), 0.01) for layer in model]
     initial = [layer.weight.clone() for layer in model]
 
     def closure() -> Any:
-        loss = torch.autograd.grad(loss_of(model), model[0].weight, create_graph=True)[0].norm()
+        loss = torch.autograd.grad(model(batch).square().mean(), model[0].weight, create_graph=True)[0].norm()
         loss.backward()
         return loss
 

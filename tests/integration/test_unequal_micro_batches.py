@@ -15,13 +15,14 @@ from loscar_core.errors import ConfigError
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 SCRIPT = """
-import sys, time, torch
+import atexit, sys, time, torch
 from pathlib import Path
 kind, size, accumulation = sys.argv[1], int(sys.argv[2]), int(sys.argv[3])
 torch.manual_seed(0)
 samples = [{"inputs": torch.tensor([float(index)])} for index in range(size)]
 loader = torch.utils.data.DataLoader(samples, 8 // accumulation, shuffle=True, drop_last=True)
 STEPS, trained = 120, []
+atexit.register(torch.save, trained, f"{accumulation}.pt")  # Only the main worker returns from a trainer.
 
 class Model(torch.nn.Linear):
     def forward(self, inputs):
@@ -61,7 +62,6 @@ else:
             if number % accumulation == 0 or number == len(loader):
                 optimizer.step()
                 optimizer.zero_grad()
-torch.save(trained, f"{accumulation}.pt")
 """
 
 

@@ -107,6 +107,20 @@ def quarantine_lasts_while_the_loss_is_high() -> bool:
     return checker.is_quarantined("b")
 
 
+def converged_site_is_kept(newcomer_loss: float = 5.0, steps_after_arrival: int = 48) -> bool:
+    """Site a has converged when site b joins. Later, its loss triples and its updates grow."""
+    checker = DivergenceGuard(3.0, is_idle=lambda _: False)
+    arrival = 640
+    for steps in range(16, arrival + steps_after_arrival + 1, 16):
+        size, loss = (9.0, 0.03) if steps == arrival + steps_after_arrival else (1.0, 0.01)
+        chunk = Contribution(1, steps, 0, b"", 0, total_steps=steps, update_steps=16, loss=loss)
+        checker.on_contribution("a", b"a", chunk)
+        if steps > arrival:
+            checker.on_contribution("b", b"b", replace(chunk, total_steps=steps - arrival, loss=newcomer_loss))
+        checker.check_updates({"a": size, "b": 1.0}, 1 + (steps > arrival), 1.0, is_last=False)
+    return not checker.is_quarantined("a")
+
+
 def ignore_field(**default: Any) -> Any:
     original = DivergenceGuard.on_contribution
     return lambda self, name, incarnation, chunk: original(self, name, incarnation, replace(chunk, **default))
@@ -130,6 +144,7 @@ RULES: dict[str, tuple[Callable[[], bool], object, str, object]] = {
     "tolerance": (unequal_rates_are_accepted, guard, "LOSS_TOLERANCE", 0.0),
     "peak size": (warm_restart_of_the_fastest_worker_is_accepted, guard, "MIN_FRACTION_OF_PEAK_SIZE", 0.0),
     "newcomer": (warm_up_of_a_newcomer_is_accepted, guard, "NEWCOMER_STEPS", 0),
+    "arrival": (converged_site_is_kept, guard, "SETTLING_STEPS", 0),
     "edit": (intended_edit_is_accepted, DivergenceGuard, "on_contribution", ignore_field(num_edits=0)),
     "release": (
         common_rise_of_the_loss_is_accepted_in_the_end,
@@ -161,6 +176,11 @@ def test_case_fails_without_its_rule(rule: str, monkeypatch: pytest.MonkeyPatch)
 @pytest.mark.parametrize("offset", [-1.0, pytest.param(-20.0, marks=pytest.mark.slow)])
 def test_harm_is_found_if_the_loss_is_negative(offset: float) -> None:
     assert high_rate_does_no_harm(15, report=lambda loss: loss + offset)
+
+
+def test_arrival_is_no_excuse_if_the_data_are_similar_or_it_was_long_ago() -> None:
+    assert not converged_site_is_kept(newcomer_loss=0.012)
+    assert not converged_site_is_kept(steps_after_arrival=320)
 
 
 def test_loss_of_a_single_batch_is_no_standard_for_a_quarantine() -> None:

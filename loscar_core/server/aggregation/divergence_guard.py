@@ -10,7 +10,8 @@ and the fastest worker gets there first. Its size only tells the server to wait 
    what it has sent from its model, this resets it to the global model. Another trial follows.
 
 Sites with different data have different losses, so only a rise above a worker's own earlier losses is evidence of harm.
-Its history begins with the loss of its first step, which it also reports to a new server.
+Its history begins with the loss of its first step, which it also reports to a new server. A site that joins
+or returns raises the others' losses too, so these may be as high as that site's own loss for a while.
 
 The guard protects against accidents. It is no defense against a worker that reports false losses.
 
@@ -45,6 +46,9 @@ MIN_FRACTION_OF_PEAK_SIZE = 0.25
 NEWCOMER_STEPS = 2 * TRIAL_STEPS
 """A worker with fewer steps may be warming up, so its updates are no standard for those of a much older worker."""
 
+SETTLING_STEPS = 4 * TRIAL_STEPS
+"""For this many steps after another site's arrival, a worker's optimizer and drift correction adapt to the new data."""
+
 QUARANTINE_SIZE_FRACTION = 0.5
 """In a quarantine, a high loss counts from this fraction of the size on. The others' updates grow to repair harm."""
 
@@ -74,6 +78,8 @@ class _Worker:
         accepted_size, peak_size: The latest and the largest `size` with which an update was accepted.
         tried_size: The `size` with which it has passed a trial, as long as its updates stay large; otherwise 0.
         losses: Step counts and losses of its recent accepted updates, oldest first.
+        arrival_steps: Step count at which it last returned from an absence, or 0.
+        excused_loss, excused_until: A loss that is no evidence of harm, and the step count at which that ends.
         checked_steps: Step count at the last update that was checked.
         verdict_steps: Step count at which `verdict` began.
         verdict_sweeps: How often its updates have covered the model since then.
@@ -88,6 +94,9 @@ class _Worker:
     peak_size: float = 0.0
     tried_size: float = 0.0
     losses: deque[tuple[int, float]] = field(default_factory=deque)
+    arrival_steps: int = 0
+    excused_loss: float = -math.inf
+    excused_until: int = 0
     checked_steps: int = 0
     verdict: Verdict = Verdict.ACCEPT
     verdict_steps: int = 0
@@ -124,6 +133,11 @@ class _Worker:
         self.verdict_sweeps += fraction * bool(rms)
         if self.latest.update_steps:  # Otherwise the update only repeats quantization errors.
             self.size = max(self.size, rms / math.sqrt(min(self.latest.update_steps, MAX_UPDATE_STEPS)))
+
+    def excuse(self, loss: float) -> None:
+        if loss > self.excused_loss or self.steps >= self.excused_until:
+            self.excused_loss = loss
+            self.excused_until = self.steps + SETTLING_STEPS
 
     def record_loss(self, loss: float) -> None:
         if not self.losses or self.steps > self.losses[-1][0]:
@@ -184,10 +198,23 @@ class DivergenceGuard:
         was_away = worker.verdict is Verdict.ACCEPT and (first_chunk.missed_steps > TRIAL_STEPS or self._is_idle(name))
         if first_chunk.num_edits > worker.latest.num_edits or (was_away and first_chunk.total_steps):
             worker.losses = deque([(first_chunk.total_steps, math.inf)])
+            worker.arrival_steps = first_chunk.total_steps
+
+        # An arriving site pulls the model toward its own data, the more so the higher its loss is.
+        if worker.steps < first_chunk.total_steps or not worker.checked_steps:
+            self._excuse_others(worker, first_chunk)
         worker.latest = replace(first_chunk, values=b"", indices=b"")
         if first_chunk.loss is not None and abs(first_chunk.loss) < ZERO_LOSS and self._factor < math.inf:
             self._factor = math.inf
             self.notices.append((name, f"the divergence guard is off, because the loss of worker {name} can be 0"))
+
+    def _excuse_others(self, worker: _Worker, first_chunk: Contribution) -> None:
+        """Let the established workers have the loss of `worker` for a while, if it has just joined or returned."""
+        if first_chunk.loss is None or worker.checked_steps >= worker.arrival_steps + LOSS_WINDOW_STEPS:
+            return
+        for other in self._workers.values():
+            if other is not worker and other.quarantine_steps is None and other.checked_steps > NEWCOMER_STEPS:
+                other.excuse(first_chunk.loss)
 
     def check_updates(
         self, rms_by_worker: Mapping[str, float], num_workers: int, fraction: float, *, is_last: bool
@@ -317,4 +344,6 @@ def _is_harmful(worker: _Worker, peer: _Worker, size_ratio: float) -> bool:
         # The loss of a few batches may be low by chance, so a loss that is usual for another worker is excused too.
         peer_steps = peer.losses[-1][0] if peer.losses else 1
         limit = max(limit, peer.loss_limit * math.sqrt(max(1.0, LOSS_WINDOW_STEPS / max(1, peer_steps))))
+    if worker.steps < worker.excused_until:
+        limit = max(limit, worker.excused_loss)
     return not worker.latest.loss < limit
