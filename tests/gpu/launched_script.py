@@ -6,6 +6,7 @@ import gc
 import json
 import os
 import sys
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -66,7 +67,8 @@ def train() -> None:
     model.eval()
 
 
-train()
+with suppress(SystemExit):  # A trainer that is not the main worker exits when its training ends.
+    train()
 gc.collect()
 result |= {
     "remaining_bytes": gpu.memory_allocated(),
