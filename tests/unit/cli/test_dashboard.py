@@ -113,7 +113,7 @@ def idle_url() -> Iterator[str]:
 # --- a real run ---------------------------------------------------------------------------------------------
 
 
-@pytest.mark.slow
+@pytest.mark.extended
 def test_dashboard_reports_worker_crash_and_closes_connections_on_shutdown(processes: Processes) -> None:
     flags = ["--min-workers", "2", "--local-steps", "3", "--density", "0.5", "--linger", "5m"]
     server = processes.server(*flags, "--dashboard", "127.0.0.1:0")
@@ -136,9 +136,11 @@ def test_dashboard_reports_worker_crash_and_closes_connections_on_shutdown(proce
     assert all(point[0] > state["sample"] for points in later["losses"].values() for point in points)
     workers[1].signal_group(signal.SIGKILL)
     state_after_crash = wait_until(
-        lambda: s if (s := get_state(url, later["sample"]))["events"] else None, "the dashboard reports the departure"
+        lambda: s if len((s := get_state(url, later["sample"]))["events"]) > 1 else None,
+        "the dashboard reports the departure and its warning",
     )
-    [(_, _, text)] = state_after_crash["events"]
+    [(_, _, text), (_, _, warning)] = state_after_crash["events"]
+    assert warning.startswith("warning: worker w1 stopped training")
     assert text.startswith("w1 left: the connection broke")
     address = parse_address(urlsplit(url).netloc, "test")
     with socket.create_connection(address, timeout=DEADLINE_S) as unfinished_request:

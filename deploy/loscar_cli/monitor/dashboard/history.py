@@ -82,7 +82,8 @@ class StatusHistory:
         if status.phase != self._status.phase:
             lines.append(f"the run is {status_text.format_phase(status)}")
         self._add_points(status)
-        self._events += ([self.number, round(time_s, 3), line] for line in lines)
+        # A warning is an instance of a subclass of str, which the JSON encoder rejects.
+        self._events += ([self.number, round(time_s, 3), str(line)] for line in lines)
 
     def _add_points(self, status: RunStatus) -> None:
         previous, self._status = self._status, status
