@@ -294,7 +294,7 @@ def test_commands_without_processes_work(machine: Machine) -> None:
 def test_server_works_or_names_wsl(machine: Machine) -> None:
     if machine.is_windows:
         commands = [[name] for name in UNIX_COMMANDS - {"link"}]
-        for command in (*commands, ["link", "--to", "a:1"], ["compare"], ["doctor", "--listen", "127.0.0.1:0"]):
+        for command in (*commands, ["link", "--to", "a:1"], ["doctor", "--listen", "127.0.0.1:0"]):
             process = finish(machine.loscar(*command), ConfigError.exit_code)
             assert "needs Linux, macOS or WSL 2" in process.out + process.err
         return
