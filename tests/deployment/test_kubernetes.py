@@ -20,7 +20,7 @@ import pytest
 import yaml
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from paths import HARNESS, ROOT
-from processes import DEADLINE_S, Process, Processes, wait_until
+from processes import DEADLINE_S, Process, Processes
 
 from loscar_container.settings import parse_container_arguments
 from loscar_core import errors
@@ -356,6 +356,8 @@ def test_containers_train_pass_their_probes_and_drain(tmp_path: Path, processes:
         "LOSCAR_START_DELAY": "0s",
         "LOSCAR_LINGER": "0s",
         "LOSCAR_ROUNDS": "1000000",
+        # A checkpoint does not say that the evicted worker has left, so the second server expects it for this long.
+        "LOSCAR_RECOVERY_TIMEOUT": "20s",
     }
     server = node.start("StatefulSet", "loscar-server", **listening)
     server.wait_for_output("listening on")
@@ -385,16 +387,6 @@ def test_containers_train_pass_their_probes_and_drain(tmp_path: Path, processes:
     server.wait_for_output("loscar-worker-0 left")
     worker = node.start("Job", "loscar-worker", **changes)
     worker.wait_for_output("joined run")
-
-    def read_round() -> int:
-        status = processes.loscar("status", address, "--json", "--token-file", str(tmp_path / "node/etc/token"))
-        assert status.wait() == 0, status.err
-        return int(json.loads(status.out)["round"])
-
-    # A checkpoint lists the workers of its last round. If that were the evicted one, the next server would await it.
-    joined_round = read_round()
-    wait_until(lambda: read_round() > joined_round + 1, "the new worker has taken part in a round")
-
     # The server's pod is replaced, and the new server resumes the run at the same address.
     server.signal(signal.SIGTERM)
     assert server.wait() == 128 + signal.SIGTERM, server.err

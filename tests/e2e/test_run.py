@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -233,7 +234,8 @@ def test_run_works_in_a_small_ascii_terminal(tmp_path: Path) -> None:
         "--output",
         str(tmp_path),
     ]
-    plain = {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONIOENCODING": "ascii", "PYTHONPATH": str(HARNESS)}
+    path = f"{HARNESS}{os.pathsep}{os.environ['PYTHONPATH']}"
+    plain = {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONIOENCODING": "ascii", "PYTHONPATH": path}
     with pseudo_terminal.Terminal("run", *flags, columns=80, lines=24, **plain) as terminal:
         terminal.read_until("Global model: test accuracy")
         terminal.read_until("Report: .*report.html")

@@ -499,7 +499,7 @@ def test_worker_that_would_train_all_micro_batches_is_refused(processes: Process
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("optimizer_class", [SGD, partial(LBFGS, max_iter=3)], ids=["SGD", "LBFGS"])
+@pytest.mark.parametrize("optimizer_class", [SGD, partial(LBFGS, line_search_fn="strong_wolfe")], ids=["SGD", "LBFGS"])
 def test_asking_loop_may_do_what_replay_refuses(optimizer_class: Any, processes: Processes) -> None:
     torch.manual_seed(0)
     model = make_model()
