@@ -80,7 +80,9 @@ def test_readme_map_names_definitions_in_the_linked_files() -> None:
     entries = re.findall(r"`(\w+)` in \[`(.+?)`\]", (ROOT / "README.md").read_text(encoding="utf-8"))
     assert len(entries) >= 4
     for name, file in entries:
-        assert re.search(rf"(def|message) {name}\b", (ROOT / file).read_text(encoding="utf-8")), f"{name} in {file}"
+        assert re.search(rf"(def|class|message) {name}\b", (ROOT / file).read_text(encoding="utf-8")), (
+            f"{name} in {file}"
+        )
 
 
 def test_each_recorded_result_names_a_commit_without_local_changes() -> None:
