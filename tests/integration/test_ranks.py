@@ -72,7 +72,8 @@ def test_all_ranks_apply_the_drift_correction(processes: Processes, tmp_path: Pa
 
 def test_every_session_property_is_available_on_all_ranks() -> None:
     public = {name for name, value in vars(Session).items() if isinstance(value, property) and name[0] != "_"}
-    assert public - {"status"} <= {field.name for field in fields(loscar.SessionStatus)}
+    # Each rank closes its own session, so it needs no status to know that.
+    assert public - {"status", "closed"} <= {field.name for field in fields(loscar.SessionStatus)}
 
 
 def test_several_ranks_need_no_subclass_of_session() -> None:

@@ -36,7 +36,7 @@ DATA_ATTRIBUTES = {
     "script_process": "propagate",
     "sitecustomize": "__loader__ loader",  # The imported module gets its own loader back.
     "trackers": "rank",
-    "trainer_loops": "_buffered_inputs",
+    "trainer_loops": "_buffered_inputs _step",
 }
 """The settings and values that each module writes to other objects. None of them replaces behavior."""
 
