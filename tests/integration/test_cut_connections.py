@@ -18,7 +18,7 @@ import pytest
 from cutting_relay import cutting_relay
 from paths import HARNESS
 from processes import Processes
-from raw_client import NO_BUFFERS, make_layout
+from raw_client import NO_BUFFERS, make_engine, make_layout
 
 from loscar.client import retry_policy
 from loscar.client.connection import Connection, ConnectionOptions
@@ -31,6 +31,7 @@ from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server import effects as fx
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.state_machine import ServerStateMachine
+from loscar_core.split_work.micro_batches import MicroBatchReport
 from loscar_core.worker.effects import RoundOpened, RunEnded, WorkerEffect
 from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_proto.rpc import admin_client
@@ -273,3 +274,28 @@ def test_grpc_does_not_shut_down_between_two_attempts(processes: Processes) -> N
     worker = processes.python("-c", RECONNECTING_WORKER, cwd=HARNESS)
     assert worker.wait() == 0, worker.err
     assert "pollers: 1" in worker.out
+
+
+def test_loop_reports_at_once_after_a_cut() -> None:
+    """No call lasts until a regular heartbeat, so only the report that follows a welcome can reach the server."""
+
+    async def main() -> None:
+        async with (
+            serve(min_workers=2, heartbeat_s=60.0, worker_timeout_s=600.0) as (_, port),
+            cutting_relay(port, max_age_s=1.0) as address,
+        ):
+            connection = Connection(make_engine("w0", 8), ConnectionOptions(address), WorkerReport)
+            has_reported = asyncio.Event()
+
+            def make_report() -> MicroBatchReport:
+                if connection.reconnects:
+                    has_reported.set()
+                return MicroBatchReport(per_step=1)
+
+            connection.micro_batches.make_micro_batch_report = make_report
+            running = asyncio.create_task(connection.run(lambda _: None))
+            await asyncio.wait_for(has_reported.wait(), 20)
+            connection.leave(LeaveReason.LEFT)
+            await running
+
+    asyncio.run(main())

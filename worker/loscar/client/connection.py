@@ -460,6 +460,10 @@ class Connection:
             if not call.is_accepted:  # A recovery sends a second welcome.
                 self.connected = call.is_accepted = True
                 self.retry.on_connected()
+                # The previous call may have lost a request for micro-batches. Until the loop reports, it gets no work,
+                # and the server counts it as absent.
+                if self.micro_batches.make_micro_batch_report is not None:
+                    self.send_heartbeat()
         for effect in effects:
             self._apply_effect(effect, call)
         self._deliver(effects)

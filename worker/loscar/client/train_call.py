@@ -179,7 +179,7 @@ class TrainCall:
         """Return the next gRPC message, or raise the error that has ended the call."""
         read = asyncio.ensure_future(call.read())
         try:
-            # With `wait_for`, a canceled call could not be told from a timeout or from this task's own cancellation.
+            # With `wait_for`, a canceled call would look like a timeout or like this task's own cancellation.
             done, _ = await asyncio.wait({read}, timeout=self.timeout_s)
         finally:
             read.cancel()

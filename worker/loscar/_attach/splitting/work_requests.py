@@ -91,7 +91,7 @@ class WorkRequester:
         return time.perf_counter() - max(started_s, requested_s)
 
     def _request_more(self) -> None:
-        # Regular heartbeats carry the report too, so a lost reply delays the next request only until one of them.
+        # If the request or its reply is lost, the connection repeats the report at the start of its next call.
         if not self._mailbox.awaits_micro_batches:
             self._mailbox.awaits_micro_batches = True
             self._connection.request_heartbeat()
