@@ -112,7 +112,7 @@ class CommandParser(_Parser):
 
         In the result, `command` holds the words after `--`, and `from_environment` the options that variables set.
         """
-        # Set the training command aside.
+        # Separate the training command from the options.
         positionals = {action.dest for action in self._actions if not action.option_strings}
         command = []
         if "command" in positionals and "--" in args:

@@ -22,8 +22,8 @@ log = logging.getLogger("loscar")
 
 BLOCK_BYTES = 1 << 20
 
-TOOL_DIRECTORIES = (".git", ".loscar", ".venv", ".cache", "__pycache__", "site-packages")
-"""Prefixes of the directories in which other programs keep their own files."""
+TOOL_DIRECTORIES = frozenset({".git", ".loscar", ".cache", "__pycache__", "site-packages"})
+"""Names of the directories in which other programs keep their own files."""
 
 
 @contextmanager
@@ -88,15 +88,14 @@ def _walk_project(project: Path, state_root: Path) -> Iterator[Path]:
     for name, subdirectories, files in os.walk(project, followlinks=True):
         directory = Path(name)
         is_repeated = directory.resolve() in visited
-        visited.add(directory.resolve())
-
-        is_internal = directory.name.startswith(TOOL_DIRECTORIES) or directory == state_root
+        is_internal = directory.name in TOOL_DIRECTORIES or "pyvenv.cfg" in files or directory == state_root
         # The server and the `Trainer` of Transformers remember their checkpoints, and delete old ones on purpose.
         is_managed = "trainer_state.json" in files and directory.name.startswith("checkpoint-")
         is_managed |= "latest.json" in files and any(directory.glob("state-*"))
         if directory != project and (is_repeated or is_internal or is_managed):
             subdirectories.clear()
         else:
+            visited.add(directory.resolve())
             yield directory
 
 

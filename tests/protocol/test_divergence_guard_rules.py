@@ -183,6 +183,10 @@ def test_arrival_is_no_excuse_if_the_data_are_similar_or_it_was_long_ago() -> No
     assert not converged_site_is_kept(steps_after_arrival=320)
 
 
+def test_newcomer_with_an_infinite_loss_does_not_disable_the_check_of_the_others() -> None:
+    assert not converged_site_is_kept(newcomer_loss=math.inf)
+
+
 def test_loss_of_a_single_batch_is_no_standard_for_a_quarantine() -> None:
     checker = DivergenceGuard(3.0, is_idle=lambda _: False)
     for number, (size, loss) in enumerate([(1.0, 4.0), (9.0, 5.8)], start=1):

@@ -55,7 +55,7 @@ class TrafficLog:
             self._start = None
             return []
 
-        # Measure over windows of growing length, so that the first figure comes early and later ones are steady.
+        # Measure over windows of growing length, so that the first result comes early and later ones are steady.
         start = self._start = self._start or now
         if now.elapsed_s < start.elapsed_s + self._window_s:
             return []

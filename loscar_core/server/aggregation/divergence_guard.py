@@ -210,7 +210,8 @@ class DivergenceGuard:
 
     def _excuse_others(self, worker: _Worker, first_chunk: Contribution) -> None:
         """Let the established workers have the loss of `worker` for a while, if it has just joined or returned."""
-        if first_chunk.loss is None or worker.checked_steps >= worker.arrival_steps + LOSS_WINDOW_STEPS:
+        is_new = worker.checked_steps < worker.arrival_steps + LOSS_WINDOW_STEPS
+        if not is_new or first_chunk.loss is None or not math.isfinite(first_chunk.loss):
             return
         for other in self._workers.values():
             if other is not worker and other.quarantine_steps is None and other.checked_steps > NEWCOMER_STEPS:
@@ -308,8 +309,8 @@ class DivergenceGuard:
         # A new server knows only the first loss of a worker that has long been training.
         has_old_history = len(worker.losses) == 1 and worker.steps > worker.losses[0][0] + NEWCOMER_STEPS
         for other in self._workers.values():
-            run_loss = other.latest.first_loss if has_old_history else other.latest.loss
-            worker.peer_losses[other.incarnation] = run_loss or 0.0
+            peer_loss = other.latest.first_loss if has_old_history else other.latest.loss
+            worker.peer_losses[other.incarnation] = peer_loss or 0.0
 
         # A worker copies its values in advance, so the last accepted update may have come with a later, harmed loss.
         if len(worker.losses) > 1:
@@ -336,10 +337,10 @@ def _is_harmful(worker: _Worker, peer: _Worker, size_ratio: float) -> bool:
     if worker.latest.loss is None:
         return size_ratio > EXTREME_SIZE_FACTOR
     limit = worker.loss_limit
-    earlier_run_loss = worker.peer_losses.get(peer.incarnation, 0.0)
-    if limit > 0 and 0 < peer.loss_limit < earlier_run_loss:
+    earlier_peer_loss = worker.peer_losses.get(peer.incarnation, 0.0)
+    if limit > 0 and 0 < peer.loss_limit < earlier_peer_loss:
         # A quarantined worker restarts from a model that has improved since its last accepted loss.
-        limit *= peer.loss_limit / earlier_run_loss
+        limit *= peer.loss_limit / earlier_peer_loss
     if worker.losses and worker.losses[-1][0] < LOSS_WINDOW_STEPS:
         # The loss of a few batches may be low by chance, so a loss that is usual for another worker is excused too.
         peer_steps = peer.losses[-1][0] if peer.losses else 1

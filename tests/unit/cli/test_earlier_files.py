@@ -33,10 +33,13 @@ def test_only_lost_files_of_the_run_keep_a_copy(command: str, is_kept: bool, tmp
     assert [(copies / "out/log").read_text() for copies in tmp_path.glob("run/earlier-*")] == ["old"] * is_kept
 
 
-@pytest.mark.parametrize("name", ["linked/best.npy", ".checkpoints/best.npy", ".best.npy"])
+@pytest.mark.parametrize("name", ["linked/best.npy", ".checkpoints/best.npy", ".best.npy", ".gitz/a", "weights/a"])
 def test_hidden_files_and_linked_directories_are_covered(name: str, tmp_path: Path) -> None:
     project = tmp_path / "project"
     (project / ".checkpoints").mkdir(parents=True)
+    (project / ".gitz").mkdir()
+    (project / ".cache").mkdir()
+    (project / "weights").symlink_to(".cache")
     (project / "linked").symlink_to(tmp_path / "out")
     (project / "cycle").symlink_to(tmp_path)
     (project / name).write_text("old")

@@ -65,6 +65,7 @@ class LightningHooks(TrainerIntegration):
         has_trained = trainer.interrupted and trainer.global_step > 0
         if self._role is not Role.EQUAL and has_trained and kwargs.get("ckpt_path") is None:
             raise repeated_training_error("trainer")  # It would keep its step, but begin its epoch and schedule anew.
+
         if self._role is Role.TRAINS_ONLY:
             _mute_loggers(trainer, self._patches)
             path = str(kwargs.get("ckpt_path"))
