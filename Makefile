@@ -23,16 +23,19 @@ GENERATED := proto/loscar_proto/_generated
 # With this variable set, every process recompiles PyTorch and takes three times as long to start.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: run test test-all test-extra lint bench docs proto images up down up-swarm down-swarm up-kubernetes release clean
+.PHONY: help run test test-all test-extra lint bench docs proto images up down up-swarm down-swarm up-kubernetes release clean
 
-run: $(VENV)/worker.stamp
+run: $(VENV)/worker.stamp ## Train the demo with a server and four local workers.
 	$(BIN)/loscar run $(ARGS)
 
-test: $(VENV)/test.stamp
+test: $(VENV)/test.stamp ## Run the linters and the fast tests.
 	$(MAKE) --no-print-directory --jobs 2 --old-file $< lint $(VENV)/bytecode.stamp $(VENV)/kernels.stamp
 	$(PYTEST) -m "not (extended or slow or long)" $(ARGS)
 
-lint: $(VENV)/test.stamp
+help: ## List these targets.
+	@awk -F ':.* ## ' '/^[a-z].* ## / {printf "%-28s %s\n", $$1, $$2}' Makefile
+
+lint: $(VENV)/test.stamp ## Run only the linters.
 	@$(BIN)/python -c 'import sys; sys.exit("the checks and the full test suite need Python 3.11 or newer" if sys.version_info < (3, 11) else 0)'
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
@@ -114,14 +117,14 @@ $(BIN)/python -m pytest tests/platforms -k wine $(ARGS)
 tests/platforms/wine.sh python -m pytest -m "not long" tests/platforms $(ARGS) </dev/null
 endef
 
-test-extra: $(needs.$(NAME))
+test-extra: $(needs.$(NAME)) ## Run the suite NAME=..., or list the suites.
 	$(call check-name,$(SUITES))
 	$(suite.$(NAME))
 
 # Everything that an ordinary Linux machine can test; one to two hours. Without an engine, container tests are skipped.
 test-all: export LOSCAR_TEST_MINUTES ?= 90
 test-all: PYTEST += --hypothesis-profile=random
-test-all: test $(needs.slow)
+test-all: test $(needs.slow) ## Run all tests, which takes hours.
 	$(suite.types)
 	$(suite.extended)
 	$(suite.slow)
@@ -136,7 +139,7 @@ bench-needs.fuzz := $(VENV)/fuzz.stamp
 # An invalid name installs nothing.
 BENCH_NEEDS = $(or $(bench-needs.$(NAME)),$(if $(filter $(BENCHMARKS),$(NAME)),$(VENV)/dev.stamp))
 
-bench: $(BENCH_NEEDS)
+bench: $(BENCH_NEEDS) ## Run the benchmark NAME=..., or list the benchmarks.
 	$(call check-name,$(BENCHMARKS))
 	$(or $(bench.$(NAME)),$(BIN)/python $(BENCH_SCRIPT)) $(ARGS)
 
@@ -149,19 +152,28 @@ release: test-all
 	LOSCAR_DIST=$(CURDIR)/dist $(BIN)/python -m pytest -m long tests/deployment/test_packaging.py $(ARGS)
 
 # Train in containers: make up LOSCAR_PROJECT=DIR LOSCAR_COMMAND="python train.py". See docs/guides/docker-compose.md.
-images up down up-swarm down-swarm:
+COMPOSE = $(if $(shell docker compose version 2>/dev/null),docker compose,docker-compose)
+# A build would replace an image that the user has named.
+OWN_IMAGES = $(LOSCAR_SERVER_IMAGE)$(LOSCAR_WORKER_IMAGE)$(shell grep -Es '^[^\#]*(SERVER|WORKER)_IMAGE' .env)
+up: ## Rebuild the images, and run `docker compose up`.
+	$(COMPOSE) up $(if $(OWN_IMAGES),,--build) $(ARGS)
+
+down: ## Pause that run, and remove its containers.
+	$(COMPOSE) down $(ARGS)
+
+images up-swarm down-swarm: ## Build the images, and start or pause a run on Docker Swarm.
 	@PYTHONPATH=deploy $(PYTHON) -m loscar_deploy $@ $(ARGS)
 
 OVERLAY ?= cpu
 NAMESPACE ?= loscar
-up-kubernetes:
+up-kubernetes: ## Start a run on Kubernetes.
 	@PYTHONPATH=deploy $(PYTHON) -m loscar_deploy $@ '$(OVERLAY)' '$(NAMESPACE)'
 
 # Build the documentation in site/. Warnings are errors.
-docs: $(VENV)/docs.stamp
+docs: $(VENV)/docs.stamp ## Build the documentation in site/.
 	$(BIN)/mkdocs build --strict $(ARGS)
 
-proto: $(PROTO_VENV)/stamp
+proto: $(PROTO_VENV)/stamp ## Generate the gRPC code.
 	$(PROTO_VENV)/bin/python proto/generate.py $(GENERATED)
 
 # With the pip that comes with Python 3.11, the installation takes more than twice as long as with a current one.
@@ -240,5 +252,5 @@ $(OLDEST)/stamp: pyproject.toml
 		--editable '.[test,lightning,huggingface,tensorboard,wandb]'
 	touch $@
 
-clean:
+clean: ## Delete the virtual environments and caches.
 	rm -rf $(VENV) $(PROTO_VENV) $(LIBRARIES) $(PROGRAMS) $(VENV310) $(OLDEST) $(WINE_VENV) .venv-torch-* .mypy_cache .ruff_cache .pytest_cache .hypothesis dist

@@ -1,20 +1,37 @@
-# The server and the worker that the other Compose files extend. The files in options/ pass on a variable for each
-# option of `loscar server` and `loscar join`. To change anything else, list a file of your own in COMPOSE_FILE.
+# The services that the other Compose files extend. The files in options/ pass on a variable for each option of
+# `loscar server` and `loscar join`. To change anything else, list a file of your own in COMPOSE_FILE.
+
+x-build: &build
+  context: ..
+  dockerfile: deploy/docker/Dockerfile
+  network: ${LOSCAR_BUILD_NETWORK:-default}
+  args:
+    - BASE_IMAGE=${LOSCAR_BASE_IMAGE:-python:3.11-slim-bookworm}
+    - PIP_INDEX_URL
+    - PIP_EXTRA_INDEX_URL
+    - PIP_FIND_LINKS
+    - PIP_TRUSTED_HOST
+    # Compose 1 passes an unset variable as an empty one, which would replace the Dockerfile's default.
+    - TORCH_INDEX_URL=${TORCH_INDEX_URL-https://download.pytorch.org/whl/cpu}
 
 x-contained: &contained
-  user: ${LOSCAR_USER:-10001:10001}
-  working_dir: /project
-  labels:
-    loscar.project: ${LOSCAR_PROJECT:-}
+  # No registry has these images.
+  pull_policy: never
+  # The entry point uses these capabilities to become the project's owner, and loses them in doing so.
+  user: ${LOSCAR_USER:-0:0}
+  cap_drop: [ALL]
+  cap_add: [SETUID, SETGID, DAC_OVERRIDE]
+  security_opt:
+    - no-new-privileges:true
   read_only: true
   tmpfs:
     - /tmp
-  cap_drop:
-    - ALL
-  security_opt:
-    - no-new-privileges:true
-  # Restart containers that crash. After an error that would recur, a container idles and becomes unhealthy instead.
-  restart: on-failure
+  working_dir: /project
+  environment:
+    # Messages give the host's path of each file.
+    LOSCAR_PATH_MAP: /project=${LOSCAR_PROJECT:-deploy/demo}
+  # Without a limit, a script with an error would restart forever. `docker compose up` starts it again.
+  restart: on-failure:3
   mem_limit: ${LOSCAR_MEMORY:-0}
   # This driver keeps the last 100 MB.
   logging:
@@ -22,28 +39,29 @@ x-contained: &contained
   stop_grace_period: 30s
 
 services:
+  # Checks the settings, and decides whether this `docker compose up` starts a new run or resumes the last one.
+  prepare:
+    <<: *contained
+    image: ${LOSCAR_SERVER_IMAGE:-loscar-server}
+    build: {<<: *build, target: server}
+    command: prepare --project /project --compose
+    env_file: options/server.env
+    restart: "no"
+
+  # Stopping or replacing this container pauses the run; `loscar stop` ends it.
   server:
     <<: *contained
     image: ${LOSCAR_SERVER_IMAGE:-loscar-server}
-    # Stopping or replacing the container pauses the run; `loscar stop` ends it.
-    command: server --project /project --idle-after-failure
     env_file: options/server.env
-    volumes:
-      - ${LOSCAR_PROJECT:-project}:/project
-    healthcheck:
-      test: ["CMD", "loscar-entry", "health"]
-      interval: 15s
-      timeout: 20s
-      start_period: 10s
-      retries: 3
 
-  worker:
+  # A worker that uses the image of the next service. Two builds with the same name would conflict.
+  further-worker: &worker
     <<: *contained
     image: ${LOSCAR_WORKER_IMAGE:-loscar-worker}
-    command: join --project /project --idle-after-failure
     env_file: options/worker.env
     # DataLoader processes pass their batches through shared memory, for which the default of 64 MB is too small.
     shm_size: 64g
-    volumes:
-      - ${LOSCAR_PROJECT:-project}:/project
-      - ${LOSCAR_DATA:-data}:/var/lib/loscar/data
+
+  worker:
+    <<: *worker
+    build: {<<: *build, target: worker}

@@ -1,11 +1,15 @@
-# Variant of compose.worker.yaml for a machine with NVIDIA GPUs. docs/guides/docker-compose.md explains how to build its
-# image.
+# Variant of compose.worker.yaml for a machine with NVIDIA GPUs. See docs/guides/docker-compose.md.
 
 services:
   worker:
     extends:
       file: compose.worker.yaml
       service: worker
+    image: ${LOSCAR_WORKER_IMAGE:-loscar-worker-cuda}
+    build:
+      context: ..
+      args:
+        - TORCH_INDEX_URL=${TORCH_INDEX_URL:-https://download.pytorch.org/whl/cu126}
     environment:
       LOSCAR_DEVICE: ${LOSCAR_DEVICE:-cuda}
     deploy:
@@ -18,4 +22,3 @@ services:
 
 volumes:
   data:
-  project:

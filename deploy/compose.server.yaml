@@ -1,17 +1,32 @@
 # A server for workers on other machines, which connect with its join URL and compose.worker.yaml or compose.gpu.yaml.
 # See docs/guides/docker-compose.md.
 
+x-server: &server
+  volumes:
+    - {type: bind, source: "${LOSCAR_PROJECT:-./demo}", target: /project}
+  environment:
+    LOSCAR_ADVERTISE: ${LOSCAR_ADVERTISE:?set it to this machine's address, as the workers reach it}
+    # The server runs no script, but it divides the batches only if the workers run one.
+    LOSCAR_COMMAND: ${LOSCAR_COMMAND?set it as on the workers, or to an empty value for a task}
+    LOSCAR_LISTEN: 0.0.0.0:${LOSCAR_PUBLISH:-50051}
+    # The LOSCAR_NAME of the machine that evaluates and saves. By default, that is the first to join.
+    LOSCAR_MAIN_WORKER: ${LOSCAR_MAIN_WORKER:-}
+
 services:
+  prepare:
+    <<: *server
+    extends: {file: compose.base.yaml, service: prepare}
+
   server:
+    <<: *server
     extends: {file: compose.base.yaml, service: server}
-    environment:
-      LOSCAR_ADVERTISE: ${LOSCAR_ADVERTISE:?set it to this machine's address, as the workers reach it}
-      # The LOSCAR_NAME of the machine that evaluates and saves. By default, that is the first to join.
-      LOSCAR_MAIN_WORKER: ${LOSCAR_MAIN_WORKER:-}
+    command: server --project /project --compose
+    depends_on:
+      prepare: {condition: service_completed_successfully}
+    networks:
+      # `prepare` looks this name up to learn whether a run is in progress.
+      default: {aliases: [servers.invalid]}
     ports:
-      - "${LOSCAR_PUBLISH:-50051}:50051"
       # The dashboard has no TLS, so only this host may reach it.
       - "127.0.0.1:${LOSCAR_DASHBOARD_PORT:-8080}:8080"
-
-volumes:
-  project:
+      - "${LOSCAR_PUBLISH:-50051}:${LOSCAR_PUBLISH:-50051}"

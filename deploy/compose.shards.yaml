@@ -1,5 +1,4 @@
-# Overlay for compose.yaml that shards the model over two servers, each of which averages half of the coordinates. Both
-# wait for LOSCAR_MIN_WORKERS workers, which `make up` sets to the total over all worker services.
+# Overlay for compose.yaml that shards the model over two servers, each of which averages half of the coordinates.
 
 x-worker: &worker
   environment:
@@ -9,16 +8,19 @@ services:
   server:
     environment:
       LOSCAR_SHARD: 0/2
-      LOSCAR_MIN_WORKERS: ${LOSCAR_MIN_WORKERS:-3}
 
   shard:
-    extends: {file: compose.base.yaml, service: server}
+    # An overlay's paths are relative to compose.yaml.
+    extends: {file: deploy/compose.base.yaml, service: server}
+    command: server --project /project --compose --with-workers
+    depends_on: [server]
+    volumes:
+      - {type: bind, source: "${LOSCAR_PROJECT:-./deploy/demo}", target: /project}
     environment:
       LOSCAR_NAME: shard
       LOSCAR_ADVERTISE: shard
       LOSCAR_MAIN_WORKER: worker-1
       LOSCAR_SHARD: 1/2
-      LOSCAR_MIN_WORKERS: ${LOSCAR_MIN_WORKERS:-3}
       # Scraped only if compose.monitoring.yaml is used.
       LOSCAR_METRICS: 0.0.0.0:9500
 

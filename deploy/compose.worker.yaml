@@ -1,9 +1,10 @@
 # One worker that joins a server on another machine, using the join URL in the file `join-url` in this directory. The
-# container's user must be able to read that file. See docs/guides/docker-compose.md.
+# project's owner must be able to read that file. See docs/guides/docker-compose.md.
 
 services:
   worker:
     extends: {file: compose.base.yaml, service: worker}
+    command: join --project /project
     # The host name is the worker's name in the run.
     hostname: ${LOSCAR_NAME:?set it to a name that no other worker has}
     cpus: ${LOSCAR_CPUS:-0}
@@ -12,8 +13,9 @@ services:
       LOSCAR_CPUS: ${LOSCAR_CPUS:-0}
       LOSCAR_SLOT: ${LOSCAR_SLOT:-}
     volumes:
+      - {type: bind, source: "${LOSCAR_PROJECT:-./demo}", target: /project}
+      - ${LOSCAR_DATA:-data}:/var/lib/loscar/data
       - {type: bind, source: ./join-url, target: /etc/loscar/join-url, read_only: true}
 
 volumes:
   data:
-  project:

@@ -236,7 +236,8 @@ def generate_pages() -> dict[Path, str]:
         sections += [f"## {capitalize(title)}", format_table(("Command", "Description"), rows)]
     overview = CLI_OVERVIEW.format(commands="\n\n".join(sections))
     pages[REFERENCE / "cli" / "index.md"] = format_page("Command line", overview)
-    pages[OPTION_LISTS / "server.env"] = option_list(parsers["server"], "LOSCAR_COMMAND", "LOSCAR_TASK")
+    for_server = "LOSCAR_PROJECT", "LOSCAR_COMMAND", "LOSCAR_TASK", "LOSCAR_WORKERS", "LOSCAR_DASHBOARD_PORT"
+    pages[OPTION_LISTS / "server.env"] = option_list(parsers["server"], *for_server)
     for_scripts = "PIP_INDEX_URL", "PIP_EXTRA_INDEX_URL", "HF_TOKEN"
     pages[OPTION_LISTS / "worker.env"] = option_list(parsers["join"], "LOSCAR_COMMAND", "LOSCAR_LINK", *for_scripts)
     return pages

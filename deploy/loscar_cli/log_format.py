@@ -22,6 +22,9 @@ from loscar_core.system.log_handler import JsonFormatter, TqdmLogHandler
 LOG_FORMATS = ("auto", "text", "json")
 FORMAT_ENV_VAR = "LOSCAR_LOG_FORMAT"
 
+PATH_MAP_ENV_VAR = "LOSCAR_PATH_MAP"
+"""With the value OLD=NEW, text messages name the files in the directory OLD as if they were in NEW."""
+
 log = logging.getLogger("loscar")
 
 
@@ -29,10 +32,14 @@ class TextFormatter(logging.Formatter):
     """Formats a record as one line. Unprintable characters are escaped, because remote peers choose their own names."""
 
     def formatMessage(self, record: logging.LogRecord) -> str:
-        return _escape(super().formatMessage(record))
+        return _to_display(super().formatMessage(record))
 
 
-def _escape(line: str) -> str:
+def _to_display(line: str) -> str:
+    """Return a line with the user's paths, and with escape sequences in place of unprintable characters."""
+    old, _, new = os.environ.get(PATH_MAP_ENV_VAR, "").partition("=")
+    if old:
+        line = line.replace(f" {old}/", f" {os.path.join(new, '')}")
     return "".join(c if c.isprintable() else c.encode("unicode_escape").decode() for c in line)
 
 
@@ -128,7 +135,7 @@ def announce(*lines: str) -> None:
         elif log.isEnabledFor(level):
             # The command's progress bar may occupy the terminal's line. It is drawn again at its next update.
             prefix = f"\r{' ' * (shutil.get_terminal_size().columns - 1)}\r" if sys.stderr.isatty() else ""
-            print(f"{prefix}{_escape(line)}", file=sys.stderr, flush=True)
+            print(f"{prefix}{_to_display(line)}", file=sys.stderr, flush=True)
 
 
 def report_error(error: LoscarError) -> None:

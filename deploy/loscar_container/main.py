@@ -13,9 +13,9 @@ from contextlib import suppress
 
 from loscar_cli import log_format
 from loscar_cli.environment import name_variables
-from loscar_container.health import probe_file
 from loscar_container.naming import find_worker_name
-from loscar_container.project import Project
+from loscar_container.probes import probe_file
+from loscar_container.project import CURRENT_RUN_FILE, Project
 from loscar_container.server import prepare_run, run_server
 from loscar_container.settings import CommandSettings, parse_container_arguments
 from loscar_container.supervisor import MAX_CRASHES, STOPPED_STATUS, Supervisor, is_transient, record_crash
@@ -77,16 +77,18 @@ class EntryPoint:
         if root is not None:
             if is_worker and self._options.project_port is not None:
                 root = find_download_directory(root)
+            if self._options.compose and self._role != "prepare":
+                settings.set_defaults(run_name=(root / CURRENT_RUN_FILE).read_text())
             self._project = Project(root, settings.args.run_name)
             self._project.enter()
 
         if is_worker:
             return WorkerContainer(self._supervisor, settings, self._options).run(self._project)
         if self._role == "server":
-            return run_server(self._supervisor, settings, self._project, self._options.project_port)
+            return run_server(self._supervisor, settings, self._project, self._options)
         if self._project is None:
             raise ConfigError("prepare needs --project")
-        prepare_run(settings, self._project)
+        prepare_run(settings, self._project, self._options)
         return 0
 
     def record_exit(self, status: int) -> None:
@@ -102,7 +104,7 @@ class EntryPoint:
         log.error(
             "%s has failed with exit code %d. A restart would not help, so correct the cause above.", self._name, status
         )
-        # The nodes need not share a disk, so `make up` reads this event from the container's log.
+        # The nodes need not share a disk, so `loscar_deploy` reads this event from the container's log.
         print(json.dumps({"event": "container_failed", "exit_code": status}), file=sys.stderr, flush=True)
 
 

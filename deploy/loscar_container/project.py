@@ -2,26 +2,27 @@
 
 from __future__ import annotations
 
-import hashlib
 import os
 import shutil
 import subprocess
-import sys
 import sysconfig
 import time
-import venv
 from pathlib import Path
 from typing import IO
 
+from loscar_cli.launch.requirements import read_requirements
+from loscar_cli.launch.virtual_environment import VirtualEnvironment
 from loscar_cli.log_format import announce
 from loscar_container.supervisor import Supervisor
-from loscar_core.backports import tomllib
 from loscar_core.errors import ConfigError, ResourceError
 from loscar_core.system.atomic_files import open_atomic, write_atomic
 from loscar_proto.rpc.address import LAUNCH_DIR
 from loscar_proto.rpc.join_url import JoinUrlIssuer
 
 DEFAULT_RUN_NAME = "loscar"
+CURRENT_RUN_FILE = LAUNCH_DIR / "current-run"
+"""The file in a project that names the run which `prepare` has selected."""
+
 UNCOPIED_NAMES = frozenset({LAUNCH_DIR.name, ".git", ".venv", "venv"})
 POLL_INTERVAL_S = 0.2
 
@@ -99,43 +100,24 @@ class Project:
         Raises:
             ConfigError: If the requirements cannot be read or installed.
         """
-        requirements = self._read_requirements()
-        if not requirements:
+        requirements = read_requirements(self.root)
+        if not requirements.arguments:
             return None
-        image_packages = Path(sysconfig.get_path("purelib"))
-        digest = hashlib.sha256(" ".join(sorted(os.listdir(image_packages))).encode())
-        for pattern in ("*requirements*.txt", "*/*requirements*.txt", "*requirements*/*.txt", "pyproject.toml"):
-            for file in sorted(self.root.glob(pattern)):
-                digest.update(file.read_bytes())
-        environment = self.home / f"environment-{digest.hexdigest()[:12]}"
-        if (environment / "complete").exists():
-            return environment
-        announce("Installing the project's requirements.")
-        venv.create(environment, clear=True, symlinks=True)
-        packages = environment / image_packages.relative_to(sys.prefix)
-        (packages / "image.pth").write_text(f"import site; site.addsitedir({str(image_packages)!r})\n")
-        # Only the base image's interpreter has pip.
-        command = [os.path.realpath(sys.executable), "-I", "-m", "pip", "--python", f"{environment}/bin/python"]
-        command += ["install", "--quiet", "--no-cache-dir", "--disable-pip-version-check", *requirements]
-        if torch_index := os.environ.get("TORCH_INDEX_URL"):
-            command += ["--extra-index-url", torch_index]
-        # /tmp is in memory, and may be too small for the downloads.
-        if supervisor.run(command, cwd=self.root, env={**os.environ, "TMPDIR": str(self.home)}):
-            raise ConfigError("the project's requirements cannot be installed").with_hint("see pip's error above")
-        (environment / "complete").touch()
-        return environment
 
-    def _read_requirements(self) -> list[str]:
-        """Return the arguments of `pip install` for requirements.txt, or else for pyproject.toml."""
-        if (self.root / "requirements.txt").is_file():
-            return ["--requirement", "requirements.txt"]
-        try:
-            metadata = tomllib.loads((self.root / "pyproject.toml").read_text(encoding="utf-8"))
-        except FileNotFoundError:
-            return []
-        except ValueError as error:
-            raise ConfigError(f"pyproject.toml: {error}") from None
-        return list(metadata.get("project", {}).get("dependencies", []))
+        environment = VirtualEnvironment(
+            self.home / "environment", inherits_packages=True, torch_index=os.environ.get("TORCH_INDEX_URL", "")
+        )
+        if not environment.is_current(requirements.digest):
+            announce("Installing the project's requirements.")
+            pip = Path(sysconfig.get_path("purelib"))
+            with environment.updating(requirements.digest):
+                command = environment.make_install_command(pip, requirements.arguments)
+                # /tmp is in memory, and may be too small for the downloads.
+                if supervisor.run(command, cwd=self.root, env={**os.environ, "TMPDIR": str(self.home)}):
+                    raise ConfigError("the project's requirements cannot be installed").with_hint(
+                        "see pip's error above"
+                    )
+        return environment.directory
 
 
 def unpack(archive: IO[bytes], directory: Path) -> None:

@@ -2,23 +2,27 @@
 
 from __future__ import annotations
 
-import json
 import os
 import shlex
 import shutil
 import subprocess
 import tempfile
+from argparse import Namespace
+from threading import Thread
 
 from loscar_cli import options
 from loscar_cli.launch.processes import module_command
 from loscar_cli.launch.run_history import Invocation, RunHistory
+from loscar_cli.log_format import announce
 from loscar_cli.tls.join_urls import default_state_dir, issue_server_join_url, load_join_url_issuer
-from loscar_container.health import write_probe
-from loscar_container.project import Project, wait_for_file
+from loscar_container import compose
+from loscar_container.probes import write_probe
+from loscar_container.project import CURRENT_RUN_FILE, Project, wait_for_file
 from loscar_container.settings import CommandSettings, read_training_command
 from loscar_container.supervisor import Supervisor
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.config import RunConfig
+from loscar_core.system.atomic_files import write_atomic
 from loscar_proto.rpc.address import LAUNCH_DIR, format_address, is_loopback, local_host, parse_address
 from loscar_proto.rpc.join_url import JoinUrlIssuer
 
@@ -26,10 +30,8 @@ LISTEN = "0.0.0.0:50051"
 DEMO_ROUNDS = 200
 
 
-def run_server(
-    supervisor: Supervisor, settings: CommandSettings, project: Project | None, project_port: int | None
-) -> int:
-    """Run `loscar server`, and return its exit status. With `project_port`, also serve the project there."""
+def run_server(supervisor: Supervisor, settings: CommandSettings, project: Project | None, container: Namespace) -> int:
+    """Run `loscar server`, and return its exit status. `parse_container_arguments` declares `container`."""
     args = settings.args
     has_own_security = bool(options.read_token(args) or args.tls_cert or args.insecure)
     if project is not None:
@@ -38,11 +40,11 @@ def run_server(
     # The project's defaults may have changed the arguments.
     args = settings.args
     host, port = parse_address(args.listen, "--listen")
-    if project is not None and project_port is not None:
-        arguments = str(project.root), project.run_dir.name, host, str(project_port)
+    if project is not None and container.project_port is not None:
+        arguments = str(project.root), project.run_dir.name, host, str(container.project_port)
         supervisor.start_service("loscar_container.project_transfer", *arguments)
 
-    # Tell the container's health check how to reach the server.
+    # Tell the container's probes how to reach the server.
     uses_join_urls = not has_own_security and (args.advertise or args.nat or not is_loopback(host))
     if uses_join_urls:
         credentials_dir = args.credentials_dir or args.checkpoint_dir or default_state_dir(port)
@@ -50,9 +52,28 @@ def run_server(
     else:
         write_probe(format_address(local_host(host), port), args)
 
+    # Under Compose, the log of the first shard is all that the user sees of the deployment.
+    is_announcer = container.compose and args.output is not None
+    if is_announcer and uses_join_urls:
+        Thread(target=compose.announce_dashboard, args=[project], daemon=True).start()
+    if container.with_workers:
+        _await_all_workers(settings)
+        Thread(target=compose.stop_after_workers, args=[project, supervisor], daemon=True).start()
+
     # The server prints its join URL, which is a secret, and logs everything else to standard error.
     output = subprocess.DEVNULL if uses_join_urls and project is not None else None
-    return supervisor.run(module_command("loscar_cli", *settings.arguments), stdout=output)
+    status = supervisor.run(module_command("loscar_cli", *settings.arguments), stdout=output)
+    if is_announcer and status == 0:
+        announce(f"Model: {args.output}/model.safetensors", f"Report: {args.output}/report.html")
+    return status
+
+
+def _await_all_workers(settings: CommandSettings) -> None:
+    """Let the run wait for all workers, because a short script would otherwise end before the slowest has started."""
+    if settings.args.min_workers is None:
+        per_container = options.parse_int("LOSCAR_WORKERS", os.environ.get("LOSCAR_WORKERS") or "1", 1)
+        settings.set_defaults(min_workers=per_container * compose.wait_for_worker_containers())
+    announce(f"Workers that {settings.args.run_name} waits for: {settings.args.min_workers}.")
 
 
 def _set_project_defaults(settings: CommandSettings, project: Project, *, uses_join_urls: bool) -> None:
@@ -83,14 +104,36 @@ def _set_project_defaults(settings: CommandSettings, project: Project, *, uses_j
         settings.set_defaults(rounds=DEMO_ROUNDS)
 
 
-def prepare_run(settings: CommandSettings, project: Project) -> None:
+def _check_workload() -> None:
+    """Raise ConfigError unless the variables say clearly what the workers train."""
+    has_project, has_command, has_task = (
+        bool(os.environ.get(f"LOSCAR_{name}")) for name in ("PROJECT", "COMMAND", "TASK")
+    )
+    if has_command and has_task:
+        raise ConfigError("set either LOSCAR_COMMAND or LOSCAR_TASK, not both")
+    if has_command and not has_project:
+        raise ConfigError("LOSCAR_COMMAND needs LOSCAR_PROJECT, the directory in which it runs")
+    if has_project and not (has_command or has_task):
+        raise ConfigError('LOSCAR_PROJECT needs a command, such as LOSCAR_COMMAND="python train.py"')
+
+
+def prepare_run(settings: CommandSettings, project: Project, container: Namespace) -> None:
     """Select the run by the rules of `loscar launch` and write its join URL, before any other container starts.
 
-    The last line on standard output is a JSON object with the `run_name`, and the `messages` for the user.
+    The run's name is written to the project's `CURRENT_RUN_FILE`.
 
     Raises:
-        ConfigError: If the named run cannot be continued, or `loscar launch` is running in the project.
+        ConfigError: If a setting is invalid, the named run cannot be continued, or `loscar launch` uses the project.
     """
+    if container.with_workers:
+        _check_workload()
+
+    # `docker compose up` also scales and repairs a deployment, and runs this service each time.
+    if container.compose and compose.is_run_in_progress() and (project.root / CURRENT_RUN_FILE).exists():
+        announce("The containers keep their current run. To start another one, first run `docker compose down`.")
+        return
+
+    # Describe the run as `loscar launch` would.
     if command := read_training_command():
         settings.set_defaults(split_work=True)
         try:
@@ -98,21 +141,26 @@ def prepare_run(settings: CommandSettings, project: Project) -> None:
         except ValueError:
             command = os.environ["LOSCAR_COMMAND"].split()
     args = settings.args
+    options.read_run_config(args)  # A wrong setting should fail once here, and not at each restart of the server.
     run_options = options.explicit_options(RunConfig, args) | {"task": os.environ.get("LOSCAR_TASK") or False}
     run_options["init_from"] = args.init_from or False
     run_options["no_split_work"] = not run_options.pop("split_work") and bool(command)  # As `launch` records it.
     invocation = Invocation.describe(command, run_options)
+
     history = RunHistory(LAUNCH_DIR)
     try:
         selected = history.claim(history.select(invocation, args.run_name))
     except ConfigError as error:
         raise error.with_hint(error.hint.replace("--run-name", "LOSCAR_RUN_NAME")) from None
-    issue_server_join_url(load_join_url_issuer(project.state_dir, make=True), LISTEN, args.advertise)
+    issue_server_join_url(
+        load_join_url_issuer(project.state_dir, make=True), os.environ.get("LOSCAR_LISTEN") or LISTEN, args.advertise
+    )
     history.record(selected.name, invocation)
     project = Project(project.root, selected.name)
     project.run_dir.mkdir(exist_ok=True)  # Without it, a run that fails to start would count as deleted.
     project.forget_containers()
+    write_atomic(project.root / CURRENT_RUN_FILE, selected.name)
 
-    messages = [selected.note.replace("--run-name ", "LOSCAR_RUN_NAME=")] if selected.note else []
-    messages.append(f"{'Starting' if selected.is_new else 'Resuming'} {selected.name}.")
-    print(json.dumps({"run_name": selected.name, "messages": messages}))
+    if selected.note:
+        announce(selected.note.replace("--run-name ", "LOSCAR_RUN_NAME="))
+    announce(f"{'Starting' if selected.is_new else 'Resuming'} {selected.name}.")

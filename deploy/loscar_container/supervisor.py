@@ -47,6 +47,11 @@ class Supervisor(ExitStack):
             raise SystemExit(STOPPED_STATUS)
         self._child.terminate()
 
+    def terminate_command(self) -> None:
+        """Send SIGTERM to the running command, if there is one. Any thread may call this."""
+        if (child := self._child) is not None:
+            child.terminate()
+
     def run(self, command: Sequence[str | Path], **options: Any) -> int:
         """Run a command with the `options` of `subprocess.Popen`, and return its exit status as a shell would."""
         if self.is_stopping:

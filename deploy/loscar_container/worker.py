@@ -16,8 +16,8 @@ from pathlib import Path
 from loscar_cli import log_format, options
 from loscar_cli.launch.gpus import VISIBLE_DEVICES
 from loscar_cli.launch.processes import RUN_MODULE
+from loscar_cli.launch.virtual_environment import activate
 from loscar_cli.run_dir.writer import RunDirectory
-from loscar_container.health import write_probe
 from loscar_container.project import Project, unpack, wait_for_file
 from loscar_container.settings import CommandSettings, read_training_command
 from loscar_container.supervisor import STOPPED_STATUS, Supervisor
@@ -143,9 +143,7 @@ class WorkerContainer:
         if self._placement is Placement.MAIN:
             project.share(environment)
         if environment is not None:
-            self._python = f"{environment}/bin/python"
-            os.environ["PATH"] = f"{environment}/bin{os.pathsep}{os.environ['PATH']}"
-            os.environ["PYTHON_EXEC"] = self._python  # torchrun starts this interpreter.
+            self._python = activate(environment)
 
     def _enter_copy(self, project: Project) -> Path | None:
         """Wait for the main worker, copy the project if a script needs that, and return the workers' environment."""
@@ -176,8 +174,6 @@ class WorkerContainer:
     def _join(self, project: Project | None) -> int:
         self._select_hardware()
         self._connect(project)
-        args = self._settings.args
-        write_probe(args.server or os.environ.get("LOSCAR_JOIN"), args)
         status = self._run_loscar(*self._settings.arguments)
         # An orchestrator would take 0 as completion, and would not restart the worker after a reboot.
         return STOPPED_STATUS if status == 0 and self._supervisor.is_stopping else status

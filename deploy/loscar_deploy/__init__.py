@@ -1,4 +1,4 @@
-"""The program behind `make up`, `make up-swarm` and `make up-kubernetes`: starts a deployment and follows its run.
+"""The program behind `make up-swarm` and `make up-kubernetes`: starts a deployment and follows its run.
 
 It runs from a clone, with the host's Python 3.9 or newer and without an installation. It therefore imports only the
 standard library. `loscar_container` is its counterpart inside the containers.

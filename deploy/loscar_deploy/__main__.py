@@ -6,7 +6,7 @@ import os
 import sys
 from argparse import ArgumentParser
 
-from loscar_deploy import compose, swarm
+from loscar_deploy import swarm
 from loscar_deploy.docker import build_images
 from loscar_deploy.kubernetes import KubernetesDeployment
 from loscar_deploy.programs import DeploymentError, announce
@@ -18,21 +18,16 @@ def main(target: str, arguments: list[str]) -> None:
     if target == "up-kubernetes":
         KubernetesDeployment(*arguments).up()
         return
-    load_settings_file(ROOT / "deploy/.env", prefix="COMPOSE_" if target.startswith("down") else "")
+    load_settings_file(ROOT / ".env", prefix="COMPOSE_" if target.startswith("down") else "")
     parser = ArgumentParser(prog=f"make {target}", allow_abbrev=False)
     parser.add_argument("-d", "--detach", action="store_true", help="return once the server has started")
-    if target == "up":
-        args, others = parser.parse_known_args(arguments)
-        compose.ComposeDeployment(others).up(detach=args.detach)
-    elif target == "up-swarm":
+    if target == "up-swarm":
         args = parser.parse_args(arguments)
         swarm.SwarmDeployment().up(detach=args.detach)
-    elif target == "down":
-        compose.remove_project(arguments)
     elif target == "down-swarm":
         swarm.remove_stack()
     else:
-        build_images(["server", "worker"])
+        build_images()
 
 
 if __name__ == "__main__":

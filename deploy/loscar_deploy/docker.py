@@ -1,4 +1,4 @@
-"""What Compose and Swarm share: the images, and the choice between starting, repairing and following a run."""
+"""Builds the images on this engine, and chooses between starting, repairing and following a run."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
-from loscar_deploy.monitor import Container, Deployment, Monitor, State, needs_new_start
+from loscar_deploy.monitor import Container, Deployment, Monitor, needs_new_start
 from loscar_deploy.programs import DeploymentError, announce, call, try_call
 from loscar_deploy.settings import PREFIX, export, read_count, read_settings, resolve_project
 
@@ -24,7 +24,7 @@ PREPARE_ARGUMENTS = ("prepare", "--project=/project")
 
 
 def read_deployment_name() -> str:
-    """Return the name of the Compose project or the stack."""
+    """Return the name of the stack."""
     return os.environ.get("COMPOSE_PROJECT_NAME") or "loscar"
 
 
@@ -34,10 +34,10 @@ def read_engine_info() -> dict[str, Any]:
     return dict(json.loads(call("docker", "info", "--format", "{{json .}}")))
 
 
-def build_images(roles: Sequence[str]) -> None:
+def build_images() -> None:
     """Build the default images of "server" and "worker", unless the user has named other images."""
     settings = read_settings()
-    missing = [role for role in roles if f"{role.upper()}_IMAGE" not in settings]
+    missing = [role for role in ("server", "worker") if f"{role.upper()}_IMAGE" not in settings]
     arguments = ["PIP_INDEX_URL", "PIP_EXTRA_INDEX_URL", "TORCH_INDEX_URL"]  # They get the environment's values.
     arguments.append(f"REVISION={(try_call('git', 'rev-parse', 'HEAD') or '').strip()}")
     if "BASE_IMAGE" in settings:
@@ -45,8 +45,17 @@ def build_images(roles: Sequence[str]) -> None:
     if missing:
         announce("Building the images. The first build takes a few minutes.")
     for role in missing:
-        options = [f"--file=deploy/docker/{role}.Dockerfile", *(f"--build-arg={argument}" for argument in arguments)]
-        call("docker", "build", f"--tag=loscar-{role}", *options, ".")
+        options = [f"--target={role}", *(f"--build-arg={argument}" for argument in arguments)]
+        call(
+            "docker",
+            "build",
+            "--file=deploy/docker/Dockerfile",
+            f"--tag=loscar-{role}",
+            *options,
+            ".",
+            stdout=None,
+            stderr=None,
+        )
 
 
 def check_cpu_limits(num_cores: int) -> None:
@@ -73,21 +82,16 @@ class Record:
     Attributes:
         checksums: SHA-256 of each of the user's settings, which may contain secrets, by the variable's name.
         chosen: The settings that were chosen for the user, such as the run's name and the dashboard's port.
-        scale: Number of containers of each Compose service.
         is_unseen: Whether the user has stopped following the run, and has not seen its end.
     """
 
     checksums: dict[str, str] = field(default_factory=dict)
     chosen: dict[str, str] = field(default_factory=dict)
-    scale: dict[str, int] = field(default_factory=dict)
     is_unseen: bool = False
 
 
 class DockerDeployment(Deployment):
-    """A deployment whose server or main worker runs on this host, with the project mounted.
-
-    Args:
-        kind: "compose" or "swarm".
+    """A deployment whose server and main worker run on this host, with the project mounted.
 
     Raises:
         DeploymentError: If a setting is invalid, or the engine does not reply.
@@ -96,9 +100,9 @@ class DockerDeployment(Deployment):
     down_command: str
     dashboard_origin: str
 
-    def __init__(self, kind: str) -> None:
+    def __init__(self) -> None:
         self.name = read_deployment_name()
-        self.project = resolve_project(f"runs/{kind}", has_workers=self.has_workers)
+        self.project = resolve_project("runs/swarm")
         export(PROJECT=self.project)
         settings = read_settings()
         if re.search(r"/|^[.~]", settings.get("DATA", "")):
@@ -107,7 +111,6 @@ class DockerDeployment(Deployment):
                 raise DeploymentError(f"LOSCAR_DATA must be a directory or the name of a volume, got '{data}'")
             export(DATA=data)
         variables = {PREFIX + name: value for name, value in read_settings().items()}
-        variables["COMPOSE_FILE"] = os.environ.get("COMPOSE_FILE", "")
         self._checksums = {name: hashlib.sha256(os.fsencode(value)).hexdigest() for name, value in variables.items()}
         self.engine = read_engine_info()
         check_cpu_limits(self.engine["NCPU"])
@@ -115,8 +118,7 @@ class DockerDeployment(Deployment):
         is_rootless = "rootless" in str(self.engine.get("SecurityOptions"))
         user = "0:0" if is_rootless else f"{call('id', '-u').strip()}:{call('id', '-g').strip()}"
         export(USER=settings.get("USER", user))
-        # One project may have both a separate server and a separate worker.
-        self._record_path = Path(".loscar", f"{kind}-{self.name}-{'server' if self.has_server else 'worker'}.json")
+        self._record_path = Path(".loscar", f"swarm-{self.name}.json")
         self.record = Record()
 
     @abstractmethod
@@ -136,24 +138,19 @@ class DockerDeployment(Deployment):
         self._start_or_repair()
         monitor = Monitor(self)
         try:
-            if self.has_server:
-                monitor.wait_for_server()
-                join_url = self.project / ".loscar/join-url"
-                token = join_url.read_text().strip().rpartition("/")[2].partition(".")[2]
-                announce(f"Dashboard: {self.dashboard_origin}:{self.record.chosen['DASHBOARD_PORT']}/#token={token}")
-                if not self.has_workers:
-                    announce(f"Copy {join_url} to deploy/join-url on each worker's machine.")
+            monitor.wait_for_server()
+            join_url = self.project / ".loscar/join-url"
+            token = join_url.read_text().strip().rpartition("/")[2].partition(".")[2]
+            announce(f"Dashboard: {self.dashboard_origin}:{self.record.chosen['DASHBOARD_PORT']}/#token={token}")
             if detach:
                 return
             monitor.follow()
         except KeyboardInterrupt:
-            self.record = self._load_record(self.project)  # Another command may have scaled the deployment.
             self.record.is_unseen = True
             self.save_record()
             announce(f"\nThe run continues. Repeat the command to follow it, or pause it with: {self.down_command}")
             raise
-        if self.has_server:
-            announce(f"Report: {self._run_dir(self.project)}/report.html")
+        announce(f"Report: {self._run_dir(self.project)}/report.html")
 
     def _start_or_repair(self) -> None:
         # Compare the existing containers with the settings of this command.
@@ -161,7 +158,7 @@ class DockerDeployment(Deployment):
         deployed_project = self.find_deployed_project() or self.project
         self.record = self._load_record(deployed_project)
         changed = sorted({name for name, _ in self._checksums.items() ^ self.record.checksums.items()})
-        is_finished = self._has_finished_in(deployed_project, containers)
+        is_finished = self._has_finished_in(deployed_project)
         is_replaceable = is_finished or (needs_new_start(containers) and deployed_project == self.project)
         alive = [] if is_replaceable else [container for container in containers if container.is_alive]
 
@@ -173,11 +170,11 @@ class DockerDeployment(Deployment):
             self.repair(containers)
         elif self.is_active(alive):
             raise DeploymentError(
-                f"a run with other settings is in progress ({', '.join(changed)}). Repeat its settings to repair, "
-                f"scale or follow it, or pause it with '{self.down_command}'."
+                f"a run with other settings is in progress ({', '.join(changed)}). Repeat its settings to repair "
+                f"or follow it, or pause it with '{self.down_command}'."
             )
         else:
-            build_images(["server"] * self.has_server + ["worker"] * self.has_workers)
+            build_images()
             self.record = Record(self._checksums)
             self.start()
 
@@ -206,18 +203,15 @@ class DockerDeployment(Deployment):
 
     def choose_run(self, *run_server_image: str) -> None:
         """Let the server's image select the run. The arguments are the command that starts its entry point."""
-        selected = json.loads(call(*run_server_image, *PREPARE_ARGUMENTS).strip().splitlines()[-1])
-        announce("\n".join(selected["messages"]))
-        self.choose(RUN_NAME=selected["run_name"])
+        call(*run_server_image, *PREPARE_ARGUMENTS, stderr=None)
+        self.choose(RUN_NAME=(self.project / ".loscar/current-run").read_text())
         self.save_record()
 
     def is_finished(self, containers: Sequence[Container]) -> bool:
-        return self._has_finished_in(self.project, containers)
+        return self._has_finished_in(self.project)
 
-    def _has_finished_in(self, project: Path, containers: Sequence[Container]) -> bool:
-        if not self.has_server:
-            return any(container.state is State.SUCCEEDED for container in containers)
-        files = ["summary.json", "report.html", *(["done"] if self.has_workers else [])]
+    def _has_finished_in(self, project: Path) -> bool:
+        files = "summary.json", "report.html", "done"
         return all((self._run_dir(project) / file).exists() for file in files)
 
     def _run_dir(self, project: Path) -> Path:

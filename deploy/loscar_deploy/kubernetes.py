@@ -66,7 +66,8 @@ class KubernetesDeployment(Deployment):
         if overlay not in overlays:
             raise DeploymentError(f"OVERLAY must be one of {', '.join(overlays)}, got {overlay!r}")
         used = find_used_settings(["deploy/options/server.env", "deploy/options/worker.env"])
-        reject_unused_settings(used - {"WORKERS"}, "deploy/kubernetes")  # A pod has one slot.
+        # A pod has one slot, and publishes no port.
+        reject_unused_settings(used - {"WORKERS", "DASHBOARD_PORT"}, "deploy/kubernetes")
         self._project = resolve_project("runs/kubernetes")
         settings = {"RUN_NAME": time.strftime("run-%Y%m%d-%H%M%S"), **read_settings()}
         settings.pop("PROJECT", None)

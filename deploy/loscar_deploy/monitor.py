@@ -15,9 +15,9 @@ from enum import Enum, auto
 from loscar_deploy.programs import DeploymentError, announce, try_call
 
 MAIN_WORKER = "worker-1"
-"""The main worker's name under Compose and Swarm."""
+"""The main worker's name under Swarm."""
 
-HEALTH_COMMAND = ("loscar-entry", "health")
+PHASE_COMMAND = ("loscar-entry", "phase")
 
 STOPPED_STATUS = 143
 POLL_INTERVAL_S = 2.0
@@ -51,7 +51,7 @@ class Container:
     Attributes:
         log_command: Prints the log since the container's latest start, and accepts `--tail` and `--follow`.
         exec_command: Runs the words that follow it in a server's container.
-        is_main: Whether this is the main worker, or the only container of a separately deployed worker.
+        is_main: Whether this is the main worker.
         exit_code: The cause of the state FAILED.
         last_lines: The end of the log, or the reason why the engine cannot start the container.
     """
@@ -71,17 +71,13 @@ class Container:
 
 
 class Deployment(ABC):
-    """The containers of one run under Compose, Swarm or Kubernetes.
+    """The containers of one run under Swarm or Kubernetes.
 
     Attributes:
-        has_server: False for a worker that is deployed separately from its server.
-        has_workers: False for a server that is deployed separately from its workers.
         advice_for_stopped: A sentence that says how a stopped container returns.
     """
 
     advice_for_stopped: str
-    has_server = True
-    has_workers = True
 
     @abstractmethod
     def list_containers(self) -> list[Container]:
@@ -96,8 +92,8 @@ class Deployment(ABC):
         """Pause the run after a failure."""
 
     def is_active(self, containers: Sequence[Container]) -> bool:
-        """Return whether a worker is alive, or the server if it is deployed separately."""
-        return any(container.is_alive for container in containers if container.is_server != self.has_workers)
+        """Return whether a worker is alive."""
+        return any(container.is_alive for container in containers if not container.is_server)
 
     def inspect(self) -> list[Container]:
         """Return the containers, sorted by name, with the failures that only their logs show."""
@@ -134,7 +130,7 @@ def read_phase(containers: Sequence[Container]) -> str:
     server = next((container for container in containers if container.is_server), None)
     if server is None or server.state is not State.RUNNING:
         return ""
-    return (try_call(*server.exec_command, *HEALTH_COMMAND) or "").strip()
+    return (try_call(*server.exec_command, *PHASE_COMMAND) or "").strip()
 
 
 class Monitor:
@@ -153,7 +149,7 @@ class Monitor:
         self._watch(lambda containers: bool(read_phase(containers)) or self._deployment.is_finished(containers))
 
     def follow(self) -> None:
-        """Print the main worker's output, or that of a separate server, until the run has finished."""
+        """Print the main worker's output until the run has finished."""
 
         def is_finished(containers: Sequence[Container]) -> bool:
             self._follow_log(containers)
@@ -198,7 +194,7 @@ class Monitor:
 
         # The main worker's script may evaluate for longer than the server lingers.
         states = {container.state for container in containers if container.is_server}
-        lacks_server = self._deployment.has_server and (not states or State.STOPPED in states)
+        lacks_server = not states or State.STOPPED in states
         was_removed = not containers and self._followed is not None
         if self._deployment.is_active(containers) and not lacks_server:
             self._last_alive_s = time.monotonic()
@@ -244,8 +240,7 @@ class Monitor:
         self._notices = set(notices)
 
     def _explain_slow_start(self, containers: Sequence[Container]) -> None:
-        is_complete = self._deployment.has_server and self._deployment.has_workers
-        if is_complete and read_phase(containers) in ("", *PHASES_BEFORE_TRAINING):
+        if read_phase(containers) in ("", *PHASES_BEFORE_TRAINING):
             announce("The training has not begun yet. The containers' latest messages are:")
             for container in containers:
                 last_line = container.last_lines.rpartition("\n")[2]
@@ -253,7 +248,7 @@ class Monitor:
 
     def _follow_log(self, containers: Sequence[Container]) -> None:
         """Keep a process running that prints the log, which ends whenever its container or its engine restarts."""
-        shown = next((c for c in containers if (c.is_main if self._deployment.has_workers else c.is_server)), None)
+        shown = next((c for c in containers if c.is_main), None)
         if shown is None or shown.state is State.STARTING or not shown.log_command:
             return
         command = [*shown.log_command, "--follow"]

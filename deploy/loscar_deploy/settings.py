@@ -66,7 +66,7 @@ def read_count(name: str, default: int) -> int:
     return int(text)
 
 
-def resolve_project(default: str, *, has_workers: bool = True) -> Path:
+def resolve_project(default: str) -> Path:
     """Return the absolute path of LOSCAR_PROJECT. Without a project, the directory `default` gets the results.
 
     Raises:
@@ -76,13 +76,9 @@ def resolve_project(default: str, *, has_workers: bool = True) -> Path:
     num_workloads = len(settings.keys() & {"COMMAND", "TASK"})
     if num_workloads > 1:
         raise DeploymentError("set either LOSCAR_COMMAND or LOSCAR_TASK, not both")
-    if not has_workers and not num_workloads:
-        raise DeploymentError(
-            "set LOSCAR_COMMAND or LOSCAR_TASK as on the workers, because the server divides only a command's work"
-        )
     project = Path(settings.get("PROJECT", default)).expanduser().resolve()
     if "PROJECT" not in settings:
-        if has_workers and "COMMAND" in settings:
+        if "COMMAND" in settings:
             raise DeploymentError("LOSCAR_COMMAND needs LOSCAR_PROJECT, the directory in which it runs")
         project.mkdir(parents=True, exist_ok=True)
     elif not num_workloads:

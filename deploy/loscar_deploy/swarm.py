@@ -59,7 +59,7 @@ class SwarmDeployment(DockerDeployment):
     def __init__(self) -> None:
         used = find_used_settings([STACK_FILE, SERVER_OPTIONS, "deploy/options/worker.env"])
         reject_unused_settings({"BASE_IMAGE", "REGISTRY", *used}, STACK_FILE)
-        super().__init__("swarm")
+        super().__init__()
         swarm = self.engine["Swarm"]
         if not swarm.get("ControlAvailable"):
             raise DeploymentError("this host is not a swarm's manager. Use a manager, or run 'docker swarm init'.")

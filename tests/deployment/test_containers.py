@@ -1,4 +1,4 @@
-"""Tests of the Compose files and Dockerfiles that need no engine. The others are in tests/deployment/compose."""
+"""Tests of the Compose files and the Dockerfile that need no engine. The others are in tests/deployment/compose."""
 
 from __future__ import annotations
 
@@ -18,10 +18,11 @@ from loscar_container.naming import container_name, shorten_container_name
 from loscar_core.backports import tomllib
 
 DEPLOY = ROOT / "deploy"
+DOCKERFILE = (DEPLOY / "docker/Dockerfile").read_text(encoding="utf-8")
 
 
 MACHINES = {
-    "server": {"LOSCAR_ADVERTISE": "hub.example"},
+    "server": {"LOSCAR_ADVERTISE": "hub.example", "LOSCAR_COMMAND": ""},
     "worker": {"LOSCAR_NAME": "box"},
     "gpu": {"LOSCAR_NAME": "gpu"},
 }
@@ -29,7 +30,7 @@ MACHINES = {
 
 @pytest.fixture(scope="module")
 def services() -> dict[str, dict[str, Any]]:
-    """Return the only service of each single-machine Compose file, as Compose resolves it."""
+    """Return the main service of each single-machine Compose file, as Compose resolves it."""
     candidates = [["docker-compose"], ["docker", "compose"]]
     candidates = [
         words for words in candidates if shutil.which(words[0]) and not subprocess.call([*words, "version"], stdout=-3)
@@ -42,12 +43,12 @@ def services() -> dict[str, dict[str, Any]]:
         command = [*candidates[0], "-f", str(DEPLOY / f"compose.{name}.yaml"), "config"]
         missing = subprocess.run(command, env=inherited, capture_output=True, text=True, timeout=60, check=False)
         assert missing.returncode != 0
-        assert next(iter(settings)) in missing.stderr
+        assert any(variable in missing.stderr for variable in settings)
         result = subprocess.run(
             command, env=inherited | settings, capture_output=True, text=True, timeout=60, check=False
         )
         assert result.returncode == 0, result.stderr
-        [resolved[name]] = yaml.safe_load(result.stdout)["services"].values()
+        resolved[name] = yaml.safe_load(result.stdout)["services"]["server" if name == "server" else "worker"]
     return resolved
 
 
@@ -60,20 +61,18 @@ def test_single_machine_files_configure_their_services(services: dict[str, dict[
     [device] = gpu["deploy"]["resources"]["reservations"]["devices"]
     assert (device["driver"], device["capabilities"]) == ("nvidia", ["gpu"])
     for service in services.values():
-        assert service["restart"] == "on-failure"
+        assert service["restart"] == "on-failure:3"
         assert service["logging"]["driver"] == "local"
 
 
 def test_image_labels_have_the_project_version() -> None:
     version = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["project"]["version"]
-    for path in (DEPLOY / "docker").glob("*.Dockerfile"):
-        assert f"org.opencontainers.image.version={version} " in path.read_text(encoding="utf-8")
+    assert f"org.opencontainers.image.version={version} " in DOCKERFILE
 
 
-@pytest.mark.parametrize("image", ["server", "worker"])
-def test_every_stage_that_downloads_declares_the_package_index(image: str) -> None:
+def test_every_stage_that_downloads_declares_the_package_index() -> None:
     """With the classic builder, a stage does not inherit the arguments of the stage that it extends."""
-    stages = (DEPLOY / "docker" / f"{image}.Dockerfile").read_text(encoding="utf-8").split("\nFROM ")[1:]
+    stages = DOCKERFILE.split("\nFROM ")[1:]
     downloading = [stage for stage in stages if "-m pip" in stage and "--no-index" not in stage]
     assert downloading
     for stage in downloading:

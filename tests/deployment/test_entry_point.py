@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import gc
-import json
 import signal
 import socket
 import ssl
@@ -87,7 +86,7 @@ def test_wrong_setting_makes_the_container_idle_until_it_is_stopped(
     container.wait_for_output("A restart would not help")
     assert wait_until(lambda: find_failure(container.err), "the event is logged") == status
     assert message in container.err
-    assert containers.start("worker-1", "health").wait() == 1
+    assert containers.start("worker-1", "phase").wait() == 1
     assert container.popen.poll() is None
     container.signal(signal.SIGTERM)
     assert container.wait() == status
@@ -113,17 +112,17 @@ def test_worker_of_a_finished_run_does_not_train_again(containers: Containers) -
 
 def test_prepare_resumes_a_run_that_never_started_unless_its_model_changes(containers: Containers) -> None:
     for settings, announcement in (
-        ({"RUN_NAME": "first", "DENSITY": "7"}, "Starting first."),
+        ({"RUN_NAME": "first", "DENSITY": "0.5"}, "Starting first."),
         ({"RUN_NAME": "first"}, "Resuming first."),
         ({"INIT_FROM": "other.safetensors"}, "Starting run-1."),
     ):
         prepare = containers.start("server", "prepare", **settings)
         assert prepare.wait() == 0, prepare.err
-        assert json.loads(prepare.out)["messages"][-1] == announcement
+        assert prepare.err.splitlines()[-1] == announcement
 
 
 @pytest.mark.slow
-def test_other_worker_runs_in_a_copy_and_is_unhealthy_until_it_joins(containers: Containers) -> None:
+def test_other_worker_runs_in_a_copy(containers: Containers) -> None:
     (containers.project / "data").touch()
     command = "echo $PWD $(ls) $OMP_NUM_THREADS; touch output; echo started; exec sleep infinity"
     settings = {"COMMAND": command, "CPUS": "2.5", "SYNC_INTERVAL": "auto", "LINK": "1ms"}
@@ -132,10 +131,8 @@ def test_other_worker_runs_in_a_copy_and_is_unhealthy_until_it_joins(containers:
         worker = containers.start(name, "join", **settings)
         worker.wait_for_output("started")
         assert worker.out.splitlines()[0] == f"{containers.project / directory} data 3"
-    health = containers.start("worker-2", "health")
-    assert (health.wait(), health.err) == (1, "worker-2 is not a member of the run\n")
-    health = containers.start("server", "health")
-    assert (health.wait(), health.out) == (0, "waiting\n")
+    phase = containers.start("server", "phase")
+    assert (phase.wait(), phase.out) == (0, "waiting\n")
     worker.signal(signal.SIGTERM)
     assert worker.wait() == 128 + signal.SIGTERM
 

@@ -201,9 +201,7 @@ def test_pods_are_unprivileged(manifests: dict[tuple[str, str], Document]) -> No
             volumes = [volume["name"] for volume in spec["volumes"]]
             volumes += ["checkpoints"] if container["name"] == "server" else []
             assert {mount["name"] for mount in container["volumeMounts"]} == set(volumes)
-    for file in ("server", "worker"):
-        dockerfile = (DOCKER / f"{file}.Dockerfile").read_text(encoding="utf-8")
-        assert f"USER {USER}:{USER}\n" in dockerfile
+    assert (DOCKER / "Dockerfile").read_text(encoding="utf-8").count(f"USER {USER}:{USER}\n") == 2
 
 
 def test_server_can_be_evicted_and_updated(manifests: dict[tuple[str, str], Document]) -> None:
@@ -287,8 +285,7 @@ def environment_of(container: Document, manifests: dict[tuple[str, str], Documen
 
 def command_of(container: Document, environment: dict[str, str]) -> list[str]:
     """Return a container's command line: `command` or the image's entry point, then `args`, with $(X) expanded."""
-    image = container["image"].partition(":")[0].removeprefix("loscar-")
-    dockerfile = (DOCKER / f"{image}.Dockerfile").read_text(encoding="utf-8")
+    dockerfile = (DOCKER / "Dockerfile").read_text(encoding="utf-8")
     [entry] = re.findall(r"^ENTRYPOINT (\[.*\])$", dockerfile, re.MULTILINE)
     command = container.get("command", json.loads(entry))
     assert command[-1:] == json.loads(entry), "the command must end with the image's entry point"

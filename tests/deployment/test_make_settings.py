@@ -1,4 +1,4 @@
-"""Tests of how `make up` and its variants check their settings, before they need a container engine."""
+"""Tests of how `make up-swarm` and `make up-kubernetes` check their settings, before they need a container engine."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def error_of(directory: Path, target: str, settings: str = "", *, env_file: str 
     """Run the program in a clone that has no packages, not even LOSCAR's others, and return its error."""
     ignored = shutil.ignore_patterns("loscar_cli", "loscar_lab", "monitoring", "join-url")
     deploy = shutil.copytree(ROOT / "deploy", directory / "deploy", ignore=ignored)
-    (deploy / ".env").write_text(env_file)
+    (directory / ".env").write_text(env_file)
     command = ["env", "-i", "PATH=/none", *settings.split(), sys.executable, "-Sm", "loscar_deploy", *target.split()]
     result = subprocess.run(command, cwd=deploy, capture_output=True, text=True, timeout=60)
     assert result.returncode == 3, result.stderr
@@ -33,24 +33,18 @@ def error_of(directory: Path, target: str, settings: str = "", *, env_file: str 
 @pytest.mark.parametrize(
     ("target", "settings", "message"),
     [
-        ("up", "LOSCAR_SELECTION=topk LOSCAR_EXTRA_BUFFERS=a LOSCAR_JOIN=host:1", NO_DOCKER),
+        ("up-swarm", "LOSCAR_SELECTION=topk LOSCAR_EXTRA_BUFFERS=a LOSCAR_JOIN=host:1", NO_DOCKER),
         (
-            "up",
+            "up-swarm",
             "LOSCAR_COMAND=true",
-            "LOSCAR_COMAND has no effect in deploy/compose.yaml. Did you mean LOSCAR_COMMAND?",
+            "LOSCAR_COMAND has no effect in deploy/stack.yaml. Did you mean LOSCAR_COMMAND?",
         ),
-        ("up", "LOSCAR_GRAFANA_PORT=3001", "LOSCAR_GRAFANA_PORT has no effect"),
-        ("up", "LOSCAR_MAIN_WORKER=worker-2", "LOSCAR_MAIN_WORKER has no effect"),
-        ("up", "COMPOSE_FILE=deploy/compose.gpu.yaml LOSCAR_ROUNDS=5", "LOSCAR_ROUNDS has no effect"),
-        ("up", "COMPOSE_FILE=deploy/compose.server.yaml LOSCAR_WORKERS=2", "Did you mean LOSCAR_MIN_WORKERS?"),
-        ("up", "COMPOSE_FILE=deploy/compose.server.yaml", "set LOSCAR_COMMAND or LOSCAR_TASK"),
-        ("up", "COMPOSE_FILE=compose.yaml", "COMPOSE_FILE names 'compose.yaml', which does not exist"),
-        ("up", "LOSCAR_COMMAND=true", "LOSCAR_COMMAND needs LOSCAR_PROJECT"),
-        ("up", "LOSCAR_COMMAND=true LOSCAR_TASK=digits", "not both"),
-        ("up", "LOSCAR_DATA=./missing", "LOSCAR_DATA must be a directory"),
-        ("up", "LOSCAR_PROJECT=.", "LOSCAR_PROJECT needs a command"),
-        ("up --scale worker=two", "", "--scale must be SERVICE=NUMBER"),
-        ("up --scale worker=0", "", "the main worker"),
+        ("up-swarm", "LOSCAR_GRAFANA_PORT=3001", "LOSCAR_GRAFANA_PORT has no effect"),
+        ("up-swarm", "LOSCAR_MAIN_WORKER=worker-2", "LOSCAR_MAIN_WORKER has no effect"),
+        ("up-swarm", "LOSCAR_COMMAND=true", "LOSCAR_COMMAND needs LOSCAR_PROJECT"),
+        ("up-swarm", "LOSCAR_COMMAND=true LOSCAR_TASK=digits", "not both"),
+        ("up-swarm", "LOSCAR_DATA=./missing", "LOSCAR_DATA must be a directory"),
+        ("up-swarm", "LOSCAR_PROJECT=.", "LOSCAR_PROJECT needs a command"),
         ("up-swarm", "LOSCAR_REGISTRY=example.net LOSCAR_SELECTION=topk", NO_DOCKER),
         ("up-swarm", "LOSCAR_CPUS_SLOW=1", "LOSCAR_CPUS_SLOW has no effect in deploy/stack.yaml"),
         ("up-swarm", "LOSCAR_PROJECT=missing LOSCAR_COMMAND=true", "must be a writable directory"),
@@ -71,7 +65,7 @@ def test_setting_is_accepted_or_explained(target: str, settings: str, message: s
         ("LOSCAR_DATA=./missing", "LOSCAR_DATA=./deploy", NO_DOCKER),
         ("LOSCAR_SEED=1 # mine", "", "must have no variable and no comment"),
         (
-            (ROOT / "deploy/.env.example").read_text().replace("\n#LOSCAR", "\nLOSCAR"),
+            (ROOT / ".env.example").read_text().replace("\n#LOSCAR", "\nLOSCAR"),
             "LOSCAR_PROJECT=. LOSCAR_DATA=.",
             NO_DOCKER,
         ),
@@ -79,7 +73,7 @@ def test_setting_is_accepted_or_explained(target: str, settings: str, message: s
     ids=["misspelled", "quoted", "overridden", "commented", "example"],
 )
 def test_env_file_is_checked_like_the_environment(env_file: str, settings: str, message: str, tmp_path: Path) -> None:
-    assert message in error_of(tmp_path, "up", settings, env_file=env_file)
+    assert message in error_of(tmp_path, "up-swarm", settings, env_file=env_file)
 
 
 def test_cpu_limits_of_the_guide_fit_two_cores(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -94,10 +88,10 @@ def test_cpu_limits_of_the_guide_fit_two_cores(monkeypatch: pytest.MonkeyPatch) 
 
 
 def test_custom_image_is_not_built(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    (tmp_path / "docker").write_text(f'#!/bin/sh\necho "$1 $2" >>{tmp_path}/calls\n')
+    (tmp_path / "docker").write_text(f'#!/bin/sh\necho "$1 $3" >>{tmp_path}/calls\n')
     (tmp_path / "docker").chmod(0o755)
     monkeypatch.setenv("PATH", str(tmp_path))
     monkeypatch.setenv("LOSCAR_SERVER_IMAGE", "")
     monkeypatch.setenv("LOSCAR_WORKER_IMAGE", "mine")
-    build_images(["server", "worker"])
+    build_images()
     assert (tmp_path / "calls").read_text() == "build --tag=loscar-server\n"

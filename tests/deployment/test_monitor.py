@@ -1,4 +1,4 @@
-"""Tests of when `make up` gives up a run, for orders of events that real containers produce only by chance."""
+"""Tests of when a deployment gives up its run, for orders of events that real containers produce only by chance."""
 
 from __future__ import annotations
 

@@ -102,6 +102,7 @@ class JoinUrlIssuer:
     Attributes:
         identity_path: Path of the PEM file with the server's certificate and key.
         iroh_secret_key: The 32-byte key of the server's iroh endpoint, which is derived from that file.
+        dashboard_token: A token that opens only the dashboard, so that a container's log may show it.
 
     Raises:
         OSError: The identity file cannot be read.
@@ -130,6 +131,7 @@ class JoinUrlIssuer:
         # Tokens are signed with a hash of the private key, so they stay valid as long as the certificate does.
         self._secret = hashlib.sha256((key_header + key).encode()).digest()
         self.iroh_secret_key = hmac.digest(self._secret, b"iroh endpoint", "sha256")
+        self.dashboard_token = _base64url(hmac.digest(self._secret, b"dashboard", "sha256")[:16])
 
     def issue(self, name: str | None = None, expires_at: int = 0, *, may_stop: bool = False) -> str:
         """Return a complete join URL.

@@ -27,11 +27,11 @@ WORKER_IMAGE = "loscar-worker:test"
 SCRIPTS_VARIABLE = "LOSCAR_ENGINE_SCRIPTS"
 """Environment variable naming a directory with start-engine.sh, and with nfq_delay.py, which delays packets."""
 BASE_IMAGE_VARIABLE = "LOSCAR_BASE_IMAGE"
-"""Environment variable naming a base image to use in place of the Dockerfiles' default."""
+"""Environment variable naming a base image to use in place of the Dockerfile's default."""
 COMMAND_TIMEOUT_S = 240.0
 DEADLINE_S = 300.0
 """Default timeout for waiting. It is generous, so that a busy machine does not fail a test."""
-BUILD_TIMEOUT_S = 900.0
+BUILD_TIMEOUT_S = 1200.0
 NAME_PREFIX = "loscartest"
 """Prefix of the names of the tests' containers, networks and volumes. The creator's process ID follows it."""
 PID_FILES = ("/var/run/docker.pid", "dockerd"), ("/var/run/docker/containerd/containerd.pid", "containerd")
@@ -104,7 +104,7 @@ class Engine:
 
     Attributes:
         compose: Command that runs Compose v2 or 1.29.
-        base_image: Image to build on, or None for the Dockerfiles' default.
+        base_image: Image to build on, or None for the Dockerfile's default.
         delay_script: Program that delays packets, or None if it is not available.
     """
 
@@ -153,35 +153,32 @@ class Engine:
             return ("docker", "compose")
         return ("docker-compose",) if shutil.which("docker-compose") else None
 
+    @contextlib.contextmanager
+    def build_settings(self) -> Iterator[dict[str, str]]:
+        """Yield the variables with which Compose builds the images from the package sources of this machine's pip."""
+        with package_sources() as sources:
+            torch_index = {"TORCH_INDEX_URL": ""} if sources else {}
+            yield {"LOSCAR_BASE_IMAGE": self.base_image or "", "LOSCAR_BUILD_NETWORK": "host", **sources, **torch_index}
+
     def build(self) -> None:
-        """Build both images, using the package sources of this machine's pip.
+        """Build both images.
 
         Raises:
             EngineUnavailableError: If this machine cannot build or run the images.
             AssertionError: If the build fails because of the project.
         """
-        with package_sources() as sources:
-            arguments = [] if self.base_image is None else [f"BASE_IMAGE={self.base_image}"]
-            arguments += [f"{name}={value}" for name, value in sources.items()]
-            for file, tag in (("server", SERVER_IMAGE), ("worker", WORKER_IMAGE)):
-                options = [word for argument in arguments for word in ("--build-arg", argument)]
-                if file == "worker" and sources:
-                    options += ["--build-arg", "TORCH_INDEX_URL="]
-                dockerfile = f"deploy/docker/{file}.Dockerfile"
-                command = ("docker", "build", "--network", "host", *options, "-f", dockerfile, "-t", tag, ".")
-                try:
-                    call(*command, timeout_s=BUILD_TIMEOUT_S)
-                except subprocess.TimeoutExpired:
-                    raise EngineUnavailableError(f"{dockerfile} was not built within {BUILD_TIMEOUT_S:g} s") from None
-                except AssertionError as error:
-                    reasons = [
-                        line for line in str(error).splitlines() if any(text in line for text in ENVIRONMENT_FAILURES)
-                    ]
-                    if reasons:
-                        raise EngineUnavailableError(
-                            f"{dockerfile} cannot be built here: {reasons[-1].strip()}"
-                        ) from None
-                    raise
+        images = {"LOSCAR_SERVER_IMAGE": SERVER_IMAGE, "LOSCAR_WORKER_IMAGE": WORKER_IMAGE}
+        try:
+            with self.build_settings() as settings:
+                call(*self.compose, "build", environment=settings | images, timeout_s=BUILD_TIMEOUT_S)
+        except subprocess.TimeoutExpired:
+            raise EngineUnavailableError(f"the images were not built within {BUILD_TIMEOUT_S:g} s") from None
+        except AssertionError as error:
+            reasons = [line for line in str(error).splitlines() if any(text in line for text in ENVIRONMENT_FAILURES)]
+            if reasons:
+                raise EngineUnavailableError(f"the images cannot be built here: {reasons[-1].strip()}") from None
+            raise
+
         probe = call("docker", "run", "--rm", "--entrypoint", "true", SERVER_IMAGE, check=False)
         if probe.returncode != 0:
             raise EngineUnavailableError(f"the engine cannot run containers: {probe.stderr.strip()[-300:]}")

@@ -5,31 +5,23 @@ Every packet between them passes through `Network`, which delays it, and drops i
 
 from __future__ import annotations
 
-import fcntl
 import os
-import select
 import shutil
-import socket
-import struct
 import subprocess
-import threading
-import time
-from collections import deque
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from pathlib import Path
 
 import psutil
 from engine import BUILD_TIMEOUT_S, ROOT, call, wait_until
 from processes import Process, Processes
 from stack import Deployment
+from tun_network import Network
 
 SUBNET = "10.78.0"
-ROUND_TRIP_S = 0.1
 HOME = "/mnt"
 """Every host has its home directory at this path, so no host finds another's files by their name."""
 
-TUNSETIFF, IFF_TUN, IFF_NO_PI = 0x400454CA, 0x0001, 0x1000
 
 BOOT = f"""
 set -e
@@ -41,52 +33,6 @@ echo ready
 cat; true
 """
 """A host's first process. It ends when the test process closes its input, and the kernel then ends all others."""
-
-
-class Network:
-    """Routes IPv4 packets between TUN devices. Unlike netem, these exist in every kernel that runs containers.
-
-    Attributes:
-        cut_off: The addresses whose packets are dropped.
-        secrets: Texts that no packet may contain.
-        leaked: The secrets that a packet has contained.
-    """
-
-    def __init__(self) -> None:
-        self.cut_off: set[str] = set()
-        self.secrets: list[bytes] = []
-        self.leaked: set[bytes] = set()
-        self._devices: dict[str, int] = {}
-        self._is_closed = False
-        self._thread = threading.Thread(target=self._route, daemon=True)
-        self._thread.start()
-
-    def add_device(self, address: str) -> str:
-        """Create the device that receives the packets for `address`, and return its name."""
-        device = os.open("/dev/net/tun", os.O_RDWR)
-        reply = fcntl.ioctl(device, TUNSETIFF, struct.pack("16sH22x", b"loscar%d", IFF_TUN | IFF_NO_PI))
-        self._devices[address] = device
-        return reply[:16].rstrip(b"\0").decode()
-
-    def _route(self) -> None:
-        in_flight: deque[tuple[float, bytes]] = deque()
-        while not self._is_closed:
-            timeout_s = max(0, in_flight[0][0] - time.monotonic()) if in_flight else 0.1
-            for device in select.select(list(self._devices.values()), [], [], timeout_s)[0]:
-                in_flight.append((time.monotonic() + ROUND_TRIP_S / 2, os.read(device, 65536)))
-            while in_flight and in_flight[0][0] <= time.monotonic():
-                packet = in_flight.popleft()[1]
-                source, destination = socket.inet_ntoa(packet[12:16]), socket.inet_ntoa(packet[16:20])
-                self.leaked.update(secret for secret in self.secrets if secret in packet)
-                if destination in self._devices and self.cut_off.isdisjoint((source, destination)):
-                    with suppress(OSError):  # The device may not be up yet.
-                        os.write(self._devices[destination], packet)
-
-    def close(self) -> None:
-        self._is_closed = True
-        self._thread.join()
-        for device in self._devices.values():
-            os.close(device)
 
 
 class Host(Deployment):
@@ -147,7 +93,9 @@ class Host(Deployment):
         self._watches.clear()
         self.run("docker swarm leave --force || true; docker ps -aq | xargs -r docker rm -f || true")
         self.run(f"docker volume ls -q | xargs -r docker volume rm -f; find {HOME} -mindepth 1 -delete")
-        shutil.copytree(ROOT / "deploy", self.home / "loscar/deploy", ignore=shutil.ignore_patterns(".env", "join-url"))
+        shutil.copytree(
+            ROOT / "deploy", self.home / "loscar/deploy", ignore=shutil.ignore_patterns(".loscar", "join-url")
+        )
         shutil.copy(ROOT / "Makefile", self.home / "loscar")
 
     def running(self, service: str) -> str | None:

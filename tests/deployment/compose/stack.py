@@ -6,8 +6,10 @@ import contextlib
 import json
 import os
 import queue
+import shutil
 import signal
 import subprocess
+import tempfile
 import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -17,6 +19,9 @@ from engine import COMMAND_TIMEOUT_S, DEADLINE_S, ROOT, SERVER_IMAGE, WORKER_IMA
 from processes import Process, free_port, kill_tree
 
 STATUS_TIMEOUT_S = 5.0
+
+USER_ID = 1234
+"""The owner of the tests' projects, whom the images do not know."""
 
 
 def run(
@@ -174,10 +179,13 @@ class Stack(Deployment):
     def __post_init__(self) -> None:
         super().__init__()
         self.settings.setdefault("LOSCAR_DASHBOARD_PORT", str(free_port()))
+        self._directory = tempfile.mkdtemp(prefix=self.project)
+        os.chown(self._directory, USER_ID, USER_ID)
+        self.settings = {"LOSCAR_PROJECT": self._directory, "LOSCAR_TASK": "digits", **self.settings}
 
     def compose(self, *arguments: str, check: bool = True) -> subprocess.CompletedProcess[str]:
-        files = ["compose.yaml", *(f"compose.{name}.yaml" for name in self.overlays)]
-        words = [word for name in files for word in ("-f", str(ROOT / "deploy" / name))]
+        files = ["compose.yaml", *(f"deploy/compose.{name}.yaml" for name in self.overlays)]
+        words = [word for name in files for word in ("-f", str(ROOT / name))]
         # Override any settings in the environment of the user who runs the tests.
         cleared = {key: "" for key in os.environ if key.startswith(("LOSCAR_", "COMPOSE_"))}
         images = {"LOSCAR_SERVER_IMAGE": SERVER_IMAGE, "LOSCAR_WORKER_IMAGE": WORKER_IMAGE}
@@ -196,6 +204,7 @@ class Stack(Deployment):
                 call("docker", kind, *remove, resource, check=False)
         for kind in ("container", "network", "volume"):
             assert not self._list_resources(kind), f"a {kind} of {self.project} was not removed"
+        shutil.rmtree(self._directory)
 
     def _list_resources(self, kind: str) -> list[str]:
         options = ("-a",) if kind == "container" else ()
@@ -215,7 +224,7 @@ class Stack(Deployment):
         return container
 
     def running(self, service: str) -> str | None:
-        return self.container(service)
+        return next(iter(self.containers(service)), None)
 
     def execute(self, container: str, *command: str) -> subprocess.CompletedProcess[str]:
         return call("docker", "exec", container, *command, check=False)

@@ -5,12 +5,11 @@ from __future__ import annotations
 import json
 import re
 import signal
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 from engine import ROOT, SERVER_IMAGE, WORKER_IMAGE, Engine, call, new_name, wait_until
-from stack import Stack, inspect, run
+from stack import inspect, run
 
 pytestmark = pytest.mark.timeout(1800, method="signal")
 
@@ -43,7 +42,8 @@ def test_installed_packages_match_the_constraints(image: str) -> None:
     assert status == 0, text
     installed = {normalized(name): version.partition("+")[0] for name, version in json.loads(text).items()}
     del installed["loscar"]
-    installed.pop("setuptools", None)  # `pip freeze` omits it.
+    for name in ("pip", "setuptools"):  # `pip freeze` omits them.
+        installed.pop(name, None)
     assert installed
     assert {name: pinned.get(name) for name in installed} == installed
     assert ("torch" in installed) == (image == WORKER_IMAGE)
@@ -65,10 +65,10 @@ def test_server_image_is_small() -> None:
     assert 10_000_000 < sum(sizes) <= MAX_ADDED_BYTES
 
 
-def test_images_have_a_non_root_user_and_a_health_check() -> None:
+def test_images_have_a_non_root_user_and_the_server_has_a_health_check() -> None:
     for image in (SERVER_IMAGE, WORKER_IMAGE):
         assert inspect(image)["Config"]["User"] == "10001:10001"
-        assert inspect(image)["Config"]["Healthcheck"]["Test"][0] == "CMD"
+    assert inspect(SERVER_IMAGE)["Config"]["Healthcheck"]["Test"][0] == "CMD"
 
 
 # --- Invalid input ---
@@ -111,16 +111,6 @@ def test_invalid_input_exits_the_container_with_its_cause(
     assert exit_status == status, text
     assert len([line for line in text.splitlines() if cause in line]) == 1, text
     assert "Traceback" not in text
-
-
-def test_server_with_a_wrong_setting_becomes_unhealthy_and_is_not_restarted(stacks: Callable[..., Stack]) -> None:
-    stack = stacks(LOSCAR_DENSITY="7")
-    stack.up("server")
-    server = stack.container("server")
-    wait_until(lambda: inspect(server)["State"]["Health"]["Status"] == "unhealthy", "the server is unhealthy")
-    call("docker", "stop", server)
-    assert stack.wait_for_exit(server) == 3
-    assert stack.logs(server).count("--density must be in (0, 1], got 7") == 1
 
 
 # --- Signals ---

@@ -6,7 +6,6 @@ import json
 from collections.abc import Callable
 
 import pytest
-from engine import wait_until
 from stack import Stack, kill_process
 
 pytestmark = pytest.mark.timeout(1500, method="signal")
@@ -34,10 +33,8 @@ def test_sharded_run_survives_a_killed_shard(stacks: Callable[..., Stack]) -> No
     """One of them is killed and comes back, while the other one's rounds go on."""
     stack = stacks(
         *SHARDED,
-        LOSCAR_MIN_WORKERS="2",
         LOSCAR_LOG_FORMAT="json",
         LOSCAR_ROUNDS="100000",
-        LOSCAR_LINGER="1s",
         LOSCAR_LINK="rtt=20ms,rate=20mbit",
         LOSCAR_LINK_SLOW="rtt=60ms,rate=10mbit",
         LOSCAR_WORKER_TIMEOUT="6s",
@@ -64,7 +61,6 @@ def test_sharded_run_survives_a_killed_shard(stacks: Callable[..., Stack]) -> No
     workers = [stack.container(service) for service in ("worker", "worker-slow")]
     assert all(f", to {name}:50051" in stack.logs(workers[0]) for name in ("server", "shard"))
     assert [rounds > 0 for rounds in metric_values(stack, "server", "loscar_server_round")] == [True]
-    assert stack.execute(workers[0], "loscar-entry", "health").returncode == 0
     stack.end_run()
     assert [stack.wait_for_exit(c) for c in (stack.container("server"), stack.container("shard"), *workers)] == [
         0,
@@ -74,13 +70,13 @@ def test_sharded_run_survives_a_killed_shard(stacks: Callable[..., Stack]) -> No
     ]
 
 
-def test_second_server_on_the_same_volume_is_rejected(stacks: Callable[..., Stack]) -> None:
-    stack = stacks(LOSCAR_DASHBOARD_PORT="18080-18099")
+def test_second_server_on_the_same_project_is_rejected(stacks: Callable[..., Stack]) -> None:
+    stack = stacks(LOSCAR_DASHBOARD_PORT="18080-18099", LOSCAR_MIN_WORKERS="1")
     stack.up("server")
     stack.wait_for_status(lambda _: True, "the server replies")
     (first,) = stack.containers("server")
     stack.up("--no-recreate", "--scale", "server=2", "server")
     (second,) = set(stack.containers("server")) - {first}
-    wait_until(lambda: "has failed with exit code 3" in stack.logs(second), "the second server fails")
+    assert stack.wait_for_exit(second) == 3
     assert "another server uses this directory" in stack.logs(second)
     assert stack.execute(first, "loscar-entry", "health").returncode == 0

@@ -15,17 +15,18 @@ from typing import Any
 import pytest
 import torch
 from engine import BUILD_TIMEOUT_S, DEADLINE_S, ROOT, SERVER_IMAGE, WORKER_IMAGE, Engine, call, wait_until
-from hosts import ROUND_TRIP_S, Host, Hosts
+from hosts import Host, Hosts
 from processes import Process, Processes
 from safetensors.torch import load_file
 from stack import member, output_of
+from tun_network import ROUND_TRIP_S
 from user_project import COMMAND, NUM_BATCHES, write_project
 
 pytestmark = pytest.mark.timeout(1500, method="signal")
 
 OUTAGE_S = 30
 IMAGES = {"LOSCAR_SERVER_IMAGE": SERVER_IMAGE, "LOSCAR_WORKER_IMAGE": WORKER_IMAGE}
-HUB_STATE = "loscar/runs/compose/.loscar"
+HUB_STATE = "loscar/deploy/demo/.loscar"
 OLD_CPU = "ATEN_CPU_CAPABILITY=default ONEDNN_MAX_CPU_ISA=SSE41 MKL_ENABLE_INSTRUCTIONS=SSE4_2"
 """Variables that restrict PyTorch and its math libraries to SSE instructions."""
 
@@ -61,9 +62,10 @@ def start_block(processes: Processes, host: Host, hub: Host, *, then: str = "") 
     blocks = guide_blocks("docker-compose.md", "Run on three machines")
     (script,) = (block for block in blocks if block.startswith(f"# on {host.name}\n"))
     script = script.replace("HOST", hub.address).replace("compose.gpu.yaml", "compose.worker.yaml")  # No GPU is needed.
+    script = (script + then).replace("docker compose", " ".join(Engine.find().compose))
     scp = f'scp() {{ to={hub.home.parents[1]}/${{2/:/\\/home\\/}}; [ ! -d "$to" ] || cp "$1" "$to"; }}\n'
     threads = {} if host is hub else {"LOSCAR_THREADS": "1"}
-    return host.start(processes, scp + script + then, **IMAGES, **threads)
+    return host.start(processes, scp + script, **IMAGES, **threads)
 
 
 def guard_secrets(hosts: Hosts, state_dir: Path) -> str:
@@ -124,7 +126,7 @@ def assert_true_summary(output: str, run_dir: Path, projects: dict[str, Path]) -
     tolerance = int("restarted" in account)  # A restarted server rounds the counts that it takes over.
     assert stated == pytest.approx({"trained": num_trained, "never trained": NUM_BATCHES - num_trained}, abs=tolerance)
     for name, batches in computed.items():
-        (percent,) = re.findall(rf"{name}\b.*?(\d+)% of the batches", output)
+        (percent,) = re.findall(rf"  {name}\b\S* +(\d+)% of the batches", output)
         assert int(percent) == pytest.approx(100 * len(batches) / counts.total(), abs=1)
 
 
@@ -160,8 +162,8 @@ def test_guide_trains_on_three_engines_across_outages(cut: str, hosts: Hosts, pr
     hub = hosts.get("hub", SERVER_IMAGE)
     machines = [hosts.get(name, WORKER_IMAGE) for name in ("gpu", "box")]
     projects = {host.name: write_project(host.home / "my-project", is_slow=True) for host in machines}
-    server = start_block(processes, hub, hub, then="make up")
-    server.wait_for_output("The run is in progress", DEADLINE_S)
+    server = start_block(processes, hub, hub, then="docker compose logs --follow server")
+    server.wait_for_output("Dashboard:", DEADLINE_S)
     guard_secrets(hosts, hub.home / HUB_STATE)
     workers = [start_block(processes, host, hub) for host in machines]
     assert all(worker["rtt_s"] >= ROUND_TRIP_S for worker in wait_for_training(hub, 2)["members"])
@@ -172,9 +174,9 @@ def test_guide_trains_on_three_engines_across_outages(cut: str, hosts: Hosts, pr
     assert f"http://{dashboard}/#token=" in server.out
     for project in projects.values():
         (project / "slow").unlink()
-    for output in [output_of(process) for process in (*workers, server)]:
+    for output in [output_of(process) for process in workers]:
         assert_true_summary(output, hub.home / HUB_STATE / "run-1", projects)
-    assert f"{HUB_STATE}/run-1/report.html" in server.out
+    wait_until(lambda: "report are in deploy/demo/.loscar/run-1" in hub.logs(), "the server names its results")
     assert_one_model(hub.home / HUB_STATE / "run-1", list(projects.values()))
     assert not hosts.network.leaked
 

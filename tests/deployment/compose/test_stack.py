@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 from engine import call, new_name, wait_until
-from stack import Stack, address_of, inspect, kill_process, member, name_of, packet_rules
+from stack import USER_ID, Stack, address_of, inspect, kill_process, member, name_of, packet_rules
 
 pytestmark = pytest.mark.timeout(1500, method="signal")
 
@@ -31,7 +31,7 @@ QUEUE = 1000 + os.getpid() % 60_000
 def stack(stacks: Callable[..., Stack]) -> Stack:
     created = stacks(
         LOSCAR_TASK="digits",
-        LOSCAR_LINGER="30s",
+        LOSCAR_LOG_LEVEL="info",
         LOSCAR_LOG_FORMAT="auto",
         LOSCAR_CHECKPOINT_EVERY="5s",
         LOSCAR_WORKER_TIMEOUT="6s",
@@ -73,15 +73,16 @@ def test_containers_are_confined_and_healthy(stack: Stack) -> None:
         assert details["HostConfig"]["ReadonlyRootfs"]
         bindings = details["HostConfig"]["PortBindings"] or {}
         assert all((port, bound[0]["HostIp"]) == ("8080/tcp", "127.0.0.1") for port, bound in bindings.items())
-        assert stack.execute(container, "id", "-u").stdout.strip() == "10001"
+        first_process = stack.execute(container, "cat", "/proc/1/status").stdout
+        assert f"Uid:\t{USER_ID}\t" in first_process
+        assert "CapPrm:\t0000000000000000" in first_process
         assert stack.execute(container, "touch", "/opt/loscar/x").returncode != 0
         role = service.partition("-")[0]
-        assert stack.execute(container, "loscar-entry", "health").returncode == 0
         # A container has no terminal, so every log line is JSON and names its source.
         lines = [json.loads(line) for line in stack.logs(container).splitlines()]
         assert {line["role"] for line in lines} == {role}
         assert {line["worker"] for line in lines} == {None if role == "server" else name_of(container)}
-        assert {line["run"] for line in lines} - {None} == {"loscar"}
+        assert {line["run"] for line in lines} - {None} == {"run-1"}
     stack.wait_until_healthy("server")
 
 
@@ -235,7 +236,7 @@ def test_worker_contributes_from_another_network_with_delay(stack: Stack) -> Non
 def test_killed_server_restarts_and_resumes_the_run(stack: Stack) -> None:
     before = wait_for_all_workers(stack)
     server = stack.container("server")
-    wait_until(lambda: "state-" in stack.execute(server, "ls", ".loscar/loscar/checkpoints").stdout, "a checkpoint")
+    wait_until(lambda: "state-" in stack.execute(server, "ls", ".loscar/run-1/checkpoints").stdout, "a checkpoint")
     restarts = inspect(server)["RestartCount"]
     kill_process(server)
     after = stack.wait_for_status(lambda s: s["term"] > before["term"] and s["phase"] == "running", "a new term")
@@ -270,7 +271,7 @@ def test_restarted_or_recreated_server_keeps_its_run(stack: Stack) -> None:
 
 
 def test_workers_resume_after_down_and_up(stack: Stack) -> None:
-    """The containers are new, but they have the same names, and the server finds its checkpoint in the volume."""
+    """The containers are new, but they have the same names, and the server finds its checkpoint in the project."""
     before = wait_for_all_workers(stack)
     stack.stop_watching()
     stack.compose("down", "-t", "40")
@@ -293,23 +294,23 @@ def test_fetch_downloads_the_model_of_a_running_server(stack: Stack) -> None:
     assert int(result.stdout) == report["bytes"] > 0, result.stderr
 
 
-def test_ending_the_run_leaves_the_model_in_the_volume(stack: Stack) -> None:
+def test_ending_the_run_leaves_the_model_in_the_project(stack: Stack) -> None:
     """After `loscar stop`, every container exits with status 0 and is not restarted."""
     stack.wait_for_status(lambda s: s["round"] >= 40, "40 rounds")
     server, workers = stack.container("server"), [stack.container(service) for service in SERVICES]
     names = [name_of(worker) for worker in workers]
     stack.end_run()
     assert [stack.wait_for_exit(container) for container in (server, *workers)] == [0, 0, 0, 0]
-    models = ", ".join(repr(f".loscar/loscar/models/{name}.safetensors") for name in names)
+    models = ", ".join(repr(f".loscar/run-1/models/{name}.safetensors") for name in names)
     check = f"import numpy as np; from safetensors.numpy import load_file; a, *others = map(load_file, ({models})); "
     check += "assert all(np.array_equal(a[k], b[k]) for b in others for k in a)"
     code = 'set -e; python3 -c "$1" >&2; loscar evaluate --task digits --json "$2"'
     result = stack.compose(
         "run", "--rm", "-T", "--no-deps", "--entrypoint", "sh", "worker",
-        "-c", code, "sh", check, f".loscar/loscar/models/{names[0]}.safetensors",
+        "-c", code, "sh", check, f".loscar/run-1/models/{names[0]}.safetensors",
     )  # fmt: skip
     assert json.loads(result.stdout)["accuracy"] >= 0.9
-    # Starting the stack again does not restart the finished run.
-    stack.up()
-    assert [stack.wait_for_exit(container) for container in (server, *workers)] == [0, 0, 0, 0]
-    assert all("Run loscar has finished" in stack.logs(worker) for worker in workers)
+    # A restarted worker does not train the finished run again.
+    call("docker", "start", *workers)
+    assert [stack.wait_for_exit(container) for container in workers] == [0, 0, 0]
+    assert all("Run run-1 has finished" in stack.logs(worker) for worker in workers)

@@ -100,8 +100,12 @@ class RequestHandlers:
         metadata = []
         if (authorization := request.headers.get("Authorization")) is not None:
             metadata.append(("authorization", authorization.encode("ascii", "replace").decode()))
+        # The token of a join URL contains dots, and the dashboard's own token does not.
+        expected = self._token
+        if isinstance(expected, JoinUrlIssuer) and "." not in (authorization or ""):
+            expected = expected.dashboard_token
         try:
-            await check_token(metadata, self._token)
+            await check_token(metadata, expected)
         except AuthenticationError as error:
             return web.Response(text=f"{error}\n", status=401, headers={"WWW-Authenticate": "Bearer"})
         query = re.fullmatch(r"(?:since=(\d{1,15}))?", request.query_string, re.ASCII)

@@ -1,4 +1,4 @@
-"""The health check of a container: a server must reply, and a worker must be a member of the run."""
+"""Lets other processes in a server's container reach that server: the health check, and the command `phase`."""
 
 from __future__ import annotations
 
@@ -13,23 +13,25 @@ from loscar_cli import options
 from loscar_cli.commands import silence_grpc_log
 from loscar_core.errors import LoscarError
 from loscar_core.system.atomic_files import open_atomic
-from loscar_proto.rpc.address import parse_address, parse_servers
+from loscar_proto.rpc.address import local_host, parse_address, parse_servers
 
 
 def probe_file() -> Path:
-    """Return the file in which the container's first process describes the check while its command runs."""
+    """Return the file in which the container's first process describes the server while its command runs."""
     return Path(tempfile.gettempdir(), "loscar-probe.json")
 
 
-def write_probe(server: str | None, args: Namespace) -> None:
-    """Let the health check connect to `server`, with the security options of the parsed command `args`."""
-    probe = {name: getattr(args, name, None) for name in ("name", "token_file", "tls_ca", "tls_cert", "insecure")}
+def write_probe(server: str, args: Namespace) -> None:
+    """Let the probes connect to `server`, with the port and the security options of the parsed command `args`."""
+    host, port = parse_address(args.listen, "--listen")
+    probe_file().with_name("loscar-port").write_text(f"{local_host(host)} {port}\n")  # entry.sh reads this.
+    probe = {name: getattr(args, name, None) for name in ("token_file", "tls_ca", "tls_cert", "insecure")}
     with open_atomic(probe_file(), mode=0o600) as file:  # A join URL contains a secret.
         file.write(json.dumps({"server": server, **probe}, default=str).encode())
 
 
-def check_health() -> int:
-    """Print the run's phase and return 0 if this container is healthy. Otherwise, print the reason and return 1."""
+def print_phase() -> int:
+    """Print the run's phase and return 0 if the server replies. Otherwise, print the reason and return 1."""
     try:
         print(_read_phase())
     except (LoscarError, OSError) as error:
@@ -56,8 +58,6 @@ def _read_phase() -> str:
     async def request_phase() -> str:
         async with AdminClient(server, options.read_client_security(probe)) as client:
             status = await client.status()
-        if probe.name and probe.name not in (member.name for member in status.members):
-            raise LoscarError(f"{probe.name} is not a member of the run")
         return status.phase
 
     return event_loops.run(request_phase())

@@ -1,0 +1,175 @@
+"""Runs plain `docker compose up` in a fresh clone that belongs to an ordinary user."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import signal
+import urllib.error
+import urllib.request
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+import torch
+from engine import DEADLINE_S, SERVER_IMAGE, WORKER_IMAGE, Engine, call, wait_until
+from processes import Process, Processes
+from safetensors.torch import load_file
+from stack import USER_ID, Stack, inspect, output_of
+from user_project import COMMAND, write_project
+
+pytestmark = pytest.mark.timeout(1800, method="signal")
+
+TWO_WORKERS = "--scale worker-slower=0"
+ONE_WORKER = f"{TWO_WORKERS} --scale worker-slow=0"
+
+
+class Host:
+    """A machine with a clone and a project beside it."""
+
+    def __init__(self, engine: Engine, processes: Processes, directory: Path) -> None:
+        self.stack = Stack(engine)
+        self.project = write_project(directory / "my project")
+        self.clone = directory / "loscar"
+        self._processes = processes
+        self.clone.mkdir()
+        call("bash", "-ec", 'git ls-files -z | xargs -0 cp -p --parents -t "$0"', str(self.clone))
+        call("chown", "-R", f"{USER_ID}:{USER_ID}", str(self.clone), str(self.project))
+
+    def start(self, *command: str, **variables: str) -> Process:
+        """Run a command in the clone. The project's name and the dashboard's port must differ between tests."""
+        cleared = {name: "" for name in os.environ if name.startswith("LOSCAR_")}
+        own = {"COMPOSE_PROJECT_NAME": self.stack.project}
+        own["LOSCAR_DASHBOARD_PORT"] = self.stack.settings["LOSCAR_DASHBOARD_PORT"]
+        return self._processes.start(*command, cwd=self.clone, **(cleared | own | variables))
+
+    def up(self, arguments: str = "", **settings: str) -> Process:
+        """Run the project's script with the images that the tests have built."""
+        defaults = {"PROJECT": "../my project", "COMMAND": COMMAND}
+        defaults |= {"SERVER_IMAGE": SERVER_IMAGE, "WORKER_IMAGE": WORKER_IMAGE}
+        variables = {f"LOSCAR_{name}": value for name, value in (defaults | settings).items()}
+        return self.start(*self.stack.engine.compose, "up", *arguments.split(), **variables)
+
+    def assert_script_has_saved_the_model(self, run_name: str = "run-1") -> None:
+        saved = self.project / "out/model.pt"
+        assert saved.stat().st_uid == USER_ID
+        final = load_file(self.project / ".loscar" / run_name / "model.safetensors")
+        torch.testing.assert_close(dict(torch.load(saved)), final, rtol=0, atol=0)
+
+
+@pytest.fixture
+def host(engine: Engine, processes: Processes, tmp_path: Path) -> Iterator[Host]:
+    created = Host(engine, processes, tmp_path)
+    yield created
+    created.stack.close()
+
+
+@pytest.mark.ci
+def test_plain_command_builds_the_images_and_trains_the_demo(host: Host, engine: Engine) -> None:
+    images = {f"LOSCAR_{role.upper()}_IMAGE": f"{host.stack.project}-{role}" for role in ("server", "worker")}
+    with engine.build_settings() as settings:
+        up = host.start(*engine.compose, "up", **settings, **images)
+        up.wait_for_output("worker-1 joined", 2 * DEADLINE_S)
+    call("docker", "rmi", "--force", *images.values(), check=False)
+    assert "requirements.py worker" in up.out + up.err, "the build shows its steps"
+
+    # The printed address opens the dashboard, but does not reveal the run's token.
+    ((address, token),) = re.findall(r"Dashboard: (http://127.0.0.1:\d+/)#token=(\S+)", up.out + up.err)
+    request = urllib.request.Request(f"{address}state.json", headers={"Authorization": f"Bearer {token}"})
+    with urllib.request.urlopen(request) as reply:
+        assert json.load(reply)["warnings"] == []
+    with pytest.raises(urllib.error.HTTPError, match="401") as denied:
+        urllib.request.urlopen(request.full_url)
+    denied.value.close()
+    assert token not in (host.clone / "deploy/demo/.loscar/join-url").read_text()
+    host.stack.wait_until_healthy("server")
+
+    output = output_of(up)
+    assert "started training with 3 workers" in output
+    assert "test accuracy 0.9" in output
+    assert " /project/" not in output
+    for label in ("Model", "Report"):
+        (path,) = re.findall(rf"{label}: (\S+)", output)
+        assert (host.clone / path).stat().st_uid == USER_ID
+    assert {inspect(container)["State"]["ExitCode"] for container in host.stack.containers()} == {0}
+
+
+def test_script_trains_with_delay_an_added_worker_and_a_killed_server(host: Host) -> None:
+    (host.project / "slow").touch()
+    output_of(host.up(f"--detach {TWO_WORKERS}", LINK="200ms"))
+    host.stack.wait_for_rounds(rounds=2)
+    call("docker", "kill", host.stack.container("server"))
+    up = host.up(f"{TWO_WORKERS} --scale worker=2", LINK="200ms")
+    status = host.stack.wait_for_status(lambda s: sum(m["steps"] > 3 for m in s["members"]) == 3, "three workers train")
+    assert all(member["rtt_s"] > 0.19 for member in status["members"])
+    assert (status["run_name"], status["main_worker"]) == ("run-1", "worker-1")
+
+    (host.project / "slow").unlink()
+    assert "Report: ../my project/.loscar/run-1/report.html" in output_of(up)
+    host.assert_script_has_saved_the_model()
+
+
+@pytest.mark.parametrize(
+    ("settings", "message"),
+    [
+        ({"DENSITY": "7"}, "--density must be in (0, 1], got 7 (set by LOSCAR_DENSITY)"),
+        ({"PROJECT": ""}, "LOSCAR_COMMAND needs LOSCAR_PROJECT"),
+        ({"COMMAND": ""}, "LOSCAR_PROJECT needs a command"),
+        ({"TASK": "digits"}, "not both"),
+        ({"PROJECT": "../missing"}, "bind source path does not exist"),
+        ({"CPUS": "4096"}, "ange of CPUs"),
+    ],
+)
+def test_wrong_setting_fails_the_command(settings: dict[str, str], message: str, host: Host) -> None:
+    assert message in output_of(host.up(ONE_WORKER, **settings), status=1) + host.stack.logs()
+    assert not host.project.with_name("missing").exists()
+
+
+@pytest.mark.parametrize(
+    ("settings", "status", "message"),
+    [({"COMMAND": "python trian.py | cat"}, 2, "can't open file"), ({"LINK": "rtt=fast"}, 3, "rtt must be a duration")],
+)
+def test_failing_worker_shows_its_error_and_stops_restarting(
+    settings: dict[str, str], status: int, message: str, host: Host
+) -> None:
+    (host.project / "requirements.txt").unlink()
+    host.up(ONE_WORKER, **settings).wait_for_output(message, DEADLINE_S)
+    assert host.stack.wait_for_exit(host.stack.container("worker")) == status
+
+
+def test_same_command_resumes_after_ctrl_c_and_then_starts_the_next_run(host: Host) -> None:
+    (host.project / "slow").touch()
+    up = host.up(ONE_WORKER)
+    up.wait_for_output("| step ", DEADLINE_S)
+    up.signal_group(signal.SIGINT)
+    up.wait(DEADLINE_S)
+    (host.project / "slow").unlink()
+    for run_name in ("run-1", "run-2"):
+        shutil.rmtree(host.project / "out")
+        output = output_of(host.up(ONE_WORKER))
+        assert " 0 never trained" in output
+        assert "Installing" not in output
+        host.assert_script_has_saved_the_model(run_name)
+
+
+def test_main_worker_gets_the_model_after_its_crash(host: Host) -> None:
+    (host.project / "slow").touch()
+    output_of(host.up(f"--detach {TWO_WORKERS}"))
+    host.stack.wait_for_rounds(rounds=2)
+    (host.project / "fail").touch()
+    assert host.stack.wait_for_exit(host.stack.container("worker")) == 1
+    (host.project / "slow").unlink()
+    wait_until((host.project / ".loscar/run-1/report.html").exists, "the other worker finishes the run")
+
+    (host.project / "fail").unlink()
+    output_of(host.up(TWO_WORKERS))
+    host.assert_script_has_saved_the_model()
+
+
+def test_make_targets_pass_their_arguments_to_compose(host: Host) -> None:
+    settings = f"LOSCAR_SERVER_IMAGE={SERVER_IMAGE}", f"LOSCAR_WORKER_IMAGE={WORKER_IMAGE}", "LOSCAR_ROUNDS=20"
+    assert "Report: deploy/demo/" in output_of(host.start("make", "up", *settings, f"ARGS={ONE_WORKER}"))
+    output_of(host.start("make", "down"))
+    assert not host.stack.containers()
