@@ -15,7 +15,13 @@ from loscar_cli.options import read_config_file, to_arguments
 from loscar_core.redaction import redact_command
 
 _MIN_SIMILARITY = 0.75
-_COMMON_GUESSES = {"--port": "--listen", "--host": "--listen", "--workers": "--min-workers", "--steps": "--max-steps"}
+_COMMON_GUESSES = {
+    "--port": "--listen",
+    "--host": "--listen",
+    "--workers": "--min-workers",
+    "--steps": "--max-steps",
+    "--delay": "--link",
+}
 """Maps option names that users know from other programs to the corresponding option."""
 _COMMAND_GUESSES = {"worker": "join", "train": "launch", "start": "launch"}
 
@@ -152,8 +158,9 @@ class CommandParser(_Parser):
         return parsed, unknown
 
     def _similar_options(self, option: str) -> list[str]:
-        if _COMMON_GUESSES.get(option) in self._option_string_actions:
-            return [_COMMON_GUESSES[option]]
+        for guess in (f"{option}s", _COMMON_GUESSES.get(option, "")):
+            if guess in self._option_string_actions:
+                return [guess]
         return get_close_matches(option, self._option_string_actions, 1, _MIN_SIMILARITY)
 
 

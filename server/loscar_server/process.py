@@ -28,6 +28,7 @@ from loscar_core.server.status import config_to_dict
 from loscar_core.system.memory import allocate_in_temp_file
 from loscar_core.system.signals import ShutdownSignalHandler
 from loscar_core.system.sockets import raise_connection_limit
+from loscar_core.units import format_duration
 from loscar_proto.rpc.address import check_port_free, format_address, local_host, parse_address
 from loscar_proto.rpc.auth import check_server_security
 from loscar_proto.rpc.channel import SERVER_OPTIONS, SERVICE_NAME, add_port
@@ -382,6 +383,8 @@ async def serve(
             process.check_saved("the latest progress")
             return True
         run_task.result()
+        if options.linger_s and not exit_requested.is_set():
+            log.info("serving the final model for up to %s (--linger); Ctrl+C exits", format_duration(options.linger_s))
         linger_task = asyncio.create_task(exit_requested.wait())
         await asyncio.wait({linger_task, pause_task}, timeout=options.linger_s, return_when=asyncio.FIRST_COMPLETED)
         linger_task.cancel()

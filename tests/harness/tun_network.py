@@ -26,7 +26,8 @@ class Network:
         leaked: The secrets that a packet has contained.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, round_trip_s: float = ROUND_TRIP_S) -> None:
+        self.round_trip_s = round_trip_s
         self.cut_off: set[str] = set()
         self.secrets: list[bytes] = []
         self.leaked: set[bytes] = set()
@@ -47,7 +48,7 @@ class Network:
         while not self._is_closed:
             timeout_s = max(0, in_flight[0][0] - time.monotonic()) if in_flight else 0.1
             for device in select.select(list(self._devices.values()), [], [], timeout_s)[0]:
-                in_flight.append((time.monotonic() + ROUND_TRIP_S / 2, os.read(device, 65536)))
+                in_flight.append((time.monotonic() + self.round_trip_s / 2, os.read(device, 65536)))
             while in_flight and in_flight[0][0] <= time.monotonic():
                 packet = in_flight.popleft()[1]
                 source, destination = socket.inet_ntoa(packet[12:16]), socket.inet_ntoa(packet[16:20])

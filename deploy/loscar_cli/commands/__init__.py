@@ -33,8 +33,19 @@ COMMAND_GROUPS = {
     "training": {
         "launch": Command(
             "start training here, and print the command for other machines",
-            main_options=("--nat", "--advertise", "--workers", "--no-split-work", "--run-name", "--report-to"),
-            examples=("loscar launch -- python train.py --epochs 3",),
+            main_options=(
+                "--hosts",
+                "--main-worker",
+                "--nat",
+                "--advertise",
+                "--workers",
+                "--no-split-work",
+                "--run-name",
+            ),
+            examples=(
+                "loscar launch -- python train.py --epochs 3",
+                "loscar launch --hosts gpu1,me@box -- python train.py",
+            ),
             arguments="[OPTIONS] -- COMMAND",
         ),
         "join": Command(

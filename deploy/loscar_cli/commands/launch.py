@@ -31,12 +31,14 @@ from loscar_proto.rpc.address import (
     LAUNCH_DIR,
     check_port_free,
     format_address,
+    local_host,
     parse_address,
 )
 from loscar_proto.rpc.join_url import JoinUrlIssuer
 from loscar_server.config import ServerOptions, StreamLimits
 
 if TYPE_CHECKING:
+    from loscar_cli.hosts.plan import FleetPlan
     from loscar_core.server.status import RunStatus
 
 DASHBOARD_PORT = 8080
@@ -50,7 +52,18 @@ RECONNECT_WAIT_S = 20.0
 POLL_INTERVAL_S = 0.1
 
 _OWN_OPTIONS = frozenset(
-    {"command", "name", "extra_buffers", "workers", "output", "no_split_work", "config", "handler"}
+    {
+        "command",
+        "name",
+        "extra_buffers",
+        "workers",
+        "output",
+        "no_split_work",
+        "config",
+        "handler",
+        "hosts",
+        "main_worker",
+    }
 )
 """All other options are passed to the server."""
 
@@ -58,6 +71,10 @@ _OWN_OPTIONS = frozenset(
 def add_arguments(parser: ArgumentParser) -> None:
     text = "let each machine train on its own data at its own pace, instead of splitting the script's batches"
     parser.add_argument("--no-split-work", action="store_true", help=text)
+    text = "also train on these SSH hosts, or on those in this file"
+    parser.add_argument("--hosts", metavar="HOST,…|FILE.toml", help=text)
+    text = "let this host evaluate and save, and do not train here"
+    parser.add_argument("--main-worker", metavar="HOST", help=text)
     options.add_training_command(parser)
     options.add_dataclass_options(parser, WorkerOptions, "name")
     options.add_extra_buffers_option(parser)
@@ -82,7 +99,11 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 
 def run(args: Namespace) -> int:
-    options.check_training_command(args.command)
+    trains_here = args.main_worker is None
+    if trains_here or not args.command:
+        options.check_training_command(args.command)
+    if args.hosts is None and not trains_here:
+        raise ConfigError("--main-worker needs --hosts, and must name one of them")
     if args.no_split_work and args.steps is not None:
         raise ConfigError("--steps cannot be combined with --no-split-work: use --max-steps")
     if not args.no_split_work and args.max_steps is not None:
@@ -92,7 +113,16 @@ def run(args: Namespace) -> int:
     if options.read_run_config(args).drift_correction and not args.no_split_work:
         raise ConfigError("--drift-correction needs --no-split-work: otherwise all machines read the same data")
 
-    require_torch()
+    main_worker = options.reject_empty("--name", args.name) or socket.gethostname().partition(".")[0]
+    plan = None
+    if args.hosts is not None:
+        from loscar_cli.hosts.plan import FleetPlan
+
+        plan = FleetPlan(args, main_worker)
+        main_worker = plan.main_host or main_worker
+
+    if trains_here:
+        require_torch()
     silence_grpc_log()
     os.environ.pop("LOSCAR_TOKEN", None)  # The join URL has its own token.
 
@@ -101,14 +131,14 @@ def run(args: Namespace) -> int:
     run_options = {**options.explicit_options(RunConfig, args), "no_split_work": args.no_split_work}
     invocation = Invocation.describe(args.command, run_options)
     selected = history.claim(history.select(invocation, args.run_name))
-    settings = _make_server_settings(args, selected.name, history)
+    settings = _make_server_settings(args, selected.name, main_worker, history)
     invocation = history.record(selected.name, invocation)
 
     # A new run that ends before it has produced anything is removed, so that mistakes leave no empty runs.
     run_dir = args.output / selected.name
     may_discard = selected.is_new
     try:
-        return event_loops.run(_launch(args, selected, settings, invocation))
+        return event_loops.run(_launch(args, selected, settings, invocation, plan))
     except LoscarError as error:
         may_discard &= isinstance(error, ConfigError)  # After other errors, the user needs the server's log.
         raise
@@ -118,7 +148,7 @@ def run(args: Namespace) -> int:
             history.discard(selected.name)
 
 
-def _make_server_settings(args: Namespace, run_name: str, history: RunHistory) -> dict[str, Any]:
+def _make_server_settings(args: Namespace, run_name: str, main_worker: str, history: RunHistory) -> dict[str, Any]:
     given = {
         name: value
         for name, value in vars(args).items()
@@ -135,7 +165,6 @@ def _make_server_settings(args: Namespace, run_name: str, history: RunHistory) -
     dashboard_port = dashboard_port or find_free_port(dashboard_host, 0 if args.dashboard else DASHBOARD_PORT)
 
     run_dir = args.output.absolute() / run_name
-    main_worker = options.reject_empty("--name", args.name) or socket.gethostname().partition(".")[0]
     return {
         **make_launch_settings(host, run_dir, main_worker, split_work=not args.no_split_work),
         **given,
@@ -162,7 +191,9 @@ def _has_checkpoint(run_dir: Path) -> bool:
     return any(run_dir.glob("checkpoints/state-*"))
 
 
-async def _launch(args: Namespace, selected: SelectedRun, settings: dict[str, Any], invocation: Invocation) -> int:
+async def _launch(
+    args: Namespace, selected: SelectedRun, settings: dict[str, Any], invocation: Invocation, plan: FleetPlan | None
+) -> int:
     """Run the server and the workers, and return the exit status of the training command."""
     from loscar_cli.launch.script import ScriptOptions, ScriptWorkers
     from loscar_cli.launch.supervisor import supervise
@@ -181,14 +212,23 @@ async def _launch(args: Namespace, selected: SelectedRun, settings: dict[str, An
         environment={"LOSCAR_JOIN": local_url, STATE_DIR_ENV_VAR: str(run_dir.absolute())},
         join={"extra_buffers": args.extra_buffers or []},
     )
-    workers = ScriptWorkers(script)
+    fleet = None
+    if plan is not None:
+        host, port = parse_address(settings["listen"], "--listen")
+        local = None if plan.main_host else ScriptWorkers(script)
+        address = format_address(local_host(host), port)
+        fleet = plan.make_fleet(run_dir, address, local, is_untrained=not _has_checkpoint(run_dir))
+    workers = fleet or ScriptWorkers(script)
     advise = partial(advise_restart, selected.name, invocation, is_named=args.run_name is not None)
     seed = None if args.no_split_work else options.read_dataclass_options(RunConfig, args)["seed"]
 
     def on_ready(addresses: dict[str, str], status: RunStatus) -> None:
         if (run_seed := int(status.config["seed"])) != seed and seed is not None:
             raise ConfigError(f"--seed must be {run_seed} to continue {selected.name}, got {seed}")
-        _announce_start(args, selected, addresses)
+        if fleet is not None:
+            fleet.invite(addresses["join"])
+        if not workers.has_main_exited:  # An invitation would hide the error of a script that has failed at once.
+            _announce_start(args, selected, addresses)
 
     outcome = await supervise(
         server,
@@ -201,11 +241,13 @@ async def _launch(args: Namespace, selected: SelectedRun, settings: dict[str, An
         reconnect_wait_s=RECONNECT_WAIT_S if selected.is_taken_over else 0.0,
     )
     if outcome.run is not None:
-        _announce_end(outcome.run, outcome.exit_status, run_dir, advise)
+        _announce_end(outcome.run, outcome.exit_status, run_dir, advise, has_hosts=fleet is not None)
     return outcome.exit_status
 
 
-def _announce_end(run: RunStatus, status: int, run_dir: Path, advise: Callable[[int, str], str]) -> None:
+def _announce_end(
+    run: RunStatus, status: int, run_dir: Path, advise: Callable[[int, str], str], *, has_hosts: bool
+) -> None:
     """Say where the run's results are, and how to continue if the script has exited early with `status`.
 
     Raises:
@@ -226,10 +268,9 @@ def _announce_end(run: RunStatus, status: int, run_dir: Path, advise: Callable[[
         if not status and counts and MicroBatchCounts(counts["trained"], never_trained=num_missing).is_incomplete:
             raise IncompleteRunError(f"the final model lacks {num_missing:,} micro-batches")
     elif _has_checkpoint(run_dir):
-        announce(
-            f"Saved {run_dir.name} in {run_dir}. {advise(status, 'To continue it')}",
-            "Other machines wait ten minutes for this run. Later, run their command again too.",
-        )
+        announce(f"Saved {run_dir.name} in {run_dir}. {advise(status, 'To continue it')}")
+        if not has_hosts:
+            announce("Other machines wait ten minutes for this run. Later, run their command again too.")
 
 
 def _announce_start(args: Namespace, selected: SelectedRun, addresses: dict[str, str]) -> None:
@@ -237,12 +278,16 @@ def _announce_start(args: Namespace, selected: SelectedRun, addresses: dict[str,
 
     if selected.note is not None:
         announce(selected.note)
+    action = "Starting" if selected.is_new else "Resuming"
+    if args.hosts is not None:
+        announce(f"{action} {selected.name}.", f"Dashboard: {addresses['dashboard']}")
+        return
+
     join = ["loscar", "join"]
     if RunDirectory.is_complete(args.output / selected.name):
         announce(f"Resuming {selected.name}, which is trained. To give its model to another machine's script too, run:")
         join += ["--run-name", selected.name]
     else:
-        action = "Starting" if selected.is_new else "Resuming"
         announce(f"{action} {selected.name}. To add a machine that has the same script and data, run there:")
     shared = ["--extra-buffers", ",".join(args.extra_buffers)] if args.extra_buffers else []
     command = redact_command(args.command)

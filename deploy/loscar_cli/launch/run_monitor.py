@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import tempfile
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
 from pathlib import Path
 
 from loscar.client.retry_policy import RetryPolicy
@@ -49,10 +49,20 @@ class RunMonitor:
         self._has_seen_other_run = False
         self._has_summarized = False
         self._log = ProgressLog()
+        self._announce: Callable[..., None] = announce
 
     @property
     def is_finished(self) -> bool:
         return self.status.phase == ServerPhase.FINISHED.value
+
+    @contextmanager
+    def muted(self) -> Iterator[None]:
+        """Print nothing during the block, in which the user sees another machine's monitor of the same run."""
+        self._announce = lambda *_: None
+        try:
+            yield
+        finally:
+            self._announce = announce
 
     def try_claim_name(self, name: str, *, was_main: bool = False) -> bool:
         """Reserve a worker's name if it is free. The status lacks workers that another command is still starting.
@@ -81,12 +91,12 @@ class RunMonitor:
                     f"warning: the server now has run {status.run_name}, and this machine waits for run "
                     f"{self.status.run_name}. To join the new run, press Ctrl+C and run this command again."
                 )
-                announce(warning)
+                self._announce(warning)
         else:
             self.status = status
-            announce(*self._log.update(status, self.own_names))
+            self._announce(*self._log.update(status, self.own_names))
             if self.traffic_log is not None:
-                announce(*self.traffic_log.update(status, self.own_names, self._client.status_bytes))
+                self._announce(*self.traffic_log.update(status, self.own_names, self._client.status_bytes))
 
     async def summarize(self) -> None:
         """Print the summary of the run if it has finished."""
@@ -94,7 +104,7 @@ class RunMonitor:
             await asyncio.wait_for(self.refresh(), FINAL_REFRESH_TIMEOUT_S if self.is_finished else None)
         if self.is_finished and not self._has_summarized:
             self._has_summarized = True
-            announce(*format_summary(self.status).splitlines())
+            self._announce(*format_summary(self.status).splitlines())
 
     async def poll(self) -> None:
         """Refresh the status until this task is cancelled."""

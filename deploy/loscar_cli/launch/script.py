@@ -16,7 +16,7 @@ import socket
 import subprocess
 import tempfile
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from itertools import chain, count
@@ -142,13 +142,25 @@ class ScriptWorkers:
             return None
         return first.read_exit_status() or None
 
+    @property
+    def has_main_exited(self) -> bool:
+        """Whether the command of the first worker has exited."""
+        return self._workers[0].process.poll() is not None
+
     @contextmanager
-    def started(self, seed: int | None, monitor: RunMonitor | None = None) -> Iterator[None]:
+    def started(
+        self,
+        seed: int | None,
+        monitor: RunMonitor | None = None,
+        *,
+        on_signal: Callable[[signal.Signals], None] | None = None,
+    ) -> Iterator[None]:
         """Start the workers, which pause after importing PyTorch until `wait`. Raises ConfigError on failure.
 
         Args:
             seed: The seed of a run that splits the work. Other workers must read different batches, and get None.
             monitor: Shows which names are taken. It is needed unless the options give a name.
+            on_signal: Receives the shutdown signals during the block, in place of `stop`.
         """
         is_first_command = try_claim(Path.cwd(), repr(self._options.command))
         if not is_first_command or len(self._environments) > 1:
@@ -169,7 +181,7 @@ class ScriptWorkers:
             if is_first_command:
                 stack.enter_context(keep_earlier_files(Path.cwd(), self._state_root))
             # The copying may take long, so Ctrl+C keeps its usual effect until here.
-            stack.enter_context(ShutdownSignalHandler(lambda number, _: self.stop(number)))
+            stack.enter_context(ShutdownSignalHandler(lambda number, _: (on_signal or self.stop)(number)))
             for environment, name in zip(self._environments, names, strict=False):
                 self._workers.append(self._start(self._options, name, environment, seed and seed % 2**32, stack))
             for options in self._further:
@@ -272,6 +284,9 @@ class ScriptWorkers:
             receipt = None if self.stop_signal else worker.report_dir / script_report.INTERRUPT_RECEIPT_FILE
             forward_signal(worker.process, number, receipt)
         self.stop_signal = self.stop_signal or number
+
+    async def close(self) -> None:
+        """Do nothing, because the end of `started` terminates these workers."""
 
     async def wait(self) -> int:
         """Let the workers join, wait for all of them, and return the exit status of the first that failed, or 0."""

@@ -1,4 +1,4 @@
-"""Runs a server and this machine's workers side by side, until their run has finished or is paused."""
+"""Runs a server and its workers side by side, until their run has finished or is paused."""
 
 from __future__ import annotations
 
@@ -6,13 +6,13 @@ import asyncio
 import signal
 import time
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 from loscar_cli.launch.local_server import LocalServer
 from loscar_cli.launch.run_history import VACANCY_FILE
 from loscar_cli.launch.run_monitor import RunMonitor, monitor_run
-from loscar_cli.launch.script import ScriptWorkers
 from loscar_cli.log_format import announce
 from loscar_core.protocol.messages import LeaveReason
 from loscar_core.server.status import RunStatus
@@ -31,6 +31,24 @@ CONNECT_TIMEOUT_S = 12.0
 POLL_INTERVAL_S = 0.1
 
 
+class Workers(Protocol):
+    """The workers that a command has started. `ScriptWorkers` describes the members."""
+
+    stop_signal: signal.Signals | None
+
+    @property
+    def status_before_others(self) -> int | None: ...
+
+    def started(self, seed: int | None) -> AbstractContextManager[None]: ...
+
+    async def train(self, monitor: RunMonitor) -> int: ...
+
+    def stop(self, number: signal.Signals) -> None: ...
+
+    async def close(self) -> None:
+        """Wait for the workers that need the server in order to end."""
+
+
 class Outcome(NamedTuple):
     """The exit status of the training command, and the run's last status.
 
@@ -43,7 +61,7 @@ class Outcome(NamedTuple):
 
 async def supervise(
     server: LocalServer,
-    workers: ScriptWorkers,
+    workers: Workers,
     *,
     address: str,
     run_dir: Path,
@@ -68,10 +86,12 @@ async def supervise(
     with workers.started(seed):
         # The scripts import PyTorch while the server starts.
         starting = asyncio.create_task(server.start())
-        while not starting.done():
+        while not (starting.done() or workers.stop_signal):
+            await asyncio.wait([starting], timeout=POLL_INTERVAL_S)
+        if not starting.done() or starting.exception():
+            await workers.close()
             if workers.stop_signal:
                 return Outcome(128 + workers.stop_signal, None)  # The server exits with this process.
-            await asyncio.wait([starting], timeout=POLL_INTERVAL_S)
         addresses = starting.result()
 
         supervision = asyncio.create_task(server.supervise(), name="server")
@@ -94,12 +114,13 @@ async def supervise(
                     return Outcome(await training, None)
                 return Outcome(await training, monitor.status)
         finally:
+            await workers.close()
             await _stop_server(server, supervision)
             vacancy.unlink(missing_ok=True)
 
 
 async def _serve_other_workers(
-    monitor: RunMonitor, workers: ScriptWorkers, vacancy: Path, advice: list[str], reconnected_s: float
+    monitor: RunMonitor, workers: Workers, vacancy: Path, advice: list[str], reconnected_s: float
 ) -> bool:
     """After this machine's command has failed, wait until the others have finished or left, or a signal arrives.
 

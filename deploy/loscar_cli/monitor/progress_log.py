@@ -7,7 +7,7 @@ import logging
 from collections.abc import Callable, Collection
 
 from loscar_cli.log_format import WarningLine
-from loscar_cli.monitor.status_text import describe_departure, format_progress, format_summary
+from loscar_cli.monitor.status_text import advise_on_main_worker, describe_departure, format_progress, format_summary
 from loscar_core.protocol.messages import LeaveReason
 from loscar_core.server.phases.base import ServerPhase
 from loscar_core.server.status import RunStatus
@@ -29,6 +29,7 @@ class ProgressLog:
         self._routes: dict[str, str] = {}
         self._warnings: tuple[str, ...] = ()
         self._next_line_s = EARLY_INTERVAL_S
+        self._has_advised = False
 
     def update(self, status: RunStatus, own_names: Collection[str] = ()) -> list[str]:
         """Return the lines that are due: who has joined or left, new warnings, and periodically the progress.
@@ -71,7 +72,9 @@ class ProgressLog:
             return []
         interval_s = EARLY_INTERVAL_S if status.elapsed_s < EARLY_PERIOD_S else LATE_INTERVAL_S
         self._next_line_s = status.elapsed_s + interval_s
-        return [format_progress(status)]
+        advice = [] if self._has_advised else advise_on_main_worker(status)
+        self._has_advised |= bool(advice)
+        return [format_progress(status), *advice]
 
 
 async def log_progress(get_status: Callable[[], RunStatus]) -> None:

@@ -40,6 +40,9 @@ NUM_SUMMARY_COLUMNS = list(COLUMNS).index("idle_fraction") + 1
 _RUN_HEADINGS = _headings(RunStatus)
 MAX_LISTED_SHARES = 16
 
+MAX_HELD_BACK_SPEEDUP = 0.9
+"""Below this speedup, the usual overhead no longer explains why a run is slower than its fastest worker."""
+
 
 def format_field(name: str, value: Any) -> str:
     """Format the value of a status field. The unit is inferred from the field's `name`."""
@@ -134,7 +137,21 @@ def format_gain(status: RunStatus) -> list[str]:
     lines += [f"  {share.name:{width}}  {_format_share(share, status)}" for share in shares]
     if num_hidden := len(status.shares) - len(shares):
         lines.append(f"  and {num_hidden} more workers")
-    return lines
+    return [*lines, *advise_on_main_worker(status)]
+
+
+def advise_on_main_worker(status: RunStatus) -> list[str]:
+    """Return a line with the remedy if the run is slower than its fastest worker because of a slow main worker."""
+    shares = {share.name: share.share_fraction for share in status.shares}
+    main, fastest = status.main_worker, status.fastest_worker
+    if status.speedup is None or status.speedup > MAX_HELD_BACK_SPEEDUP or not status.config.get("split_work"):
+        return []
+    if 2 * shares.get(main, 0.0) >= shares.get(str(fastest), 0.0):
+        return []
+    return [
+        f"The others wait for the loop and the evaluations of the slow main worker, {main}. Launch on {fastest}, or "
+        f"make {fastest} the main worker with `--hosts {fastest} --main-worker {fastest}`."
+    ]
 
 
 def _format_share(share: ShareStatus, status: RunStatus) -> str:

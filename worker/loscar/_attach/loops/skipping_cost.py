@@ -12,6 +12,9 @@ log = logging.getLogger("loscar.worker")
 TIMING_CHECK = 8
 """The only check that reports slow skipping without a known obstacle. Among many checks, noise would fail one."""
 
+MIN_REPORTED_COST = 0.2
+"""Repeated loading is reported only if a skipped micro-batch takes this fraction of the time of a computed one."""
+
 
 class Obstacle(NamedTuple):
     """The reason why work is not skipped, and the edit that avoids it. The default is the loop's own remedy."""
@@ -47,7 +50,8 @@ class SkippingCost:
         obstacles = {"repeats the others' forward passes": self.forward, "loads all batches": loading}
         if not (self.forward or self.loading) and is_slow and self._num_checks == TIMING_CHECK:
             obstacles["runs the rest of the loop"] = Obstacle("only the model and a map-style DataLoader are skipped")
-        if self._has_reported or not any(obstacles.values()):
+        is_costly = self.forward or skip_s > MIN_REPORTED_COST * compute_s
+        if self._has_reported or not (is_costly and any(obstacles.values())):
             return
 
         self._has_reported = True

@@ -39,10 +39,7 @@ WEIGHT_CHECK_INTERVAL = 32
 class ReplayedLoop(LoopAdapter):
     """A loop that knows nothing of the run."""
 
-    log_note = (
-        "in a batch that this machine skips, the script sees the loss and metrics of its last computed batch, and no "
-        "gradient, so clip_grad_norm_ may return 0"
-    )
+    log_note = "in a batch that this machine skips, the script sees its previous loss and metrics"
 
     def __init__(self, worker: Worker, optimizer: Optimizer, patches: Patches, history: ScriptHistory) -> None:
         position = StepPosition(lambda: self._per_step)

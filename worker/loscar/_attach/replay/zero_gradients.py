@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import functools
 import inspect
+import logging
 from collections.abc import Iterable, Sequence
 from typing import Any
 
@@ -11,6 +12,8 @@ import torch
 from torch import Tensor, nn
 
 from loscar._torch.patches import Patches
+
+log = logging.getLogger("loscar.worker")
 
 MAX_KEPT_VALUES = 1 << 20
 """Size of the largest shared tensor that keeps its memory during computed passes."""
@@ -42,9 +45,12 @@ class ZeroGradients:
         clip = nn.utils.clip_grad_norm_
         model_id = id(model)  # The compiler's tables may keep the function, which must not keep the model alive.
 
+        explain_once = functools.cache(lambda: log.info("in a skipped step, clip_grad_norm_ may return 0"))
+
         @functools.wraps(clip)
         def clip_true_gradients(parameters: Tensor | Iterable[Tensor], *args: Any, **kwargs: Any) -> Tensor:
             if not torch.compiler.is_compiling() and self._filled and not isinstance(parameters, Tensor):
+                explain_once()
                 # A skipped step has only zero gradients. Their norm is zero, so the work of computing it is saved.
                 if self._is_step_filled and id(_find_traversed_module(parameters)) == model_id:
                     return self._filled[0][0].new_zeros(())

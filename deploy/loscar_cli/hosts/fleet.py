@@ -1,0 +1,176 @@
+"""The workers of `loscar launch --hosts`: those on the hosts, and this machine's unless a host is the main worker."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import signal
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from importlib import metadata
+from typing import TYPE_CHECKING
+
+from loscar_cli.hosts.remote_host import HostPhase, RemoteHost, SharedLaunch
+from loscar_cli.log_format import announce
+from loscar_core.system.script_report import SCRIPT_PENDING_FILE
+from loscar_core.system.signals import ShutdownSignalHandler
+from loscar_proto.rpc.address import is_loopback, parse_address
+from loscar_proto.rpc.join_url import JoinUrl
+
+if TYPE_CHECKING:
+    from loscar_cli.launch.run_monitor import RunMonitor
+    from loscar_cli.launch.script import ScriptWorkers
+
+log = logging.getLogger("loscar")
+
+POLL_INTERVAL_S = 0.05
+
+MAX_PREPARATION_WAIT_S = 1200.0
+"""This machine's script waits this long for the first host. A short script would otherwise end without the hosts."""
+
+MAX_STRAGGLER_WAIT_S = 60.0
+"""Once one host is ready, it waits only this long for the others, which can also join later."""
+
+MAX_EPILOGUE_S = 5.0
+"""After the main worker's script has ended, the other scripts get this long. Nobody needs their results."""
+
+QUIET_STOP_S = 3.0
+
+
+class Fleet:
+    """Takes the place of `ScriptWorkers` in `supervise`.
+
+    Args:
+        main: The workers of this machine, or the one of `hosts` that is the main worker.
+    """
+
+    def __init__(self, launch: SharedLaunch, hosts: Sequence[RemoteHost], main: ScriptWorkers | RemoteHost) -> None:
+        self._launch = launch
+        self._hosts = hosts
+        self._main = main
+        self._local = None if isinstance(main, RemoteHost) else main
+        self._tasks: dict[RemoteHost, asyncio.Task[None]] = {}
+        self._monitor: RunMonitor | None = None
+        self.stop_signal: signal.Signals | None = None
+
+    @property
+    def status_before_others(self) -> int | None:
+        return None if self._local is None else self._local.status_before_others
+
+    @property
+    def has_main_exited(self) -> bool:
+        return self._tasks[self._main].done() if isinstance(self._main, RemoteHost) else self._main.has_main_exited
+
+    @contextmanager
+    def started(self, seed: int | None) -> Iterator[None]:
+        """Begin to prepare all hosts, and start this machine's workers."""
+        handler = ShutdownSignalHandler(lambda number, _: self.stop(number))
+        with handler if self._local is None else self._local.started(seed, on_signal=self.stop):
+            for host in self._hosts:
+                self._tasks[host] = asyncio.create_task(host.run(), name=host.name)
+                self._tasks[host].add_done_callback(self._on_host_done)
+            yield
+
+    def invite(self, join_url: str) -> None:
+        """Give the hosts the join URL of the server, which now listens."""
+        url = JoinUrl.parse(join_url)
+        addresses = [address for address in url.split(",") if not is_loopback(parse_address(address, "server")[0])]
+        self._launch.join_url = addresses, f"{url.fingerprint}.{url.token}"
+
+    def stop(self, number: signal.Signals) -> None:
+        """Ask all workers to leave the run."""
+        self.stop_signal = self.stop_signal or number
+        self._launch.is_stopping = True
+        if self._local is not None:
+            self._local.stop(number)
+
+    async def train(self, monitor: RunMonitor) -> int:
+        """Show the hosts once they are prepared, and return the exit status of the main worker's command."""
+        self._monitor = monitor
+        if isinstance(self._main, RemoteHost):
+            return await self._follow_main_host(self._main, monitor)
+        await self._wait_for_preparation()
+        return await self._main.train(monitor)
+
+    async def _follow_main_host(self, main: RemoteHost, monitor: RunMonitor) -> int:
+        # Until the script has ended and its files are here, the same command must return to this run.
+        pending = self._launch.run_dir / SCRIPT_PENDING_FILE
+        if monitor.status.config["split_work"]:
+            pending.touch()
+
+        # The host's own output includes the run's progress and summary.
+        monitor.own_names = [main.name]
+        with monitor.muted():
+            await self._wait_for_preparation()
+            await _wait_until(self._is_over)
+            await monitor.summarize()
+        if not self.has_main_exited:
+            return 128 + (self.stop_signal or 0)
+        if main.exit_status == 0 and self.stop_signal is None:
+            pending.unlink(missing_ok=True)
+        return main.exit_status
+
+    def _is_over(self) -> bool:
+        return self.stop_signal is not None or self.has_main_exited
+
+    async def _wait_for_preparation(self) -> None:
+        def is_settled() -> bool:
+            return self._is_over() or not any(host.is_preparing for host in self._hosts)
+
+        await _wait_until(lambda: is_settled() or any(host.job.device for host in self._hosts), MAX_PREPARATION_WAIT_S)
+        await _wait_until(is_settled, MAX_STRAGGLER_WAIT_S)
+        if not self._is_over():
+            announce(*format_table(self._hosts, self._main))
+
+    def _on_host_done(self, task: asyncio.Task[None]) -> None:
+        if not task.cancelled() and task.exception() is not None:
+            log.error("%s: the launcher has failed", task.get_name(), exc_info=task.exception())
+
+    async def close(self) -> None:
+        """End the hosts' jobs while the server still runs, and wait for the main worker's files."""
+
+        def are_done() -> bool:
+            return all(task.done() for task in self._tasks.values())
+
+        # Without split work, each script may save results of its own, so it has no time limit.
+        if self._monitor is not None and self._monitor.is_finished:
+            status = self._monitor.status
+            trained = [task for host, task in self._tasks.items() if host.name in (s.name for s in status.shares)]
+            timeout_s = MAX_EPILOGUE_S if status.config["split_work"] else float("inf")
+            await _wait_until(lambda: self._launch.is_stopping or all(task.done() for task in trained), timeout_s)
+
+        self._launch.is_stopping = True
+        for host, task in self._tasks.items():
+            if host.phase in (HostPhase.CONNECTING, HostPhase.COPYING):
+                task.cancel()
+        loop = asyncio.get_running_loop()
+        with ShutdownSignalHandler(lambda *_: self._abandon(loop)):
+            await _wait_until(are_done, QUIET_STOP_S)
+            if busy := [host.name for host, task in self._tasks.items() if not task.done()]:
+                announce(
+                    f"Waiting for {', '.join(busy)}. Ctrl+C skips this; the next launch fetches any missing files."
+                )
+            await _wait_until(are_done)
+
+    def _abandon(self, loop: asyncio.AbstractEventLoop) -> None:
+        for task in self._tasks.values():
+            loop.call_soon_threadsafe(task.cancel)
+
+
+def format_table(hosts: Sequence[RemoteHost], main: object) -> list[str]:
+    """Return the lines of a table with each host's device, versions and state."""
+    rows = [["host", "device", "Python", "PyTorch", "LOSCAR", "state"]]
+    for host in hosts:
+        version = metadata.version("loscar") if host.job.device else ""
+        state = f"{host.state}, main worker" if host is main else host.state
+        cells = host.name, host.job.device, host.python_version, host.job.torch_version, version, state
+        rows.append([cell or "–" for cell in cells])
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    return ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
+
+
+async def _wait_until(condition: Callable[[], bool], timeout_s: float = float("inf")) -> None:
+    deadline_s = time.monotonic() + timeout_s
+    while not condition() and time.monotonic() < deadline_s:  # noqa: ASYNC110
+        await asyncio.sleep(POLL_INTERVAL_S)

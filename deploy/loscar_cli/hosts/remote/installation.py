@@ -1,0 +1,169 @@
+"""Installs LOSCAR, the project's requirements and a build of PyTorch that suits the host's GPUs."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+from collections.abc import Callable, Sequence
+from importlib import util
+from pathlib import Path
+from typing import NamedTuple
+
+from loscar_cli.hosts.remote.workspace import (
+    FULL_DISK_HINT,
+    HostError,
+    JobSpec,
+    Workspace,
+    is_full_disk,
+    list_files,
+    read_json,
+    write_json,
+)
+from loscar_cli.launch.virtual_environment import VirtualEnvironment
+
+TORCH_INDEXES = "https://download.pytorch.org/whl"
+QUERY_TIMEOUT_S = 30
+NUM_QUOTED_LINES = 5
+
+DEVICE_PROBE = """
+import collections, json, os, sys, torch
+for index in range(torch.cuda.device_count()):
+    torch.ones(1, device=index).add(1).item()  # A build without kernels for this GPU fails only here.
+if sys.argv[2] == "True":
+    torch.cuda.init()
+gpus = collections.Counter(map(torch.cuda.get_device_name, range(torch.cuda.device_count())))
+device = ", ".join(f"{count} x {name}" for name, count in gpus.items()) or f"CPU, {os.cpu_count()} cores"
+with open(sys.argv[1], "w") as file:
+    json.dump(["Apple GPU" if torch.backends.mps.is_available() else device, torch.__version__], file)
+"""
+"""Writes the device and PyTorch's version to a file. Its second argument says whether a GPU must be usable."""
+
+Runner = Callable[[Sequence[str]], tuple[int, list[str]]]
+"""Runs a command, and returns its exit status and the last lines of its output."""
+
+
+class TorchBuild(NamedTuple):
+    """The name of one of PyTorch's package indexes, and a version in it if the latest releases may be missing."""
+
+    name: str
+    version: str = ""
+
+
+def choose_torch_build(gpus: Sequence[tuple[int, float]]) -> TorchBuild:
+    """Return the build for GPUs with these major driver versions and compute capabilities.
+
+    By NVIDIA's release notes, CUDA 12 needs driver 525 and CUDA 13 needs 580. PyTorch's builds for CUDA 13 have no
+    kernels for capabilities below 7.5, and those for CUDA 12.6 have none for 10.0 and above.
+
+    Example:
+        >>> choose_torch_build([(580, 8.6), (580, 6.1)]).name
+        'cu126'
+    """
+    if not gpus:
+        return TorchBuild("cpu")
+    driver = gpus[0][0]
+    capabilities = [capability for _, capability in gpus]
+    if driver >= 580 and min(capabilities) >= 7.5:
+        return TorchBuild("cu130")
+    if max(capabilities) >= 10:
+        return TorchBuild("cu128", "2.9.1")
+    return TorchBuild("cu126") if driver >= 525 else TorchBuild("cu118", "2.7.1")
+
+
+def list_gpus() -> list[tuple[int, float]]:
+    """Return the major driver version and the compute capability of each NVIDIA GPU, unless the user hides them all."""
+    if os.environ.get("CUDA_VISIBLE_DEVICES") in ("", "-1"):
+        return []
+    for fields in ("driver_version,compute_cap", "driver_version"):  # Old drivers do not know the second field.
+        try:
+            command = ["nvidia-smi", f"--query-gpu={fields}", "--format=csv,noheader"]
+            output = subprocess.check_output(command, text=True, stderr=subprocess.DEVNULL, timeout=QUERY_TIMEOUT_S)
+            return [(int(line.split(".")[0]), float(line.partition(",")[2] or 0)) for line in output.splitlines()]
+        except (OSError, ValueError, subprocess.SubprocessError):
+            continue
+    return []
+
+
+class Installation:
+    """The project's environment on this host.
+
+    If the host's interpreter has PyTorch and the user has named no index, the environment inherits its packages. That
+    saves a large download, and keeps a build for other hardware, such as ROCm.
+    """
+
+    def __init__(self, workspace: Workspace, spec: JobSpec, run: Runner) -> None:
+        self._workspace = workspace
+        self._spec = spec
+        self._run = run
+        self._gpus = list_gpus()
+        self._inherits_torch = spec.torch_index is None and util.find_spec("torch") is not None
+
+        build = choose_torch_build(self._gpus)
+        self._torch_version = build.version or spec.torch_version
+        index = f"{TORCH_INDEXES}/{build.name}" if spec.torch_index is None else spec.torch_index
+        self._environment = VirtualEnvironment(
+            workspace.root / "environment", inherits_packages=self._inherits_torch, torch_index=index
+        )
+        self.directory = self._environment.directory
+
+    def update(self) -> list[str]:
+        """Install what is missing, and return a description of the device and PyTorch's version. Raises HostError."""
+        spec, workspace = self._spec, self._workspace
+        device_file = self.directory / "device.json"
+        digest = json.dumps([spec.loscar_wheel, spec.digest, self._gpus, os.environ.get("CUDA_VISIBLE_DEVICES")])
+        if not self._environment.is_current(digest):
+            earlier_files = list_files(workspace.project)
+            with self._environment.updating(digest):
+                self._install_packages()
+                self._check_device(device_file)
+            built = list_files(workspace.project).keys() - earlier_files.keys()
+            write_json(workspace.built_files, [*built, *read_json(workspace.built_files, [])])
+        return list(read_json(device_file))
+
+    def _install_packages(self) -> None:
+        spec, wheels, environment = self._spec, self._workspace.wheels, self._environment
+        # A host may reach only a mirror of PyPI. pip would then wait for PyTorch's index once for every package.
+        if spec.torch_index is None and not _is_reachable(f"{environment.torch_index}/torch/"):
+            print(f"{environment.torch_index} does not answer, so all packages come from pip's index", file=sys.stderr)
+            environment.torch_index = ""
+        arguments = ["--no-compile", *spec.requirements, f"{wheels / spec.loscar_wheel}[worker]"]
+        command = environment.make_install_command(wheels / spec.pip_wheel, arguments)
+
+        # The script is known to work with the launcher's PyTorch. But the project may require another version, and
+        # this one may not exist for the host's Python, so it is only a preference.
+        preference = self._workspace.job / "constraints.txt"
+        preference.write_text(f"torch=={self._torch_version}\n")
+        attempts = [command] if self._inherits_torch else [[*command, "--constraint", str(preference)], command]
+        for attempt in attempts:
+            status, lines = self._run(attempt)
+            if status == 0:
+                return
+            cause = "\n".join(["the installation has failed:", *lines[-NUM_QUOTED_LINES:]])
+            if is_full_disk("".join(lines)):
+                raise HostError(cause, FULL_DISK_HINT)
+        raise HostError(cause, "correct the project's requirements, or set PIP_INDEX_URL under `env` in a hosts file")
+
+    def _check_device(self, file: Path) -> None:
+        status, lines = self._run(
+            [f"{self.directory}/bin/python", "-c", DEVICE_PROBE, str(file), str(bool(self._gpus))]
+        )
+        if status:
+            raise HostError(
+                "\n".join(["PyTorch does not work on this host's device:", *lines[-NUM_QUOTED_LINES:]]),
+                "in a hosts file, name another build with `torch_index`, or use the CPU with `devices = []`",
+            )
+
+
+def _is_reachable(url: str) -> bool:
+    import ssl
+    import urllib.error
+    import urllib.request  # These imports are slow, and most launches install nothing.
+
+    try:
+        urllib.request.urlopen(url, timeout=QUERY_TIMEOUT_S).close()
+    except OSError as error:
+        # pip has its own certificates and user agent, so any answer counts.
+        return isinstance(error, urllib.error.HTTPError) or isinstance(getattr(error, "reason", None), ssl.SSLError)
+    return True

@@ -1,0 +1,165 @@
+"""The process that installs a project's environment and runs `loscar join`, for as long as its lease is renewed.
+
+It belongs to no SSH session, and communicates with the agents only through the files of its `Workspace`.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from collections import deque
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from dataclasses import asdict
+from pathlib import Path
+from threading import Thread
+
+from loscar_cli.hosts.remote.installation import Installation
+from loscar_cli.hosts.remote.tunnel import TunnelRelay
+from loscar_cli.hosts.remote.workspace import (
+    LEASE_S,
+    HostError,
+    JobSpec,
+    JobState,
+    Workspace,
+    describe_error,
+    list_files,
+    read_json,
+    write_json,
+)
+from loscar_cli.launch.virtual_environment import activate
+
+assert sys.platform != "win32"
+
+POLL_INTERVAL_S = 0.05
+NUM_KEPT_LINES = 50
+
+STOP_TIMEOUT_S = 60.0
+"""Time for which an interrupted script may send its last steps and save its files, before it is killed."""
+
+
+class Job:
+    """One start of the training command on this host."""
+
+    def __init__(self, workspace: Workspace, spec: JobSpec) -> None:
+        self._workspace = workspace
+        self._spec = spec
+        self._state = JobState()
+        self._published = asdict(self._state)
+        self._relay = TunnelRelay(workspace.tunnel_port)
+        self._lease_time_ns = 0
+        self._renewed_s = time.monotonic()
+        self._has_expired = False
+
+    def run(self) -> None:
+        """Prepare and train, and leave the outcome in the state's file."""
+        workspace, state = self._workspace, self._state
+        try:
+            python = self._prepare()
+            while not workspace.join_url.exists():
+                self._exit_if_unwanted()
+                time.sleep(POLL_INTERVAL_S)
+            state.exit_status = self._join(python)
+        except (HostError, OSError) as error:
+            state.error = describe_error(error)
+        finally:
+            workspace.join_url.unlink(missing_ok=True)
+            shutil.rmtree(workspace.job / "tmp", ignore_errors=True)
+            state.phase = "lost" if self._has_expired and state.exit_status else "ended"
+            self._publish()
+
+    def _prepare(self) -> str:
+        """Bring the environment up to date, and return its interpreter."""
+        workspace, state = self._workspace, self._state
+        os.environ.update({"PYTHONUNBUFFERED": "1", **self._spec.variables})
+        os.chdir(workspace.project)
+        installation = Installation(workspace, self._spec, self._run_installer)
+        state.device, state.torch_version = installation.update()
+
+        # A job that replaces a lost one keeps its baseline, because the earlier results have not been fetched yet.
+        if self._spec.is_main and not workspace.baseline.exists():
+            write_json(workspace.baseline, list_files(workspace.project))
+        state.phase = "ready"
+        self._publish()
+        return activate(installation.directory)
+
+    def _run_installer(self, command: Sequence[str]) -> tuple[int, list[str]]:
+        """Run a step of the installation. Its output stays in memory, so that it can explain a full disk."""
+        lines: deque[str] = deque(maxlen=NUM_KEPT_LINES)
+
+        def read(output: Iterable[bytes]) -> None:
+            for line in filter(None, map(bytes.rstrip, output)):
+                lines.append(line.decode(errors="replace"))
+                self._state.progress = lines[-1].strip()
+
+        # /tmp may be in memory, and too small for PyTorch's packages.
+        scratch = self._workspace.job / "tmp"
+        scratch.mkdir(exist_ok=True)
+        environment = {**os.environ, "TMPDIR": str(scratch)}
+        process = subprocess.Popen(
+            command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, start_new_session=True
+        )
+        reader = Thread(target=read, args=[process.stdout])
+        reader.start()
+        status = self._wait(process)
+        reader.join()
+        self._exit_if_unwanted()
+        return status, list(lines)
+
+    def _join(self, python: str) -> int:
+        workspace, spec = self._workspace, self._spec
+        # A worker prefers the earlier addresses of a join URL, so it uses the tunnel only if the others fail.
+        addresses, secret = read_json(workspace.join_url)
+        environment = {
+            **os.environ,
+            "LOSCAR_JOIN": f"loscar://{','.join([*addresses, self._relay.address])}/{secret}",
+            "LOSCAR_TOKEN": "",
+            "LOSCAR_STATE_DIR": str(workspace.root / "runs" / Path(spec.run_dir).name),
+            # The server writes the same model into the run's directory, so the log names that file.
+            "LOSCAR_SAVE_MODEL": str(workspace.job / "model.safetensors"),
+            "LOSCAR_PATH_MAP": f"{workspace.job}={spec.run_dir}",
+        }
+        command = [python, str(Path(python).with_name("loscar")), "join", *spec.join_arguments]
+        return self._wait(subprocess.Popen(command, env=environment, start_new_session=True))
+
+    def _wait(self, process: subprocess.Popen[bytes]) -> int:
+        """Wait for a process group, interrupt it as Ctrl+C would once the job is unwanted, and return its status."""
+        while process.poll() is None and self._is_wanted():
+            self._publish()
+            time.sleep(POLL_INTERVAL_S)
+
+        with suppress(OSError, subprocess.TimeoutExpired):
+            os.killpg(process.pid, signal.SIGINT)
+            process.wait(STOP_TIMEOUT_S)
+        with suppress(OSError):  # The script may have left processes behind.
+            os.killpg(process.pid, signal.SIGKILL)
+        status = process.wait()
+        return 128 - status if status < 0 else status
+
+    def _is_wanted(self) -> bool:
+        """Return whether the lease exists and was renewed in time."""
+        try:
+            lease_time_ns = self._workspace.lease.stat().st_mtime_ns
+        except OSError:
+            return False
+        # The file may be on a server with another clock, so only a change of its time counts.
+        if lease_time_ns != self._lease_time_ns:
+            self._lease_time_ns = lease_time_ns
+            self._renewed_s = time.monotonic()
+        self._has_expired |= time.monotonic() > self._renewed_s + LEASE_S
+        return not self._has_expired
+
+    def _exit_if_unwanted(self) -> None:
+        if not self._is_wanted():
+            raise SystemExit
+
+    def _publish(self) -> None:
+        self._state.uses_tunnel = self._relay.is_used
+        if (state := asdict(self._state)) != self._published:
+            with suppress(OSError):  # A full disk must not end the training.
+                write_json(self._workspace.state, state)
+                self._published = state

@@ -1,0 +1,144 @@
+"""The directory of one project on a host, and the values that the launcher, the agent and the job exchange."""
+
+from __future__ import annotations
+
+import errno
+import json
+import os
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Literal
+
+LEASE_S = 120
+"""Without a message from the launcher for this many seconds, every process on the host begins to exit."""
+
+REPLY_PREFIX = "loscar-reply:"
+
+FULL_DISK_HINT = "free disk space, or choose another `directory` for the host in a hosts file"
+
+FileStamp = list[int]
+"""A file's size in bytes, and its modification time in nanoseconds."""
+
+
+class HostError(Exception):
+    """A host cannot take part in the run. The two arguments are the cause and the remedy."""
+
+
+def is_full_disk(message: str) -> bool:
+    """Return whether another program's error quotes the system's text for a full disk or an exhausted quota."""
+    return any(os.strerror(number) in message for number in (errno.ENOSPC, errno.EDQUOT))
+
+
+def describe_error(error: HostError | OSError) -> list[str]:
+    """Return the cause and the remedy of an error."""
+    if isinstance(error, HostError):
+        return list(error.args)
+    hint = "check this path's permissions, or choose another `directory` for the host in a hosts file"
+    return [str(error), FULL_DISK_HINT if is_full_disk(str(error)) else hint]
+
+
+@dataclass
+class JobSpec:
+    """What a job installs and runs.
+
+    Attributes:
+        loscar_wheel, pip_wheel: File names in `Workspace.wheels`.
+        requirements, digest: The project's `Requirements`.
+        torch_version: The preferred version of PyTorch.
+        torch_index: The user's package index for PyTorch, or None to choose it by the host's GPUs.
+        join_arguments: The options of `loscar join`, followed by `--` and the training command.
+        run_dir: The run's directory on the launching machine. Its last component is the run's name.
+        is_main: Whether the files that the script writes go back to the launching machine.
+    """
+
+    loscar_wheel: str
+    pip_wheel: str
+    requirements: list[str]
+    digest: str
+    torch_version: str
+    torch_index: str | None
+    variables: dict[str, str]
+    join_arguments: list[str]
+    run_dir: str
+    is_main: bool
+
+
+@dataclass
+class JobState:
+    """What a job reports.
+
+    Attributes:
+        phase: A job is "ready" from the end of its installation until `loscar join` exits. It is "lost" if its lease
+            has expired or it was killed, as by a restart of the host.
+        progress: The latest step of the installation.
+        uses_tunnel: Whether a worker has reached the server through the SSH connection.
+        exit_status: The exit status of `loscar join`, or 1 if the job has ended before it.
+        error: The cause and the remedy, if the job has failed before `loscar join`.
+    """
+
+    phase: Literal["preparing", "ready", "ended", "lost"] = "preparing"
+    progress: str = ""
+    device: str = ""
+    torch_version: str = ""
+    uses_tunnel: bool = False
+    exit_status: int = 1
+    error: list[str] | None = None
+
+
+class Workspace:
+    """The paths of a project on a host. The launcher's processes delete nothing outside `root`.
+
+    Attributes:
+        project: The copy of the project, in which the script runs.
+        job: Has the files of the latest job, which are deleted once the launcher has seen its end.
+        lock: A job locks this file for as long as it lives.
+        lease: The agent touches this file to keep the job running, and deletes it to stop the job.
+        baseline: Lists the project's files from before a main worker's script, until its results have been fetched.
+        built_files: Lists the files that the installation has added to the project, such as compiled extensions.
+    """
+
+    def __init__(self, root: Path) -> None:
+        self.root = root
+        self.project = root / "project"
+        self.wheels = root / "wheels"
+        self.lock = root / "lock"
+        self.baseline = root / "baseline.json"
+        self.built_files = root / "built-files.json"
+        self.job = root / "job"
+        self.lease = self.job / "lease"
+        self.state = self.job / "state.json"
+        self.join_url = self.job / "join-url.json"
+        self.tunnel_port = self.job / "tunnel-port.json"
+        self.outputs = self.job / "stdout", self.job / "stderr"
+
+
+def is_tool_file(name: str) -> bool:
+    """Return whether a file or directory with this name is copied in neither direction."""
+    return name.lower() in (".git", ".loscar", "__pycache__") or name.startswith(".loscar-")
+
+
+def list_files(root: Path) -> dict[str, FileStamp]:
+    """Return the files and symbolic links below `root` by their relative paths, without following any link."""
+    stamps: dict[str, FileStamp] = {}
+    for entry in list(os.scandir(root)):
+        if is_tool_file(entry.name):
+            continue
+        if entry.is_dir(follow_symlinks=False):
+            stamps |= {f"{entry.name}/{path}": stamp for path, stamp in list_files(Path(entry)).items()}
+        else:
+            stat = entry.stat(follow_symlinks=False)
+            stamps[entry.name] = [stat.st_size, stat.st_mtime_ns]
+    return stamps
+
+
+def write_json(path: Path, value: object) -> None:
+    """Replace a file atomically."""
+    path.with_suffix(".new").write_text(json.dumps(value))
+    path.with_suffix(".new").replace(path)
+
+
+def read_json(path: Path, default: object = None) -> Any:
+    with suppress(FileNotFoundError):
+        return json.loads(path.read_bytes())
+    return default

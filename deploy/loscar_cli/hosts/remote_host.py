@@ -1,0 +1,298 @@
+"""The launcher's side of one host: copies the project, starts a job, follows it, and fetches its results."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from dataclasses import asdict, dataclass
+from enum import Enum
+from pathlib import Path
+from typing import Any
+
+from loscar_cli.hosts.config import HostConfig
+from loscar_cli.hosts.project_files import adopt_results
+from loscar_cli.hosts.remote.workspace import (
+    FULL_DISK_HINT,
+    LEASE_S,
+    HostError,
+    JobSpec,
+    JobState,
+    Workspace,
+    describe_error,
+    is_full_disk,
+)
+from loscar_cli.hosts.ssh import SessionEndedError, SshSession, open_session
+from loscar_cli.log_format import WarningLine, announce
+from loscar_core.errors import ConnectError, RunFinishedError, SlowLinkError, WorkerFailedError
+from loscar_core.system.log_rotation import rotate_if_large
+from loscar_core.units import format_bytes
+
+log = logging.getLogger("loscar")
+
+POLL_INTERVAL_S = 0.2
+PROGRESS_INTERVAL_S = 10.0
+MAX_PROGRESS_LENGTH = 100
+RECONNECT_INTERVAL_S = 5.0
+NUM_QUOTED_LINES = 5
+MAX_QUOTED_BYTES = 2000
+
+
+@dataclass
+class SharedLaunch:
+    """What all hosts of a launch have in common.
+
+    Attributes:
+        project_id: Distinguishes this project's directory on a host from those of other projects and machines.
+        files: The project's paths to copy.
+        server: HOST:PORT at which this machine reaches the server.
+        is_untrained: Whether the run has no checkpoint, so that no script needs the files of an earlier start.
+        join_url: The server's addresses and the secret part of its join URL, once it listens.
+        is_stopping: Whether all jobs should end now.
+    """
+
+    project_id: str
+    files: Collection[Path]
+    wheel_dir: Path
+    run_dir: Path
+    server: str
+    is_untrained: bool
+    join_url: tuple[list[str], str] | None = None
+    is_stopping: bool = False
+
+
+class HostPhase(Enum):
+    """How far a host has come. A new SSH session continues from there."""
+
+    CONNECTING = "connecting"
+    COPYING = "copying"
+    STARTING = "starting"
+    RUNNING = "running"
+    ENDED = "ended"
+    FAILED = "failed"
+
+
+class RemoteHost:
+    """One host of a launch.
+
+    Attributes:
+        name: The name of its first worker in the run.
+        job: The latest state of its job.
+        python_version: The version of its interpreter, or an empty string before the first session.
+    """
+
+    def __init__(self, name: str, config: HostConfig, spec: JobSpec, launch: SharedLaunch) -> None:
+        self.name = name
+        self.phase = HostPhase.CONNECTING
+        self.job = JobState()
+        self.python_version = ""
+        self._config = config
+        self._spec = spec
+        self._launch = launch
+        self._log_file = launch.run_dir / "logs" / f"worker-{name}.log"
+        self._offsets = [0, 0]  # Of the job's two outputs.
+        self._last_output = b""
+        self._progress_due_s = 0.0
+        self._is_reconnecting = False
+
+    @property
+    def state(self) -> str:
+        """A word for the table of the hosts."""
+        return self.job.phase if self.phase is HostPhase.RUNNING else self.phase.value
+
+    @property
+    def is_preparing(self) -> bool:
+        return self.job.phase == "preparing" and self.phase is not HostPhase.FAILED
+
+    @property
+    def exit_status(self) -> int:
+        return self.job.exit_status if self.phase is HostPhase.ENDED else WorkerFailedError.exit_code
+
+    async def run(self) -> None:
+        """Prepare the host and follow its job to the end. A failure is reported to the user, and not raised."""
+        try:
+            while self.phase is not HostPhase.ENDED:
+                try:
+                    async with open_session(self._config) as session:
+                        await self._run_session(session)
+                except SessionEndedError as error:
+                    await self._on_session_ended(error)
+            self._check_exit()
+        except (HostError, OSError) as error:
+            self.phase = HostPhase.FAILED
+            cause, remedy = describe_error(error)
+            first, *further = f"{self.name}: {cause}\n{remedy}".splitlines()
+            log.error("%s", first)
+            announce(*(WarningLine(f"  {line}") for line in further))
+
+    async def _on_session_ended(self, error: SessionEndedError) -> None:
+        """Wait before the next attempt, or raise HostError if there should be none."""
+        if self.phase is HostPhase.CONNECTING:
+            raise error
+        if self._launch.is_stopping:
+            raise HostError(error.args[0], f"its processes stop by themselves after {LEASE_S} s")
+        if self._is_reconnecting:
+            await asyncio.sleep(RECONNECT_INTERVAL_S)
+        else:
+            log.warning("%s: the SSH connection was lost (%s); opening it again", self.name, error.args[0])
+            self._is_reconnecting = True
+
+    async def _run_session(self, session: SshSession) -> None:
+        # Hosts may share their home directory, so the workspace has the host's name too.
+        directory = f"{self._config.directory}/loscar-hosts/{self._launch.project_id}-{self.name}"
+        needs_copy = self.phase in (HostPhase.CONNECTING, HostPhase.COPYING)
+        facts = await session.call("open", directory=directory, is_first=needs_copy)
+        self.python_version = facts["python"]
+        workspace = Workspace(Path(facts["root"]))
+        if self._is_reconnecting:
+            log.warning("%s: the SSH connection is open again", self.name)
+            self._is_reconnecting = False
+
+        if needs_copy:
+            self.phase = HostPhase.COPYING
+            # A killed launcher has left results on the host, which the copy would replace.
+            if facts["has_results"]:
+                await self._fetch_results(session, workspace)
+            await self._copy_project(session, workspace, facts)
+            self.phase = HostPhase.STARTING
+
+        async with session.forwarding(self._launch.server) as tunnel_port:
+            await self._follow_job(session, tunnel_port)
+            while self.job.phase == "lost" and not self._launch.is_stopping:
+                log.warning("%s: its worker was stopped by an outage; starting it again", self.name)
+                self.phase = HostPhase.STARTING
+                await asyncio.sleep(RECONNECT_INTERVAL_S)
+                await self._follow_job(session, tunnel_port)
+
+        if self._spec.is_main:
+            await self._fetch_results(session, workspace)
+        self.phase = HostPhase.ENDED
+        with suppress(HostError):
+            await session.call("remove_job")
+
+    # --- Files ----------------------------------------------------------------------------------------------
+
+    async def _copy_project(self, session: SshSession, workspace: Workspace, facts: dict[str, Any]) -> None:
+        launch = self._launch
+        # The script of a new run must not find a module or a checkpoint that the user has deleted here.
+        is_new_run = launch.is_untrained or facts["last_run"] != self._spec.run_dir
+        if is_new_run and (deleted := [path for path in facts["files"] if not os.path.lexists(path)]):
+            await session.call("remove_files", paths=deleted)
+
+        copied = _Transfer(lambda text: self._show_progress(f"copying, {text} so far"))
+        self._progress_due_s = time.monotonic() + PROGRESS_INTERVAL_S
+        await session.upload(Path(), launch.files, str(workspace.project), copied.add)
+        announce(f"{self.name}: copied {copied}")
+        self._progress_due_s = 0.0
+
+        wheels = {self._spec.loscar_wheel, self._spec.pip_wheel}
+        if wheels != set(facts["wheels"]):
+            await session.upload(launch.wheel_dir, map(Path, wheels), str(workspace.wheels), lambda _: None)
+
+    async def _fetch_results(self, session: SshSession, workspace: Workspace) -> None:
+        """Copy the files that the script has written into the project."""
+        if results := await session.call("list_results"):
+            fetched = _Transfer(lambda text: self._show_progress(f"fetching its results, {text} so far"))
+            self._progress_due_s = time.monotonic() + PROGRESS_INTERVAL_S
+            download = self._launch.run_dir.parent / "downloads" / self.name
+            download.mkdir(parents=True, exist_ok=True)
+            await session.download(str(workspace.project), map(Path, results), download, fetched.add)
+            announce(f"{self.name}: fetched {fetched} into the project")
+
+            if conflicts := await asyncio.to_thread(adopt_results, download, results):
+                kept = download.replace(tempfile.mkdtemp(prefix=f"from-{self.name}-", dir=self._launch.run_dir.parent))
+                text = "%s: %s was not replaced, because you have another version of it. The script's version is %s"
+                for path in conflicts:
+                    log.warning(text, self.name, path, os.path.relpath(kept / path))
+        await session.call("forget_results")
+
+    # --- The job --------------------------------------------------------------------------------------------
+
+    async def _follow_job(self, session: SshSession, tunnel_port: int) -> None:
+        """Start the job unless it runs already, and show its progress and output until it has ended."""
+        launch = self._launch
+        if self.phase is HostPhase.STARTING:
+            await session.call("start_job", **asdict(self._spec))
+            self.phase = HostPhase.RUNNING
+            self._offsets = [0, 0]
+
+        has_route = False
+        while True:
+            route = None
+            if launch.join_url is not None and not has_route:
+                route = {"join_url": launch.join_url, "tunnel_port": tunnel_port}
+                has_route = True
+            reply = await session.call("poll", offsets=self._offsets, stop=launch.is_stopping, route=route)
+            self._on_state(JobState(**reply["state"]))
+
+            if any(reply["outputs"]):
+                self._on_output([text.encode("latin-1") for text in reply["outputs"]])
+            elif self.job.phase in ("ended", "lost"):
+                return
+            else:
+                await asyncio.sleep(POLL_INTERVAL_S)
+
+    def _on_state(self, job: JobState) -> None:
+        if job.phase == "preparing" and job.progress:
+            self._show_progress(f"installing: {job.progress[:MAX_PROGRESS_LENGTH]}")
+        if job.uses_tunnel and not self.job.uses_tunnel:
+            announce(f"{self.name} reaches the server through a tunnel in its SSH connection")
+        self.job = job
+
+    def _on_output(self, outputs: list[bytes]) -> None:
+        """Append the job's standard output and standard error to its log, and show those of the main worker."""
+        self._last_output = b"".join([self._last_output, *outputs])[-MAX_QUOTED_BYTES:]
+        with suppress(OSError), self._log_file.open("ab") as file:  # A full disk must not end the run.
+            rotate_if_large(self._log_file)
+            file.writelines(outputs)
+
+        for index, stream in enumerate((sys.stdout, sys.stderr)):
+            self._offsets[index] += len(outputs[index])
+            if self._spec.is_main:
+                with suppress(OSError):  # Neither must a closed terminal.
+                    stream.buffer.write(outputs[index])
+                    stream.flush()
+
+    def _check_exit(self) -> None:
+        """Raise HostError if the job has failed for a reason that the user has not seen yet."""
+        status = self.job.exit_status
+        if self.job.error is not None:
+            raise HostError(*self.job.error)
+        if self._launch.is_stopping or status in (0, RunFinishedError.exit_code, SlowLinkError.exit_code):
+            return
+        if status == ConnectError.exit_code:
+            remedy = "set `AllowTcpForwarding yes` in its sshd_config, or name a reachable address with --advertise"
+            raise HostError("it reaches the server neither directly nor through SSH", remedy)
+
+        if not self._spec.is_main:
+            output = self._last_output.decode(errors="replace")
+            cause = [f"its worker has exited with status {status}:", *output.splitlines()[-NUM_QUOTED_LINES:]]
+            remedy = f"see {self._log_file}. A host has only the packages in requirements.txt, and no ignored files"
+            raise HostError("\n".join(cause), FULL_DISK_HINT if is_full_disk(output) else remedy)
+
+    def _show_progress(self, text: str) -> None:
+        if time.monotonic() >= self._progress_due_s:
+            self._progress_due_s = time.monotonic() + PROGRESS_INTERVAL_S
+            announce(f"{self.name}: {text}")
+
+
+@dataclass
+class _Transfer:
+    """Counts the files of one run of rsync, and passes the totals to `on_progress`."""
+
+    on_progress: Callable[[str], None]
+    num_files: int = 0
+    num_bytes: int = 0
+
+    def add(self, num_bytes: int) -> None:
+        self.num_files += 1
+        self.num_bytes += num_bytes
+        self.on_progress(str(self))
+
+    def __str__(self) -> str:
+        return f"{self.num_files:,} file{'s' * (self.num_files != 1)} ({format_bytes(self.num_bytes)})"

@@ -1,0 +1,233 @@
+"""One connection of the system's OpenSSH client, which carries calls to the agent, rsync, and a tunnel to the server.
+
+The user's configuration applies, and no option here concerns host keys. Everything secret travels through the agent's
+standard input.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import re
+import shlex
+import tempfile
+from asyncio.subprocess import DEVNULL, PIPE, Process
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from contextlib import asynccontextmanager, suppress
+from importlib import resources
+from pathlib import Path
+from typing import IO, Any
+
+from loscar_cli.hosts.config import HostConfig
+from loscar_cli.hosts.remote.workspace import FULL_DISK_HINT, LEASE_S, REPLY_PREFIX, HostError, is_full_disk
+
+OPTIONS = (
+    "-T",
+    "-oBatchMode=yes",  # Several hosts cannot share the terminal for their prompts.
+    "-oRemoteCommand=none",
+    "-oClearAllForwardings=yes",  # The user's interactive session may hold these ports already.
+    "-oServerAliveInterval=10",
+    "-oServerAliveCountMax=3",
+)
+CONNECT_TIMEOUT_S = 20
+KEEPALIVE_INTERVAL_S = 10.0
+EXIT_TIMEOUT_S = 2.0
+MAX_REPLY_BYTES = 1 << 30
+
+AGENT_MODULES = (
+    "loscar_cli.launch.virtual_environment",
+    *(f"loscar_cli.hosts.remote.{name}" for name in ("workspace", "installation", "tunnel", "job", "agent")),
+)
+"""The modules that run on a host. Each imports only the standard library and the modules before it."""
+
+OLD_PYTHON_STATUS = 9
+SHELL_ERROR_STATUSES = 126, 127
+
+LOADER = f"""
+import types
+if sys.version_info < (3, 10):
+    sys.stderr.write("LOSCAR needs Python 3.10 or newer, but %s is %s" % (sys.executable, sys.version.split()[0]))
+    sys.exit({OLD_PYTHON_STATUS})
+for name, source in json.loads(sys.stdin.readline()):
+    module = sys.modules[name] = types.ModuleType(name)
+    exec(compile(source, name, "exec"), vars(module))
+module.serve()
+"""
+"""Starts the agent without writing a file. Its syntax must be valid in every version of Python."""
+
+BOOTSTRAP = "import sys; sys.path = list(filter(None, sys.path)); import json; exec(json.loads(sys.stdin.readline()))"
+"""The remote command, which has one line so that every login shell accepts it. It ignores the user's own modules."""
+
+SSH_REMEDIES = {
+    "IDENTIFICATION HAS CHANGED": "the host's key has changed: find out why, and then follow the advice of `ssh {}`",
+    "Host key verification failed": "connect once with `ssh {}`, and check the host's key",
+    "Permission denied": "install your key with `ssh-copy-id {}`, and if it has a passphrase, load it with `ssh-add`",
+    "": "check that the host is running and reachable, and that `ssh {}` works without a prompt",
+}
+"""OpenSSH has one exit status for all errors, so a phrase of its message selects the advice, and nothing else."""
+
+
+class SessionEndedError(HostError):
+    """The connection has failed or the agent has exited. A new session may succeed."""
+
+
+class SshSession:
+    """A connection to one host, with a running agent. Create it with `open_session`."""
+
+    def __init__(self, host: HostConfig, control_path: str, process: Process, errors: IO[bytes]) -> None:
+        self._host = host
+        self._control_path = control_path
+        self._process = process
+        self._errors = errors
+
+    def send(self, message: object) -> None:
+        """Write a line of JSON to the agent. If the session has ended, the next call reports that."""
+        assert self._process.stdin is not None
+        with suppress(OSError, RuntimeError):
+            self._process.stdin.write(json.dumps(message).encode() + b"\n")
+
+    async def call(self, method: str, **arguments: object) -> Any:
+        """Call a method of `Agent`, and return its result. Raises HostError or SessionEndedError."""
+        assert self._process.stdout is not None
+        self.send([method, arguments])
+        while (line := await self._process.stdout.readline()).endswith(b"\n"):
+            # The login shell's start-up files may print text of their own.
+            if text := line.partition(REPLY_PREFIX.encode())[2]:
+                result, error = json.loads(text)
+                if error:
+                    raise HostError(*error)
+                return result
+        raise self._explain_exit(await self._process.wait())
+
+    def _explain_exit(self, status: int) -> HostError:
+        messages = _read_text(self._errors)
+        cause = " ".join(messages.splitlines()[-3:]) or "the SSH session has ended"
+        if status in (OLD_PYTHON_STATUS, *SHELL_ERROR_STATUSES):
+            return HostError(cause, "install Python 3.10 or newer there, or give its path as `python` in a hosts file")
+        remedy = next(remedy for phrase, remedy in SSH_REMEDIES.items() if phrase in messages)
+        return SessionEndedError(cause, remedy.format(self._host.ssh))
+
+    @asynccontextmanager
+    async def forwarding(self, address: str) -> AsyncIterator[int]:
+        """Yield a loopback port of the host that leads to HOST:PORT here, or 0 if the host forbids forwarding."""
+        port = await _control(self._control_path, "forward", "-R", f"127.0.0.1:0:{address}")
+        try:
+            yield int(port or 0)
+        finally:  # The connection may be the user's own, which outlasts this session.
+            await _control(self._control_path, "cancel", "-R", f"127.0.0.1:0:{address}")
+
+    async def upload(self, source: Path, paths: Iterable[Path], target: str, on_file: Callable[[int], None]) -> None:
+        """Copy the changed `paths` in `source` to the host's directory `target`, and pass each size to `on_file`."""
+        existing = (path for path in paths if os.path.lexists(source / path))  # The script may be running here.
+        await self._rsync(target, [f"{source.absolute()}/", "env:."], existing, on_file)
+
+    async def download(self, source: str, paths: Iterable[Path], target: Path, on_file: Callable[[int], None]) -> None:
+        """Copy `paths` from the host's directory `source` into `target`, and pass each size to `on_file`."""
+        await self._rsync(source, ["--safe-links", "env:.", f"{target.absolute()}/"], paths, on_file)
+
+    async def _rsync(
+        self, directory: str, arguments: Sequence[str], paths: Iterable[Path], on_file: Callable[[int], None]
+    ) -> None:
+        # The versions of rsync disagree on how to quote a remote path, and none accepts an SSH URL. So the destination
+        # is a part of the remote shell, the word in the place of the host runs `env`, and `sh` enters the directory.
+        shell = ["ssh", *OPTIONS, "-oControlMaster=no", "-S", self._control_path, "--", self._host.ssh]
+        program = ["sh", "-c", 'cd "$0" && exec rsync "$@"', directory]
+        command = ["rsync", f"--rsh={shlex.join(shell)}", f"--rsync-path={shlex.join(program)}", f"--timeout={LEASE_S}"]
+        command += ["--links", "--times", "--perms", "--chmod=Du+w", "--compress", "--force"]
+        command.append("--partial-dir=.loscar-partial")  # A new session continues an interrupted file.
+        # With --progress, rsync writes every second, so it ends at once if this process is killed.
+        command += ["--from0", "--files-from=-", "--out-format=%i %l", "--progress", *arguments]
+
+        with tempfile.TemporaryFile() as listing, tempfile.TemporaryFile() as errors:
+            listing.writelines(b"./" + bytes(path) + b"\0" for path in sorted(paths))
+            listing.seek(0)
+            async with _running(command, stdin=listing, stderr=errors) as process:
+                assert process.stdout is not None
+                async for line in process.stdout:
+                    if transfer := re.match(rb"[<>]f\S* +(\d+)", line):
+                        on_file(int(transfer[1]))
+                if await process.wait() == 0:
+                    return
+            messages = _read_text(errors)
+
+        await self.call("ping")  # A lost connection is no error of rsync.
+        hint = "check the files' permissions, and that the host's login shell prints nothing when it runs a command"
+        cause = " ".join(messages.splitlines()[:3])
+        raise HostError(f"the files cannot be copied: {cause}", FULL_DISK_HINT if is_full_disk(messages) else hint)
+
+
+@asynccontextmanager
+async def open_session(host: HostConfig) -> AsyncIterator[SshSession]:
+    """Connect to a host and start the agent there. The session's first call reports a failure to connect."""
+    settings = dict(re.findall(r"(\S+) (.*)", await _read_output("ssh", "-G", "--", host.ssh) or ""))
+    options = list(OPTIONS)
+    if settings.get("connecttimeout", "none") == "none":
+        options.append(f"-oConnectTimeout={CONNECT_TIMEOUT_S}")
+
+    # The path of a socket must be short, and TMPDIR is long on macOS.
+    with tempfile.TemporaryDirectory(prefix="loscar-", dir="/tmp") as scratch, tempfile.TemporaryFile() as errors:
+        # The user may have opened a shared connection already, with a password or a second factor.
+        control_path = settings.get("controlpath", "")
+        if control_path and await _control(control_path, "check") is not None:
+            options.append("-oControlMaster=no")
+        else:
+            control_path = f"{scratch}/control"
+            options += ["-oControlMaster=yes", "-oControlPersist=no", "-S", control_path]
+
+        # A session starts in the home directory.
+        remote_command = shlex.join([re.sub("^~/", "./", host.python), "-c", BOOTSTRAP])
+        async with _running(["ssh", *options, "--", host.ssh, remote_command], stdin=PIPE, stderr=errors) as process:
+            session = SshSession(host, control_path, process, errors)
+            session.send(LOADER)
+            session.send([(name, _read_source(name)) for name in AGENT_MODULES])
+            keepalive = asyncio.create_task(_keep_alive(session))
+            try:
+                yield session
+            finally:
+                keepalive.cancel()
+
+
+async def _keep_alive(session: SshSession) -> None:
+    """Keep the agent from exiting while it gets no calls, as during a long copy."""
+    while True:
+        await asyncio.sleep(KEEPALIVE_INTERVAL_S)
+        session.send(None)
+
+
+def _read_source(module: str) -> str:
+    package, _, name = module.rpartition(".")
+    return resources.files(package).joinpath(f"{name}.py").read_text(encoding="utf-8")
+
+
+def _read_text(file: IO[bytes]) -> str:
+    file.seek(0)
+    return file.read().decode(errors="replace").strip()
+
+
+async def _control(control_path: str, *request: str) -> str | None:
+    """Send a request to a shared connection. The user's configuration would add its own forwardings to the request."""
+    return await _read_output("ssh", "-F", os.devnull, "-S", control_path, "-O", *request, "host")
+
+
+async def _read_output(*command: str) -> str | None:
+    """Return the standard output of a command, or None if it fails."""
+    async with _running(command, stdin=DEVNULL, stderr=DEVNULL) as process:
+        output, _ = await process.communicate()
+        return None if process.returncode else output.decode(errors="replace").strip()
+
+
+@asynccontextmanager
+async def _running(command: Sequence[str], **streams: Any) -> AsyncIterator[Process]:
+    """Run a program during the block. It has its own POSIX session, because it is still needed after Ctrl+C."""
+    process = await asyncio.create_subprocess_exec(
+        *command, stdout=PIPE, limit=MAX_REPLY_BYTES, start_new_session=True, **streams
+    )
+    try:
+        yield process
+    finally:
+        if process.stdin is not None:
+            process.stdin.close()
+        with suppress(ProcessLookupError, asyncio.TimeoutError):
+            process.terminate()
+            await asyncio.wait_for(process.wait(), EXIT_TIMEOUT_S)

@@ -1,0 +1,240 @@
+"""Runs `loscar launch --hosts` against real SSH servers, which are 100 ms away."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+import ssh_hosts
+import torch
+from paths import ROOT
+from processes import Process, Processes, wait_until
+from safetensors.torch import load_file
+from ssh_hosts import PYTHON, PYTHON_310, Machine, SshHosts, make_key
+from user_project import COMMAND, write_project
+
+from loscar_cli.hosts.remote.job import STOP_TIMEOUT_S
+from loscar_cli.hosts.remote.workspace import LEASE_S
+from loscar_core.errors import WorkerFailedError
+
+WAIT_S = 400.0
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(3 * WAIT_S, method="signal")]
+
+
+@pytest.fixture
+def hosts(tmp_path: Path, processes: Processes) -> Iterator[SshHosts]:
+    if not ssh_hosts.is_supported():
+        pytest.skip("these tests need root, sshd, rsync, iproute2 and nftables")
+    with ssh_hosts.running_hosts(tmp_path, processes) as machines:
+        write_project(machines.project)
+        yield machines
+
+
+def output_of(launch: Process, status: int = 0) -> str:
+    assert launch.wait(WAIT_S) == status, launch.out + launch.err
+    return launch.out + launch.err
+
+
+def assert_final_model(hosts: SshHosts, run_name: str = "run-1") -> None:
+    """Check that the laptop's project has the file of the main worker's script, with the server's final model."""
+    final = load_file(hosts.project / ".loscar" / run_name / "model.safetensors")
+    torch.testing.assert_close(dict(torch.load(hosts.project / "out/model.pt")), final, rtol=0, atol=0)
+
+
+def wait_for_batches(host: Machine) -> None:
+    """Wait until the host's script has computed several further batches."""
+
+    def count() -> int:
+        return sum(len(file.read_text().split()) for file in host.home.glob(".cache/*/*/project/out/batches"))
+
+    goal = count() + 8
+    wait_until(lambda: count() >= goal, "the host trains", WAIT_S)
+
+
+def wait_until_idle(*machines: Machine, deadline_s: float = 20.0) -> None:
+    wait_until(lambda: not any(machine.list_user_processes() for machine in machines), "all processes end", deadline_s)
+
+
+@pytest.mark.ci
+def test_laptop_drives_two_hosts_of_which_one_needs_a_tunnel(hosts: SshHosts) -> None:
+    hosts.block_server(hosts.router)
+    (hosts.project / ".gitignore").write_text("*.bin\nout/\n")
+    (hosts.project / "archive.bin").write_bytes(bytes(12_000_000))
+    with (hosts.project / "train.py").open("a") as script:
+        script.write("print('saved on', os.uname().nodename)\n")
+
+    launch = hosts.launch(f"--hosts gpu1,me@box --main-worker gpu1 --min-workers 2 -- {COMMAND}")
+    launch.wait_for_output("Dashboard:", WAIT_S)
+    token = (hosts.project / ".loscar/join-url").read_text().strip().rpartition(".")[2]
+    hosts.network.secrets += [token.encode(), b"optimizer.zero_grad()"]
+    launch.wait_for_output("box reaches the server through a tunnel", WAIT_S)
+    machines = hosts.laptop, hosts.gpu1, hosts.box
+    commands = str([machine.list_user_processes() for machine in machines])
+    assert "loscar join" in commands
+    assert token not in commands
+
+    output = output_of(launch)
+    assert launch.out == "saved on gpu1\n"
+    assert "archive.bin (12.0 MB)" in output
+    assert not (hosts.gpu1.workspace / "project/archive.bin").exists()
+    python = "3.10" if PYTHON_310.exists() else "3"
+    assert re.search(rf"^box +CPU, \d+ cores +{python}\.\S+ +2\.\S+ +\S+ +ready$", output, re.MULTILINE)
+    assert sorted(re.findall(r"(\w+) +\d+% of the batches", output)) == ["box", "gpu1"]
+    assert_final_model(hosts)
+    assert not hosts.network.leaked
+    wait_until_idle(*machines)
+    assert not any((host.workspace / "job").exists() for host in (hosts.gpu1, hosts.box))
+
+
+def test_second_launch_copies_only_changes_and_keeps_edited_results(hosts: SshHosts) -> None:
+    arguments = f"--hosts box --main-worker box -- {COMMAND}"
+    (hosts.project / ".gitignore").write_text("out/\n")
+    (hosts.project / "old.py").touch()
+    assert "tunnel" not in output_of(hosts.launch(arguments)), "NAT allows outgoing connections"
+
+    script = hosts.project / "train.py"
+    script.write_text(script.read_text().replace("lr=0.01", "lr=0.02"))
+    (hosts.project / "old.py").unlink()
+    (hosts.project / "out/batches").write_text("my notes")
+    output = output_of(hosts.launch(arguments))
+    assert "box: copied 1 file " in output
+    assert "installing" not in output
+    assert not (hosts.box.workspace / "project/old.py").exists()
+    assert_final_model(hosts, "run-2")
+    assert (hosts.project / "out/batches").read_text() == "my notes"
+    (kept,) = re.findall(r"out/batches was not replaced.* (\S+)", output)
+    assert (hosts.project / kept).read_text().startswith("0\n1\n")
+
+
+def test_each_failed_host_is_explained_and_the_others_train(hosts: SshHosts) -> None:
+    # Each alias of gpu1 has one defect.
+    ssh = hosts.laptop.home / ".ssh"
+    make_key(ssh / "other")
+    with (ssh / "config").open("a") as config:
+        config.write("Host gpu1-refused\n IdentityFile ~/.ssh/other\nHost gpu1-unknown\n HostKeyAlias unknown\n")
+    hosts.gpu1.run_as_root("for s in 4k 6m; do mkdir /tmp/$s; mount -t tmpfs -o size=$s tmpfs /tmp/$s; done")
+    defects = {
+        "closed": ('ssh = "gpu1:2222"', "Connection refused.*\n.*reachable"),
+        "gpu1-refused": ("", "Permission denied.*\n.*ssh-copy-id gpu1-refused"),
+        "gpu1-unknown": ("", "Host key verification failed.*\n.*check the host's key"),
+        "gpu1-python": ('python = "python9"', "not found\n.*install Python 3.10"),
+        "gpu1-readonly": ('directory = "/etc"', "Permission denied.*\n.*another `directory`"),
+        "gpu1-full": ('directory = "/tmp/4k"', "No space left.*\n.*free disk space"),
+        "gpu1-filling": ('directory = "/tmp/6m"', "installation has failed:(\n  .*)+free disk space"),
+        "gpu1-index": (
+            'torch_index = ""',
+            "installation has failed:(\n  .*)+No matching distribution.*\n.*PIP_INDEX_URL",
+        ),
+    }
+    tables = "".join(f"[hosts.{name}]\n{setting}\n" for name, (setting, _) in defects.items())
+    working = 'directory = "~/a b"\nargs = ["--small"]\ndevices = []\nenv = {COLOR = "red"}\n'
+    (hosts.project / "hosts.toml").write_text(f'pass_env = ["KEY"]\n{tables}[hosts.box]\n{working}')
+    script = hosts.project / "train.py"
+    report = 'print(sys.argv[3:], [os.getenv(name) for name in ("KEY", "COLOR", "CUDA_VISIBLE_DEVICES")])'
+    script.write_text(re.sub("assert sys.argv.*", report, script.read_text()))
+    known_hosts = (ssh / "known_hosts").read_text()
+
+    before = "export KEY=k PYTHONPATH=$(echo *.whl)"
+    output = output_of(hosts.launch(f"--hosts hosts.toml --min-workers 2 -- {COMMAND}", before=before))
+    for name, (_, message) in defects.items():
+        assert re.search(f" {name}: .*{message}", output), f"{name}\n{output}"
+    assert sorted(re.findall(r"(\w+) +\d+% of the batches", output)) == ["box", "laptop"]
+    assert "['--small'] ['k', 'red', '']" in (hosts.project / ".loscar/run-1/logs/worker-box.log").read_text()
+    (copy,) = hosts.box.home.glob("a b/loscar-hosts/*/project")
+    assert not (copy / "hosts.toml").exists()
+    assert (ssh / "known_hosts").read_text() == known_hosts
+    assert not hosts.gpu1.run_as_root("find /home /tmp/6m -name environment")
+    wait_until_idle(hosts.laptop, hosts.gpu1, hosts.box)
+
+
+def test_old_python_on_the_main_worker_fails_the_launch(hosts: SshHosts) -> None:
+    candidates = sorted(PYTHON.resolve().parents[2].glob("3.[6-9].*/bin/python3"))
+    if not candidates:
+        pytest.skip("no older Python is installed beside this one")
+    ignored = shutil.ignore_patterns("test", "site-packages", "*.a")
+    shutil.copytree(candidates[0].parents[1], hosts.gpu1.home / "old", ignore=ignored)
+    wrapper = hosts.gpu1.home / "python"
+    wrapper.write_text('#!/bin/sh\nLD_LIBRARY_PATH=~/old/lib exec ~/old/bin/python3 "$@"\n')
+    wrapper.chmod(0o755)
+    (hosts.project / "hosts.toml").write_text('[hosts.gpu1]\npython = "~/python"')
+    launch = hosts.launch(f"--hosts hosts.toml --main-worker gpu1 -- {COMMAND}")
+    assert "gpu1: LOSCAR needs Python 3.10 or newer, but" in output_of(launch, WorkerFailedError.exit_code)
+
+
+def test_ctrl_c_pauses_all_machines_and_the_same_command_continues(hosts: SshHosts) -> None:
+    arguments, before = f"--hosts gpu1 -- {COMMAND}", "export PYTHONPATH=$(echo *.whl)"
+    (hosts.project / "slow").touch()
+    launch = hosts.launch(arguments, before=before)
+    wait_for_batches(hosts.gpu1)
+    launch.signal_group(signal.SIGINT)
+    assert "Saved run-1" in output_of(launch, 128 + signal.SIGINT)
+    wait_until_idle(hosts.laptop, hosts.gpu1)
+
+    launch = hosts.launch(arguments, before=before)
+    wait_for_batches(hosts.gpu1)
+    for project in (hosts.project, hosts.gpu1.workspace / "project"):
+        (project / "slow").unlink()
+    assert "Resuming run-1" in output_of(launch)
+    assert_final_model(hosts)
+
+
+def test_worker_behind_a_tunnel_survives_outages_and_returns_after_a_reboot(hosts: SshHosts) -> None:
+    hosts.block_server(hosts.gpu1)
+    (hosts.project / "slow").touch()
+    launch = hosts.launch(f"--hosts gpu1 --main-worker gpu1 -- {COMMAND}")
+    wait_for_batches(hosts.gpu1)
+
+    # The host does not learn that this connection has ended, so its sshd keeps the tunnel's port.
+    hosts.network.cut_off.add(hosts.gpu1.address)
+    launch.wait_for_output("the SSH connection was lost", WAIT_S)
+    hosts.network.cut_off.clear()
+    launch.wait_for_output("connected again", WAIT_S)
+    wait_for_batches(hosts.gpu1)
+    assert launch.err.count("gpu1 joined run") == 1
+
+    hosts.gpu1.kill_user_processes()
+    (hosts.gpu1.workspace / "project/slow").unlink()
+    assert "starting it again" in output_of(launch)
+    assert_final_model(hosts)
+
+
+def test_killed_launcher_leaves_no_process_and_the_next_one_fetches_the_files(hosts: SshHosts) -> None:
+    arguments = f"--hosts gpu1 --main-worker gpu1 -- {COMMAND}"
+    (hosts.project / "slow").touch()
+    launch = hosts.launch(arguments)
+    wait_for_batches(hosts.gpu1)
+    launch.signal(signal.SIGKILL)
+    wait_until_idle(hosts.laptop, hosts.gpu1, deadline_s=LEASE_S + STOP_TIMEOUT_S + 20)
+    assert not (hosts.gpu1.workspace / "job/join-url.json").exists()
+
+    # This launch shares a connection that the user has opened, and could not log in by itself.
+    with (hosts.laptop.home / ".ssh/config").open("a") as config:
+        config.write("Host *\n ControlPath ~/.ssh/shared-%h\n")
+    launch = hosts.launch(arguments, before="ssh -fNM gpu1; rm ~/.ssh/id_ed25519")
+    launch.wait_for_output("gpu1: copied", WAIT_S)
+    assert (hosts.project / "out/batches").exists()
+    (hosts.gpu1.workspace / "project/slow").unlink()
+    output = output_of(launch)
+    assert "Resuming run-1" in output
+    assert "not replaced" not in output
+    assert_final_model(hosts)
+    assert len(hosts.gpu1.run_as_root("ss -Hltn4").splitlines()) == 1, "the tunnel's port was closed"
+
+
+@pytest.mark.long
+def test_host_without_pip_or_pytorch_gets_a_complete_environment(hosts: SshHosts) -> None:
+    download = ["download", "-q", "-c", ROOT / "constraints.txt", "-d", hosts.gpu1.home / "index", f"{ROOT}[worker]"]
+    subprocess.run([sys.executable, "-m", "pip", *download], check=True)
+    subprocess.run(hosts.gpu1.make_command("python -m venv --without-pip bare"), check=True)
+    table = '[hosts.gpu1]\npython = "~/bare/bin/python"\nenv = {PIP_FIND_LINKS = "/home/me/index"}'
+    (hosts.project / "hosts.toml").write_text(table)
+    assert "installing" in output_of(hosts.launch(f"--hosts hosts.toml --main-worker gpu1 -- {COMMAND}"))
+    assert list(hosts.gpu1.workspace.glob("environment/lib/*/site-packages/torch"))
+    assert_final_model(hosts)
