@@ -135,6 +135,7 @@ BENCHMARKS := fuzz $(filter-out _%,$(basename $(notdir $(wildcard benchmarks/*/*
 BENCH_SCRIPT = $(wildcard benchmarks/*/$(NAME).py)
 bench.fuzz = $(BIN)/python tests/protocol/fuzz --output benchmarks/results/fuzz.json
 bench.schedules = PYTHONPATH=tests/harness:tests/protocol $(BIN)/python $(BENCH_SCRIPT)
+bench.launch_time = PYTHONPATH=tests/harness $(BIN)/python $(BENCH_SCRIPT)
 bench-needs.fuzz := $(VENV)/fuzz.stamp
 # An invalid name installs nothing.
 BENCH_NEEDS = $(or $(bench-needs.$(NAME)),$(if $(filter $(BENCHMARKS),$(NAME)),$(VENV)/dev.stamp))
@@ -159,7 +160,7 @@ up: ## Rebuild the images, and run `docker compose up`.
 	$(COMPOSE) up $(if $(OWN_IMAGES),,--build) $(ARGS)
 
 down: ## Pause that run, and remove its containers.
-	$(COMPOSE) down $(ARGS)
+	$(COMPOSE) down --remove-orphans $(ARGS)
 
 images up-swarm down-swarm: ## Build the images, and start or pause a run on Docker Swarm.
 	@PYTHONPATH=deploy $(PYTHON) -m loscar_deploy $@ $(ARGS)

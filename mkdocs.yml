@@ -88,6 +88,7 @@ nav:
       - Limitations: limitations.md
   - Guides:
       - Run your script: guides/split-work.md
+      - Launch over SSH: guides/hosts.md
       - Manage a run: guides/runs.md
       - Connect machines: guides/networking.md
       - Monitor a run: guides/monitoring.md

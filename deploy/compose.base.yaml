@@ -28,10 +28,11 @@ x-contained: &contained
     - /tmp
   working_dir: /project
   environment:
+    BECOME_PROJECT_OWNER: "true"
     # Messages give the host's path of each file.
     LOSCAR_PATH_MAP: /project=${LOSCAR_PROJECT:-deploy/demo}
   # Without a limit, a script with an error would restart forever. `docker compose up` starts it again.
-  restart: on-failure:3
+  restart: on-failure:${LOSCAR_MAX_RESTARTS:-3}
   mem_limit: ${LOSCAR_MEMORY:-0}
   # This driver keeps the last 100 MB.
   logging:

@@ -6,8 +6,6 @@ x-server: &server
     - {type: bind, source: "${LOSCAR_PROJECT:-./demo}", target: /project}
   environment:
     LOSCAR_ADVERTISE: ${LOSCAR_ADVERTISE:?set it to this machine's address, as the workers reach it}
-    # The server runs no script, but it divides the batches only if the workers run one.
-    LOSCAR_COMMAND: ${LOSCAR_COMMAND?set it as on the workers, or to an empty value for a task}
     LOSCAR_LISTEN: 0.0.0.0:${LOSCAR_PUBLISH:-50051}
     # The LOSCAR_NAME of the machine that evaluates and saves. By default, that is the first to join.
     LOSCAR_MAIN_WORKER: ${LOSCAR_MAIN_WORKER:-}

@@ -11,7 +11,7 @@ fi
 
 # Compose cannot know the host's user, so it starts a container as root. The container then becomes the project's
 # owner, who must own the results too, and loses all capabilities. Under a rootless engine, that owner is root.
-if [ "$EUID" = 0 ] && [ -d /project ] && [ ! -O /project ]; then
+if [ -n "${BECOME_PROJECT_OWNER:-}" ] && [ "$EUID" = 0 ] && [ ! -O /project ]; then
   exec setpriv --reuid "$(stat -c %u /project)" --regid "$(stat -c %g /project)" --clear-groups "$0" "$@"
 fi
 

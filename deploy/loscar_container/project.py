@@ -105,7 +105,10 @@ class Project:
             return None
 
         environment = VirtualEnvironment(
-            self.home / "environment", inherits_packages=True, torch_index=os.environ.get("TORCH_INDEX_URL", "")
+            self.home / "environment",
+            inherits_packages=True,
+            archives_digest=requirements.archives_digest,
+            torch_index=os.environ.get("TORCH_INDEX_URL", ""),
         )
         if not environment.is_current(requirements.digest):
             announce("Installing the project's requirements.")

@@ -8,18 +8,20 @@ import shutil
 import subprocess
 import tempfile
 from argparse import Namespace
-from threading import Thread
+from threading import Event, Thread
 
 from loscar_cli import options
+from loscar_cli.commands.server import read_server_options
 from loscar_cli.launch.processes import module_command
 from loscar_cli.launch.run_history import Invocation, RunHistory
 from loscar_cli.log_format import announce
+from loscar_cli.monitor.trackers import check_trackers
 from loscar_cli.tls.join_urls import default_state_dir, issue_server_join_url, load_join_url_issuer
 from loscar_container import compose
 from loscar_container.probes import write_probe
 from loscar_container.project import CURRENT_RUN_FILE, Project, wait_for_file
 from loscar_container.settings import CommandSettings, read_training_command
-from loscar_container.supervisor import Supervisor
+from loscar_container.supervisor import STOPPED_STATUS, Supervisor
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.config import RunConfig
 from loscar_core.system.atomic_files import write_atomic
@@ -56,16 +58,21 @@ def run_server(supervisor: Supervisor, settings: CommandSettings, project: Proje
     is_announcer = container.compose and args.output is not None
     if is_announcer and uses_join_urls:
         Thread(target=compose.announce_dashboard, args=[project], daemon=True).start()
+    is_unneeded = Event()
     if container.with_workers:
         _await_all_workers(settings)
-        Thread(target=compose.stop_after_workers, args=[project, supervisor], daemon=True).start()
+        Thread(target=compose.stop_after_workers, args=[project, supervisor, is_unneeded], daemon=True).start()
 
     # The server prints its join URL, which is a secret, and logs everything else to standard error.
     output = subprocess.DEVNULL if uses_join_urls and project is not None else None
     status = supervisor.run(module_command("loscar_cli", *settings.arguments), stdout=output)
     if is_announcer and status == 0:
-        announce(f"Model: {args.output}/model.safetensors", f"Report: {args.output}/report.html")
-    return status
+        # Shards write no model, so the workers of a task have the only complete ones.
+        for model in [*args.output.glob("model.safetensors"), *args.output.glob("models/*")][:1]:
+            announce(f"Model: {model}")
+        announce(f"Report: {args.output}/report.html")
+    # Compose must not restart a server that has paused the run for lack of workers.
+    return 0 if status == STOPPED_STATUS and is_unneeded.is_set() else status
 
 
 def _await_all_workers(settings: CommandSettings) -> None:
@@ -104,17 +111,22 @@ def _set_project_defaults(settings: CommandSettings, project: Project, *, uses_j
         settings.set_defaults(rounds=DEMO_ROUNDS)
 
 
-def _check_workload() -> None:
-    """Raise ConfigError unless the variables say clearly what the workers train."""
-    has_project, has_command, has_task = (
-        bool(os.environ.get(f"LOSCAR_{name}")) for name in ("PROJECT", "COMMAND", "TASK")
-    )
-    if has_command and has_task:
+def _check_workload(project: Project, *, has_workers: bool) -> None:
+    """Raise ConfigError unless the variables of a Compose deployment say clearly what the workers train."""
+    directory, command, task = (os.environ.get(f"LOSCAR_{name}") for name in ("PROJECT", "COMMAND", "TASK"))
+    if command and task:
         raise ConfigError("set either LOSCAR_COMMAND or LOSCAR_TASK, not both")
-    if has_command and not has_project:
-        raise ConfigError("LOSCAR_COMMAND needs LOSCAR_PROJECT, the directory in which it runs")
-    if has_project and not (has_command or has_task):
+    if not (has_workers or command or task):
+        raise ConfigError("set LOSCAR_COMMAND or LOSCAR_TASK as on the workers; only a command's work is divided")
+    if directory and not (command or task):
         raise ConfigError('LOSCAR_PROJECT needs a command, such as LOSCAR_COMMAND="python train.py"')
+
+    if has_workers and command:
+        if not directory:
+            raise ConfigError("LOSCAR_COMMAND needs LOSCAR_PROJECT, the directory in which it runs")
+        # Some versions of Compose create a directory that does not exist.
+        if os.listdir(project.root) == [LAUNCH_DIR.name]:
+            raise ConfigError(f"LOSCAR_PROJECT is empty, or its path does not exist: {directory}")
 
 
 def prepare_run(settings: CommandSettings, project: Project, container: Namespace) -> None:
@@ -125,13 +137,8 @@ def prepare_run(settings: CommandSettings, project: Project, container: Namespac
     Raises:
         ConfigError: If a setting is invalid, the named run cannot be continued, or `loscar launch` uses the project.
     """
-    if container.with_workers:
-        _check_workload()
-
-    # `docker compose up` also scales and repairs a deployment, and runs this service each time.
-    if container.compose and compose.is_run_in_progress() and (project.root / CURRENT_RUN_FILE).exists():
-        announce("The containers keep their current run. To start another one, first run `docker compose down`.")
-        return
+    if container.compose:
+        _check_workload(project, has_workers=container.with_workers)
 
     # Describe the run as `loscar launch` would.
     if command := read_training_command():
@@ -141,7 +148,9 @@ def prepare_run(settings: CommandSettings, project: Project, container: Namespac
         except ValueError:
             command = os.environ["LOSCAR_COMMAND"].split()
     args = settings.args
-    options.read_run_config(args)  # A wrong setting should fail once here, and not at each restart of the server.
+    # A wrong setting should fail once here, and not at each restart of the server, while the workers wait for it.
+    read_server_options(Namespace(**{**vars(args), "output": project.run_dir}))
+    check_trackers(args.report_to or ())
     run_options = options.explicit_options(RunConfig, args) | {"task": os.environ.get("LOSCAR_TASK") or False}
     run_options["init_from"] = args.init_from or False
     run_options["no_split_work"] = not run_options.pop("split_work") and bool(command)  # As `launch` records it.
@@ -152,11 +161,17 @@ def prepare_run(settings: CommandSettings, project: Project, container: Namespac
         selected = history.claim(history.select(invocation, args.run_name))
     except ConfigError as error:
         raise error.with_hint(error.hint.replace("--run-name", "LOSCAR_RUN_NAME")) from None
+
+    # `docker compose up` also scales and repairs a deployment, and runs this service each time.
+    project = Project(project.root, selected.name)
+    if container.compose and compose.is_run_in_progress():
+        compose.keep_current_run(project)
+        return
+
     issue_server_join_url(
         load_join_url_issuer(project.state_dir, make=True), os.environ.get("LOSCAR_LISTEN") or LISTEN, args.advertise
     )
     history.record(selected.name, invocation)
-    project = Project(project.root, selected.name)
     project.run_dir.mkdir(exist_ok=True)  # Without it, a run that fails to start would count as deleted.
     project.forget_containers()
     write_atomic(project.root / CURRENT_RUN_FILE, selected.name)

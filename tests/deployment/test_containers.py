@@ -22,7 +22,7 @@ DOCKERFILE = (DEPLOY / "docker/Dockerfile").read_text(encoding="utf-8")
 
 
 MACHINES = {
-    "server": {"LOSCAR_ADVERTISE": "hub.example", "LOSCAR_COMMAND": ""},
+    "server": {"LOSCAR_ADVERTISE": "hub.example"},
     "worker": {"LOSCAR_NAME": "box"},
     "gpu": {"LOSCAR_NAME": "gpu"},
 }

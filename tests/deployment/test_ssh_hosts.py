@@ -102,11 +102,13 @@ def test_second_launch_copies_only_changes_and_keeps_edited_results(hosts: SshHo
     script = hosts.project / "train.py"
     script.write_text(script.read_text().replace("lr=0.01", "lr=0.02"))
     (hosts.project / "old.py").unlink()
+    (hosts.box.workspace / "project/download").touch()
     (hosts.project / "out/batches").write_text("my notes")
     output = output_of(hosts.launch(arguments))
     assert "box: copied 1 file " in output
     assert "installing" not in output
     assert not (hosts.box.workspace / "project/old.py").exists()
+    assert (hosts.box.workspace / "project/download").exists()
     assert_final_model(hosts, "run-2")
     assert (hosts.project / "out/batches").read_text() == "my notes"
     (kept,) = re.findall(r"out/batches was not replaced.* (\S+)", output)

@@ -75,7 +75,7 @@ def run(args: Namespace) -> int:
     tune_malloc_for_server()
     threadpool_limits(1, "blas")  # The outer step's matrices are small, so further threads would only spin.
 
-    server = _read_options(args)
+    server = read_server_options(args)
     check_trackers(args.report_to or ())
     if (clock_problem := detect_wrong_clock()) is not None:
         log.warning("%s: join URLs will not expire, and certificates may be rejected", clock_problem)
@@ -136,7 +136,8 @@ def run(args: Namespace) -> int:
     return 128 + signal.SIGTERM if paused else 0
 
 
-def _read_options(args: Namespace) -> ServerOptions:
+def read_server_options(args: Namespace) -> ServerOptions:
+    """Return the server's options. Raises ConfigError if one is invalid."""
     config = options.read_run_config(args)
     server = ServerOptions(
         **options.read_dataclass_options(ServerOptions, args),

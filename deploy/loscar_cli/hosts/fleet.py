@@ -88,6 +88,7 @@ class Fleet:
     async def train(self, monitor: RunMonitor) -> int:
         """Show the hosts once they are prepared, and return the exit status of the main worker's command."""
         self._monitor = monitor
+        self._warn_if_start_is_blocked()
         if isinstance(self._main, RemoteHost):
             return await self._follow_main_host(self._main, monitor)
         await self._wait_for_preparation()
@@ -126,6 +127,17 @@ class Fleet:
     def _on_host_done(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled() and task.exception() is not None:
             log.error("%s: the launcher has failed", task.get_name(), exc_info=task.exception())
+        self._warn_if_start_is_blocked()
+
+    def _warn_if_start_is_blocked(self) -> None:
+        if self._monitor is None or self._is_over() or not any(task.done() for task in self._tasks.values()):
+            return
+        status = self._monitor.status
+        num_machines = sum(not task.done() for task in self._tasks.values()) + (self._local is not None)
+        if status.elapsed_s < 0 and (status.min_workers or 1) > num_machines:
+            log.warning(
+                "the run still waits for %d workers. To start with fewer, lower --min-workers", status.min_workers
+            )
 
     async def close(self) -> None:
         """End the hosts' jobs while the server still runs, and wait for the main worker's files."""
@@ -133,16 +145,14 @@ class Fleet:
         def are_done() -> bool:
             return all(task.done() for task in self._tasks.values())
 
-        # Without split work, each script may save results of its own, so it has no time limit.
         if self._monitor is not None and self._monitor.is_finished:
-            status = self._monitor.status
-            trained = [task for host, task in self._tasks.items() if host.name in (s.name for s in status.shares)]
-            timeout_s = MAX_EPILOGUE_S if status.config["split_work"] else float("inf")
-            await _wait_until(lambda: self._launch.is_stopping or all(task.done() for task in trained), timeout_s)
+            await self._let_hosts_finish(splits_work=bool(self._monitor.status.config["split_work"]))
 
         self._launch.is_stopping = True
         for host, task in self._tasks.items():
-            if host.phase in (HostPhase.CONNECTING, HostPhase.COPYING):
+            if host.outage and not task.done():
+                log.warning("%s is unreachable. Its processes stop by themselves, and its files stay there", host.name)
+            if host.outage or host.phase in (HostPhase.CONNECTING, HostPhase.COPYING):
                 task.cancel()
         loop = asyncio.get_running_loop()
         with ShutdownSignalHandler(lambda *_: self._abandon(loop)):
@@ -152,6 +162,27 @@ class Fleet:
                     f"Waiting for {', '.join(busy)}. Ctrl+C skips this; the next launch fetches any missing files."
                 )
             await _wait_until(are_done)
+
+    async def _let_hosts_finish(self, *, splits_work: bool) -> None:
+        """After the end of the run, wait for the work on the hosts that is still of use, or for a signal."""
+
+        def list_busy() -> list[RemoteHost]:
+            running = (host for host, task in self._tasks.items() if not (task.done() or host.outage))
+            return [] if self._launch.is_stopping else list(running)
+
+        def list_needed() -> list[str]:
+            # With only short runs, a slow host would never complete its installation. And without split work, each
+            # script may save results of its own.
+            return [host.name for host in list_busy() if host.is_preparing or not splits_work]
+
+        await _wait_until(lambda: not list_busy(), MAX_EPILOGUE_S)
+        if names := list_needed():
+            announce(f"Waiting for the installation or the script on {', '.join(names)}. Ctrl+C skips this.")
+        await _wait_until(lambda: not list_needed())
+        if not splits_work:
+            announce(
+                *(f"The files of {host.name} are in {host.project} there." for host in self._hosts if host.job.device)
+            )
 
     def _abandon(self, loop: asyncio.AbstractEventLoop) -> None:
         for task in self._tasks.values():

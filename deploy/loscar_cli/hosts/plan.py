@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import hashlib
+import logging
 import os
 import re
 import shutil
-import socket
+import uuid
 from argparse import Namespace
 from collections.abc import Sequence
 from importlib import metadata
@@ -25,10 +26,13 @@ from loscar_cli.log_format import announce
 from loscar_cli.options import to_arguments
 from loscar_cli.run_dir.writer import RunDirectory
 from loscar_core.errors import ConfigError
+from loscar_core.system.atomic_files import write_atomic
 from loscar_core.units import format_bytes
 
 if TYPE_CHECKING:
     from loscar_cli.launch.script import ScriptWorkers
+
+log = logging.getLogger("loscar")
 
 TESTED_TORCH_VERSION = "2.13.0"
 """The version in constraints.txt, which the hosts get if the launching machine has no PyTorch."""
@@ -60,10 +64,7 @@ class FleetPlan:
             )
         if self.main_host is not None and (args.workers or args.name):
             raise ConfigError("--workers and --name are for this machine, which does not train with --main-worker")
-        for program in ("ssh", "rsync", "git"):
-            if shutil.which(program) is None:
-                raise ConfigError(f"--hosts needs {program} on this machine").with_hint(f"install {program}")
-        require_package("pip", "worker", "--hosts")
+        _require_programs("git")
 
         # The hosts file may have one host's secrets, which the others must not get.
         excluded = [args.output, Path(args.hosts)] if args.hosts.endswith(".toml") else [args.output]
@@ -77,10 +78,12 @@ class FleetPlan:
             raise ConfigError(f"{script} is not among the files that the hosts get").with_hint(
                 "check its spelling, launch in a directory that contains it, and check that Git does not ignore it"
             )
+        _require_programs("ssh", "rsync")
+        require_package("pip", "worker", "--hosts")
 
     def make_fleet(self, run_dir: Path, server: str, local: ScriptWorkers | None, *, is_untrained: bool) -> Fleet:
         """Pack the wheels, say what is copied, and return the fleet. `SharedLaunch` describes the arguments."""
-        origin = hashlib.sha256(os.fsencode(f"{socket.gethostname()} {Path.cwd()} {run_dir.parent.resolve()}"))
+        origin = hashlib.sha256(os.fsencode(f"{_read_machine_id()} {Path.cwd()} {run_dir.parent.resolve()}"))
         launch = SharedLaunch(
             project_id=re.sub(r"[^A-Za-z0-9]", "_", Path.cwd().name) + f"-{origin.hexdigest()[:8]}",
             files=self._files.copied,
@@ -106,6 +109,7 @@ class FleetPlan:
                 pip_wheel=pip_wheel.name,
                 requirements=self._requirements.arguments,
                 digest=self._requirements.digest,
+                archives_digest=self._requirements.archives_digest,
                 torch_version=_read_torch_version(),
                 torch_index=host.torch_index,
                 variables=self._config.list_variables(host),
@@ -127,8 +131,26 @@ class FleetPlan:
             if len(omissions) > MAX_LISTED_OMISSIONS:
                 omissions[MAX_LISTED_OMISSIONS:] = [f"{len(omissions) - MAX_LISTED_OMISSIONS} more"]
             announce(f"Left out, because Git ignores them: {', '.join(omissions)}. To copy them, {GUIDE_HINT}.")
+        if links := self._files.list_outward_links():
+            text = "these links lead out of the project, so the files behind them are copied in neither direction: %s"
+            log.warning(text, ", ".join(links[:MAX_LISTED_OMISSIONS]))
         if self.main_host is not None:
             announce(f"{self.main_host} is the main worker. This machine runs only the server.")
+
+
+def _read_machine_id() -> str:
+    """Return a lasting identifier of this machine. A laptop's host name may change with its network."""
+    file = Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state", "loscar/machine-id")
+    if not file.exists():
+        file.parent.mkdir(parents=True, exist_ok=True)
+        write_atomic(file, uuid.uuid4().hex)
+    return file.read_text()
+
+
+def _require_programs(*programs: str) -> None:
+    for program in programs:
+        if shutil.which(program) is None:
+            raise ConfigError(f"--hosts needs {program} on this machine").with_hint(f"install {program}")
 
 
 def translate_command(command: Sequence[str]) -> list[str]:

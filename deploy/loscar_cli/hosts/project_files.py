@@ -7,6 +7,7 @@ do not support `!pattern`, for example.
 from __future__ import annotations
 
 import filecmp
+import logging
 import os
 import shutil
 import subprocess
@@ -19,6 +20,8 @@ from pathlib import Path
 from loscar_cli.hosts.remote.workspace import FileStamp, is_tool_file, list_files
 from loscar_core.errors import ConfigError
 from loscar_core.units import format_bytes
+
+log = logging.getLogger("loscar")
 
 LARGE_BYTES = 10**7
 
@@ -59,6 +62,7 @@ class ProjectFiles:
             while pending:
                 self.copied.update(pending)
                 pending = [child for parent in filter(_is_directory, pending) for child in self._list(parent)]
+        self.copied.discard(Path())  # rsync would add all of its files, even the excluded ones.
 
     def _add_tree(self, root: Path) -> None:
         """Add the paths below `root` one level at a time, so that ignored directories are never read."""
@@ -70,6 +74,8 @@ class ProjectFiles:
             if probe.returncode != 1:
                 subprocess.run(["git", "init", "--bare", scratch], capture_output=True)
                 git += [f"--git-dir={scratch}", "--work-tree=."]
+                if any(os.path.exists(parent / ".git") for parent in root.resolve().parents):
+                    log.warning("the ignore rules of the repository above %s do not apply to it", root.resolve())
 
             paths = list(self._list(root))
             while paths:
@@ -84,10 +90,12 @@ class ProjectFiles:
                         paths += self._list(directory)
 
     def _list(self, directory: Path) -> Iterator[Path]:
-        for path in directory.iterdir():
-            is_environment = os.path.exists(path / "pyvenv.cfg") or os.path.exists(path / "conda-meta")
-            if not (is_environment or is_tool_file(path.name) or path in self._excluded):
-                yield path
+        return (path for path in directory.iterdir() if not (is_tool_file(path) or path in self._excluded))
+
+    def list_outward_links(self) -> list[str]:
+        """Return the symbolic links whose targets are outside the project."""
+        links = sorted(filter(os.path.islink, self.copied))
+        return [str(link) for link in links if not Path(os.path.realpath(link)).is_relative_to(Path.cwd())]
 
     def describe_large_omissions(self) -> list[str]:
         """Return the name and the size of each large path that Git ignores."""
@@ -140,8 +148,8 @@ def adopt_results(download: Path, baseline: Mapping[str, FileStamp]) -> list[str
 
 def _check_replaceable(source: Path, target: Path, known: FileStamp | None) -> None:
     """Raise FileExistsError unless `source` can take the place of `target` without the loss of the user's work."""
-    # A host must not write outside the project or into .git, to which a symbolic link might lead.
-    if target.parent.resolve() != Path.cwd() / target.parent:
+    # A host must not write into a virtual environment, or wherever a symbolic link leads.
+    if target.parent.resolve() != Path.cwd() / target.parent or any(map(is_tool_file, target.parents[:-1])):
         raise FileExistsError(target.parent)
     if not os.path.lexists(target):
         return

@@ -8,7 +8,7 @@ import os
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from enum import Enum
@@ -20,12 +20,14 @@ from loscar_cli.hosts.project_files import adopt_results
 from loscar_cli.hosts.remote.workspace import (
     FULL_DISK_HINT,
     LEASE_S,
+    FileStamp,
     HostError,
     JobSpec,
     JobState,
     Workspace,
     describe_error,
     is_full_disk,
+    read_stamp,
 )
 from loscar_cli.hosts.ssh import SessionEndedError, SshSession, open_session
 from loscar_cli.log_format import WarningLine, announce
@@ -38,7 +40,11 @@ log = logging.getLogger("loscar")
 POLL_INTERVAL_S = 0.2
 PROGRESS_INTERVAL_S = 10.0
 MAX_PROGRESS_LENGTH = 100
-RECONNECT_INTERVAL_S = 5.0
+MIN_BACKOFF_S, MAX_BACKOFF_S = 1.0, 30.0
+
+MAX_JOBS_PER_SESSION = 3
+"""An outage also ends the session. If more jobs than this vanish within one, something else is killing them."""
+
 NUM_QUOTED_LINES = 5
 MAX_QUOTED_BYTES = 2000
 
@@ -84,6 +90,8 @@ class RemoteHost:
         name: The name of its first worker in the run.
         job: The latest state of its job.
         python_version: The version of its interpreter, or an empty string before the first session.
+        outage: Why its SSH connection is down, or an empty string.
+        project: Its copy of the project.
     """
 
     def __init__(self, name: str, config: HostConfig, spec: JobSpec, launch: SharedLaunch) -> None:
@@ -91,6 +99,8 @@ class RemoteHost:
         self.phase = HostPhase.CONNECTING
         self.job = JobState()
         self.python_version = ""
+        self.outage = ""
+        self.project = Path()
         self._config = config
         self._spec = spec
         self._launch = launch
@@ -98,7 +108,7 @@ class RemoteHost:
         self._offsets = [0, 0]  # Of the job's two outputs.
         self._last_output = b""
         self._progress_due_s = 0.0
-        self._is_reconnecting = False
+        self._backoff_s = MIN_BACKOFF_S
 
     @property
     def state(self) -> str:
@@ -107,7 +117,7 @@ class RemoteHost:
 
     @property
     def is_preparing(self) -> bool:
-        return self.job.phase == "preparing" and self.phase is not HostPhase.FAILED
+        return not self.job.device and self.phase not in (HostPhase.ENDED, HostPhase.FAILED)
 
     @property
     def exit_status(self) -> int:
@@ -120,6 +130,7 @@ class RemoteHost:
                 try:
                     async with open_session(self._config) as session:
                         await self._run_session(session)
+                    self.phase = HostPhase.ENDED
                 except SessionEndedError as error:
                     await self._on_session_ended(error)
             self._check_exit()
@@ -136,11 +147,16 @@ class RemoteHost:
             raise error
         if self._launch.is_stopping:
             raise HostError(error.args[0], f"its processes stop by themselves after {LEASE_S} s")
-        if self._is_reconnecting:
-            await asyncio.sleep(RECONNECT_INTERVAL_S)
-        else:
-            log.warning("%s: the SSH connection was lost (%s); opening it again", self.name, error.args[0])
-            self._is_reconnecting = True
+
+        cause, remedy = error.args
+        if not self.outage:
+            log.warning("%s: the SSH connection was lost (%s); opening it again", self.name, cause)
+            self._backoff_s = MIN_BACKOFF_S
+        elif cause != self.outage:
+            log.warning("%s: cannot connect yet (%s); %s", self.name, cause, remedy)
+        self.outage = cause
+        await asyncio.sleep(self._backoff_s)
+        self._backoff_s = min(2 * self._backoff_s, MAX_BACKOFF_S)
 
     async def _run_session(self, session: SshSession) -> None:
         # Hosts may share their home directory, so the workspace has the host's name too.
@@ -149,9 +165,10 @@ class RemoteHost:
         facts = await session.call("open", directory=directory, is_first=needs_copy)
         self.python_version = facts["python"]
         workspace = Workspace(Path(facts["root"]))
-        if self._is_reconnecting:
+        self.project = workspace.project
+        if self.outage:
             log.warning("%s: the SSH connection is open again", self.name)
-            self._is_reconnecting = False
+            self.outage = ""
 
         if needs_copy:
             self.phase = HostPhase.COPYING
@@ -162,27 +179,31 @@ class RemoteHost:
             self.phase = HostPhase.STARTING
 
         async with session.forwarding(self._launch.server) as tunnel_port:
-            await self._follow_job(session, tunnel_port)
-            while self.job.phase == "lost" and not self._launch.is_stopping:
+            for _ in range(MAX_JOBS_PER_SESSION):
+                await self._follow_job(session, tunnel_port)
+                if self.job.phase == "ended" or self._launch.is_stopping:
+                    break
                 log.warning("%s: its worker was stopped by an outage; starting it again", self.name)
                 self.phase = HostPhase.STARTING
-                await asyncio.sleep(RECONNECT_INTERVAL_S)
-                await self._follow_job(session, tunnel_port)
+            else:
+                raise HostError("its processes keep being killed", f"check its memory, and see {self._log_file}")
 
         if self._spec.is_main:
             await self._fetch_results(session, workspace)
-        self.phase = HostPhase.ENDED
-        with suppress(HostError):
+        with suppress(HostError):  # The job's outcome is known, and does not depend on this cleanup.
             await session.call("remove_job")
+            await session.call("record_originals", stamps=_read_stamps(await session.call("list_project")))
 
     # --- Files ----------------------------------------------------------------------------------------------
 
     async def _copy_project(self, session: SshSession, workspace: Workspace, facts: dict[str, Any]) -> None:
         launch = self._launch
-        # The script of a new run must not find a module or a checkpoint that the user has deleted here.
+        # The script of a new run must not find a module or a checkpoint that the user has deleted here, or an old
+        # version of an ignored file. Files that only the host has ever had, such as its downloads, stay.
         is_new_run = launch.is_untrained or facts["last_run"] != self._spec.run_dir
-        if is_new_run and (deleted := [path for path in facts["files"] if not os.path.lexists(path)]):
-            await session.call("remove_files", paths=deleted)
+        changed = (path for path, stamp in facts["originals"].items() if read_stamp(Path(path)) != stamp)
+        if is_new_run and (outdated := [path for path in changed if Path(path) not in launch.files]):
+            await session.call("remove_files", paths=outdated)
 
         copied = _Transfer(lambda text: self._show_progress(f"copying, {text} so far"))
         self._progress_due_s = time.monotonic() + PROGRESS_INTERVAL_S
@@ -217,7 +238,7 @@ class RemoteHost:
         """Start the job unless it runs already, and show its progress and output until it has ended."""
         launch = self._launch
         if self.phase is HostPhase.STARTING:
-            await session.call("start_job", **asdict(self._spec))
+            await session.call("start_job", originals=_read_stamps(launch.files), **asdict(self._spec))
             self.phase = HostPhase.RUNNING
             self._offsets = [0, 0]
 
@@ -239,7 +260,7 @@ class RemoteHost:
 
     def _on_state(self, job: JobState) -> None:
         if job.phase == "preparing" and job.progress:
-            self._show_progress(f"installing: {job.progress[:MAX_PROGRESS_LENGTH]}")
+            self._show_progress(f"installing: {job.progress.strip()[:MAX_PROGRESS_LENGTH]}")
         if job.uses_tunnel and not self.job.uses_tunnel:
             announce(f"{self.name} reaches the server through a tunnel in its SSH connection")
         self.job = job
@@ -279,6 +300,10 @@ class RemoteHost:
         if time.monotonic() >= self._progress_due_s:
             self._progress_due_s = time.monotonic() + PROGRESS_INTERVAL_S
             announce(f"{self.name}: {text}")
+
+
+def _read_stamps(paths: Iterable[str | Path]) -> dict[str, FileStamp]:
+    return {str(path): stamp for path in paths if (stamp := read_stamp(Path(path)))}
 
 
 @dataclass

@@ -120,15 +120,20 @@ class SshSession:
     async def upload(self, source: Path, paths: Iterable[Path], target: str, on_file: Callable[[int], None]) -> None:
         """Copy the changed `paths` in `source` to the host's directory `target`, and pass each size to `on_file`."""
         existing = (path for path in paths if os.path.lexists(source / path))  # The script may be running here.
-        await self._rsync(target, [f"{source.absolute()}/", "env:."], existing, on_file)
+        if error := await self._rsync(target, [f"{source.absolute()}/", "env:."], existing, on_file):
+            hint = "check the files' permissions, and that the host's login shell prints nothing when it runs a command"
+            raise HostError(f"the project cannot be copied: {error}", FULL_DISK_HINT if is_full_disk(error) else hint)
 
     async def download(self, source: str, paths: Iterable[Path], target: Path, on_file: Callable[[int], None]) -> None:
         """Copy `paths` from the host's directory `source` into `target`, and pass each size to `on_file`."""
-        await self._rsync(source, ["--safe-links", "env:.", f"{target.absolute()}/"], paths, on_file)
+        if error := await self._rsync(source, ["--safe-links", "env:.", f"{target.absolute()}/"], paths, on_file):
+            hint = f"free disk space here, or move files out of {source} on the host, and repeat the command"
+            raise HostError(f"its results cannot be fetched: {error}", hint)
 
     async def _rsync(
         self, directory: str, arguments: Sequence[str], paths: Iterable[Path], on_file: Callable[[int], None]
-    ) -> None:
+    ) -> str:
+        """Run rsync, and return its error or an empty string. Raises SessionEndedError."""
         # The versions of rsync disagree on how to quote a remote path, and none accepts an SSH URL. So the destination
         # is a part of the remote shell, the word in the place of the host runs `env`, and `sh` enters the directory.
         shell = ["ssh", *OPTIONS, "-oControlMaster=no", "-S", self._control_path, "--", self._host.ssh]
@@ -148,13 +153,11 @@ class SshSession:
                     if transfer := re.match(rb"[<>]f\S* +(\d+)", line):
                         on_file(int(transfer[1]))
                 if await process.wait() == 0:
-                    return
+                    return ""
             messages = _read_text(errors)
 
         await self.call("ping")  # A lost connection is no error of rsync.
-        hint = "check the files' permissions, and that the host's login shell prints nothing when it runs a command"
-        cause = " ".join(messages.splitlines()[:3])
-        raise HostError(f"the files cannot be copied: {cause}", FULL_DISK_HINT if is_full_disk(messages) else hint)
+        return " ".join(messages.splitlines()[:3]) or "rsync has failed"
 
 
 @asynccontextmanager

@@ -51,6 +51,7 @@ def pack_wheel(name: str, packages: Sequence[str], directory: Path) -> Path:
     record = "".join(f"{path},sha256={_hash(content)},{len(content)}\n" for path, content in files.items())
     files[f"{info}/RECORD"] = f"{record}{info}/RECORD,,\n".encode()
 
+    directory.mkdir(exist_ok=True)
     for outdated in directory.glob(f"{name}-*.whl"):
         outdated.unlink()
     with open_atomic(wheel) as file, zipfile.ZipFile(file, "w", zipfile.ZIP_DEFLATED) as archive:

@@ -163,7 +163,8 @@ class ScriptWorkers:
             on_signal: Receives the shutdown signals during the block, in place of `stop`.
         """
         is_first_command = try_claim(Path.cwd(), repr(self._options.command))
-        if not is_first_command or len(self._environments) > 1:
+        shares_directory = not is_first_command or len(self._environments) > 1
+        if shares_directory and TASK_SCRIPT not in self._options.command:
             log.info(
                 "several workers run this command in the same directory. Let your own code write files only "
                 "`if loscar.is_main_worker()`, or give each worker its own path"

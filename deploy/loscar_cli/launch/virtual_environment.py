@@ -19,20 +19,21 @@ class VirtualEnvironment:
     """An environment for the running interpreter. Only one process may update it at a time.
 
     New requirements are added to the existing environment, which saves installing PyTorch again. It is replaced only if
-    the interpreter, the inherited packages or PyTorch's index have changed.
+    the interpreter, the inherited packages, PyTorch's index or a local wheel has changed.
 
     Args:
         inherits_packages: Whether it also sees the running interpreter's packages, even those of a virtual environment.
         torch_index: URL of a further package index with a build of PyTorch, or an empty string.
+        archives_digest: A digest of the local wheels among the requirements.
     """
 
-    def __init__(self, directory: Path, *, inherits_packages: bool, torch_index: str) -> None:
+    def __init__(self, directory: Path, *, inherits_packages: bool, torch_index: str, archives_digest: str) -> None:
         self.directory = directory
         self.torch_index = torch_index
         site_directories = {site.getusersitepackages(), *site.getsitepackages()} if inherits_packages else set()
         self._inherited = [entry for entry in sys.path if entry in site_directories]
         packages = sorted(path.name for entry in self._inherited for path in Path(entry).glob("*-info"))
-        self._base = ascii([sys.executable, sys.version, torch_index, packages])
+        self._base = ascii([sys.executable, sys.version, torch_index, archives_digest, packages])
 
     def is_current(self, digest: str) -> bool:
         """Return whether an update with this digest of the requirements has completed."""

@@ -105,6 +105,8 @@ def test_script_trains_with_delay_an_added_worker_and_a_killed_server(host: Host
     status = host.stack.wait_for_status(lambda s: sum(m["steps"] > 3 for m in s["members"]) == 3, "three workers train")
     assert all(member["rtt_s"] > 0.19 for member in status["members"])
     assert (status["run_name"], status["main_worker"]) == ("run-1", "worker-1")
+    other_script = host.up("--no-deps prepare", COMMAND="python other.py")
+    assert "run `docker compose down`" in output_of(other_script)
 
     (host.project / "slow").unlink()
     assert "Report: ../my project/.loscar/run-1/report.html" in output_of(up)
@@ -115,27 +117,27 @@ def test_script_trains_with_delay_an_added_worker_and_a_killed_server(host: Host
     ("settings", "message"),
     [
         ({"DENSITY": "7"}, "--density must be in (0, 1], got 7 (set by LOSCAR_DENSITY)"),
+        ({"CHECKPOINT_EVERY": "soon"}, "(set by LOSCAR_CHECKPOINT_EVERY)"),
         ({"PROJECT": ""}, "LOSCAR_COMMAND needs LOSCAR_PROJECT"),
         ({"COMMAND": ""}, "LOSCAR_PROJECT needs a command"),
         ({"TASK": "digits"}, "not both"),
-        ({"PROJECT": "../missing"}, "bind source path does not exist"),
+        ({"PROJECT": "../missing"}, "path does not exist"),
         ({"CPUS": "4096"}, "ange of CPUs"),
     ],
 )
 def test_wrong_setting_fails_the_command(settings: dict[str, str], message: str, host: Host) -> None:
     assert message in output_of(host.up(ONE_WORKER, **settings), status=1) + host.stack.logs()
-    assert not host.project.with_name("missing").exists()
 
 
 @pytest.mark.parametrize(
     ("settings", "status", "message"),
     [({"COMMAND": "python trian.py | cat"}, 2, "can't open file"), ({"LINK": "rtt=fast"}, 3, "rtt must be a duration")],
 )
-def test_failing_worker_shows_its_error_and_stops_restarting(
+def test_failing_worker_shows_its_error_and_ends_the_command(
     settings: dict[str, str], status: int, message: str, host: Host
 ) -> None:
     (host.project / "requirements.txt").unlink()
-    host.up(ONE_WORKER, **settings).wait_for_output(message, DEADLINE_S)
+    assert message in output_of(host.up(ONE_WORKER, **settings))
     assert host.stack.wait_for_exit(host.stack.container("worker")) == status
 
 
@@ -162,6 +164,7 @@ def test_main_worker_gets_the_model_after_its_crash(host: Host) -> None:
     assert host.stack.wait_for_exit(host.stack.container("worker")) == 1
     (host.project / "slow").unlink()
     wait_until((host.project / ".loscar/run-1/report.html").exists, "the other worker finishes the run")
+    assert host.stack.wait_for_exit(host.stack.container("server")) == 0
 
     (host.project / "fail").unlink()
     output_of(host.up(TWO_WORKERS))

@@ -23,6 +23,7 @@ from loscar_cli.hosts.remote.workspace import (
     FULL_DISK_HINT,
     LEASE_S,
     REPLY_PREFIX,
+    FileStamp,
     HostError,
     JobSpec,
     JobState,
@@ -60,20 +61,26 @@ class Agent:
             "wheels": os.listdir(workspace.wheels),
             "has_results": workspace.baseline.exists(),
             "last_run": read_json(workspace.root / "last-run.json"),
-            "files": self._list_own_files() if is_first else [],
+            "originals": read_json(workspace.originals, {}) if is_first else {},
         }
 
-    def _list_own_files(self) -> list[str]:
-        return sorted(list_files(self._workspace.project).keys() - read_json(self._workspace.built_files, []))
+    def list_project(self) -> list[str]:
+        return list(list_files(self._workspace.project))
+
+    def record_originals(self, stamps: dict[str, FileStamp]) -> None:
+        write_json(self._workspace.originals, read_json(self._workspace.originals, {}) | stamps)
 
     def ping(self) -> None:
         """Do nothing. The reply shows that the session is still open."""
 
     def remove_files(self, paths: list[str]) -> None:
-        """Delete files that `open` has listed, and the directories that this empties."""
-        project = self._workspace.project
-        for path in map(Path, paths):
-            (project / path).unlink(missing_ok=True)
+        """Delete some of the `originals`, and the directories that this empties."""
+        project, originals = self._workspace.project, read_json(self._workspace.originals, {})
+        write_json(self._workspace.originals, {path: originals[path] for path in originals.keys() - paths})
+
+        # A directory may have become a symbolic link that leads out of the project, which the listing does not follow.
+        for path in map(Path, list_files(project).keys() & paths):
+            (project / path).unlink()
             with suppress(OSError):
                 for parent in path.parents[:-1]:
                     # Python would take a directory with only this cache for a namespace package.
@@ -89,10 +96,11 @@ class Agent:
     def forget_results(self) -> None:
         self._workspace.baseline.unlink(missing_ok=True)
 
-    def start_job(self, **fields: Any) -> None:
-        """Start a job with the fields of `JobSpec`, in place of any other."""
+    def start_job(self, originals: dict[str, FileStamp], **fields: Any) -> None:
+        """Record the copied files, and start a job with the fields of `JobSpec`, in place of any other."""
         workspace, spec = self._workspace, JobSpec(**fields)
         self.remove_job()
+        self.record_originals(originals)
         workspace.job.mkdir()
         for file in (workspace.lease, *workspace.outputs):
             file.touch()

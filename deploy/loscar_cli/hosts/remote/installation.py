@@ -17,9 +17,7 @@ from loscar_cli.hosts.remote.workspace import (
     JobSpec,
     Workspace,
     is_full_disk,
-    list_files,
     read_json,
-    write_json,
 )
 from loscar_cli.launch.virtual_environment import VirtualEnvironment
 
@@ -40,8 +38,17 @@ with open(sys.argv[1], "w") as file:
 """
 """Writes the device and PyTorch's version to a file. Its second argument says whether a GPU must be usable."""
 
+INDEX_PROBE = """
+import ssl, sys, urllib.error, urllib.request
+try:
+    urllib.request.urlopen(sys.argv[1], timeout=20)
+except urllib.error.URLError as error:
+    sys.exit(not isinstance(error, urllib.error.HTTPError) and not isinstance(error.reason, ssl.SSLError))
+"""
+"""Fails if a URL does not answer. pip has its own certificates and user agent, so an error in reply counts too."""
+
 Runner = Callable[[Sequence[str]], tuple[int, list[str]]]
-"""Runs a command, and returns its exit status and the last lines of its output."""
+"""Runs a command, and returns its exit status and the last lines of its standard error."""
 
 
 class TorchBuild(NamedTuple):
@@ -98,50 +105,54 @@ class Installation:
         self._spec = spec
         self._run = run
         self._gpus = list_gpus()
-        self._inherits_torch = spec.torch_index is None and util.find_spec("torch") is not None
+        self._inherits_torch = spec.torch_index is None and _has_torch(needs_cuda=bool(self._gpus))
 
-        build = choose_torch_build(self._gpus)
-        self._torch_version = build.version or spec.torch_version
+        build = self._build = choose_torch_build(self._gpus)
         index = f"{TORCH_INDEXES}/{build.name}" if spec.torch_index is None else spec.torch_index
         self._environment = VirtualEnvironment(
-            workspace.root / "environment", inherits_packages=self._inherits_torch, torch_index=index
+            workspace.root / "environment",
+            inherits_packages=self._inherits_torch,
+            torch_index=index,
+            archives_digest=spec.archives_digest,
         )
         self.directory = self._environment.directory
 
     def update(self) -> list[str]:
         """Install what is missing, and return a description of the device and PyTorch's version. Raises HostError."""
-        spec, workspace = self._spec, self._workspace
+        spec = self._spec
         device_file = self.directory / "device.json"
         digest = json.dumps([spec.loscar_wheel, spec.digest, self._gpus, os.environ.get("CUDA_VISIBLE_DEVICES")])
         if not self._environment.is_current(digest):
-            earlier_files = list_files(workspace.project)
             with self._environment.updating(digest):
                 self._install_packages()
                 self._check_device(device_file)
-            built = list_files(workspace.project).keys() - earlier_files.keys()
-            write_json(workspace.built_files, [*built, *read_json(workspace.built_files, [])])
         return list(read_json(device_file))
 
     def _install_packages(self) -> None:
         spec, wheels, environment = self._spec, self._workspace.wheels, self._environment
-        # A host may reach only a mirror of PyPI. pip would then wait for PyTorch's index once for every package.
-        if spec.torch_index is None and not _is_reachable(f"{environment.torch_index}/torch/"):
-            print(f"{environment.torch_index} does not answer, so all packages come from pip's index", file=sys.stderr)
-            environment.torch_index = ""
-        arguments = ["--no-compile", *spec.requirements, f"{wheels / spec.loscar_wheel}[worker]"]
+        version = self._build.version or spec.torch_version
+        if spec.torch_index is None:
+            # A host may reach only a mirror of PyPI. pip would then wait for PyTorch's index once for every package.
+            is_unreachable, _ = self._run([sys.executable, "-Ic", INDEX_PROBE, f"{environment.torch_index}/torch/"])
+            if is_unreachable:
+                environment.torch_index = ""
+            elif sys.platform == "linux":  # If the index lacks this version, pip must not take PyPI's build of it.
+                version += f"+{self._build.name}"
+        own_wheels = str(wheels / spec.pip_wheel), f"{wheels / spec.loscar_wheel}[worker]"
+        arguments = ["--no-compile", *spec.requirements, *own_wheels]
         command = environment.make_install_command(wheels / spec.pip_wheel, arguments)
 
         # The script is known to work with the launcher's PyTorch. But the project may require another version, and
-        # this one may not exist for the host's Python, so it is only a preference.
+        # this one may not exist for the host's Python or GPU, so it is only a preference.
         preference = self._workspace.job / "constraints.txt"
-        preference.write_text(f"torch=={self._torch_version}\n")
+        preference.write_text(f"torch=={version}\n")
         attempts = [command] if self._inherits_torch else [[*command, "--constraint", str(preference)], command]
         for attempt in attempts:
-            status, lines = self._run(attempt)
+            status, errors = self._run(attempt)
             if status == 0:
                 return
-            cause = "\n".join(["the installation has failed:", *lines[-NUM_QUOTED_LINES:]])
-            if is_full_disk("".join(lines)):
+            cause = "\n".join(["the installation has failed:", *errors])
+            if is_full_disk("".join(errors)):
                 raise HostError(cause, FULL_DISK_HINT)
         raise HostError(cause, "correct the project's requirements, or set PIP_INDEX_URL under `env` in a hosts file")
 
@@ -156,14 +167,9 @@ class Installation:
             )
 
 
-def _is_reachable(url: str) -> bool:
-    import ssl
-    import urllib.error
-    import urllib.request  # These imports are slow, and most launches install nothing.
-
-    try:
-        urllib.request.urlopen(url, timeout=QUERY_TIMEOUT_S).close()
-    except OSError as error:
-        # pip has its own certificates and user agent, so any answer counts.
-        return isinstance(error, urllib.error.HTTPError) or isinstance(getattr(error, "reason", None), ssl.SSLError)
-    return True
+def _has_torch(*, needs_cuda: bool) -> bool:
+    """Return whether this interpreter has a usable PyTorch, without the slow import."""
+    spec = util.find_spec("torch")
+    if spec is None or spec.origin is None:
+        return False
+    return not needs_cuda or any(Path(spec.origin).parent.glob("lib/libtorch_cuda*"))

@@ -12,11 +12,12 @@ import subprocess
 import sys
 import time
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import asdict
+from functools import partial
 from pathlib import Path
-from threading import Thread
 
 from loscar_cli.hosts.remote.installation import Installation
 from loscar_cli.hosts.remote.tunnel import TunnelRelay
@@ -36,7 +37,7 @@ from loscar_cli.launch.virtual_environment import activate
 assert sys.platform != "win32"
 
 POLL_INTERVAL_S = 0.05
-NUM_KEPT_LINES = 50
+NUM_KEPT_LINES = 25
 
 STOP_TIMEOUT_S = 60.0
 """Time for which an interrupted script may send its last steps and save its files, before it is killed."""
@@ -58,6 +59,8 @@ class Job:
     def run(self) -> None:
         """Prepare and train, and leave the outcome in the state's file."""
         workspace, state = self._workspace, self._state
+        # The host may be shutting down. The script must end with this process, and start again afterward.
+        signal.signal(signal.SIGTERM, lambda *_: setattr(self, "_has_expired", True))
         try:
             python = self._prepare()
             while not workspace.join_url.exists():
@@ -89,26 +92,25 @@ class Job:
 
     def _run_installer(self, command: Sequence[str]) -> tuple[int, list[str]]:
         """Run a step of the installation. Its output stays in memory, so that it can explain a full disk."""
-        lines: deque[str] = deque(maxlen=NUM_KEPT_LINES)
+        errors: deque[str] = deque(maxlen=NUM_KEPT_LINES)
 
-        def read(output: Iterable[bytes]) -> None:
+        def read(output: Iterable[bytes], on_line: Callable[[str], None]) -> None:
             for line in filter(None, map(bytes.rstrip, output)):
-                lines.append(line.decode(errors="replace"))
-                self._state.progress = lines[-1].strip()
+                on_line(line.decode(errors="replace"))
 
         # /tmp may be in memory, and too small for PyTorch's packages.
         scratch = self._workspace.job / "tmp"
         scratch.mkdir(exist_ok=True)
         environment = {**os.environ, "TMPDIR": str(scratch)}
         process = subprocess.Popen(
-            command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, start_new_session=True
+            command, env=environment, stdout=subprocess.PIPE, stderr=subprocess.PIPE, start_new_session=True
         )
-        reader = Thread(target=read, args=[process.stdout])
-        reader.start()
-        status = self._wait(process)
-        reader.join()
+        with ThreadPoolExecutor() as readers:
+            readers.submit(read, process.stdout or (), partial(setattr, self._state, "progress"))
+            readers.submit(read, process.stderr or (), errors.append)
+            status = self._wait(process)
         self._exit_if_unwanted()
-        return status, list(lines)
+        return status, list(errors)
 
     def _join(self, python: str) -> int:
         workspace, spec = self._workspace, self._spec

@@ -44,7 +44,7 @@ class JobSpec:
 
     Attributes:
         loscar_wheel, pip_wheel: File names in `Workspace.wheels`.
-        requirements, digest: The project's `Requirements`.
+        requirements, digest, archives_digest: The project's `Requirements`.
         torch_version: The preferred version of PyTorch.
         torch_index: The user's package index for PyTorch, or None to choose it by the host's GPUs.
         join_arguments: The options of `loscar join`, followed by `--` and the training command.
@@ -56,6 +56,7 @@ class JobSpec:
     pip_wheel: str
     requirements: list[str]
     digest: str
+    archives_digest: str
     torch_version: str
     torch_index: str | None
     variables: dict[str, str]
@@ -95,7 +96,7 @@ class Workspace:
         lock: A job locks this file for as long as it lives.
         lease: The agent touches this file to keep the job running, and deletes it to stop the job.
         baseline: Lists the project's files from before a main worker's script, until its results have been fetched.
-        built_files: Lists the files that the installation has added to the project, such as compiled extensions.
+        originals: For each file that the launching machine has had too, lists its `FileStamp` on that machine.
     """
 
     def __init__(self, root: Path) -> None:
@@ -104,7 +105,7 @@ class Workspace:
         self.wheels = root / "wheels"
         self.lock = root / "lock"
         self.baseline = root / "baseline.json"
-        self.built_files = root / "built-files.json"
+        self.originals = root / "originals.json"
         self.job = root / "job"
         self.lease = self.job / "lease"
         self.state = self.job / "state.json"
@@ -113,22 +114,31 @@ class Workspace:
         self.outputs = self.job / "stdout", self.job / "stderr"
 
 
-def is_tool_file(name: str) -> bool:
-    """Return whether a file or directory with this name is copied in neither direction."""
-    return name.lower() in (".git", ".loscar", "__pycache__") or name.startswith(".loscar-")
+def is_tool_file(path: Path) -> bool:
+    """Return whether a path is a virtual environment or another tool's file, which is copied in neither direction."""
+    if path.name.lower() in (".git", ".loscar", "__pycache__") or path.name.startswith(".loscar-"):
+        return True
+    return any(os.path.exists(path / marker) for marker in ("pyvenv.cfg", "conda-meta"))
+
+
+def read_stamp(path: Path) -> FileStamp | None:
+    """Return the stamp of a file or a symbolic link, or None if it does not exist."""
+    with suppress(OSError):
+        stat = path.lstat()
+        return [stat.st_size, stat.st_mtime_ns]
+    return None
 
 
 def list_files(root: Path) -> dict[str, FileStamp]:
     """Return the files and symbolic links below `root` by their relative paths, without following any link."""
     stamps: dict[str, FileStamp] = {}
     for entry in list(os.scandir(root)):
-        if is_tool_file(entry.name):
+        if is_tool_file(Path(entry)):
             continue
         if entry.is_dir(follow_symlinks=False):
             stamps |= {f"{entry.name}/{path}": stamp for path, stamp in list_files(Path(entry)).items()}
-        else:
-            stat = entry.stat(follow_symlinks=False)
-            stamps[entry.name] = [stat.st_size, stat.st_mtime_ns]
+        elif stamp := read_stamp(Path(entry)):
+            stamps[entry.name] = stamp
     return stamps
 
 
@@ -139,6 +149,6 @@ def write_json(path: Path, value: object) -> None:
 
 
 def read_json(path: Path, default: object = None) -> Any:
-    with suppress(FileNotFoundError):
+    with suppress(FileNotFoundError, ValueError):  # A power failure may leave an empty file.
         return json.loads(path.read_bytes())
     return default
