@@ -97,6 +97,12 @@ $(VENV310)/bin/python -m pytest tests/integration/test_attach.py tests/e2e/test_
 $(BIN)/python -m pytest tests/e2e/test_python310.py $(ARGS)
 endef
 
+needs.hosts := $(VENV)/test.stamp
+define suite.hosts
+$(MAKE) PYTHON=$(PYTHON310) VENV=$(VENV310) $(VENV310)/worker.stamp
+$(BIN)/python -m pytest tests/deployment/test_ssh_hosts.py $(ARGS)
+endef
+
 # The worker patches private interfaces of PyTorch, so its oldest supported and its newest version are tested.
 TORCH_VERSIONS ?= 2.4.0 2.14.1
 needs.torch := $(TORCH_VERSIONS:%=.venv-torch-%/stamp)

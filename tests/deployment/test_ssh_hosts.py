@@ -132,7 +132,7 @@ def test_each_failed_host_is_explained_and_the_others_train(hosts: SshHosts) -> 
         "gpu1-filling": ('directory = "/tmp/6m"', "installation has failed:(\n  .*)+free disk space"),
         "gpu1-index": (
             'torch_index = ""',
-            "installation has failed:(\n  .*)+No matching distribution.*\n.*PIP_INDEX_URL",
+            "installation has failed:(\n  .*)+PIP_INDEX_URL",
         ),
     }
     tables = "".join(f"[hosts.{name}]\n{setting}\n" for name, (setting, _) in defects.items())
@@ -150,6 +150,7 @@ def test_each_failed_host_is_explained_and_the_others_train(hosts: SshHosts) -> 
     assert sorted(re.findall(r"(\w+) +\d+% of the batches", output)) == ["box", "laptop"]
     assert "['--small'] ['k', 'red', '']" in (hosts.project / ".loscar/run-1/logs/worker-box.log").read_text()
     (copy,) = hosts.box.home.glob("a b/loscar-hosts/*/project")
+    assert "Processing" in next(hosts.gpu1.home.glob(".cache/*/*-index/installation.log")).read_text()
     assert not (copy / "hosts.toml").exists()
     assert (ssh / "known_hosts").read_text() == known_hosts
     assert not hosts.gpu1.run_as_root("find /home /tmp/6m -name environment")

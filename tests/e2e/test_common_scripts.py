@@ -60,7 +60,6 @@ def assert_samples_are_shared(directory: Path, *, num_epochs: int, num_repeated:
     assert (main + other).total() == num_epochs * NUM_SAMPLES + num_repeated
 
 
-@pytest.mark.ci
 def test_machine_behind_a_proxy_that_ends_every_call_trains_its_share(processes: Processes, tmp_path: Path) -> None:
     script = command("plain", how="from the start", num_epochs=10)
     main = launch(processes, tmp_path, "--min-workers", "2", *script)

@@ -316,9 +316,9 @@ def test_oversized_message_is_rejected_and_not_retained(target: Target, method: 
         code, details = call(target, method, bytes(40 << 20), TOKEN)
         assert code is grpc.StatusCode.RESOURCE_EXHAUSTED
         assert "larger than max" in details
+        target.honest_round()  # This worker sends no heartbeats, and all calls together may outlast its lease.
     # gRPC's buffers grow to about 170 MB on a busy machine, but not with the total size of the messages.
     assert target.resident_bytes() - before < 400 << 20
-    target.honest_round()
 
 
 def test_unknown_method_or_wrong_call_type_does_not_affect_the_run(target: Target) -> None:

@@ -120,7 +120,8 @@ def _outbound_address() -> str:
         with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM) as probe:
             probe.connect((remote, 9))
             return str(probe.getsockname()[0])
-    return socket.gethostname()
+    # A network without a default route rarely has a DNS server that knows this machine's name.
+    return next(iter(_lan_addresses()), socket.gethostname())
 
 
 def issue_server_join_url(issuer: JoinUrlIssuer, listening: str, advertised: str | None, iroh: str = "") -> str:

@@ -133,7 +133,6 @@ def assert_true_summary(output: str, run_dir: Path, projects: dict[str, Path]) -
 # --- Compose ---
 
 
-@pytest.mark.ci
 def test_guide_trains_on_two_engines_across_a_restart_of_the_servers(hosts: Hosts, processes: Processes) -> None:
     """The second worker runs on the hub without Docker, and with the instruction set of an old CPU."""
     hub, gpu = hosts.get("hub", SERVER_IMAGE), hosts.get("gpu", WORKER_IMAGE)

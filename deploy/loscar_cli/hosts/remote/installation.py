@@ -123,6 +123,7 @@ class Installation:
         device_file = self.directory / "device.json"
         digest = json.dumps([spec.loscar_wheel, spec.digest, self._gpus, os.environ.get("CUDA_VISIBLE_DEVICES")])
         if not self._environment.is_current(digest):
+            self._workspace.installation_log.unlink(missing_ok=True)
             with self._environment.updating(digest):
                 self._install_packages()
                 self._check_device(device_file)
@@ -154,6 +155,7 @@ class Installation:
             cause = "\n".join(["the installation has failed:", *errors])
             if is_full_disk("".join(errors)):
                 raise HostError(cause, FULL_DISK_HINT)
+        cause += f"\npip's whole output is in {self._workspace.installation_log} on the host"
         raise HostError(cause, "correct the project's requirements, or set PIP_INDEX_URL under `env` in a hosts file")
 
     def _check_device(self, file: Path) -> None:

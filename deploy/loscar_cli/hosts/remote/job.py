@@ -91,12 +91,14 @@ class Job:
         return activate(installation.directory)
 
     def _run_installer(self, command: Sequence[str]) -> tuple[int, list[str]]:
-        """Run a step of the installation. Its output stays in memory, so that it can explain a full disk."""
+        """Run a step of the installation. Its errors also stay in memory, so that they can explain a full disk."""
         errors: deque[str] = deque(maxlen=NUM_KEPT_LINES)
 
         def read(output: Iterable[bytes], on_line: Callable[[str], None]) -> None:
             for line in filter(None, map(bytes.rstrip, output)):
                 on_line(line.decode(errors="replace"))
+                with suppress(OSError), self._workspace.installation_log.open("ab") as log:
+                    log.write(line + b"\n")
 
         # /tmp may be in memory, and too small for PyTorch's packages.
         scratch = self._workspace.job / "tmp"

@@ -106,6 +106,7 @@ class Workspace:
         self.lock = root / "lock"
         self.baseline = root / "baseline.json"
         self.originals = root / "originals.json"
+        self.installation_log = root / "installation.log"
         self.job = root / "job"
         self.lease = self.job / "lease"
         self.state = self.job / "state.json"
