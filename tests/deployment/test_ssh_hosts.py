@@ -77,7 +77,7 @@ def test_laptop_drives_two_hosts_of_which_one_needs_a_tunnel(hosts: SshHosts) ->
     launch.wait_for_output("box reaches the server through a tunnel", WAIT_S)
     machines = hosts.laptop, hosts.gpu1, hosts.box
     commands = str([machine.list_user_processes() for machine in machines])
-    assert "loscar join" in commands
+    assert "--name=box" in commands
     assert token not in commands
 
     output = output_of(launch)

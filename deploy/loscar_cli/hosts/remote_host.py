@@ -37,7 +37,7 @@ from loscar_core.units import format_bytes
 
 log = logging.getLogger("loscar")
 
-POLL_INTERVAL_S = 0.2
+START_POLL_INTERVAL_S, POLL_INTERVAL_S = 0.02, 0.2
 PROGRESS_INTERVAL_S = 10.0
 MAX_PROGRESS_LENGTH = 100
 MIN_BACKOFF_S, MAX_BACKOFF_S = 1.0, 30.0
@@ -175,8 +175,10 @@ class RemoteHost:
             # A killed launcher has left results on the host, which the copy would replace.
             if facts["has_results"]:
                 await self._fetch_results(session, workspace)
+            await self._remove_outdated_files(session, facts)
+            await self._start_job(session)
             await self._copy_project(session, workspace, facts)
-            self.phase = HostPhase.STARTING
+            self.phase = HostPhase.RUNNING
 
         async with session.forwarding(self._launch.server) as tunnel_port:
             for _ in range(MAX_JOBS_PER_SESSION):
@@ -196,7 +198,7 @@ class RemoteHost:
 
     # --- Files ----------------------------------------------------------------------------------------------
 
-    async def _copy_project(self, session: SshSession, workspace: Workspace, facts: dict[str, Any]) -> None:
+    async def _remove_outdated_files(self, session: SshSession, facts: dict[str, Any]) -> None:
         launch = self._launch
         # The script of a new run must not find a module or a checkpoint that the user has deleted here, or an old
         # version of an ignored file. Files that only the host has ever had, such as its downloads, stay.
@@ -205,6 +207,8 @@ class RemoteHost:
         if is_new_run and (outdated := [path for path in changed if Path(path) not in launch.files]):
             await session.call("remove_files", paths=outdated)
 
+    async def _copy_project(self, session: SshSession, workspace: Workspace, facts: dict[str, Any]) -> None:
+        launch = self._launch
         copied = _Transfer(lambda text: self._show_progress(f"copying, {text} so far"))
         self._progress_due_s = time.monotonic() + PROGRESS_INTERVAL_S
         await session.upload(Path(), launch.files, str(workspace.project), copied.add)
@@ -234,13 +238,16 @@ class RemoteHost:
 
     # --- The job --------------------------------------------------------------------------------------------
 
+    async def _start_job(self, session: SshSession) -> None:
+        await session.call("start_job", originals=_read_stamps(self._launch.files), **asdict(self._spec))
+        self._offsets = [0, 0]
+
     async def _follow_job(self, session: SshSession, tunnel_port: int) -> None:
         """Start the job unless it runs already, and show its progress and output until it has ended."""
         launch = self._launch
         if self.phase is HostPhase.STARTING:
-            await session.call("start_job", originals=_read_stamps(launch.files), **asdict(self._spec))
+            await self._start_job(session)
             self.phase = HostPhase.RUNNING
-            self._offsets = [0, 0]
 
         has_route = False
         while True:
@@ -256,7 +263,7 @@ class RemoteHost:
             elif self.job.phase in ("ended", "lost"):
                 return
             else:
-                await asyncio.sleep(POLL_INTERVAL_S)
+                await asyncio.sleep(POLL_INTERVAL_S if has_route else START_POLL_INTERVAL_S)
 
     def _on_state(self, job: JobState) -> None:
         if job.phase == "preparing" and job.progress:

@@ -97,7 +97,7 @@ class Agent:
         self._workspace.baseline.unlink(missing_ok=True)
 
     def start_job(self, originals: dict[str, FileStamp], **fields: Any) -> None:
-        """Record the copied files, and start a job with the fields of `JobSpec`, in place of any other."""
+        """Record the files that the launcher copies, and start a job with the fields of `JobSpec`, in place of any other."""
         workspace, spec = self._workspace, JobSpec(**fields)
         self.remove_job()
         self.record_originals(originals)
@@ -110,17 +110,18 @@ class Agent:
 
         with workspace.lock.open("w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)  # The child inherits the lock.
+            agent_pid = os.getpid()
             if os.fork() == 0:
-                self._become_job(spec)
+                self._become_job(spec, agent_pid)
 
-    def _become_job(self, spec: JobSpec) -> None:
+    def _become_job(self, spec: JobSpec, agent_pid: int) -> None:
         """Detach this forked process from the SSH session, run the job, and exit."""
         try:
             os.setsid()
             signal.signal(signal.SIGINT, signal.default_int_handler)  # The script would inherit an ignored signal.
             for descriptor, path in enumerate((Path(os.devnull), *self._workspace.outputs)):
                 os.dup2(os.open(path, os.O_RDWR | os.O_APPEND), descriptor)
-            Job(self._workspace, spec).run()
+            Job(self._workspace, spec, agent_pid).run()
         except Exception:
             traceback.print_exc()
         finally:
@@ -137,6 +138,7 @@ class Agent:
         if route is not None and is_alive:
             write_json(workspace.tunnel_port, route["tunnel_port"])
             write_json(workspace.join_url, route["join_url"])
+        workspace.copied.touch()  # The launcher polls only after its copy.
         with suppress(FileNotFoundError):
             os.utime(workspace.lease)
             if stop:

@@ -17,7 +17,6 @@ from loscar_cli.hosts.remote.workspace import (
     JobSpec,
     Workspace,
     is_full_disk,
-    read_json,
 )
 from loscar_cli.launch.virtual_environment import VirtualEnvironment
 
@@ -98,6 +97,9 @@ class Installation:
 
     If the host's interpreter has PyTorch and the user has named no index, the environment inherits its packages. That
     saves a large download, and keeps a build for other hardware, such as ROCm.
+
+    Attributes:
+        device_file: Has a description of the device and PyTorch's version, as a list in JSON.
     """
 
     def __init__(self, workspace: Workspace, spec: JobSpec, run: Runner) -> None:
@@ -115,19 +117,20 @@ class Installation:
             torch_index=index,
             archives_digest=spec.archives_digest,
         )
+        self._digest = json.dumps([spec.loscar_wheel, spec.digest, self._gpus, os.environ.get("CUDA_VISIBLE_DEVICES")])
         self.directory = self._environment.directory
+        self.device_file = self.directory / "device.json"
 
-    def update(self) -> list[str]:
-        """Install what is missing, and return a description of the device and PyTorch's version. Raises HostError."""
-        spec = self._spec
-        device_file = self.directory / "device.json"
-        digest = json.dumps([spec.loscar_wheel, spec.digest, self._gpus, os.environ.get("CUDA_VISIBLE_DEVICES")])
-        if not self._environment.is_current(digest):
-            self._workspace.installation_log.unlink(missing_ok=True)
-            with self._environment.updating(digest):
-                self._install_packages()
-                self._check_device(device_file)
-        return list(read_json(device_file))
+    @property
+    def is_current(self) -> bool:
+        return self._environment.is_current(self._digest)
+
+    def update(self) -> None:
+        """Install what is missing, and check that PyTorch works. Raises HostError."""
+        self._workspace.installation_log.unlink(missing_ok=True)
+        with self._environment.updating(self._digest):
+            self._install_packages()
+            self._check_device(self.device_file)
 
     def _install_packages(self) -> None:
         spec, wheels, environment = self._spec, self._workspace.wheels, self._environment

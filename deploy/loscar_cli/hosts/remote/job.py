@@ -42,11 +42,18 @@ NUM_KEPT_LINES = 25
 STOP_TIMEOUT_S = 60.0
 """Time for which an interrupted script may send its last steps and save its files, before it is killed."""
 
+RUN_JOIN = (
+    "import sys; sys.path = list(filter(None, sys.path)); import runpy; "
+    "runpy.run_module('loscar_cli.hosts.deferred_join', run_name='__main__')"
+)
+"""Acts as `python -m`, but the project's files cannot hide a library."""
+
 
 class Job:
     """One start of the training command on this host."""
 
-    def __init__(self, workspace: Workspace, spec: JobSpec) -> None:
+    def __init__(self, workspace: Workspace, spec: JobSpec, agent_pid: int) -> None:
+        self._agent_pid = agent_pid
         self._workspace = workspace
         self._spec = spec
         self._state = JobState()
@@ -62,11 +69,7 @@ class Job:
         # The host may be shutting down. The script must end with this process, and start again afterward.
         signal.signal(signal.SIGTERM, lambda *_: setattr(self, "_has_expired", True))
         try:
-            python = self._prepare()
-            while not workspace.join_url.exists():
-                self._exit_if_unwanted()
-                time.sleep(POLL_INTERVAL_S)
-            state.exit_status = self._join(python)
+            state.exit_status = self._join(self._prepare())
         except (HostError, OSError) as error:
             state.error = describe_error(error)
         finally:
@@ -81,11 +84,11 @@ class Job:
         os.environ.update({"PYTHONUNBUFFERED": "1", **self._spec.variables})
         os.chdir(workspace.project)
         installation = Installation(workspace, self._spec, self._run_installer)
-        state.device, state.torch_version = installation.update()
+        if not installation.is_current:
+            self._wait_for_file(workspace.copied)
+            installation.update()
 
-        # A job that replaces a lost one keeps its baseline, because the earlier results have not been fetched yet.
-        if self._spec.is_main and not workspace.baseline.exists():
-            write_json(workspace.baseline, list_files(workspace.project))
+        state.device, state.torch_version = read_json(installation.device_file)
         state.phase = "ready"
         self._publish()
         return activate(installation.directory)
@@ -116,19 +119,34 @@ class Job:
 
     def _join(self, python: str) -> int:
         workspace, spec = self._workspace, self._spec
-        # A worker prefers the earlier addresses of a join URL, so it uses the tunnel only if the others fail.
-        addresses, secret = read_json(workspace.join_url)
         environment = {
             **os.environ,
-            "LOSCAR_JOIN": f"loscar://{','.join([*addresses, self._relay.address])}/{secret}",
             "LOSCAR_TOKEN": "",
             "LOSCAR_STATE_DIR": str(workspace.root / "runs" / Path(spec.run_dir).name),
             # The server writes the same model into the run's directory, so the log names that file.
             "LOSCAR_SAVE_MODEL": str(workspace.job / "model.safetensors"),
             "LOSCAR_PATH_MAP": f"{workspace.job}={spec.run_dir}",
         }
-        command = [python, str(Path(python).with_name("loscar")), "join", *spec.join_arguments]
-        return self._wait(subprocess.Popen(command, env=environment, start_new_session=True))
+        command = [python, "-c", RUN_JOIN, *spec.join_arguments]
+        with subprocess.Popen(command, env=environment, stdin=subprocess.PIPE, start_new_session=True) as process:
+            assert process.stdin is not None
+            self._wait_for_file(workspace.join_url)
+
+            # A job that replaces a lost one keeps its baseline, because the earlier results have not been fetched yet.
+            if spec.is_main and not workspace.baseline.exists():
+                write_json(workspace.baseline, list_files(workspace.project))
+
+            # A worker prefers the earlier addresses of a join URL, so it uses the tunnel only if the others fail.
+            addresses, secret = read_json(workspace.join_url)
+            with suppress(BrokenPipeError), process.stdin:
+                process.stdin.write(f"loscar://{','.join([*addresses, self._relay.address])}/{secret}".encode())
+            return self._wait(process)
+
+    def _wait_for_file(self, path: Path) -> None:
+        self._exit_if_unwanted()
+        while not path.exists():
+            time.sleep(POLL_INTERVAL_S)
+            self._exit_if_unwanted()
 
     def _wait(self, process: subprocess.Popen[bytes]) -> int:
         """Wait for a process group, interrupt it as Ctrl+C would once the job is unwanted, and return its status."""
@@ -150,6 +168,11 @@ class Job:
             lease_time_ns = self._workspace.lease.stat().st_mtime_ns
         except OSError:
             return False
+        # The launcher renews no lease during its copy. If that session ends, the next one starts another job.
+        if not self._workspace.copied.exists():
+            self._renewed_s = time.monotonic()
+            self._has_expired |= os.getppid() != self._agent_pid
+
         # The file may be on a server with another clock, so only a change of its time counts.
         if lease_time_ns != self._lease_time_ns:
             self._lease_time_ns = lease_time_ns

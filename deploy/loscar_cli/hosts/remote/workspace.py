@@ -95,6 +95,7 @@ class Workspace:
         job: Has the files of the latest job, which are deleted once the launcher has seen its end.
         lock: A job locks this file for as long as it lives.
         lease: The agent touches this file to keep the job running, and deletes it to stop the job.
+        copied: Exists once the project and the wheels are complete. A job starts earlier, which saves time.
         baseline: Lists the project's files from before a main worker's script, until its results have been fetched.
         originals: For each file that the launching machine has had too, lists its `FileStamp` on that machine.
     """
@@ -109,6 +110,7 @@ class Workspace:
         self.installation_log = root / "installation.log"
         self.job = root / "job"
         self.lease = self.job / "lease"
+        self.copied = self.job / "copied"
         self.state = self.job / "state.json"
         self.join_url = self.job / "join-url.json"
         self.tunnel_port = self.job / "tunnel-port.json"
