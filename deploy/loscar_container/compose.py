@@ -80,8 +80,8 @@ def announce_dashboard(project: Project) -> None:
 
 def stop_after_workers(project: Project, supervisor: Supervisor, is_unneeded: Event) -> None:
     """Set `is_unneeded` and stop the server once all workers have exited, so that `docker compose up` returns."""
-    expected = 0
-    complete_s = time.monotonic()  # When the `expected` number of containers was last running.
+    expected = 1
+    complete_s = time.monotonic() + MAX_RESTART_S  # When the `expected` containers were last running.
     while True:
         running = count_containers(WORKERS_ALIAS)
         is_finished = project.done_marker.exists() and RunDirectory.is_complete(project.run_dir)

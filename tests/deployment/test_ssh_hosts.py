@@ -96,18 +96,18 @@ def test_laptop_drives_two_hosts_of_which_one_needs_a_tunnel(hosts: SshHosts) ->
 def test_second_launch_copies_only_changes_and_keeps_edited_results(hosts: SshHosts) -> None:
     arguments = f"--hosts box --main-worker box -- {COMMAND}"
     (hosts.project / ".gitignore").write_text("out/\n")
-    (hosts.project / "old.py").touch()
+    (hosts.project / "old.yaml").touch()
     assert "tunnel" not in output_of(hosts.launch(arguments)), "NAT allows outgoing connections"
 
     script = hosts.project / "train.py"
     script.write_text(script.read_text().replace("lr=0.01", "lr=0.02"))
-    (hosts.project / "old.py").unlink()
+    (hosts.project / "old.yaml").unlink()
     (hosts.box.workspace / "project/download").touch()
     (hosts.project / "out/batches").write_text("my notes")
     output = output_of(hosts.launch(arguments))
     assert "box: copied 1 file " in output
     assert "installing" not in output
-    assert not (hosts.box.workspace / "project/old.py").exists()
+    assert not (hosts.box.workspace / "project/old.yaml").exists()
     assert (hosts.box.workspace / "project/download").exists()
     assert_final_model(hosts, "run-2")
     assert (hosts.project / "out/batches").read_text() == "my notes"

@@ -502,6 +502,7 @@ def test_secret_arguments_reach_no_message_and_no_file(desktop: Machine) -> None
     assert first.wait(WAIT_S) == 1
     second = desktop.launch(command=("false",))
     second.wait(WAIT_S)
+    assert "loscar join" not in second.err, "nobody is invited to a script that has failed"
     files = b"".join(path.read_bytes() for path in desktop.directory.glob(".loscar/**/*") if path.is_file())
     assert b"RuntimeError" in files
     for text in (first.err, second.err, files.decode(errors="replace")):

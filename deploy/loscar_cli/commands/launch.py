@@ -227,6 +227,8 @@ async def _launch(
             raise ConfigError(f"--seed must be {run_seed} to continue {selected.name}, got {seed}")
         if fleet is not None:
             fleet.invite(addresses["join"])
+        if selected.note is not None:
+            announce(selected.note)
         if not workers.has_main_exited:  # An invitation would hide the error of a script that has failed at once.
             _announce_start(args, selected, addresses)
 
@@ -276,8 +278,6 @@ def _announce_end(
 def _announce_start(args: Namespace, selected: SelectedRun, addresses: dict[str, str]) -> None:
     from loscar_cli.tls.join_urls import format_private_address_note
 
-    if selected.note is not None:
-        announce(selected.note)
     action = "Starting" if selected.is_new else "Resuming"
     if args.hosts is not None:
         announce(f"{action} {selected.name}.", f"Dashboard: {addresses['dashboard']}")

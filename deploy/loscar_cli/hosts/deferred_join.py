@@ -7,9 +7,11 @@ add nothing to the time of a launch.
 import os
 import sys
 from importlib import import_module
+from pathlib import Path
 
 from loscar_cli.commands import silence_grpc_log
 from loscar_cli.interrupts import exit_on_interrupt
+from loscar_core.system.processes import terminate_when_unlocked
 
 if __name__ == "__main__":
     with exit_on_interrupt():
@@ -22,5 +24,7 @@ if __name__ == "__main__":
 
     from loscar_cli.main import main
 
+    # If the job is killed, nothing else would end this command. The first argument is the file that the job locks.
+    terminate_when_unlocked(Path(sys.argv[1]))
     os.environ["LOSCAR_JOIN"] = join_url
-    sys.exit(main(["join", *sys.argv[1:]]))
+    sys.exit(main(["join", *sys.argv[2:]]))

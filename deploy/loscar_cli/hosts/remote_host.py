@@ -175,6 +175,7 @@ class RemoteHost:
             # A killed launcher has left results on the host, which the copy would replace.
             if facts["has_results"]:
                 await self._fetch_results(session, workspace)
+                facts = await session.call("open", directory=directory, is_first=True)
             await self._remove_outdated_files(session, facts)
             await self._start_job(session)
             await self._copy_project(session, workspace, facts)
@@ -194,7 +195,7 @@ class RemoteHost:
             await self._fetch_results(session, workspace)
         with suppress(HostError):  # The job's outcome is known, and does not depend on this cleanup.
             await session.call("remove_job")
-            await session.call("record_originals", stamps=_read_stamps(await session.call("list_project")))
+            await session.call("record_originals", stamps=_read_stamps(await session.call("list_new_files")))
 
     # --- Files ----------------------------------------------------------------------------------------------
 
@@ -234,6 +235,7 @@ class RemoteHost:
                 text = "%s: %s was not replaced, because you have another version of it. The script's version is %s"
                 for path in conflicts:
                     log.warning(text, self.name, path, os.path.relpath(kept / path))
+            await session.call("record_originals", stamps=_read_stamps(results.keys() - conflicts))
         await session.call("forget_results")
 
     # --- The job --------------------------------------------------------------------------------------------

@@ -16,6 +16,7 @@ from loscar_core.errors import ConfigError
 PACKAGE_FILES = ("pyproject.toml", "setup.py", "setup.cfg")
 
 INCLUDE = re.compile(r"(?:-r|-c|--requirement|--constraint)[ =]*(\S+)")
+EDITABLE = re.compile(r"(?:-e|--editable)[ =]*([^\s\[]+)")
 LOCAL_PATH = re.compile(r"(?:\S+ *@ *)?(?:file:(?://)?)?(?P<path>[^\s\[;]*[./][^\s\[;]*)")
 OTHER_LOSCAR = re.compile(r"^loscar(\[.*\])? *@|#egg=loscar(&|$)", re.IGNORECASE)
 
@@ -51,7 +52,9 @@ def read_requirements(project: Path) -> Requirements:
         ).with_hint("remove that line; LOSCAR is always installed")
 
     paths = [project / match["path"] for match in map(LOCAL_PATH.match, lines) if match]
-    digest = hashlib.sha256(ascii([lines, _hash_files(project / name for name in PACKAGE_FILES)]).encode()).hexdigest()
+    packages = [project, *(project / match[1] for match in map(EDITABLE.match, lines) if match)]
+    package_files = (package / name for package in packages for name in PACKAGE_FILES)
+    digest = hashlib.sha256(ascii([lines, _hash_files(package_files)]).encode()).hexdigest()
     # Without `-e`, pip installs a copy of a local directory, which any edit may have made outdated.
     if any(map(os.path.isdir, paths)):
         digest = uuid.uuid4().hex

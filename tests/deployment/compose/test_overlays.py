@@ -72,7 +72,7 @@ def test_sharded_run_survives_a_killed_shard(stacks: Callable[..., Stack]) -> No
 
 def test_second_server_on_the_same_project_is_rejected(stacks: Callable[..., Stack]) -> None:
     stack = stacks(LOSCAR_DASHBOARD_PORT="18080-18099", LOSCAR_MIN_WORKERS="1")
-    stack.up("server")
+    stack.up("worker")
     stack.wait_for_status(lambda _: True, "the server replies")
     (first,) = stack.containers("server")
     stack.up("--no-recreate", "--scale", "server=2", "server")

@@ -64,8 +64,9 @@ class Agent:
             "originals": read_json(workspace.originals, {}) if is_first else {},
         }
 
-    def list_project(self) -> list[str]:
-        return list(list_files(self._workspace.project))
+    def list_new_files(self) -> list[str]:
+        """Return the project's files that are not among the `originals`."""
+        return list(list_files(self._workspace.project).keys() - read_json(self._workspace.originals, {}))
 
     def record_originals(self, stamps: dict[str, FileStamp]) -> None:
         write_json(self._workspace.originals, read_json(self._workspace.originals, {}) | stamps)
@@ -76,7 +77,9 @@ class Agent:
     def remove_files(self, paths: list[str]) -> None:
         """Delete some of the `originals`, and the directories that this empties."""
         project, originals = self._workspace.project, read_json(self._workspace.originals, {})
-        write_json(self._workspace.originals, {path: originals[path] for path in originals.keys() - paths})
+        # The installation of an editable package may have generated such a file, so pip must run again.
+        if any(path.endswith((".py", ".so")) for path in paths):
+            (self._workspace.root / "environment/installed").unlink(missing_ok=True)
 
         # A directory may have become a symbolic link that leads out of the project, which the listing does not follow.
         for path in map(Path, list_files(project).keys() & paths):
@@ -86,6 +89,7 @@ class Agent:
                     # Python would take a directory with only this cache for a namespace package.
                     shutil.rmtree(project / parent / "__pycache__", ignore_errors=True)
                     (project / parent).rmdir()
+        write_json(self._workspace.originals, {path: originals[path] for path in originals.keys() - paths})
 
     def list_results(self) -> dict[str, Any]:
         """Return the files that a main worker's script has written, each with its earlier `FileStamp` or None."""
@@ -97,7 +101,7 @@ class Agent:
         self._workspace.baseline.unlink(missing_ok=True)
 
     def start_job(self, originals: dict[str, FileStamp], **fields: Any) -> None:
-        """Record the files that the launcher copies, and start a job with the fields of `JobSpec`, in place of any other."""
+        """Record the files that the launcher copies, and replace any job by one with these fields of `JobSpec`."""
         workspace, spec = self._workspace, JobSpec(**fields)
         self.remove_job()
         self.record_originals(originals)

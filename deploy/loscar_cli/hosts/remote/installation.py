@@ -143,7 +143,7 @@ class Installation:
             elif sys.platform == "linux":  # If the index lacks this version, pip must not take PyPI's build of it.
                 version += f"+{self._build.name}"
         own_wheels = str(wheels / spec.pip_wheel), f"{wheels / spec.loscar_wheel}[worker]"
-        arguments = ["--no-compile", *spec.requirements, *own_wheels]
+        arguments = ["--no-compile", "--progress-bar=off", *spec.requirements, *own_wheels]
         command = environment.make_install_command(wheels / spec.pip_wheel, arguments)
 
         # The script is known to work with the launcher's PyTorch. But the project may require another version, and

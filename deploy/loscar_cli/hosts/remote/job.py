@@ -127,7 +127,7 @@ class Job:
             "LOSCAR_SAVE_MODEL": str(workspace.job / "model.safetensors"),
             "LOSCAR_PATH_MAP": f"{workspace.job}={spec.run_dir}",
         }
-        command = [python, "-c", RUN_JOIN, *spec.join_arguments]
+        command = [python, "-c", RUN_JOIN, str(workspace.lock), *spec.join_arguments]
         with subprocess.Popen(command, env=environment, stdin=subprocess.PIPE, start_new_session=True) as process:
             assert process.stdin is not None
             self._wait_for_file(workspace.join_url)
