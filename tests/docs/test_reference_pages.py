@@ -15,7 +15,7 @@ VARIABLE = re.compile(r"\bLOSCAR_[A-Z_]*[A-Z]\b")
 
 
 def test_environment_page_lists_exactly_the_variables_in_use() -> None:
-    used: set[str] = set()
+    used = set(VARIABLE.findall((ROOT / "compose.yaml").read_text(encoding="utf-8")))
     for directory in ("loscar_core", "proto", "server", "worker", "deploy"):
         for path in (ROOT / directory).rglob("*"):
             # A .env file holds a developer's own settings.

@@ -20,7 +20,7 @@ from loscar_cli.hosts.fleet import Fleet
 from loscar_cli.hosts.project_files import ProjectFiles
 from loscar_cli.hosts.remote.workspace import JobSpec
 from loscar_cli.hosts.remote_host import RemoteHost, SharedLaunch
-from loscar_cli.hosts.wheels import LOSCAR_PACKAGES, pack_wheel
+from loscar_cli.hosts.wheels import WHEEL_PACKAGES, pack_wheel
 from loscar_cli.launch.requirements import read_requirements
 from loscar_cli.log_format import announce
 from loscar_cli.options import to_arguments
@@ -92,7 +92,7 @@ class FleetPlan:
             server=server,
             is_untrained=is_untrained,
         )
-        loscar_wheel = pack_wheel("loscar", LOSCAR_PACKAGES, launch.wheel_dir)
+        loscar_wheel = pack_wheel("loscar", WHEEL_PACKAGES, launch.wheel_dir)
         pip_wheel = pack_wheel("pip", ["pip"], launch.wheel_dir)
 
         hosts = {}

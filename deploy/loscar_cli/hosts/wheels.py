@@ -16,7 +16,7 @@ from pathlib import Path
 
 from loscar_core.system.atomic_files import open_atomic
 
-LOSCAR_PACKAGES = "loscar", "loscar_cli", "loscar_core", "loscar_lab", "loscar_proto", "loscar_server"
+WHEEL_PACKAGES = "loscar", "loscar_cli", "loscar_core", "loscar_lab", "loscar_proto", "loscar_server"
 
 
 def pack_wheel(name: str, packages: Sequence[str], directory: Path) -> Path:

@@ -44,7 +44,7 @@ STOP_TIMEOUT_S = 60.0
 
 RUN_JOIN = (
     "import sys; sys.path = list(filter(None, sys.path)); import runpy; "
-    "runpy.run_module('loscar_cli.hosts.deferred_join', run_name='__main__')"
+    "runpy.run_module('loscar_cli.deferred_join', run_name='__main__')"
 )
 """Acts as `python -m`, but the project's files cannot hide a library."""
 
