@@ -4,7 +4,6 @@
 x-build: &build
   context: ..
   dockerfile: deploy/docker/Dockerfile
-  network: ${LOSCAR_BUILD_NETWORK:-default}
   args:
     - BASE_IMAGE=${LOSCAR_BASE_IMAGE:-python:3.11-slim-bookworm}
     - PIP_INDEX_URL
@@ -32,7 +31,7 @@ x-contained: &contained
     # Messages give the host's path of each file.
     LOSCAR_PATH_MAP: /project=${LOSCAR_PROJECT:-deploy/demo}
   # Without a limit, a script with an error would restart forever. `docker compose up` starts it again.
-  restart: on-failure:${LOSCAR_MAX_RESTARTS:-3}
+  restart: on-failure:3
   mem_limit: ${LOSCAR_MEMORY:-0}
   # This driver keeps the last 100 MB.
   logging:

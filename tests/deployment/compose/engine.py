@@ -157,8 +157,9 @@ class Engine:
     def build_settings(self) -> Iterator[dict[str, str]]:
         """Yield the variables with which Compose builds the images from the package sources of this machine's pip."""
         with package_sources() as sources:
+            files = "compose.yaml:tests/deployment/compose/host-network.yaml"
             torch_index = {"TORCH_INDEX_URL": ""} if sources else {}
-            yield {"LOSCAR_BASE_IMAGE": self.base_image or "", "LOSCAR_BUILD_NETWORK": "host", **sources, **torch_index}
+            yield {"LOSCAR_BASE_IMAGE": self.base_image or "", "COMPOSE_FILE": files, **sources, **torch_index}
 
     def build(self) -> None:
         """Build both images.
