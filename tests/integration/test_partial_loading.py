@@ -29,7 +29,6 @@ import loscar
 from loscar._attach.deferred.deferred_batch import DeferredBatch, KnownSizes
 from loscar._attach.deferred.stand_in import Call
 from loscar._attach.loading.batch_loading import _load_batch
-from loscar._attach.loops import skipping_cost
 from loscar._attach.splitting.work_splitting import WorkSplitter
 from loscar_core.split_work.micro_batches import MicroBatchCursor
 
@@ -137,10 +136,9 @@ def test_two_views_of_a_batch_are_equal_only_if_they_are_equal_without_a_run(
 
 @pytest.mark.parametrize("num_workers", [0, 1])
 def test_evaluation_of_a_skipped_batch_gets_its_values(
-    num_workers: int, run: Any, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+    num_workers: int, run: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(skipping_cost, "MIN_REPORTED_COST", 0.0)
-    caplog.set_level(logging.INFO, "loscar")
+    caplog.set_level(logging.DEBUG, "loscar")
     seen: list[float] = []
     loader = DataLoader(Numbers(), BATCH_SIZE, num_workers=num_workers)
     assert_own_batches(train(run, epochs(loader), lambda _, inputs, __: seen.extend(inputs[:, 0].tolist())))

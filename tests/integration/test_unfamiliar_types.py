@@ -21,7 +21,6 @@ from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, default_collate
 
 import loscar
-from loscar._attach.loops import skipping_cost
 from loscar._attach.splitting.work_splitting import WorkSplitter
 from loscar_core.split_work.micro_batches import MicroBatchCursor
 
@@ -84,8 +83,7 @@ def check(processes: Processes, monkeypatch: pytest.MonkeyPatch, caplog: pytest.
     """A function that runs a case with and without LOSCAR, and compares the observations, weights and messages."""
     monkeypatch.setattr(MicroBatchCursor, "is_own", lambda _, step, *__: step % 3 == 0)
     monkeypatch.setattr(WorkSplitter, "begin_pass", lambda _, batch: float(batch.step % 3 == 0))
-    monkeypatch.setattr(skipping_cost, "MIN_REPORTED_COST", 0.0)
-    caplog.set_level(logging.INFO, "loscar")
+    caplog.set_level(logging.DEBUG, "loscar")
     server = processes.server("--min-workers", "1", "--split-work", "--outer-step", "off", "--wire-dtype", "float32")
 
     def check(case: Case) -> None:

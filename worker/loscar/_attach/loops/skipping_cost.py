@@ -13,7 +13,7 @@ TIMING_CHECK = 8
 """The only check that reports slow skipping without a known obstacle. Among many checks, noise would fail one."""
 
 MIN_REPORTED_COST = 0.2
-"""Repeated loading is reported only if a skipped micro-batch takes this fraction of the time of a computed one."""
+"""Repeated loading is shown only if a skipped micro-batch takes this fraction of the time of a computed one."""
 
 
 class Obstacle(NamedTuple):
@@ -50,15 +50,15 @@ class SkippingCost:
         obstacles = {"repeats the others' forward passes": self.forward, "loads all batches": loading}
         if not (self.forward or self.loading) and is_slow and self._num_checks == TIMING_CHECK:
             obstacles["runs the rest of the loop"] = Obstacle("only the model and a map-style DataLoader are skipped")
-        is_costly = self.forward or skip_s > MIN_REPORTED_COST * compute_s
-        if self._has_reported or not (is_costly and any(obstacles.values())):
+        if self._has_reported or not any(obstacles.values()):
             return
 
         self._has_reported = True
         remedies = {obstacle.remedy or self.remedy: None for obstacle in obstacles.values() if obstacle}
         edits = ". Also ".join(filter(None, remedies))
+        level = logging.INFO if skip_s > MIN_REPORTED_COST * compute_s else logging.DEBUG
         log.log(
-            logging.WARNING if is_slow or self.forward else logging.INFO,
+            logging.WARNING if is_slow or self.forward else level,
             "every machine %s. Skipping a micro-batch therefore takes %.3g s, and computing one %.3g s%s",
             ", and ".join(f"{work}, because {obstacle.reason}" for work, obstacle in obstacles.items() if obstacle),
             skip_s,
