@@ -18,7 +18,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Any
 
-from loscar_cli.hosts.remote.job import Job
+from loscar_cli.hosts.remote.job import Job  # type: ignore[attr-defined,unused-ignore]  # Not on Windows.
 from loscar_cli.hosts.remote.workspace import (
     FULL_DISK_HINT,
     LEASE_S,
