@@ -40,6 +40,9 @@ NUM_SUMMARY_COLUMNS = list(COLUMNS).index("idle_fraction") + 1
 _RUN_HEADINGS = _headings(RunStatus)
 MAX_LISTED_SHARES = 16
 
+SLOW_MAIN_FACTOR = 3.0
+"""A main worker counts as slow if another worker has trained more than this multiple of its batches."""
+
 MAX_HELD_BACK_SPEEDUP = 0.9
 """Below this speedup, the usual overhead no longer explains why a run is slower than its fastest worker."""
 
@@ -141,16 +144,19 @@ def format_gain(status: RunStatus) -> list[str]:
 
 
 def advise_on_main_worker(status: RunStatus) -> list[str]:
-    """Return a line with the remedy if the run is slower than its fastest worker because of a slow main worker."""
+    """Return a line with the remedy if the main worker is much slower than another, unless the run is fast anyway."""
     shares = {share.name: share.share_fraction for share in status.shares}
-    main, fastest = status.main_worker, status.fastest_worker
-    if status.speedup is None or status.speedup > MAX_HELD_BACK_SPEEDUP or not status.config.get("split_work"):
+    main = status.main_worker
+    if main not in shares or not status.config.get("split_work") or (status.speedup or 0.0) > MAX_HELD_BACK_SPEEDUP:
         return []
-    if 2 * shares.get(main, 0.0) >= shares.get(str(fastest), 0.0):
+
+    # The speedup is often unknown in such a run, so the shares must be enough to decide.
+    fastest = max(shares, key=shares.__getitem__)
+    if SLOW_MAIN_FACTOR * shares[main] >= shares[fastest]:
         return []
     return [
-        f"The others wait for the loop and the evaluations of the slow main worker, {main}. Launch on {fastest}, or "
-        f"make {fastest} the main worker with `--hosts {fastest} --main-worker {fastest}`."
+        f"The main worker, {main}, trains little, but the others wait for its loop and its evaluations. If {fastest} "
+        f"is faster, launch on {fastest}, or use `--hosts` with `--main-worker {fastest}`."
     ]
 
 

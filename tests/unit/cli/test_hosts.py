@@ -156,9 +156,10 @@ def test_agent_needs_only_the_standard_library() -> None:
 
 
 @pytest.mark.parametrize(
-    ("main", "speedup", "is_advised"), [("laptop", 0.5, True), ("laptop", 1.05, False), ("desktop", 0.5, False)]
+    ("main", "speedup", "is_advised"),
+    [("laptop", 0.5, True), ("laptop", None, True), ("laptop", 1.05, False), ("desktop", 0.5, False)],
 )
-def test_summary_names_the_remedy_for_a_slow_main_worker(main: str, speedup: float, is_advised: bool) -> None:
+def test_summary_names_the_remedy_for_a_slow_main_worker(main: str, speedup: float | None, is_advised: bool) -> None:
     shares = ShareStatus(name="desktop", share_fraction=0.9), ShareStatus(name="laptop", share_fraction=0.1)
     status = RunStatus(
         config={"split_work": True}, shares=shares, main_worker=main, fastest_worker="desktop", speedup=speedup
