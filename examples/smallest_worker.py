@@ -212,7 +212,7 @@ class Member:
         self.caught_up = self.finished = False
         self.steps = 0
         self.plan: pb.Plan | None = None
-        hello = pb.Hello(protocol_version=8, name=name, incarnation=self.incarnation, layout=LAYOUT)
+        hello = pb.Hello(protocol_version=9, name=name, incarnation=self.incarnation, layout=LAYOUT)
         hello.vector_checksum = zlib.crc32(x.tobytes())
         self.send(hello=hello)
 

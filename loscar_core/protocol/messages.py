@@ -24,7 +24,7 @@ from loscar_core.protocol.model_size_policy import MAX_FINAL_ROUNDS
 from loscar_core.protocol.round_plan import HistoryEntry, RoundPlan
 from loscar_core.protocol.shard import Shard
 from loscar_core.protocol.term_history import Position, TermHistory
-from loscar_core.split_work.micro_batches import MicroBatchAssignment, MicroBatchReport
+from loscar_core.split_work.micro_batches import MicroBatchAssignment, MicroBatchReceipt, MicroBatchReport
 
 PROTECTED_NAME_PREFIX = b"\xf0OWN"
 """Prefix of the incarnations whose name no other process can take while they are connected."""
@@ -653,7 +653,7 @@ class HeartbeatReply:
             stopped training, the number of workers that still train.
         steps: The run's step count, including the steps that the members have not sent yet.
         round: For a straggler, the last committed synchronous round; otherwise 0.
-        micro_batches: The worker's next micro-batches, if the heartbeat reported a position.
+        micro_batches: The receipt for the heartbeat's `micro_batches`, if it had them.
         is_discarded: Whether the divergence guard discards the worker's updates, so that its steps do not count.
     """
 
@@ -661,7 +661,7 @@ class HeartbeatReply:
     pending_workers: int = 0
     steps: int = 0
     round: int = 0
-    micro_batches: MicroBatchAssignment | None = None
+    micro_batches: MicroBatchReceipt | None = None
     is_discarded: bool = False
 
 
@@ -695,6 +695,7 @@ ServerMessage = (
     | AggregateChunk
     | Commit
     | HeartbeatReply
+    | MicroBatchAssignment
     | StopRun
     | LogMessage
     | Goodbye

@@ -9,6 +9,7 @@ the current phase: `Recovery` obtains the global model, and `Training` runs the 
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from dataclasses import replace
 
@@ -58,8 +59,9 @@ from loscar_core.server.phases.worker_warnings import warn_about_buffers
 from loscar_core.server.run_termination import RunEndState
 from loscar_core.split_work import link_verdict
 from loscar_core.split_work.link_record import Admission, LinkSpeed
+from loscar_core.split_work.loop_reports import plan_if_due
 from loscar_core.split_work.micro_batch_schedule import MicroBatchScheduler
-from loscar_core.split_work.micro_batches import Uncertainty
+from loscar_core.split_work.micro_batches import TICKS_PER_STEP
 from loscar_core.split_work.split_run import SplitRun
 
 
@@ -112,7 +114,7 @@ class ServerStateMachine(ServerState):
             self.config = saved_config
             self.handler.finish(saved.finish_reason)
         else:  # The checkpoint does not record what was trained after it.
-            self.split_run.scheduler.add_uncertainty(Uncertainty.RESTART)
+            self.split_run.scheduler.ledger.is_estimate = True
 
     @property
     def all_workers_synced(self) -> bool:
@@ -164,9 +166,13 @@ class ServerStateMachine(ServerState):
             return
         replica, residual = yield from aggregator.store.copy_incrementally(vector_out, residual_out)
         if self.handler.aggregator is aggregator:
-            is_finished = self.phase is ServerPhase.FINISHED
             finish_reason, pending_stop_reason = self.end_reasons
-            reference = self.split_run.scheduler.reference
+            scheduler = self.split_run.scheduler
+            reference = scheduler.reference
+            if self.phase is ServerPhase.FINISHED:
+                ledger = scheduler.ledger.save_finished(scheduler.end.tick)
+            else:
+                ledger = scheduler.ledger.save_at(replica.steps * TICKS_PER_STEP, is_alone=len(scheduler.workers) == 1)
             yield SavedState(
                 run_id=self.run_id,
                 term=self.terms.current,
@@ -180,9 +186,7 @@ class ServerStateMachine(ServerState):
                 pending_stop_reason=pending_stop_reason,
                 lost_progress=dict(self.ending.lost_progress),
                 dropped_steps=dict(self.ending.dropped_steps),
-                micro_batches=self.split_run.scheduler.final_ledger
-                if is_finished
-                else self.split_run.scheduler.ledger_at(replica.steps),
+                micro_batches=ledger,
                 account=replace(
                     self.accountant.export_state(), loop=reference.describe_script() if reference else None
                 ),
@@ -260,17 +264,18 @@ class ServerStateMachine(ServerState):
         for member in self.members.expired(now):
             self.dismiss(member, LeaveReason.LEASE_EXPIRED, f"no message for {self.limits.worker_timeout_s:g} s")
         self.handler.tick()
+        plan_if_due(self)
         self._advance()
-        if self.split_run.scheduler.loop_end:
+        if self.split_run.scheduler.end.tick:
             self._stop_if_trained()
         return self._flush()
 
     def next_wakeup(self) -> float | None:
         """Return the server time at which `tick` is due next, or None if no deadline is pending."""
-        times = [self.members.next_lease_expiry(), *self.handler.deadlines()]
+        times = [self.members.next_lease_expiry(), self.plan_due_s, *self.handler.deadlines()]
         if self.ending.stop_reason is not None and self.phase is not ServerPhase.FINISHED and not self.members.by_peer:
             times += self.future_deadlines(self._no_members_deadline())
-        return min((time_s for time_s in times if time_s is not None), default=None)
+        return min((time_s for time_s in times if time_s is not None and time_s < math.inf), default=None)
 
     def request_stop(self, reason: str, now: float) -> list[fx.ServerEffect]:
         """End the run after the open round, with the final round that the configuration asks for."""
@@ -323,9 +328,9 @@ class ServerStateMachine(ServerState):
         match message:
             case Heartbeat():
                 reply_to_heartbeat(self, member, message)
-                if self.split_run.scheduler.loop_end:
+                if self.split_run.scheduler.end.tick:
                     self._advance()  # The report may have changed whom the end of the run waits for.
-                if message.report.done or self.split_run.scheduler.loop_end:
+                if message.report.done or self.split_run.scheduler.end.tick:
                     self._stop_if_trained()
             case StopRun():
                 self._on_stop_request(member, message)

@@ -25,6 +25,7 @@ from loscar_core.server.phases.base import ServerPhase
 from loscar_core.server.phases.run_ending import ALL_WORKERS_DONE, LOOP_HAS_ENDED
 from loscar_core.server.rounds.sync_aggregator import SyncAggregator
 from loscar_core.server.state_machine import ServerStateMachine
+from loscar_core.split_work.ledger import ESTIMATE_NOTE
 from loscar_core.split_work.micro_batches import TICKS_PER_STEP
 
 T = TypeVar("T")
@@ -195,7 +196,7 @@ class RunStatus:
     micro_batches: dict[str, int] = status_field(
         {}, "The numbers `trained`, `repeated` and `never_trained` at the end of a split run, as far as they are known."
     )
-    micro_batches_note: str = status_field("", "What those numbers cannot tell, and why; empty if they are exact.")
+    micro_batches_note: str = status_field("", "A note that those numbers are estimates; empty if they are exact.")
     warnings: tuple[str, ...] = status_field((), "Up to 16 warnings about the result, then the current problems.")
     step: int = status_field(0, "The run's step count.", "step")
     total_steps: int | None = status_field(None, "Step at which the run is expected to end, or null.", "total steps")
@@ -370,7 +371,7 @@ def build_status(
         status = _with_rounds(status, aggregator, now)
     if finished and machine.split_run.scheduler.ledger.done:
         counts = machine.split_run.scheduler.counts
-        status = replace(status, micro_batches=counts.known, micro_batches_note=counts.note)
+        status = replace(status, micro_batches=counts.known, micro_batches_note=ESTIMATE_NOTE * counts.is_estimate)
     return _with_account(status, machine)
 
 
@@ -413,7 +414,7 @@ def _with_account(status: RunStatus, machine: ServerStateMachine) -> RunStatus:
     account, validation = accountant.account, accountant.account.validation
     is_finished = status.phase == ServerPhase.FINISHED.value
     duration_s = max(0.0, status.elapsed_s) + account.outage_s
-    trained_steps = machine.split_run.scheduler.trained_steps if machine.config.split_work else None
+    trained_steps = machine.split_run.scheduler.ledger.trained_steps if machine.config.split_work else None
     # Until a resumed run trains again, its clock and its account are from different times.
     gain = accountant.estimate_gain(duration_s if machine.has_opened_round else 0, trained_steps, is_final=is_finished)
 
@@ -450,7 +451,7 @@ _REPORT_FIELDS = {spec.name for spec in fields(WorkerReport)} & {spec.name for s
 
 def _find_catch_up_step(member: Member, machine: ServerStateMachine) -> int | None:
     worker = machine.split_run.scheduler.workers.get(member.incarnation)
-    if worker is None or worker.has_trained or worker.is_excluded or member.stats.report.steps:
+    if worker is None or worker.has_trained or worker.is_excluded:
         return None
     step = worker.report.position // TICKS_PER_STEP
     return step if step < machine.run_steps and not worker.report.has_ended else None

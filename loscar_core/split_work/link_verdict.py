@@ -20,7 +20,7 @@ from loscar_core.server.effects import CloseStream
 from loscar_core.server.membership.member import Member
 from loscar_core.server.phases.base import ServerPhase, ServerState
 from loscar_core.split_work.link_record import Admission, LinkRecord, LinkSpeed
-from loscar_core.split_work.micro_batch_schedule import ScheduledWorker
+from loscar_core.split_work.scheduled_worker import ScheduledWorker
 from loscar_core.split_work.split_run_end import MAX_SPENT_SAVINGS
 from loscar_core.units import format_duration, format_rate
 
@@ -156,7 +156,7 @@ def review(server: ServerState, member: Member, worker: ScheduledWorker) -> None
     if record.admission is Admission.DRAINING:
         if _allows_averages(server, member, min(stats.round_rates, default=SLOWEST_RATE), MIN_AVERAGES_TO_JOIN):
             _admit(server, record)
-    elif not server.split_run.scheduler.loop_end:
+    elif not server.split_run.scheduler.end.tick:
         # A round may use the two directions in turn, and a busy server slows the main worker's rounds as well.
         expected_rate = min(record.speed.rate / 2 if record.speed else math.inf, _main_worker_rate(server))
         has_slowed = CHANGE_FACTOR * stats.link_rate < expected_rate

@@ -11,11 +11,11 @@ from itertools import islice
 from statistics import mode
 
 from loscar_core.errors import ConfigError, LoscarError
-from loscar_core.split_work.micro_batch_schedule import ScheduledWorker
 from loscar_core.split_work.micro_batches import (
     StepFingerprint,
     behind_run_error,
 )
+from loscar_core.split_work.scheduled_worker import ScheduledWorker
 
 NUM_COMPARED_STEPS = 4
 """Loops differ if this many steps in a row do. A single step may differ by chance."""

@@ -1,9 +1,8 @@
-"""Answers the reports of the workers' loops with their next micro-batches, and tells the users what they show."""
+"""Passes the reports of the workers' loops to the scheduler, sends its plans, and tells the users what they show."""
 
 from __future__ import annotations
 
 import math
-from dataclasses import replace
 from itertools import takewhile
 
 from loscar_core.errors import ConfigError
@@ -12,20 +11,21 @@ from loscar_core.protocol.training_policy import MAX_SCALED_WORKERS
 from loscar_core.server.membership.member import Member, OneTimeWarning
 from loscar_core.server.phases.base import ServerPhase, ServerState
 from loscar_core.split_work import link_verdict
-from loscar_core.split_work.micro_batch_schedule import MicroBatchScheduler, ScheduledWorker
+from loscar_core.split_work.micro_batch_schedule import MicroBatchScheduler
 from loscar_core.split_work.micro_batches import (
     TICKS_PER_STEP,
     MicroBatchAssignment,
+    MicroBatchReceipt,
     MicroBatchReport,
-    Uncertainty,
 )
+from loscar_core.split_work.scheduled_worker import ScheduledWorker
 
 MIN_UPDATES_PER_WORKER = 32
 """With fewer optimizer steps on each machine, a further one may not reach a loss sooner (benchmarks/RESULTS.md)."""
 
 
-def on_micro_batch_report(server: ServerState, member: Member, report: MicroBatchReport) -> MicroBatchAssignment:
-    """Record the state of a worker's loop, and return its assignment.
+def on_micro_batch_report(server: ServerState, member: Member, report: MicroBatchReport) -> MicroBatchReceipt:
+    """Record the state of a worker's loop, and plan the next window if that is due.
 
     Raises:
         ConfigError: If the loop differs from those of the other workers, or the run was rolled back.
@@ -38,55 +38,92 @@ def on_micro_batch_report(server: ServerState, member: Member, report: MicroBatc
             "trained again"
         )
     if server.phase is ServerPhase.FINISHED:  # Whatever the loop has trained since then is not in the model.
-        return MicroBatchAssignment(report.position, ledger=scheduler.ledger, loop_end=scheduler.loop_end)
+        server.send(
+            member, MicroBatchAssignment(report.position, trained_end=scheduler.ledger.end, loop_end=scheduler.end.tick)
+        )
+        return MicroBatchReceipt()
 
     # Record the report.
-    split_run, by_name = server.split_run, server.members.names.by_name
-    split_run.check_position(member.incarnation, report, member.stats.report.steps)
+    server.split_run.check_position(member.incarnation, report, member.stats.report.steps)
     known = scheduler.workers.get(member.incarnation)
-    num_trained = known.num_trained if known else 0
+    num_trained = known.num_trained if known else report.num_omitted
     is_main = member.name == server.config.main_worker
-    scheduler.expected_steps = server.total_steps or 0
-    scheduler.record(
+    scheduler.end.expected_steps = server.total_steps or 0
+    worker = scheduler.record(
         member.incarnation, member.name, report, server.now, is_main=is_main, own_steps=member.stats.report.steps
     )
+    worker.rtt_s = member.stats.speed.usual_rtt_s
+
+    # Check that this loop does the same training as the run, and so do the loops that have waited for it.
+    has_other_values = _compare_with_run(server, member, worker)
+    if is_main and known is None:
+        _compare_waiting_loops(server)
+
+    # Decide whether the worker still helps the run.
+    if server.is_quarantined(member):
+        scheduler.ledger.drop(worker.num_trained - num_trained)
+    if not is_main:
+        link_verdict.review(server, member, worker)
+        if worker.num_trained and num_trained < MIN_UPDATES_PER_WORKER:  # Its first steps show its speed.
+            _warn_if_surplus(server, member, worker)
+
+    plan_if_due(server)
+    return MicroBatchReceipt(worker.num_trained, has_other_values, server.checkpoint_step)
+
+
+def plan_if_due(server: ServerState) -> None:
+    """Plan the next window once its time has come, and send each worker its own micro-batches."""
+    scheduler, aggregator = server.split_run.scheduler, server.handler.aggregator
+    if server.now < server.plan_due_s:
+        return
     for name, count in scheduler.release_departed(server.now):
         server.log(f"reassigning the {count} micro-batches of worker {name} to the workers that have not passed them")
+    scheduler.plan(server.now)
 
-    # Check that this loop does the same training as the run.
-    worker = scheduler.workers[member.incarnation]
-    awaits_main_worker = not is_main and server.config.main_worker in by_name
-    if (reference := split_run.choose_reference(worker, awaits_main_worker=awaits_main_worker)) is None:
-        return MicroBatchAssignment(report.position)
+    rate_backoff = 0.0 if aggregator is None else aggregator.weighting.rate_backoff
+    for worker, share in scheduler.shares.items():
+        if worker.is_on_hold:
+            continue
+        server.send(server.members.names.by_name[worker.name], scheduler.make_assignment(worker, rate_backoff))
+        if aggregator is not None:
+            # A worker takes only the steps in which it computes at least one micro-batch.
+            aggregator.weighting.on_step_size(worker.name, max(share, 1 / scheduler.shape.cells_per_step))
+
+
+def _compare_with_run(server: ServerState, member: Member, worker: ScheduledWorker) -> bool:
+    """Refuse or warn of a loop that differs from the run's, and return whether it reads other values."""
+    split_run, by_name = server.split_run, server.members.names.by_name
+    main = by_name.get(server.config.main_worker)
+    reference = split_run.choose_reference(worker, awaits_main_worker=main not in (None, member))
+    worker.is_on_hold = reference is None
+    if reference is None:
+        return False
+
     differences = split_run.compare(worker, reference, has_trained=member.stats.report.steps > 0)
     for text in differences.settings:
         server.warn_while(lambda: server.takes_part(member), text, member, by_name.get(reference.name))
     if differences.batches and member.should_warn_once(OneTimeWarning.BATCH_ORDER):
         server.warn(differences.batches[0], *server.members.workers())
-
-    # Decide whether the worker still helps the run.
-    if server.is_quarantined(member):
-        scheduler.drop(worker.num_trained - num_trained)
-    if not is_main:
-        link_verdict.review(server, member, worker)
-        if worker.num_trained and num_trained < MIN_UPDATES_PER_WORKER:  # Its first steps show its speed.
-            _warn_if_surplus(server, member, worker)
-    elif worker.has_trained and reference is not worker:
+    if member is main and worker.has_trained and reference is not worker:
         split_run.replace_reference(worker, reference)
+    return differences.has_other_values
 
-    assignment = scheduler.assign(member.incarnation, server.now)
-    shares = scheduler.shares()
-    if server.handler.aggregator is not None:
-        server.handler.aggregator.on_work_assigned(member, assignment, shares.get(member.incarnation, 0.0))
-        assignment = replace(assignment, rate_backoff=server.handler.aggregator.weighting.rate_backoff)
-    return replace(assignment, has_other_values=differences.has_other_values, checkpoint_step=server.checkpoint_step)
+
+def _compare_waiting_loops(server: ServerState) -> None:
+    for member in list(server.members.workers()):
+        worker = server.split_run.scheduler.workers.get(member.incarnation)
+        if worker is not None and worker.is_on_hold:
+            try:
+                _compare_with_run(server, member, worker)
+            except ConfigError as error:
+                server.reject_peer(member.peer, error)
 
 
 def _count_useful_workers(scheduler: MicroBatchScheduler) -> int:
     """Return how many equal machines reach the script's loss sooner than fewer machines would."""
     # Machines that share a step's micro-batches omit no step, and even a short script gains from a second machine.
-    stride = max(2.0, (scheduler.expected_steps or math.inf) / MIN_UPDATES_PER_WORKER)
-    return int(min(stride, MAX_SCALED_WORKERS) * scheduler.cells_per_step)
+    stride = max(2.0, (scheduler.end.expected_steps or math.inf) / MIN_UPDATES_PER_WORKER)
+    return int(min(stride, MAX_SCALED_WORKERS) * scheduler.shape.cells_per_step)
 
 
 def _is_surplus(scheduler: MicroBatchScheduler, worker: ScheduledWorker) -> bool:
@@ -124,21 +161,16 @@ def report_counts(server: ServerState, complete_workers: set[bytes]) -> None:
     for incarnation, worker in server.split_run.scheduler.workers.items():
         server.split_run.scheduler.close_account(worker, is_complete=incarnation in complete_workers)
 
-    # Both conditions also cover a worker that only a previous server has seen.
     idle = {worker.name for worker in server.split_run.scheduler.workers.values() if not worker.has_trained}
-    ledger = server.split_run.scheduler.ledger
-    if server.ending.lost_progress.keys() - idle or ledger.num_departures < ledger.num_arrivals:
-        server.split_run.scheduler.add_uncertainty(Uncertainty.LOST_WORKER)
+    server.split_run.scheduler.ledger.is_estimate |= bool(server.ending.lost_progress.keys() - idle)
     for member in server.members.workers():
         if member.name in server.ending.lost_progress:
-            server.split_run.scheduler.drop(server.count_unsent_micro_batches(member))
+            server.split_run.scheduler.ledger.drop(server.count_unsent_micro_batches(member))
 
     counts = server.split_run.scheduler.counts
-    text = "micro-batches: " + ", ".join(f"{count} {name.replace('_', ' ')}" for name, count in counts.known.items())
-    if not server.split_run.scheduler.loop_end:
+    text = f"micro-batches: {counts.describe()}"
+    if not server.split_run.scheduler.end.tick:
         text += " up to the run's early end; the rest of the script's loop is skipped"
-    if counts.note:
-        text += f". {counts.note}"
     (server.warn if counts.is_incomplete else server.log)(text)
     for member in server.members.workers():
         server.send(member, LogMessage(text, is_informational=not counts.is_incomplete))

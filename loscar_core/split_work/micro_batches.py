@@ -11,12 +11,11 @@ its first tick.
 from __future__ import annotations
 
 from collections import deque
-from dataclasses import dataclass
-from enum import IntEnum
+from dataclasses import dataclass, replace
 from itertools import islice, takewhile
 
 from loscar_core.errors import ConfigError, MalformedMessageError
-from loscar_core.split_work.ranges import merge_ranges, subtract_ranges, total_length
+from loscar_core.split_work.ranges import MAX_REPORTED_RANGES, merge_ranges, subtract_ranges, total_length
 
 TickRange = tuple[int, int]
 """A half-open range [start, stop) of ticks."""
@@ -28,24 +27,17 @@ MAX_MICRO_BATCHES_PER_STEP = 1 << 12
 MAX_HELD_MICRO_BATCHES = 1024
 MAX_REPORTED_STEPS = 256
 MAX_REPORTED_SETTINGS = 128
-MAX_LOOKAHEAD_S = 3600.0
+MAX_PASS_S = 3600.0
 MAX_TICK = 1 << 62
 
 STRIDE_WINDOW = 16
 """Number of recent and of upcoming assignments from which a worker estimates its share of the work."""
 
-MIN_LOOKAHEAD_S = 0.2
-MAX_REGULAR_LOOKAHEAD_S = 30.0
-"""Bounds of how far ahead a worker knows its micro-batches. A long time hides outages, but a failure affects more."""
+WINDOW_S, MIN_WINDOW_S = 1.0, 0.1
+"""Usual and shortest time between two plans of the server, and between two reports of a worker."""
 
-LOOKAHEAD_RUN_FRACTION = 0.02
-"""The lookahead grows with the run's time, so that a failure or a change of speed affects little of a run.
-
-A late joiner uses the same time. With a shorter lookahead than the others, it would get its work in bursts.
-"""
-
-REQUEST_INTERVAL_S = 0.025
-"""Seconds between the requests of a loop that waits for micro-batches."""
+MAX_SAMPLED_STEPS = 12
+"""Limit of the fingerprints in a regular report. Only the main worker sends all, for comparison with the others."""
 
 NUM_COMPARED_PAUSES = 4
 MIN_STEPS_TO_UNKNOWN_PAUSE = 16
@@ -65,19 +57,9 @@ def first_tick(step: int, index: int, per_step: int) -> int:
     return step * TICKS_PER_STEP + index * TICKS_PER_STEP // per_step
 
 
-class Uncertainty(IntEnum):
-    """Why a ledger's counts are not exact. A higher value leaves at least as much unknown, and replaces a lower one."""
-
-    NONE = 0
-    RESTART = 1
-    LOST_WORKER = 2
-    NOT_COMPARED = 3
-    OTHER_BATCHES = 4
-
-
 @dataclass(frozen=True, slots=True)
 class MicroBatchLedger:
-    """The run's account of its micro-batches. Workers repeat it in their reports, so that it survives the server.
+    """The run's account of its micro-batches, as a checkpoint stores it.
 
     Attributes:
         done: The ticks that need no training anymore, as ascending ranges.
@@ -86,10 +68,7 @@ class MicroBatchLedger:
         num_repeated: Number of times that a micro-batch was trained once more.
         lost_ticks: Number of ticks that were never trained, and were added to `done` to keep it short.
         num_dropped: Number of trained micro-batches whose updates did not reach the model.
-        uncertainty: The gravest reason why these counts may be wrong.
-        num_arrivals: Number of loops that have entered the run.
-        num_departures: Number of loops whose departure a server has accounted for. If it is lower at the run's end,
-            a worker has vanished while the server was down, and its last ticks in `done` may not be in the model.
+        is_estimate: Whether these counts may be wrong, as after a restart or the loss of a worker.
     """
 
     done: tuple[TickRange, ...] = ()
@@ -98,13 +77,10 @@ class MicroBatchLedger:
     num_repeated: int = 0
     lost_ticks: int = 0
     num_dropped: int = 0
-    uncertainty: Uncertainty = Uncertainty.NONE
-    num_arrivals: int = 0
-    num_departures: int = 0
+    is_estimate: bool = False
 
     def __post_init__(self) -> None:
-        counts = self.num_trained, self.num_repeated, self.num_dropped, self.num_arrivals, self.num_departures
-        if max(self.position, self.lost_ticks, *counts) > MAX_TICK:
+        if max(self.position, self.lost_ticks, self.num_trained, self.num_repeated, self.num_dropped) > MAX_TICK:
             raise MalformedMessageError("the counts of a micro-batch ledger are out of range")
 
     @property
@@ -112,19 +88,24 @@ class MicroBatchLedger:
         """The tick after the last one that is done."""
         return self.done[-1][1] if self.done else 0
 
-    def union(self, other: MicroBatchLedger) -> MicroBatchLedger:
-        """Return what this ledger and an earlier or later version of it know together."""
-        return MicroBatchLedger(
-            done=tuple(merge_ranges(self.done + other.done)),
-            position=max(self.position, other.position),
-            num_trained=max(self.num_trained, other.num_trained),
-            num_repeated=max(self.num_repeated, other.num_repeated),
-            lost_ticks=max(self.lost_ticks, other.lost_ticks),
-            num_dropped=max(self.num_dropped, other.num_dropped),
-            uncertainty=max(self.uncertainty, other.uncertainty),
-            num_arrivals=max(self.num_arrivals, other.num_arrivals),
-            num_departures=max(self.num_departures, other.num_departures),
-        )
+
+@dataclass(frozen=True, slots=True)
+class Watermark:
+    """A summary of the ledger's settled part, which a worker hands to a restarted server.
+
+    Attributes:
+        tick: Every tick before this one is done or will never be assigned.
+        lost_ticks: Number of those ticks that were never trained.
+        num_dropped: Number of trained micro-batches whose updates did not reach the model.
+    """
+
+    tick: int = 0
+    lost_ticks: int = 0
+    num_dropped: int = 0
+
+    def __post_init__(self) -> None:
+        if max(self.tick, self.lost_ticks, self.num_dropped) > MAX_TICK:
+            raise MalformedMessageError("the counts of a watermark are out of range")
 
 
 @dataclass(frozen=True, slots=True)
@@ -179,12 +160,18 @@ class MicroBatchReport:
         position: The loop has begun all micro-batches before this tick.
         frontier: The `frontier` of the last assignment that the worker has received.
         held: The assigned ticks that the optimizer has not trained yet.
-        trained: One range for each micro-batch that the worker has trained, until a reply confirms it.
-        ledger: The last ledger that the worker has received, and the ticks at which its loop had no micro-batch.
+        trained: One range for each micro-batch that the worker has trained, until a receipt confirms it. A new stream
+            also repeats the confirmed ones above the watermark.
+        num_omitted: Number of micro-batches that the worker has trained before those in `trained`.
+        empty: The ticks above the watermark at which the loop had no micro-batch.
+        watermark: The `watermark` of the last assignment that the worker has received.
         compute_s: Seconds that the loop needs for a micro-batch that it computes.
         skip_s: Seconds that the loop needs for a micro-batch that it skips.
-        lookahead_s: How many seconds ahead the worker wants to know its assignments; 0 once its loop has ended.
-        steps: The steps that have ended since the previous report.
+        busy_s: Seconds since the loop began its current pass, or 0 while it waits for an assignment.
+        num_prefetched: Number of micro-batches by which the script's data loader is ahead of its loop.
+        is_early: Whether the loop has reached its assignment's `report_at`, so that it needs the next plan early.
+        has_ended: Whether the loop has taken its last step.
+        steps: The steps that have ended since the previous report, or a sample of them.
         settings: The script's settings, until the first reply.
         is_interrupted: Whether the loop has ended through an error or a signal, and is sending its last updates.
         next_pause: The tick at which the loop is expected to evaluate or save next, or 0 while it catches up.
@@ -199,10 +186,15 @@ class MicroBatchReport:
     frontier: int = 0
     held: tuple[TickRange, ...] = ()
     trained: tuple[TickRange, ...] = ()
-    ledger: MicroBatchLedger = MicroBatchLedger()
+    num_omitted: int = 0
+    empty: tuple[TickRange, ...] = ()
+    watermark: Watermark = Watermark()
     compute_s: float = 0.0
     skip_s: float = 0.0
-    lookahead_s: float = 0.0
+    busy_s: float = 0.0
+    num_prefetched: int = 0
+    is_early: bool = False
+    has_ended: bool = False
     steps: tuple[StepFingerprint, ...] = ()
     settings: tuple[ScriptSetting, ...] = ()
     is_interrupted: bool = False
@@ -210,48 +202,67 @@ class MicroBatchReport:
     steps_per_group: int = 0
 
     @property
-    def has_ended(self) -> bool:
-        return not self.lookahead_s and not self.is_interrupted
+    def wants_work(self) -> bool:
+        return not (self.has_ended or self.is_interrupted)
 
     def __post_init__(self) -> None:
-        ticks = self.position, self.frontier, self.steps_per_group * TICKS_PER_STEP
+        ticks = self.position, self.frontier, self.next_pause, self.num_omitted, self.steps_per_group * TICKS_PER_STEP
         if not 0 < self.per_step <= MAX_MICRO_BATCHES_PER_STEP or max(ticks) > MAX_TICK // 2:
             raise MalformedMessageError("a micro-batch report has counts that are out of range")
-        if not all(0 <= seconds <= MAX_LOOKAHEAD_S for seconds in (self.compute_s, self.skip_s, self.lookahead_s)):
+        if not all(0 <= seconds <= MAX_PASS_S for seconds in (self.compute_s, self.skip_s, self.busy_s)):
             raise MalformedMessageError("a micro-batch report has durations that are out of range")
         if len(self.steps) > MAX_REPORTED_STEPS or len(self.settings) > MAX_REPORTED_SETTINGS:
             raise MalformedMessageError("a micro-batch report has too many steps or settings")
 
 
 @dataclass(frozen=True, slots=True)
+class MicroBatchReceipt:
+    """The server's reply to a `MicroBatchReport`.
+
+    Attributes:
+        num_trained: Number of the worker's micro-batches that the server has recorded.
+        has_other_values: Whether this loop reads the run's sample indices, but always gets other values for them.
+        checkpoint_step: The script's step in the server's newest checkpoint, or 0.
+    """
+
+    num_trained: int = 0
+    has_other_values: bool = False
+    checkpoint_step: int = 0
+
+
+@dataclass(frozen=True, slots=True)
 class MicroBatchAssignment:
-    """The server's reply to a `MicroBatchReport`. It replaces all earlier replies.
+    """A worker's part of the server's latest plan. It replaces all earlier assignments.
 
     Attributes:
         frontier: The worker skips the ticks before this one that it does not hold, and waits at this one.
-        held: All ticks that the worker has to train, as ascending ranges.
+        held: All ticks that the worker has yet to begin, as ascending ranges.
+        window_s: Seconds between the worker's regular reports.
+        report_at: The worker reports at once if its loop gets to this tick before the next assignment arrives.
+        watermark: The summary of the settled ticks.
+        trained_end: The tick after the last one that any worker has trained.
         cells_per_step: Number of equal parts of a step that the server assigns separately.
         largest_share: The fraction of the recent assignments that went to the fastest worker.
         run_position: The position of the main worker's loop, or in its absence that of the furthest loop.
         loop_end: The tick at which the run's training ends, or 0 while the script's loop goes on.
-        has_other_values: Whether this loop reads the run's sample indices, but always gets other values for them.
-        checkpoint_step: The script's step in the server's newest checkpoint, or 0.
         rate_backoff: How much of their scaled learning rate SGD and RMSprop give up, from 0 for none to 1 for all.
     """
 
     frontier: int
     held: tuple[TickRange, ...] = ()
-    ledger: MicroBatchLedger = MicroBatchLedger()
+    window_s: float = WINDOW_S
+    report_at: int = MAX_TICK
+    watermark: Watermark = Watermark()
+    trained_end: int = 0
     cells_per_step: int = 1
     largest_share: float = 1.0
     run_position: int = 0
     loop_end: int = 0
-    has_other_values: bool = False
-    checkpoint_step: int = 0
     rate_backoff: float = 0.0
 
     def __post_init__(self) -> None:
-        if not (0 < self.largest_share <= 1 <= self.cells_per_step and 0 <= self.rate_backoff <= 1):
+        are_shares_valid = 0 < self.largest_share <= 1 <= self.cells_per_step and 0 <= self.rate_backoff <= 1
+        if not (are_shares_valid and self.window_s >= MIN_WINDOW_S):
             raise MalformedMessageError("a micro-batch assignment has values that are out of range")
 
     @property
@@ -299,37 +310,13 @@ class PauseForecast:
         return position + (distance if is_regular else max(distance, MIN_STEPS_TO_UNKNOWN_PAUSE * TICKS_PER_STEP))
 
 
-class Lookahead:
-    """Chooses for how many seconds a loop wants to know its micro-batches in advance."""
-
-    def __init__(self) -> None:
-        self._min_s = MIN_LOOKAHEAD_S
-
-    def on_late_reply(self, reply_s: float) -> None:
-        """Record that the loop has had to wait for a reply that took `reply_s` seconds."""
-        self._min_s = min(max(self._min_s, 4 * reply_s), MAX_REGULAR_LOOKAHEAD_S)
-
-    def choose_s(
-        self, elapsed_s: float, rtt_s: float, compute_s: float, num_computed: int, prefetch_s: float = 0.0
-    ) -> float:
-        """Return the lookahead after `num_computed` micro-batches of `compute_s` seconds each.
-
-        Args:
-            elapsed_s: Seconds since the start of the run.
-            prefetch_s: Seconds by which the script's loader is ahead of its loop.
-        """
-        regular_s = LOOKAHEAD_RUN_FRACTION * elapsed_s
-        network_s = max(self._min_s, 4 * rtt_s)
-        slow_start_s = num_computed * compute_s  # The first estimates of the speeds are rough.
-        return max(min(max(regular_s, network_s + prefetch_s), slow_start_s, MAX_REGULAR_LOOKAHEAD_S), 2 * compute_s)
-
-
 class MicroBatchCursor:
     """A worker's side of the assignment. It is not thread-safe.
 
     Attributes:
         position: The loop has begun all micro-batches before this tick.
-        assignment: The latest reply of the server.
+        assignment: The worker's part of the server's latest plan.
+        receipt: The server's latest reply to a report.
         upcoming: The assigned ticks from `position` on.
     """
 
@@ -337,11 +324,14 @@ class MicroBatchCursor:
         self.position = 0
         self.assignment = MicroBatchAssignment(frontier=0)
         self.upcoming: deque[TickRange] = deque()
-        self._ledger = MicroBatchLedger()
+        self.receipt = MicroBatchReceipt()
+        self._report_at = 0
+        self._is_early = False
+        self._empty: list[TickRange] = []
         self._begun: list[TickRange] = []  # Computed, but the optimizer has not used their gradients yet.
         self._own_starts: set[int] = set()  # Of the computed micro-batches of the current step.
-        self._trained: list[TickRange] = []
-        self._num_reported = 0  # Of `_trained`.
+        self._trained: deque[TickRange] = deque()  # Kept until no restarted server would need them.
+        self._num_forgotten = 0  # Trained micro-batches before those.
         self._recent: deque[TickRange] = deque(maxlen=STRIDE_WINDOW)
 
     @property
@@ -358,35 +348,45 @@ class MicroBatchCursor:
         ranges = takewhile(lambda ticks: ticks[0] < end <= self.assignment.frontier, self.upcoming)
         return sum(min(stop, end) - start for start, stop in ranges) / TICKS_PER_STEP
 
-    def needs_more(self, per_step: int, compute_s: float, lookahead_s: float) -> bool:
-        """Return whether the upcoming micro-batches of `compute_s` seconds each fill less than half the lookahead."""
-        queued = total_length(self.upcoming) * per_step / TICKS_PER_STEP
-        return 2 * queued * compute_s < lookahead_s and 2 * queued < MAX_HELD_MICRO_BATCHES
+    def claim_early_report(self) -> bool:
+        """Return whether the loop has to report before its next micro-batch. This is true once per assignment."""
+        if self.position < self._report_at:
+            return False
+        self._report_at = MAX_TICK
+        self._is_early = True
+        return True
 
     def make_report(self, per_step: int) -> MicroBatchReport:
         """Return a report with the loop's position and its work, to which the caller adds the remaining fields."""
-        trained = self._trained[:MAX_MICRO_BATCHES_PER_STEP]
-        self._num_reported = len(trained)
+        first = max(0, min(len(self._trained), self.receipt.num_trained - self._num_forgotten))
+        is_early, self._is_early = self._is_early, False
         return MicroBatchReport(
             per_step=per_step,
             position=self.position,
             frontier=self.assignment.frontier,
             held=tuple(merge_ranges([*self._begun, *self.upcoming])),
-            trained=tuple(trained),
-            ledger=self._ledger,
+            trained=tuple(islice(self._trained, first, first + MAX_REPORTED_RANGES)),
+            num_omitted=self._num_forgotten + first,
+            empty=tuple(self._empty[-MAX_REPORTED_RANGES:]),
+            watermark=self.assignment.watermark,
+            is_early=is_early,
         )
 
     def on_assignment(self, assignment: MicroBatchAssignment) -> None:
-        """Adopt a reply, which may answer an earlier report than the latest."""
+        """Adopt an assignment, which may be based on an earlier report than the latest."""
         self.assignment = assignment
         self.upcoming = deque(subtract_ranges(assignment.held, [(0, self.position)]))
-        self._ledger = self._ledger.union(assignment.ledger)
-        reported, unreported = self._trained[: self._num_reported], self._trained[self._num_reported :]
-        unconfirmed = {start for start, _ in subtract_ranges(reported, assignment.ledger.done)}
-        # A partly confirmed range is one that another worker has trained with smaller micro-batches.
-        self._trained = [ticks for ticks in reported if ticks[0] in unconfirmed]
-        self._num_reported = len(self._trained)
-        self._trained += unreported
+        self._report_at = assignment.report_at
+        self._empty = subtract_ranges(self._empty, [(0, assignment.watermark.tick)])
+        for _ in range(min(len(self._trained), self.receipt.num_trained - self._num_forgotten)):
+            if self._trained[0][1] > assignment.watermark.tick:
+                break
+            self._trained.popleft()
+            self._num_forgotten += 1
+
+    def on_disconnect(self) -> None:
+        """Report all micro-batches above the watermark again, because the next stream may reach another server."""
+        self.receipt = replace(self.receipt, num_trained=0)
 
     def is_own(self, step: int, index: int, per_step: int) -> bool | None:
         """Return whether the loop's next micro-batch is this worker's, or None if the server has not said so yet."""
@@ -420,7 +420,7 @@ class MicroBatchCursor:
     def pass_empty_ticks(self, stop: int) -> None:
         """Move to the tick `stop`, because no micro-batch lies before it. The last step of an epoch may be short."""
         if self.position < stop:
-            self._ledger = self._ledger.union(MicroBatchLedger(done=((self.position, stop),)))
+            self._empty.append((self.position, stop))
             self._advance_to(stop)
 
     def _advance_to(self, position: int) -> None:

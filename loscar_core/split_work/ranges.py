@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence
 from itertools import compress
 from operator import itemgetter, lt
@@ -30,6 +30,21 @@ def merge_ranges(ranges: Iterable[tuple[Bound, Bound]]) -> list[tuple[Bound, Bou
         else:
             merged.append((start, stop))
     return merged
+
+
+def add_range(merged: list[Range], start: int, stop: int) -> None:
+    """Add [start, stop) in place to a result of `merge_ranges`. The time hardly depends on its length."""
+    touched = slice(bisect_left(merged, start, key=itemgetter(1)), bisect_right(merged, stop, key=itemgetter(0)))
+    merged[touched] = merge_ranges([*merged[touched], (start, stop)])
+
+
+def find_offset(ranges: Iterable[Range], count: float, default: int) -> int:
+    """Return the number that follows the first `count` numbers in `ranges`, or `default` if there is none."""
+    for start, stop in ranges:
+        if count < stop - start:
+            return start + int(count)
+        count -= stop - start
+    return default
 
 
 def find_gaps(ranges: Sequence[Range], start: int, stop: int) -> list[Range]:

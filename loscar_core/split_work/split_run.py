@@ -15,13 +15,13 @@ from loscar_core.split_work.loop_comparison import (
     compare_settings,
     has_other_values,
 )
-from loscar_core.split_work.micro_batch_schedule import MicroBatchScheduler, ScheduledWorker
+from loscar_core.split_work.micro_batch_schedule import MicroBatchScheduler
 from loscar_core.split_work.micro_batches import (
     TICKS_PER_STEP,
     MicroBatchReport,
-    Uncertainty,
     behind_run_error,
 )
+from loscar_core.split_work.scheduled_worker import ScheduledWorker
 
 
 class LoopDifferences(NamedTuple):
@@ -53,7 +53,7 @@ class SplitRun:
     def check_position(self, incarnation: bytes, report: MicroBatchReport, num_steps: int) -> None:
         """Raise ConfigError if a loop has ended while it skipped forward. Its worker has taken `num_steps` steps."""
         known, run_end = self.scheduler.workers.get(incarnation), self.scheduler.ledger.end
-        run_position = min(self.scheduler.loop_end or run_end, run_end)
+        run_position = min(self.scheduler.end.tick or run_end, run_end)
         # A worker that returns to a restarted server has trained, although this server has not seen it.
         has_trained = (known and known.num_trained) or report.trained or num_steps
         if report.has_ended and report.position < run_position and not has_trained:
@@ -65,7 +65,6 @@ class SplitRun:
         # A script that has left before it trained anything does not bind the next one.
         if reference is None or (reference.disconnected_s is not None and not self.scheduler.ledger.done):
             if awaits_main_worker:
-                worker.is_excluded = True  # It may yet be refused.
                 return None
             self.scheduler.reference = worker
         return self.scheduler.reference
@@ -76,7 +75,6 @@ class SplitRun:
         if not worker.are_settings_checked:
             settings = compare_settings(worker, reference)
             worker.are_settings_checked = True
-            worker.is_excluded = False
         self._compare_batches(worker, reference)
         if worker is reference:
             return LoopDifferences(settings, [], has_other_values=False)
@@ -99,11 +97,9 @@ class SplitRun:
             other.compare_batches(main, main.steps)
 
     def _compare_batches(self, worker: ScheduledWorker, reference: ScheduledWorker) -> None:
-        """Record in the ledger if the steps that `worker` has just reported may hold other samples elsewhere."""
-        reference.comparison = reference.comparison or Uncertainty.NONE
+        """Compare the steps that `worker` has just reported with those of the other loops."""
+        reference.has_equal_batches = reference.has_equal_batches is not False
         steps = [fingerprint.step for fingerprint in worker.report.steps]
         compared = self.scheduler.workers.values() if worker is reference else [worker]
         for other in compared:
             other.compare_batches(reference, steps)
-            if other.has_trained and other.comparison:
-                self.scheduler.add_uncertainty(other.comparison)

@@ -12,7 +12,8 @@ import math
 from loscar_core.server.membership.member import Member
 from loscar_core.server.phases.base import ServerState
 from loscar_core.server.rounds.sync_aggregator import SyncAggregator
-from loscar_core.split_work.micro_batch_schedule import SLOW_PASS_FACTOR, ScheduledWorker
+from loscar_core.split_work.scheduled_worker import ScheduledWorker
+from loscar_core.split_work.window_planner import SLOW_PASS_FACTOR
 
 GRACE_HEARTBEATS, GRACE_RUN_FRACTION = 1.25, 0.025
 """Every worker may show no progress for this many heartbeat intervals plus this fraction of the run's time."""
@@ -38,7 +39,7 @@ class EndDeadlines:
     def find_deadlines(self) -> dict[bytes, float]:
         """Return until when the end waits for each worker, by incarnation. This is empty before the loop's end."""
         scheduler = self._server.split_run.scheduler
-        if not scheduler.loop_end:
+        if not scheduler.end.tick:
             return {}
         members = {member.incarnation: member for member in self._server.members.workers()}
         # A worker without a report has not begun to train, unless it has returned to a restarted server.
@@ -48,7 +49,7 @@ class EndDeadlines:
         }
         for incarnation, worker in scheduler.workers.items():
             deadlines[incarnation] = self._find_deadline(worker, members.get(incarnation))
-            if worker is scheduler.ended_worker:  # Only the general timeouts apply to the worker that ends the run.
+            if worker is scheduler.end.worker:  # Only the general timeouts apply to the worker that ends the run.
                 del deadlines[incarnation]
         return deadlines
 
@@ -63,9 +64,9 @@ class EndDeadlines:
 
         # The end may spend a part of the time that this worker has saved.
         grace_s = self._grace_s()
-        saved_s = scheduler.estimate_saved_s(worker)
-        assert scheduler.ended_worker is not None
-        is_minor = saved_s < MINOR_SHARE * scheduler.ended_worker.compute_s_for(scheduler.loop_end)
+        saved_s = scheduler.end.estimate_saved_s(worker)
+        assert scheduler.end.worker is not None
+        is_minor = saved_s < MINOR_SHARE * scheduler.end.worker.compute_s_for(scheduler.end.tick)
         budget_s = (MINOR_GRACE_FRACTION if is_minor else 1.0) * grace_s + MAX_SPENT_SAVINGS * saved_s
         silent_s = max(grace_s, budget_s)  # A heartbeat interval may be longer than the budget.
         if member is None:
@@ -80,22 +81,22 @@ class EndDeadlines:
         due_s = worker.advanced_s + SLOW_PASS_FACTOR * scheduler.estimate_pass_s(worker) + grace_s
         if member.last_seen_s < due_s - grace_s / 2:
             due_s = member.last_seen_s + silent_s
-        return min(due_s, scheduler.loop_ended_s + budget_s)
+        return min(due_s, scheduler.end.known_s + budget_s)
 
     def _grace_s(self) -> float:
         limits = self._server.limits
         run_s = self._server.handler.elapsed_s(self._server.now) - (
-            self._server.now - self._server.split_run.scheduler.loop_ended_s
+            self._server.now - self._server.split_run.scheduler.end.known_s
         )
         return min(GRACE_HEARTBEATS * limits.heartbeat_s + GRACE_RUN_FRACTION * max(0.0, run_s), limits.round_timeout_s)
 
     def _waiting_since(self) -> float:
         """Return since when the open round has had the update of the worker that has ended the run, or infinity."""
         scheduler, open_round = self._server.split_run.scheduler, self._aggregator.open_round
-        member = self._server.members.names.by_name.get(scheduler.ended_worker.name) if scheduler.ended_worker else None
+        member = self._server.members.names.by_name.get(scheduler.end.worker.name) if scheduler.end.worker else None
         if member is None or open_round is None or member.slot not in open_round.fully_contributed_slots():
             return math.inf
-        return max(member.stats.last_contribution_s, scheduler.loop_ended_s)
+        return max(member.stats.last_contribution_s, scheduler.end.known_s)
 
     def record_round_delay(self) -> None:
         """Add the time for which the other workers have delayed the round that is about to be committed."""
@@ -105,13 +106,13 @@ class EndDeadlines:
         """Return the seconds after the run's end for which an exiting server still sends a worker the model."""
         scheduler = self._server.split_run.scheduler
         worker = scheduler.workers.get(member.incarnation)
-        is_main = member.name == self._server.config.main_worker or worker is scheduler.ended_worker
-        if not scheduler.loop_end or is_main:
+        is_main = member.name == self._server.config.main_worker or worker is scheduler.end.worker
+        if not scheduler.end.tick or is_main:
             return math.inf
         is_silent = self._server.now > member.last_seen_s + GRACE_HEARTBEATS * self._server.limits.heartbeat_s
         if worker is None or (is_silent and member.incarnation in self._aggregator.abandoned):
             return MIN_DELIVERY_S
-        return MIN_DELIVERY_S + max(0.0, MAX_SPENT_SAVINGS * scheduler.estimate_saved_s(worker) - self._delay_s)
+        return MIN_DELIVERY_S + max(0.0, MAX_SPENT_SAVINGS * scheduler.end.estimate_saved_s(worker) - self._delay_s)
 
     def are_last_batches_trained(self) -> bool:
         """Return whether the script's loop has ended, and no worker within its deadline has a micro-batch left."""
@@ -120,4 +121,4 @@ class EndDeadlines:
             member for member in self._server.members.workers() if member.incarnation not in self._aggregator.abandoned
         )
         loops = (scheduler.workers.get(member.incarnation) for member in awaited)
-        return scheduler.loop_end > 0 and not any(loop is None or scheduler.has_work_left(loop) for loop in loops)
+        return scheduler.end.tick > 0 and not any(loop is None or scheduler.has_work_left(loop) for loop in loops)

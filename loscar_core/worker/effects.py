@@ -1,6 +1,6 @@
 """The effects that `WorkerStateMachine` returns: messages to send, updates for the local model, and notifications.
 
-The server's `Goodbye`, `GradientBlock` and `HeartbeatReply` are passed on as effects.
+The server's `Goodbye`, `GradientBlock`, `HeartbeatReply` and `MicroBatchAssignment` are passed on as effects.
 K is the number of coordinates in an update.
 """
 
@@ -13,6 +13,7 @@ from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.messages import Goodbye, GradientBlock, HeartbeatReply, SnapshotRequest, WorkerMessage
 from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.selection.selectors import Indexer, indexer_size
+from loscar_core.split_work.micro_batches import MicroBatchAssignment
 
 
 @dataclass(frozen=True, slots=True)
@@ -191,4 +192,5 @@ WorkerEffect = (
     | Goodbye
     | GradientBlock
     | HeartbeatReply
+    | MicroBatchAssignment
 )

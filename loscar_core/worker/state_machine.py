@@ -58,6 +58,7 @@ from loscar_core.protocol.round_plan import RoundKind, RoundPlan, ends_with_asyn
 from loscar_core.protocol.shard import Shard
 from loscar_core.protocol.term_history import Position
 from loscar_core.protocol.transfer_sizes import TransferSizes
+from loscar_core.split_work.micro_batches import MicroBatchAssignment
 from loscar_core.units import ceil_div
 from loscar_core.worker.catch_up import IncomingSnapshot
 from loscar_core.worker.contribution_builder import ContributionBuilder
@@ -322,7 +323,7 @@ class WorkerStateMachine:
             case GradientBlock():
                 self.bytes_down += len(message.values)
                 return [message]
-            case Goodbye():
+            case Goodbye() | MicroBatchAssignment():
                 return [message]
         return []
 

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable
 from loscar_core.errors import LoscarError
 from loscar_core.protocol.messages import HeartbeatReply
 from loscar_core.server import effects as fx
+from loscar_core.split_work.micro_batches import MicroBatchAssignment
 
 
 class FinalCheckpointGate:
@@ -62,7 +63,11 @@ class FinalCheckpointGate:
 def _is_urgent(effect: fx.ServerEffect) -> bool:
     """Return whether an effect keeps a stream alive or rejects it, and so must not wait for the checkpoint."""
     match effect:
-        case fx.SendToPeers(message=HeartbeatReply()) | fx.StreamRejected() | fx.CloseStream(error=LoscarError()):
+        case (
+            fx.SendToPeers(message=HeartbeatReply() | MicroBatchAssignment())
+            | fx.StreamRejected()
+            | fx.CloseStream(error=LoscarError())
+        ):
             return True
         case _:
             return False

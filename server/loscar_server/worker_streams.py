@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from loscar_core.protocol.messages import AggregateChunk, HeartbeatReply, SnapshotChunk
 from loscar_core.server import effects as fx
 from loscar_core.server.membership.member import CallerIdentity
+from loscar_core.split_work.micro_batches import MicroBatchAssignment
 from loscar_proto.convert.messages import encode_server_message
 from loscar_proto.rpc.outbox import MAX_BATCH_BYTES, Outbox
 from loscar_proto.rpc.stream import Stream
@@ -93,7 +94,9 @@ class StreamTable:
         payload = encode_server_message(message)
         may_wait = isinstance(message, AggregateChunk) and 2 * len(payload) <= MAX_BATCH_BYTES
         for stream in streams:
-            stream.outbox.put(payload, urgent=isinstance(message, HeartbeatReply), flush=not may_wait)
+            stream.outbox.put(
+                payload, urgent=isinstance(message, HeartbeatReply | MicroBatchAssignment), flush=not may_wait
+            )
         if may_wait:
             asyncio.get_running_loop().call_later(BATCH_DELAY_PER_STREAM_S * len(streams), _flush, streams)
 

@@ -121,7 +121,7 @@ def test_others_train_on_after_the_main_worker_has_crashed(seed: int, returns: s
     if returns == "at once":
         fleet.connect(fleet.add_worker(fleet.main.name))
     fleet.run_until(lambda: fleet.others[0].finished)
-    assert fleet.machine.split_run.scheduler.loop_end == STEPS * TICKS_PER_STEP
+    assert fleet.machine.split_run.scheduler.end.tick == STEPS * TICKS_PER_STEP
     if returns == "after the end":
         fleet.connect(fleet.add_worker(fleet.main.name))
     fleet.check_final_models()

@@ -255,7 +255,7 @@ def _announce_end(
     Raises:
         IncompleteRunError: If the script has succeeded, but the final model lacks too many micro-batches.
     """
-    from loscar_core.split_work.micro_batch_schedule import MicroBatchCounts
+    from loscar_core.split_work.ledger import MicroBatchCounts
 
     if run.phase == "finished":
         announce(f"Report: {run_dir / 'report.html'}")

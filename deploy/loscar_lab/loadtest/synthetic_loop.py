@@ -1,4 +1,4 @@
-"""A training loop whose steps only take time. In a run that splits work, it asks the server for its micro-batches.
+"""A training loop whose steps only take time. In a run that splits work, it takes only its assigned micro-batches.
 
 A step has one micro-batch, and skipping it takes no time. The steps are counted when the loop is read, because a timer
 for each step of hundreds of workers would overload the load generator.
@@ -14,8 +14,8 @@ from functools import lru_cache
 from loscar.client.connection import Connection
 from loscar_core.split_work.micro_batches import (
     MAX_REPORTED_STEPS,
+    MAX_SAMPLED_STEPS,
     TICKS_PER_STEP,
-    Lookahead,
     MicroBatchReport,
     StepFingerprint,
 )
@@ -49,7 +49,6 @@ class SyntheticLoop:
         self._is_waiting = False
         self._connection = connection
         self._mailbox = connection.micro_batches
-        self._lookahead = Lookahead()
         self._reported_step = 0
 
     @property
@@ -57,16 +56,10 @@ class SyntheticLoop:
         """Seconds of all completed steps and waits."""
         return self.steps * self.step_s + self.idle_s
 
-    @property
-    def _lookahead_s(self) -> float:
-        return self._lookahead.choose_s(self.elapsed_s, self._connection.rtt_s or 0.0, self.step_s, self.steps)
-
     def advance(self) -> None:
         """Take the steps that have ended by now."""
         now = time.perf_counter()
         if self._is_waiting:
-            if self._mailbox.cursor.upcoming:
-                self._lookahead.on_late_reply(self._connection.rtt_s or 0.0)
             self.idle_s += now - self.step_end_s
             self.step_end_s = now
         while self.step_end_s <= now:
@@ -78,14 +71,13 @@ class SyntheticLoop:
                 return
             self.step_end_s += self.step_s
 
-    def request_work(self) -> None:
-        """Ask for micro-batches if few are left. From the first call on, the loop takes only the assigned steps."""
+    def follow_assignments(self) -> None:
+        """Report early if few micro-batches are left. From the first call on, the loop takes only assigned steps."""
         mailbox = self._mailbox
         self.advance()
         mailbox.follows_micro_batches = True
         mailbox.make_micro_batch_report = self._make_report
-        if not mailbox.awaits_micro_batches and mailbox.cursor.needs_more(1, self.step_s, self._lookahead_s):
-            mailbox.awaits_micro_batches = True
+        if mailbox.cursor.claim_early_report():
             self._connection.send_heartbeat()
 
     def _try_begin_micro_batch(self) -> bool:
@@ -100,12 +92,13 @@ class SyntheticLoop:
 
     def _make_report(self) -> MicroBatchReport:
         step = self._mailbox.cursor.position // TICKS_PER_STEP
-        ended = range(self._reported_step, step)[-MAX_REPORTED_STEPS:]
+        engine = self._connection.engine
+        is_main = engine.run.require_config().main_worker == engine.membership.name
+        ended = range(self._reported_step, step)[-(MAX_REPORTED_STEPS if is_main else MAX_SAMPLED_STEPS) :]
         self._reported_step = step
         return replace(
             self._mailbox.cursor.make_report(per_step=1),
             total_steps=TOTAL_STEPS,
             compute_s=self.step_s,
-            lookahead_s=self._lookahead_s,
             steps=tuple(map(_make_fingerprint, ended)),
         )

@@ -26,7 +26,6 @@ from loscar_core.protocol.model_layout import Layout
 from loscar_core.protocol.round_plan import MIN_ROUNDS_PER_STEP_TO_PREFETCH, RoundKind, RoundPlan
 from loscar_core.protocol.shard import Shard
 from loscar_core.protocol.term_history import Position
-from loscar_core.split_work.micro_batches import REQUEST_INTERVAL_S
 from loscar_core.worker.effects import RunEnded, WorkerEffect
 from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_lab.loadtest.options import LoadTestOptions
@@ -106,15 +105,11 @@ class SyntheticWorker(WorkerStateMachine):
 
     async def train(self) -> None:
         """Take part in the run until the worker leaves or the run ends. Raises the connection's LoscarError."""
-        running = asyncio.create_task(self.connection.run(lambda _: None))
-        while not running.done():
-            if self._num_sent:
-                if not self.run.require_config().split_work or self.shard.index > 0:
-                    break  # Nothing assigns work on this stream, and polling would only load the generator.
-                self.loop.request_work()
-            self.loop.advance()
-            await asyncio.wait([running], timeout=max(REQUEST_INTERVAL_S, self.loop.step_end_s - time.perf_counter()))
-        await running
+        await self.connection.run(self._after_message)
+
+    def _after_message(self, _: object) -> None:
+        if self._num_sent and self.run.require_config().split_work and self.shard.index == 0:
+            self.loop.follow_assignments()
 
     def _make_report(self) -> m.WorkerReport:
         self.loop.advance()
@@ -131,6 +126,7 @@ class SyntheticWorker(WorkerStateMachine):
         return m.Heartbeat(timestamp_ns, self._position.round, report)
 
     def on_message(self, message: m.ServerMessage) -> list[WorkerEffect]:
+        self.loop.advance()  # The time so far must not be spent on micro-batches that only arrive now.
         match message:
             case m.AggregateChunk():
                 self._round_bytes_down += len(message.values) + len(message.indices)

@@ -165,6 +165,11 @@ class WorkerSpeedEstimator:
         """Shortest recent round-trip time, which excludes queueing behind contributions; 0 if not known yet."""
         return min(self._rtt_samples_s, default=0.0)
 
+    @property
+    def usual_rtt_s(self) -> float:
+        """Median of the recent round-trip times, including their queueing; 0 if not known yet."""
+        return statistics.median_low(self._rtt_samples_s or [0.0])
+
     def on_report(self, report: WorkerReport) -> None:
         """Update the estimates with a heartbeat's report."""
         self.steps = report.steps

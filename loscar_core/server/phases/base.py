@@ -150,7 +150,7 @@ class ServerState:
     def run_steps(self) -> int:
         """The run's step count, including the steps that the members have not sent yet."""
         if self.config.split_work:
-            return (self.split_run.scheduler.loop_end or self.split_run.scheduler.ledger.end) // TICKS_PER_STEP
+            return (self.split_run.scheduler.end.tick or self.split_run.scheduler.ledger.end) // TICKS_PER_STEP
         return max(self.reported_steps, 0 if self.replica is None else self.replica.steps)
 
     @property
@@ -173,6 +173,11 @@ class ServerState:
         if (total_steps := self.total_steps) is None:
             return by_limits or None
         return max(by_limits or 0.0, min(1.0, self.split_run.scheduler.ledger.end / (total_steps * TICKS_PER_STEP)))
+
+    @property
+    def plan_due_s(self) -> float:
+        """Server time at which the next window of micro-batches is planned, or infinity."""
+        return math.inf if self.phase is ServerPhase.FINISHED else max(self.now, self.split_run.scheduler.plan_due_s)
 
     @property
     def has_interrupted_worker(self) -> bool:

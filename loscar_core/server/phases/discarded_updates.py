@@ -26,7 +26,7 @@ def report_dropped_steps(server: ServerState, aggregator: SyncAggregator) -> Non
         if aggregator.policy.aggregation is Aggregation.MEAN:
             continue  # The plain mean takes every update in full.
         if (member := server.members.names.by_name.get(late.name)) is not None:
-            server.split_run.scheduler.drop(member.stats.count_micro_batches(late.dropped_steps))
+            server.split_run.scheduler.ledger.drop(member.stats.count_micro_batches(late.dropped_steps))
         total = min(totals.get(late.name, 0) + late.dropped_steps, MAX_DROPPED_STEPS)
         if late.name in totals or len(totals) < server.limits.max_workers:
             totals[late.name] = total
@@ -52,7 +52,7 @@ def handle_faulty_workers(server: ServerState, aggregator: SyncAggregator) -> No
             record = aggregator.weighting.work.records.get(name)
             if record is not None:  # The steps of its trial are discarded too.
                 steps = record.update_steps + record.max_steps - record.total_steps
-                server.split_run.scheduler.drop(by_name[name].stats.count_micro_batches(steps))
+                server.split_run.scheduler.ledger.drop(by_name[name].stats.count_micro_batches(steps))
         if name in by_name:
             server.send(by_name[name], LogMessage(text, is_informational=not guard.is_quarantined(name)))
 

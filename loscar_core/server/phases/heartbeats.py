@@ -16,7 +16,7 @@ from loscar_core.split_work.loop_reports import on_micro_batch_report
 
 
 def reply_to_heartbeat(server: ServerState, member: Member, heartbeat: Heartbeat) -> None:
-    """Record a member's progress, and send it the run's progress and its next micro-batches.
+    """Record a member's progress, and send it the run's progress.
 
     Raises:
         ConfigError: If the member's training loop differs from the run's.
@@ -39,9 +39,9 @@ def reply_to_heartbeat(server: ServerState, member: Member, heartbeat: Heartbeat
     # A straggler has round numbers of its own, so it is sent the run's round separately.
     run_round = server.replica.position.round if member.straggler_aggregator and server.replica else 0
     num_pending = server.handler.num_workers_awaited_by(member)
-    assignment = None
+    receipt = None
     if heartbeat.micro_batches is not None and server.config.split_work:
-        assignment = on_micro_batch_report(server, member, heartbeat.micro_batches)
+        receipt = on_micro_batch_report(server, member, heartbeat.micro_batches)
 
     # The account gives the status its shares, losses and estimates.
     if server.has_opened_round:
@@ -50,7 +50,7 @@ def reply_to_heartbeat(server: ServerState, member: Member, heartbeat: Heartbeat
         server.accountant.progress_rate.add(elapsed_s, server.progress(server.now) or 0.0)
 
     steps = server.run_steps
-    reply = HeartbeatReply(heartbeat.timestamp_ns, num_pending, steps, run_round, assignment, is_discarded)
+    reply = HeartbeatReply(heartbeat.timestamp_ns, num_pending, steps, run_round, receipt, is_discarded)
     server.send(member, reply)
 
 

@@ -63,7 +63,7 @@ class RunEnding:
             return None
 
         scheduler = self._server.split_run.scheduler
-        is_cut_short = any(map(scheduler.has_given_up, scheduler.workers.values()))
+        is_cut_short = any(map(scheduler.end.has_given_up, scheduler.workers.values()))
         if all(member.stats.report.done for member in self._server.members.workers()) and not is_cut_short:
             return ALL_WORKERS_DONE
         if self.split_deadlines.are_last_batches_trained():

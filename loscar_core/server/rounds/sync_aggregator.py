@@ -38,7 +38,6 @@ from loscar_core.server.membership.member_table import MemberTable
 from loscar_core.server.rounds.barrier import RoundBarrier, RoundTiming
 from loscar_core.server.rounds.model_store import GlobalModelStore
 from loscar_core.server.rounds.step_consistency import StepConsistency
-from loscar_core.split_work.micro_batches import MicroBatchAssignment
 
 DRAINING_SWEEPS = 4.0
 """Sweeps of contributions after which a worker has sent its last step, including most of the quantization error."""
@@ -184,15 +183,6 @@ class SyncAggregator(Aggregator):
             return replace(weights, deferred_slots=deferred) if deferred else weights
 
         return weigh
-
-    def on_work_assigned(self, member: Member, assignment: MicroBatchAssignment, share: float) -> None:
-        """Weight a worker by the micro-batches that it gets in a run that splits a script's work.
-
-        Args:
-            share: The worker's fraction of all micro-batches, in [0, 1].
-        """
-        # A worker takes only the steps in which it computes at least one micro-batch.
-        self.weighting.on_step_size(member.name, max(share, 1 / assignment.cells_per_step))
 
     def _track_suspended_participants(self, now: float) -> None:
         """Record the workers that fell out of the previous round as disconnected, before the next round opens.

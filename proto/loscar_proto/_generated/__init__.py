@@ -1,3 +1,3 @@
 """Generated from proto/loscar/v1/parameter_server.proto: `make proto`."""
 
-SHA256 = "dfd12fff60dc7cd3f2e3aed11e52aa8e97f1e830743e92e49055f6f20fb109b1"
+SHA256 = "a5979b1b85b30782aa04c5da5c4ee8ddae96b19f29b56b4f3bdc8a36066b1031"

@@ -56,7 +56,7 @@ class WorkerMessage(_message.Message):
     def __init__(self, contribution: _Optional[_Union[Contribution, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., snapshot_chunk: _Optional[_Union[SnapshotChunk, _Mapping]] = ..., ready: _Optional[_Union[Ready, _Mapping]] = ..., resync_request: _Optional[_Union[ResyncRequest, _Mapping]] = ..., stop_run: _Optional[_Union[StopRun, _Mapping]] = ..., leave: _Optional[_Union[Leave, _Mapping]] = ..., snapshot_header: _Optional[_Union[SnapshotHeader, _Mapping]] = ..., gradient_block: _Optional[_Union[GradientBlock, _Mapping]] = ..., frame: _Optional[_Union[Frame, _Mapping]] = ...) -> None: ...
 
 class ServerMessage(_message.Message):
-    __slots__ = ("aggregate_chunk", "commit", "heartbeat_reply", "welcome", "snapshot_chunk", "catch_up", "open_round", "roster_change", "snapshot_request", "goodbye", "stop_run", "log_message", "gradient_block", "frame", "batched")
+    __slots__ = ("aggregate_chunk", "commit", "heartbeat_reply", "welcome", "snapshot_chunk", "catch_up", "open_round", "roster_change", "snapshot_request", "goodbye", "stop_run", "log_message", "gradient_block", "micro_batch_assignment", "frame", "batched")
     AGGREGATE_CHUNK_FIELD_NUMBER: _ClassVar[int]
     COMMIT_FIELD_NUMBER: _ClassVar[int]
     HEARTBEAT_REPLY_FIELD_NUMBER: _ClassVar[int]
@@ -70,6 +70,7 @@ class ServerMessage(_message.Message):
     STOP_RUN_FIELD_NUMBER: _ClassVar[int]
     LOG_MESSAGE_FIELD_NUMBER: _ClassVar[int]
     GRADIENT_BLOCK_FIELD_NUMBER: _ClassVar[int]
+    MICRO_BATCH_ASSIGNMENT_FIELD_NUMBER: _ClassVar[int]
     FRAME_FIELD_NUMBER: _ClassVar[int]
     BATCHED_FIELD_NUMBER: _ClassVar[int]
     aggregate_chunk: AggregateChunk
@@ -85,9 +86,10 @@ class ServerMessage(_message.Message):
     stop_run: StopRun
     log_message: LogMessage
     gradient_block: GradientBlock
+    micro_batch_assignment: MicroBatchAssignment
     frame: Frame
     batched: _containers.RepeatedCompositeFieldContainer[ServerMessage]
-    def __init__(self, aggregate_chunk: _Optional[_Union[AggregateChunk, _Mapping]] = ..., commit: _Optional[_Union[Commit, _Mapping]] = ..., heartbeat_reply: _Optional[_Union[HeartbeatReply, _Mapping]] = ..., welcome: _Optional[_Union[Welcome, _Mapping]] = ..., snapshot_chunk: _Optional[_Union[SnapshotChunk, _Mapping]] = ..., catch_up: _Optional[_Union[CatchUp, _Mapping]] = ..., open_round: _Optional[_Union[OpenRound, _Mapping]] = ..., roster_change: _Optional[_Union[RosterChange, _Mapping]] = ..., snapshot_request: _Optional[_Union[SnapshotRequest, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., stop_run: _Optional[_Union[StopRun, _Mapping]] = ..., log_message: _Optional[_Union[LogMessage, _Mapping]] = ..., gradient_block: _Optional[_Union[GradientBlock, _Mapping]] = ..., frame: _Optional[_Union[Frame, _Mapping]] = ..., batched: _Optional[_Iterable[_Union[ServerMessage, _Mapping]]] = ...) -> None: ...
+    def __init__(self, aggregate_chunk: _Optional[_Union[AggregateChunk, _Mapping]] = ..., commit: _Optional[_Union[Commit, _Mapping]] = ..., heartbeat_reply: _Optional[_Union[HeartbeatReply, _Mapping]] = ..., welcome: _Optional[_Union[Welcome, _Mapping]] = ..., snapshot_chunk: _Optional[_Union[SnapshotChunk, _Mapping]] = ..., catch_up: _Optional[_Union[CatchUp, _Mapping]] = ..., open_round: _Optional[_Union[OpenRound, _Mapping]] = ..., roster_change: _Optional[_Union[RosterChange, _Mapping]] = ..., snapshot_request: _Optional[_Union[SnapshotRequest, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., stop_run: _Optional[_Union[StopRun, _Mapping]] = ..., log_message: _Optional[_Union[LogMessage, _Mapping]] = ..., gradient_block: _Optional[_Union[GradientBlock, _Mapping]] = ..., micro_batch_assignment: _Optional[_Union[MicroBatchAssignment, _Mapping]] = ..., frame: _Optional[_Union[Frame, _Mapping]] = ..., batched: _Optional[_Iterable[_Union[ServerMessage, _Mapping]]] = ...) -> None: ...
 
 class Frame(_message.Message):
     __slots__ = ("receipt", "fragment")
@@ -438,26 +440,32 @@ class Validation(_message.Message):
     def __init__(self, loss: _Optional[float] = ..., step: _Optional[int] = ..., is_final: bool = ...) -> None: ...
 
 class MicroBatchLedger(_message.Message):
-    __slots__ = ("done", "position", "num_trained", "num_repeated", "lost_ticks", "num_dropped", "uncertainty", "num_arrivals", "num_departures")
+    __slots__ = ("done", "position", "num_trained", "num_repeated", "lost_ticks", "num_dropped", "is_estimate")
     DONE_FIELD_NUMBER: _ClassVar[int]
     POSITION_FIELD_NUMBER: _ClassVar[int]
     NUM_TRAINED_FIELD_NUMBER: _ClassVar[int]
     NUM_REPEATED_FIELD_NUMBER: _ClassVar[int]
     LOST_TICKS_FIELD_NUMBER: _ClassVar[int]
     NUM_DROPPED_FIELD_NUMBER: _ClassVar[int]
-    UNCERTAINTY_FIELD_NUMBER: _ClassVar[int]
-    NUM_ARRIVALS_FIELD_NUMBER: _ClassVar[int]
-    NUM_DEPARTURES_FIELD_NUMBER: _ClassVar[int]
+    IS_ESTIMATE_FIELD_NUMBER: _ClassVar[int]
     done: _containers.RepeatedScalarFieldContainer[int]
     position: int
     num_trained: int
     num_repeated: int
     lost_ticks: int
     num_dropped: int
-    uncertainty: int
-    num_arrivals: int
-    num_departures: int
-    def __init__(self, done: _Optional[_Iterable[int]] = ..., position: _Optional[int] = ..., num_trained: _Optional[int] = ..., num_repeated: _Optional[int] = ..., lost_ticks: _Optional[int] = ..., num_dropped: _Optional[int] = ..., uncertainty: _Optional[int] = ..., num_arrivals: _Optional[int] = ..., num_departures: _Optional[int] = ...) -> None: ...
+    is_estimate: bool
+    def __init__(self, done: _Optional[_Iterable[int]] = ..., position: _Optional[int] = ..., num_trained: _Optional[int] = ..., num_repeated: _Optional[int] = ..., lost_ticks: _Optional[int] = ..., num_dropped: _Optional[int] = ..., is_estimate: bool = ...) -> None: ...
+
+class Watermark(_message.Message):
+    __slots__ = ("tick", "lost_ticks", "num_dropped")
+    TICK_FIELD_NUMBER: _ClassVar[int]
+    LOST_TICKS_FIELD_NUMBER: _ClassVar[int]
+    NUM_DROPPED_FIELD_NUMBER: _ClassVar[int]
+    tick: int
+    lost_ticks: int
+    num_dropped: int
+    def __init__(self, tick: _Optional[int] = ..., lost_ticks: _Optional[int] = ..., num_dropped: _Optional[int] = ...) -> None: ...
 
 class StepFingerprint(_message.Message):
     __slots__ = ("step", "digest", "num_micro_batches", "num_samples", "order", "dataset_size", "learning_rate", "first_sample")
@@ -492,7 +500,7 @@ class ScriptSetting(_message.Message):
     def __init__(self, name: _Optional[str] = ..., value: _Optional[str] = ..., must_match: bool = ..., is_argument: bool = ...) -> None: ...
 
 class MicroBatchReport(_message.Message):
-    __slots__ = ("per_step", "total_steps", "takes_whole_steps", "generation", "position", "frontier", "held", "trained", "ledger", "compute_s", "skip_s", "lookahead_s", "steps", "settings", "is_interrupted", "next_pause", "steps_per_group")
+    __slots__ = ("per_step", "total_steps", "takes_whole_steps", "generation", "position", "frontier", "held", "trained", "compute_s", "skip_s", "steps", "settings", "is_interrupted", "next_pause", "steps_per_group", "num_omitted", "empty", "watermark", "busy_s", "num_prefetched", "is_early", "has_ended")
     PER_STEP_FIELD_NUMBER: _ClassVar[int]
     TOTAL_STEPS_FIELD_NUMBER: _ClassVar[int]
     TAKES_WHOLE_STEPS_FIELD_NUMBER: _ClassVar[int]
@@ -501,15 +509,20 @@ class MicroBatchReport(_message.Message):
     FRONTIER_FIELD_NUMBER: _ClassVar[int]
     HELD_FIELD_NUMBER: _ClassVar[int]
     TRAINED_FIELD_NUMBER: _ClassVar[int]
-    LEDGER_FIELD_NUMBER: _ClassVar[int]
     COMPUTE_S_FIELD_NUMBER: _ClassVar[int]
     SKIP_S_FIELD_NUMBER: _ClassVar[int]
-    LOOKAHEAD_S_FIELD_NUMBER: _ClassVar[int]
     STEPS_FIELD_NUMBER: _ClassVar[int]
     SETTINGS_FIELD_NUMBER: _ClassVar[int]
     IS_INTERRUPTED_FIELD_NUMBER: _ClassVar[int]
     NEXT_PAUSE_FIELD_NUMBER: _ClassVar[int]
     STEPS_PER_GROUP_FIELD_NUMBER: _ClassVar[int]
+    NUM_OMITTED_FIELD_NUMBER: _ClassVar[int]
+    EMPTY_FIELD_NUMBER: _ClassVar[int]
+    WATERMARK_FIELD_NUMBER: _ClassVar[int]
+    BUSY_S_FIELD_NUMBER: _ClassVar[int]
+    NUM_PREFETCHED_FIELD_NUMBER: _ClassVar[int]
+    IS_EARLY_FIELD_NUMBER: _ClassVar[int]
+    HAS_ENDED_FIELD_NUMBER: _ClassVar[int]
     per_step: int
     total_steps: int
     takes_whole_steps: bool
@@ -518,40 +531,57 @@ class MicroBatchReport(_message.Message):
     frontier: int
     held: _containers.RepeatedScalarFieldContainer[int]
     trained: _containers.RepeatedScalarFieldContainer[int]
-    ledger: MicroBatchLedger
     compute_s: float
     skip_s: float
-    lookahead_s: float
     steps: _containers.RepeatedCompositeFieldContainer[StepFingerprint]
     settings: _containers.RepeatedCompositeFieldContainer[ScriptSetting]
     is_interrupted: bool
     next_pause: int
     steps_per_group: int
-    def __init__(self, per_step: _Optional[int] = ..., total_steps: _Optional[int] = ..., takes_whole_steps: bool = ..., generation: _Optional[int] = ..., position: _Optional[int] = ..., frontier: _Optional[int] = ..., held: _Optional[_Iterable[int]] = ..., trained: _Optional[_Iterable[int]] = ..., ledger: _Optional[_Union[MicroBatchLedger, _Mapping]] = ..., compute_s: _Optional[float] = ..., skip_s: _Optional[float] = ..., lookahead_s: _Optional[float] = ..., steps: _Optional[_Iterable[_Union[StepFingerprint, _Mapping]]] = ..., settings: _Optional[_Iterable[_Union[ScriptSetting, _Mapping]]] = ..., is_interrupted: bool = ..., next_pause: _Optional[int] = ..., steps_per_group: _Optional[int] = ...) -> None: ...
+    num_omitted: int
+    empty: _containers.RepeatedScalarFieldContainer[int]
+    watermark: Watermark
+    busy_s: float
+    num_prefetched: int
+    is_early: bool
+    has_ended: bool
+    def __init__(self, per_step: _Optional[int] = ..., total_steps: _Optional[int] = ..., takes_whole_steps: bool = ..., generation: _Optional[int] = ..., position: _Optional[int] = ..., frontier: _Optional[int] = ..., held: _Optional[_Iterable[int]] = ..., trained: _Optional[_Iterable[int]] = ..., compute_s: _Optional[float] = ..., skip_s: _Optional[float] = ..., steps: _Optional[_Iterable[_Union[StepFingerprint, _Mapping]]] = ..., settings: _Optional[_Iterable[_Union[ScriptSetting, _Mapping]]] = ..., is_interrupted: bool = ..., next_pause: _Optional[int] = ..., steps_per_group: _Optional[int] = ..., num_omitted: _Optional[int] = ..., empty: _Optional[_Iterable[int]] = ..., watermark: _Optional[_Union[Watermark, _Mapping]] = ..., busy_s: _Optional[float] = ..., num_prefetched: _Optional[int] = ..., is_early: bool = ..., has_ended: bool = ...) -> None: ...
+
+class MicroBatchReceipt(_message.Message):
+    __slots__ = ("num_trained", "has_other_values", "checkpoint_step")
+    NUM_TRAINED_FIELD_NUMBER: _ClassVar[int]
+    HAS_OTHER_VALUES_FIELD_NUMBER: _ClassVar[int]
+    CHECKPOINT_STEP_FIELD_NUMBER: _ClassVar[int]
+    num_trained: int
+    has_other_values: bool
+    checkpoint_step: int
+    def __init__(self, num_trained: _Optional[int] = ..., has_other_values: bool = ..., checkpoint_step: _Optional[int] = ...) -> None: ...
 
 class MicroBatchAssignment(_message.Message):
-    __slots__ = ("frontier", "held", "ledger", "cells_per_step", "largest_share", "run_position", "loop_end", "has_other_values", "checkpoint_step", "rate_backoff")
+    __slots__ = ("frontier", "held", "watermark", "cells_per_step", "largest_share", "run_position", "loop_end", "window_s", "report_at", "trained_end", "rate_backoff")
     FRONTIER_FIELD_NUMBER: _ClassVar[int]
     HELD_FIELD_NUMBER: _ClassVar[int]
-    LEDGER_FIELD_NUMBER: _ClassVar[int]
+    WATERMARK_FIELD_NUMBER: _ClassVar[int]
     CELLS_PER_STEP_FIELD_NUMBER: _ClassVar[int]
     LARGEST_SHARE_FIELD_NUMBER: _ClassVar[int]
     RUN_POSITION_FIELD_NUMBER: _ClassVar[int]
     LOOP_END_FIELD_NUMBER: _ClassVar[int]
-    HAS_OTHER_VALUES_FIELD_NUMBER: _ClassVar[int]
-    CHECKPOINT_STEP_FIELD_NUMBER: _ClassVar[int]
+    WINDOW_S_FIELD_NUMBER: _ClassVar[int]
+    REPORT_AT_FIELD_NUMBER: _ClassVar[int]
+    TRAINED_END_FIELD_NUMBER: _ClassVar[int]
     RATE_BACKOFF_FIELD_NUMBER: _ClassVar[int]
     frontier: int
     held: _containers.RepeatedScalarFieldContainer[int]
-    ledger: MicroBatchLedger
+    watermark: Watermark
     cells_per_step: int
     largest_share: float
     run_position: int
     loop_end: int
-    has_other_values: bool
-    checkpoint_step: int
+    window_s: float
+    report_at: int
+    trained_end: int
     rate_backoff: float
-    def __init__(self, frontier: _Optional[int] = ..., held: _Optional[_Iterable[int]] = ..., ledger: _Optional[_Union[MicroBatchLedger, _Mapping]] = ..., cells_per_step: _Optional[int] = ..., largest_share: _Optional[float] = ..., run_position: _Optional[int] = ..., loop_end: _Optional[int] = ..., has_other_values: bool = ..., checkpoint_step: _Optional[int] = ..., rate_backoff: _Optional[float] = ...) -> None: ...
+    def __init__(self, frontier: _Optional[int] = ..., held: _Optional[_Iterable[int]] = ..., watermark: _Optional[_Union[Watermark, _Mapping]] = ..., cells_per_step: _Optional[int] = ..., largest_share: _Optional[float] = ..., run_position: _Optional[int] = ..., loop_end: _Optional[int] = ..., window_s: _Optional[float] = ..., report_at: _Optional[int] = ..., trained_end: _Optional[int] = ..., rate_backoff: _Optional[float] = ...) -> None: ...
 
 class Heartbeat(_message.Message):
     __slots__ = ("timestamp_ns", "round", "report", "micro_batches")
@@ -765,9 +795,9 @@ class HeartbeatReply(_message.Message):
     pending_workers: int
     steps: int
     round: int
-    micro_batches: MicroBatchAssignment
+    micro_batches: MicroBatchReceipt
     is_discarded: bool
-    def __init__(self, timestamp_ns: _Optional[int] = ..., pending_workers: _Optional[int] = ..., steps: _Optional[int] = ..., round: _Optional[int] = ..., micro_batches: _Optional[_Union[MicroBatchAssignment, _Mapping]] = ..., is_discarded: bool = ...) -> None: ...
+    def __init__(self, timestamp_ns: _Optional[int] = ..., pending_workers: _Optional[int] = ..., steps: _Optional[int] = ..., round: _Optional[int] = ..., micro_batches: _Optional[_Union[MicroBatchReceipt, _Mapping]] = ..., is_discarded: bool = ...) -> None: ...
 
 class GradientBlock(_message.Message):
     __slots__ = ("block", "values")

@@ -13,7 +13,8 @@ from itertools import count, pairwise
 import pytest
 
 from loscar_core.errors import MalformedMessageError
-from loscar_core.split_work.micro_batch_schedule import MAX_OLD_GAPS, MicroBatchCounts, MicroBatchScheduler
+from loscar_core.split_work.ledger import MAX_OLD_GAPS, MicroBatchCounts
+from loscar_core.split_work.micro_batch_schedule import MicroBatchScheduler
 from loscar_core.split_work.micro_batches import (
     MAX_HELD_MICRO_BATCHES,
     TICKS_PER_STEP,
@@ -95,7 +96,7 @@ def simulate(
 ) -> MicroBatchScheduler:
     """Run the workers' loops to their end over a round trip of 1 s that loses a fifth of the replies."""
     scheduler = MicroBatchScheduler(HEARTBEAT_S)
-    scheduler.expected_steps = expected_steps
+    scheduler.end.expected_steps = expected_steps
     generator, order = random.Random(seed), count()
     events: list[tuple[float, int, str, int, MicroBatchAssignment | None]] = []
     for index, worker in enumerate(workers):

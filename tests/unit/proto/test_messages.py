@@ -34,7 +34,7 @@ from loscar_core.server.config import ServerLimits
 from loscar_core.server.phases.base import ServerPhase
 from loscar_core.server.state_machine import ServerStateMachine
 from loscar_core.split_work.micro_batches import (
-    MAX_LOOKAHEAD_S,
+    MAX_PASS_S,
     MicroBatchAssignment,
     MicroBatchReport,
     ScriptSetting,
@@ -198,7 +198,7 @@ def message(cls: type) -> st.SearchStrategy[Any]:
         special |= {"elapsed_s": TIMES | st.just(-1.0), "term": st.integers(1, 1 << 40)}
     if cls is MicroBatchReport:
         special = dict.fromkeys(("per_step", "position", "frontier", "steps_per_group"), st.integers(1, 1 << 12))
-        special |= dict.fromkeys(("compute_s", "skip_s", "lookahead_s"), st.floats(0, MAX_LOOKAHEAD_S))
+        special |= dict.fromkeys(("compute_s", "skip_s", "lookahead_s"), st.floats(0, MAX_PASS_S))
     if cls is MicroBatchAssignment:
         special = {"largest_share": st.floats(0.01, 1), "loss": st.none() | TIMES, "cells_per_step": st.integers(1, 9)}
         special["rate_backoff"] = st.floats(0, 1)

@@ -46,7 +46,12 @@ from loscar_core.protocol.messages import (
     WorkerReport,
 )
 from loscar_core.protocol.round_plan import RoundKind
-from loscar_core.split_work.micro_batches import MicroBatchAssignment, MicroBatchCursor, MicroBatchReport
+from loscar_core.split_work.micro_batches import (
+    MicroBatchAssignment,
+    MicroBatchCursor,
+    MicroBatchReceipt,
+    MicroBatchReport,
+)
 from loscar_core.worker.effects import (
     AggregateUpdate,
     LogWarning,
@@ -78,15 +83,15 @@ MIN_IDLE_CALL_S = 0.5
 class MicroBatchMailbox:
     """The state of a worker's loop that both threads use.
 
-    The training thread computes the micro-batches. The I/O thread reports them in heartbeats, and receives further ones
-    in the replies.
+    The training thread computes the micro-batches. The I/O thread reports them in heartbeats, and receives the
+    server's assignments.
 
     Attributes:
         condition: Guards the attributes, and is notified when new assignments arrive.
         cursor: The worker's micro-batches in a run that splits a script's work.
         follows_micro_batches: Whether the training loop computes only the micro-batches that are assigned to it.
         make_micro_batch_report: Describes the loop's state in such a run; None until the loop has joined.
-        awaits_micro_batches: Whether the worker has asked for micro-batches and the reply is outstanding.
+        answered_ns: The `time.perf_counter_ns()` of the latest report that the server has checked.
         needs_settings: Whether the server may not know the script's settings yet.
     """
 
@@ -95,7 +100,7 @@ class MicroBatchMailbox:
         self.cursor = MicroBatchCursor()
         self.follows_micro_batches = False
         self.make_micro_batch_report: Callable[[], MicroBatchReport] | None = None
-        self.awaits_micro_batches = False
+        self.answered_ns = 0
         self.needs_settings = True
 
     # --- Called on the I/O thread ---------------------------------------------------------------------------
@@ -105,17 +110,23 @@ class MicroBatchMailbox:
         with self.condition:
             return None if self.make_micro_batch_report is None else self.make_micro_batch_report()
 
-    def on_micro_batches(self, assignment: MicroBatchAssignment) -> None:
-        """Store the micro-batches that a heartbeat reply assigns."""
+    def on_assignment(self, assignment: MicroBatchAssignment) -> None:
         with self.condition:
             self.cursor.on_assignment(assignment)
-            self.awaits_micro_batches = self.needs_settings = False
+            self.condition.notify_all()
+
+    def on_receipt(self, receipt: MicroBatchReceipt, sent_ns: int) -> None:
+        with self.condition:
+            self.cursor.receipt = receipt
+            self.answered_ns = sent_ns
+            self.needs_settings = False
             self.condition.notify_all()
 
     def on_disconnect(self) -> None:
         """Send the script's settings again, because the next stream may reach another server."""
         with self.condition:
             self.needs_settings = True
+            self.cursor.on_disconnect()
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,7 +164,7 @@ class Connection:
         retry: Decides when to connect again, and knows why the last attempt has failed.
         rtt_s: Round-trip time of the last acknowledged heartbeat, or None before the first.
         download_progress: Received fraction of the model or round result in transfer, as of the last heartbeat.
-        micro_batches: The worker's assigned micro-batches, which the heartbeats report and refill.
+        micro_batches: The worker's assigned micro-batches.
     """
 
     _loop: asyncio.AbstractEventLoop  # Set by `start`.
@@ -455,13 +466,12 @@ class Connection:
         effects = self.engine.on_message(message)
 
         if isinstance(message, Welcome):
-            call.heartbeat_s = message.heartbeat_s
+            call.set_heartbeat_interval(message.heartbeat_s)
             call.timeout_s = message.lease_s
             if not call.is_accepted:  # A recovery sends a second welcome.
                 self.connected = call.is_accepted = True
                 self.retry.on_connected()
-                # The previous call may have lost a request for micro-batches. Until the loop reports, it gets no work,
-                # and the server counts it as absent.
+                # Until the loop reports, it gets no work, and the server counts it as absent.
                 if self.micro_batches.make_micro_batch_report is not None:
                     self.send_heartbeat()
         for effect in effects:
@@ -497,7 +507,11 @@ class Connection:
                 if not call.is_uploading and self.engine.snapshot is None:
                     self._idle_s = time.monotonic() - self._opened_s
                 if micro_batches is not None:
-                    self.micro_batches.on_micro_batches(micro_batches)
+                    self.micro_batches.on_receipt(micro_batches, timestamp_ns)
+
+            case MicroBatchAssignment():
+                call.set_heartbeat_interval(effect.window_s)
+                self.micro_batches.on_assignment(effect)
 
             case AggregateUpdate(plan=plan):
                 call.outbox.discard_through_round(plan.round)

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import time
 from collections import deque
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -38,6 +39,10 @@ from loscar_proto.rpc.outbox import LARGE_MESSAGE_BYTES, LazyMessage, Outbox
 from loscar_proto.rpc.stream import RECEIPTS_HEADER, Stream
 
 LEAVE_FLUSH_TIMEOUT_S = 5.0
+MIN_TIMER_S = 0.002
+
+MIN_HEARTBEAT_FRACTION = 0.8
+"""After this part of its interval, a heartbeat goes out with a contribution, so that both sides wake up only once."""
 
 PROBE_TIMEOUT_S = 5.0
 """How long a worker waits for the call that asks why its stream was refused."""
@@ -50,10 +55,10 @@ class TrainCall:
         target: The server's address, for error messages.
         bandwidth: The worker's bandwidth limit.
         on_message: Handles a message of the server, and returns whether it was the last one.
-        on_heartbeat_due: Called every `heartbeat_s`.
+        on_heartbeat_due: Sends a heartbeat.
+        heartbeat_s: Longest time between two heartbeats, in seconds.
 
     Attributes:
-        heartbeat_s: Seconds between two heartbeats.
         timeout_s: Seconds without a message after which the call fails.
         is_accepted: Whether the server has welcomed the worker. The owner sets it.
         has_timed_out: Whether the call has failed because no message arrived.
@@ -70,7 +75,6 @@ class TrainCall:
         heartbeat_s: float,
         timeout_s: float,
     ) -> None:
-        self.heartbeat_s = heartbeat_s
         self.timeout_s = timeout_s
         self.is_accepted = False
         self.has_timed_out = False
@@ -79,6 +83,9 @@ class TrainCall:
         self._target = target
         self._on_message = on_message
         self._on_heartbeat_due = on_heartbeat_due
+        self._heartbeat_s = heartbeat_s
+        self._last_heartbeat_s = time.monotonic()
+        self._wake_heartbeats = asyncio.Event()
         self._stream = Stream(self.outbox)
         self._snapshot_chunks: deque[SnapshotChunk] = deque()  # The rest of a model upload.
 
@@ -102,6 +109,11 @@ class TrainCall:
         """Whether more data than a few heartbeats has arrived at either end."""
         return max(self.outbox.window.acked_bytes, self.outbox.receipts.received_bytes) >= MIN_RECEIPT_BYTES
 
+    def set_heartbeat_interval(self, heartbeat_s: float) -> None:
+        if heartbeat_s < self._heartbeat_s:
+            self._wake_heartbeats.set()
+        self._heartbeat_s = heartbeat_s
+
     def send(self, message: WorkerMessage) -> None:
         """Queue a message. After a `Leave`, the call sends what is queued and then ends."""
         if isinstance(message, SnapshotChunk):
@@ -111,10 +123,14 @@ class TrainCall:
         elif isinstance(message, Contribution):
             payload = LazyMessage(len(message.values), partial(encode_worker_message, message))
             self.outbox.put(payload, round_=message.round)
-        else:
+            if time.monotonic() > self._last_heartbeat_s + MIN_HEARTBEAT_FRACTION * self._heartbeat_s:
+                self._on_heartbeat_due()
+        elif isinstance(message, Heartbeat):
+            self._last_heartbeat_s = time.monotonic()
             # Nothing may overtake the hello, which has arrived once the server has replied.
-            urgent = isinstance(message, Heartbeat) and self.outbox.receipts.received_bytes > 0
-            self.outbox.put(encode_worker_message(message), urgent=urgent)
+            self.outbox.put(encode_worker_message(message), urgent=self.outbox.receipts.received_bytes > 0)
+        else:
+            self.outbox.put(encode_worker_message(message))
         if isinstance(message, Leave):
             self.outbox.close(None)
 
@@ -227,8 +243,13 @@ class TrainCall:
 
     async def _send_heartbeats(self) -> None:
         while True:
-            await asyncio.sleep(self.heartbeat_s)
-            self._on_heartbeat_due()
+            if time.monotonic() >= self._last_heartbeat_s + self._heartbeat_s:
+                self._on_heartbeat_due()
+            self._wake_heartbeats.clear()
+            delay_s = max(MIN_TIMER_S, self._last_heartbeat_s + self._heartbeat_s - time.monotonic())
+            timer = asyncio.get_running_loop().call_later(delay_s, self._wake_heartbeats.set)
+            await self._wake_heartbeats.wait()
+            timer.cancel()
 
 
 async def _raise_refusal(channel: grpc.aio.Channel, metadata: list[tuple[str, str]]) -> None:

@@ -26,7 +26,7 @@ from loscar._torch.module_calls import iter_tensors, set_observing
 from loscar._torch.optimizer_hooks import parameters_of
 from loscar._torch.patches import Patches
 from loscar._torch.private_api import disable_dynamo
-from loscar_core.split_work.micro_batches import MAX_REPORTED_STEPS, StepFingerprint
+from loscar_core.split_work.micro_batches import MAX_REPORTED_STEPS, MAX_SAMPLED_STEPS, StepFingerprint
 
 NUM_RELOADS = 16
 """A batch has no random augmentation if it has the same values this many times."""
@@ -171,8 +171,15 @@ class DataComparison:
             step, num_micro_batches=step.num_micro_batches + 1, num_samples=step.num_samples + batch.num_samples
         )
 
-    def pop_ended_steps(self) -> tuple[StepFingerprint, ...]:
-        return tuple(self.ended_steps.popleft() for _ in range(len(self.ended_steps)))
+    def pop_ended_steps(self, *, is_sample: bool) -> tuple[StepFingerprint, ...]:
+        """Remove the unreported steps, and return all of them or at most `MAX_SAMPLED_STEPS`."""
+        steps = [self.ended_steps.popleft() for _ in range(len(self.ended_steps))]
+        if not is_sample or len(steps) <= MAX_SAMPLED_STEPS:
+            return tuple(steps)
+        # The checks need some consecutive steps, and some whose values every machine has loaded.
+        half = MAX_SAMPLED_STEPS // 2
+        loaded = [step for step in steps[:-half] if self.needs_values(step.step, run_step=0)]
+        return (*loaded[:half], *steps[-half:])
 
     def rules_out_augmentation(self, batch: MicroBatch) -> bool:
         """Load a batch several times, and return whether its values stay equal. After a difference, load no more."""

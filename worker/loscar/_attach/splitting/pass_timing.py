@@ -8,13 +8,15 @@ from collections import deque
 from loscar._sync.training_stats import TrainingStats
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.script_clock import script_clock
-from loscar_core.split_work.micro_batches import MAX_LOOKAHEAD_S
+from loscar_core.split_work.micro_batches import MAX_PASS_S, WINDOW_S
 
 TIMED_PASSES, TIMING_PERIOD_PASSES = 8, 61
 """A host runs ahead of its GPU. To measure it, the worker waits for it during this share of its computed passes."""
 
 MIN_PAUSE_S, MIN_PAUSE_PASSES = 0.25, 3
 """A loop that needs this time plus that of so many micro-batches between two steps has evaluated or saved."""
+
+MIN_AVERAGED_PASSES = 8
 
 
 class _Durations:
@@ -28,8 +30,10 @@ class _Durations:
     def add(self, duration_s: float) -> None:
         recent = self._recent
         recent.append(duration_s)
+        while len(recent) > MIN_AVERAGED_PASSES and sum(recent) - max(recent) > WINDOW_S:
+            recent.popleft()  # The next plan has to know if the machine is throttled.
         if len(recent) > 1:
-            self.mean_s = min((sum(recent) - max(recent)) / (len(recent) - 1), MAX_LOOKAHEAD_S / 2)
+            self.mean_s = min((sum(recent) - max(recent)) / (len(recent) - 1), MAX_PASS_S)
 
 
 class PassTimer:
@@ -44,6 +48,12 @@ class PassTimer:
         self._is_synchronous = all(storage.is_cpu for storage in model.storages)
         self._started_s = 0.0
         self._loading_s = 0.0
+        self._is_in_pass = False
+
+    @property
+    def current_pass_s(self) -> float:
+        """Seconds since the current pass began, or 0 between two passes. Any thread may read it."""
+        return self._is_in_pass * max(0.0, min(self._busy_s() - self._started_s, MAX_PASS_S))
 
     @property
     def has_paused(self) -> bool:
@@ -61,8 +71,13 @@ class PassTimer:
         self.running = self.computed if is_own else self.skipped
         self.running.count += 1
         self._started_s = self._busy_s()
+        self._is_in_pass = True
 
     def stop(self) -> None:
+        self._is_in_pass = False
+        self._record_duration()
+
+    def _record_duration(self) -> None:
         self._wait_for_device(is_needed=self._times_next_pass)
         if self.running is not None and self._stats.work.is_interval_exact:
             loading_s = self._loading_s if self.running is self.computed else 0.0
@@ -81,7 +96,7 @@ class PassTimer:
         self._wait_for_device()
         self._stats.work.on_update(applies=applies)
         if applies and self.running is self.skipped:
-            self.stop()  # The update is no cost of skipping.
+            self._record_duration()  # The update is no cost of skipping.
 
     def _wait_for_device(self, *, is_needed: bool = False) -> None:
         if not self._is_synchronous and (is_needed or self._stats.work.is_interval_exact):

@@ -80,12 +80,12 @@ class SplitOptimizers:
             return
         # A lone worker's run resumes from one of its copies, so the optimizers should be from the same step.
         if has_copied or not self._sync.communicator.is_in_lone_sweep:
-            self.local_state.save_optimizers(step, self._cursor.assignment.checkpoint_step)
+            self.local_state.save_optimizers(step, self._cursor.receipt.checkpoint_step)
 
     def save_last_step(self) -> None:
         """Save the optimizers of a script that is about to exit early."""
         if self._stats.script_steps:
-            self.local_state.save_optimizers(self._stats.script_steps[-1], self._cursor.assignment.checkpoint_step)
+            self.local_state.save_optimizers(self._stats.script_steps[-1], self._cursor.receipt.checkpoint_step)
 
     def averaged_weights(self) -> ExitStack:
         """Return a context in which the model has the weights that a schedule-free optimizer would evaluate."""

@@ -10,10 +10,10 @@ import logging
 from dataclasses import dataclass, replace
 
 from loscar._attach.life_cycle import LifeCycle, Phase
+from loscar._attach.splitting.assignment_waiter import AssignmentWaiter
 from loscar._attach.splitting.batch_fingerprint import DataComparison, MicroBatch
 from loscar._attach.splitting.pass_timing import PassTimer
 from loscar._attach.splitting.split_optimizers import SplitOptimizers
-from loscar._attach.splitting.work_requests import WorkRequester
 from loscar._sync.worker import Worker
 from loscar_core.errors import NO_SPLIT_REMEDY, ConfigError, LoscarError
 from loscar_core.split_work.micro_batches import (
@@ -96,7 +96,9 @@ class WorkSplitter:
         self._cursor.position = settings.first_step * TICKS_PER_STEP
         self._leftovers_end = 0  # The run's step when this loop began with leftovers; 0 once it gets later work.
         self._comparison = DataComparison(settings.first_step)
-        self._requester = WorkRequester(worker, servers, self.timer)
+        self._waiter = AssignmentWaiter(worker, servers)
+        self._num_prefetched = 0
+        self._is_interrupted = False  # Whether an error or a signal has ended the loop.
         self._pauses = PauseForecast()
         self._pauses.start_at(self._cursor.position)
         self._next_pause = 0  # As last reported.
@@ -137,7 +139,7 @@ class WorkSplitter:
             return False
         if assignment.loop_end:
             return step * TICKS_PER_STEP < assignment.loop_end
-        run_step = max(assignment.ledger.end // TICKS_PER_STEP, self._sync.communicator.status.global_steps)
+        run_step = max(assignment.trained_end // TICKS_PER_STEP, self._sync.communicator.status.global_steps)
         return step < run_step or (0 < step == run_step and not self._worker.finished)
 
     def _has_run_passed(self) -> bool:
@@ -202,7 +204,7 @@ class WorkSplitter:
             self._begin_step(batch.step)
 
         # Let the server compare this batch with those of the other workers.
-        if self._cursor.assignment.has_other_values and self._comparison.rules_out_augmentation(batch):
+        if self._cursor.receipt.has_other_values and self._comparison.rules_out_augmentation(batch):
             raise cannot_split_error(
                 "its dataset has other samples than the run's at the same indices",
                 "use the same data on all machines, sort lists of files, and seed random splits",
@@ -241,16 +243,16 @@ class WorkSplitter:
         # All micro-batches of a whole step follow its first one.
         index = self._per_step if self.settings.takes_whole_steps and batch.index else batch.index
         if self._life.phase is not Phase.TRAINING:
-            if not self._requester.ask(batch.step, index, self._per_step):
+            if not self._waiter.ask(batch.step, index, self._per_step):
                 return False
             # The server checks the skipped steps before this loop may change the model.
-            self._requester.wait_until_reported(self._comparison.ended_steps)
+            self._waiter.wait_until_checked()
             self._pauses.start_at(self._cursor.position)
             if self._life.phase is Phase.CATCHING_UP:
                 # The first micro-batches may be leftovers, far before the step to which the model belongs.
-                self._leftovers_end = self._cursor.assignment.ledger.end // TICKS_PER_STEP
+                self._leftovers_end = self._cursor.assignment.trained_end // TICKS_PER_STEP
             self._life.enter(Phase.TRAINING)
-        is_own = self._requester.ask(batch.step, index, self._per_step)
+        is_own = self._waiter.ask(batch.step, index, self._per_step)
         if is_own and batch.step >= self._leftovers_end:
             self._leftovers_end = 0
         return is_own
@@ -259,13 +261,14 @@ class WorkSplitter:
         if self.timer.has_paused:
             with self._mailbox.condition:
                 self._pauses.record(self._cursor.position)
+            self._connection.request_heartbeat()  # The server assigns nothing to a loop that has stalled.
         with self._sync.stats.count_overhead():
             self.optimizers.save_if_due(step)
 
     def needs_batch(self, step: int, index: int, distance: int) -> bool:
         """Return whether to load a micro-batch that follows the next one after `distance` passes."""
-        self._requester.prefetch_distance = distance
-        if not index and self._comparison.needs_values(step, self._cursor.assignment.ledger.end // TICKS_PER_STEP):
+        self._num_prefetched = distance
+        if not index and self._comparison.needs_values(step, self._cursor.assignment.trained_end // TICKS_PER_STEP):
             return True
         with self._mailbox.condition:
             if self.settings.takes_whole_steps and index:
@@ -286,10 +289,12 @@ class WorkSplitter:
             generation=self._generation,
             compute_s=self.timer.computed.mean_s,
             skip_s=self.timer.skipped.mean_s,
-            lookahead_s=self._requester.lookahead_s,
-            is_interrupted=self._requester.is_interrupted,
+            busy_s=self.timer.current_pass_s,
+            num_prefetched=self._num_prefetched,
+            has_ended=self._sync.stats.draining and not self._is_interrupted,
+            is_interrupted=self._is_interrupted,
             next_pause=self._next_pause,
-            steps=self._comparison.pop_ended_steps(),
+            steps=self._comparison.pop_ended_steps(is_sample=not self.is_main and self._life.phase is Phase.TRAINING),
             settings=self.settings.script if self._mailbox.needs_settings else (),
         )
 
@@ -306,12 +311,12 @@ class WorkSplitter:
                 self._sync.stats.script_steps[self._sync.stats.steps :] = [self._step]
                 self._life.enter(Phase.TRAINING)
             self._mailbox.make_micro_batch_report = self._make_report
-        if self._requester.is_run_ending:
+        if self._waiter.is_run_ending:
             self._connection.request_heartbeat()  # The server is about to log the final counts.
 
     def on_interrupt(self) -> None:
         """Give the remaining micro-batches back before the others pass them, and save the optimizers."""
-        self._requester.is_interrupted = True
+        self._is_interrupted = True
         self._connection.request_heartbeat()
         self.optimizers.save_last_step()
 

@@ -1,0 +1,192 @@
+"""What the server knows about a worker's loop, and what it predicts from that."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from loscar_core.split_work.micro_batches import (
+    MAX_HELD_MICRO_BATCHES,
+    MAX_REPORTED_SETTINGS,
+    MAX_REPORTED_STEPS,
+    MAX_TICK,
+    TICKS_PER_STEP,
+    MicroBatchReport,
+    ScriptSetting,
+    StepFingerprint,
+    TickRange,
+)
+from loscar_core.split_work.ranges import find_offset, subtract_merged_ranges, subtract_ranges, total_length
+from loscar_core.split_work.window_planner import SLOW_PASS_FACTOR, LoopForecast
+
+MIN_COMPUTE_COST_FRACTION = 0.1
+"""Lower bound of the extra time for computing a micro-batch instead of skipping it, as a fraction of the total."""
+
+HUNG_LOOP_S = 3600.0
+"""A loop that stands still for this long is not evaluating anymore, so the run goes on as if it had left."""
+
+SLOW_START_FACTOR = 4
+"""The first estimates of a speed are rough, so a queue has at most this many micro-batches for each begun one."""
+
+FAST_PASS_FACTOR = 1.5
+"""A loop may be this many times as fast as it has reported."""
+
+MAX_STALL_S = 0.5
+"""A pass that takes this much longer than a slow one has stalled."""
+
+MIN_PASS_S = 1e-6
+MAX_COMPARED_STEPS = 1024
+
+
+class _Milestone(NamedTuple):
+    """The run's position at a server time, and the number of micro-batches that a worker had begun by then."""
+
+    position: int = 0
+    reached_s: float = 0.0
+    num_begun: float = 0.0
+
+
+@dataclass(slots=True, eq=False)
+class ScheduledWorker:
+    """What the server knows about one worker's loop.
+
+    Attributes:
+        held: The ticks that are assigned to the worker and not done.
+        advanced_s: Server time at which the loop's position last changed.
+        disconnected_s: Server time at which the worker lost its connection, or None while it is connected.
+        has_received_work: Whether the worker has ever held ticks.
+        is_excluded: Whether it gets only the ticks that no other worker can take, as behind a very slow link.
+        is_on_hold: Whether it gets nothing, because the main worker has yet to report the loop to compare it with.
+        steps: The loop's recent steps, by their number.
+        settings: The script's settings, by name.
+        are_settings_checked: Whether the settings have been compared with the run's.
+        has_equal_batches: Whether all of its compared batches were the run's, or None if none could be compared.
+        num_trained: Number of micro-batches that the worker has reported as trained.
+        num_unsent: Estimated number of those that no round had collected when it lost its connection.
+        own_steps: Number of updates that its optimizer has applied, including those under a previous server.
+        num_begun: Number of micro-batches that it has begun to compute.
+        rtt_s: The usual round-trip time of its reports.
+        milestone: A position of the run that the loop has yet to reach.
+        lag_s: Seconds by which the loop is known to follow the run, apart from computing its own micro-batches.
+    """
+
+    name: str
+    report: MicroBatchReport
+    reported_s: float
+    advanced_s: float
+    held: list[TickRange] = field(default_factory=list)
+    disconnected_s: float | None = None
+    has_received_work: bool = False
+    is_excluded: bool = False
+    is_on_hold: bool = False
+    steps: dict[int, StepFingerprint] = field(default_factory=dict)
+    settings: dict[str, ScriptSetting] = field(default_factory=dict)
+    are_settings_checked: bool = False
+    has_equal_batches: bool | None = None
+    num_trained: int = 0
+    num_unsent: int = 0
+    own_steps: int = 0
+    num_begun: float = 0.0
+    rtt_s: float = 0.0
+    milestone: _Milestone = field(default_factory=_Milestone)
+    lag_s: float = 0.0
+
+    @property
+    def has_trained(self) -> bool:
+        """Whether the worker has trained a micro-batch, so that it no longer skips forward to the others."""
+        return self.num_trained + self.own_steps > 0
+
+    @property
+    def status(self) -> tuple[bool, ...]:
+        """The facts whose change calls for a new plan."""
+        return self.disconnected_s is None, self.report.has_ended, self.report.is_interrupted, self.is_stalled
+
+    def is_running(self, now: float) -> bool:
+        """Return whether the loop is connected, and has neither ended nor hung."""
+        return self.disconnected_s is None and self.report.wants_work and now - self.advanced_s < HUNG_LOOP_S
+
+    @property
+    def is_at_work(self) -> bool:
+        """Whether the loop has trained or holds ticks, and has not announced its end."""
+        return self.report.wants_work and (self.has_trained or bool(self.report.held))
+
+    @property
+    def is_stalled(self) -> bool:
+        """Whether the loop's current pass takes far longer than usual, as it does if the script evaluates."""
+        return self.report.busy_s > MAX_STALL_S + SLOW_PASS_FACTOR * self.report.compute_s
+
+    @property
+    def queue(self) -> list[TickRange]:
+        """The held ticks that the loop had not begun at its latest report."""
+        return subtract_merged_ranges(self.held, [(0, self.report.position)])
+
+    @property
+    def tick_s(self) -> float:
+        """Seconds that the loop needs to compute one tick, which are never 0."""
+        return self.count_micro_batches(1) * max(MIN_PASS_S, self.report.compute_s)
+
+    def forecast(self, now: float, window_s: float) -> LoopForecast:
+        """Predict the loop's course from its latest report and its queue."""
+        report, queued = self.report, total_length(self.queue)
+        skip_s = self.count_micro_batches(1) * report.skip_s
+        compute_s = max(self.tick_s, skip_s + MIN_COMPUTE_COST_FRACTION * self.tick_s)
+        is_computing = not subtract_merged_ranges([(report.position - 1, report.position)], report.held)
+        work_s = is_computing * max(0.0, report.compute_s - report.busy_s) + queued * (compute_s - skip_s)
+
+        # A loop that has stalled or missed a report is assumed to stand still, so its full queue gets no further work.
+        age_s = 0.0 if self.is_stalled else min(now - self.reported_s, window_s) + self.rtt_s / 2
+        max_queued = min(MAX_HELD_MICRO_BATCHES, SLOW_START_FACTOR * max(1.0, self.num_begun))
+        capacity = max_queued / self.count_micro_batches(1) - queued
+        return LoopForecast(report.position, work_s - age_s, compute_s, skip_s, capacity, self.cells_per_step)
+
+    def find_reach(self, now: float, frontier: int) -> int:
+        """Return a tick that the loop has hardly passed by the time that an assignment sent now arrives."""
+        duration_s = FAST_PASS_FACTOR * (now - self.reported_s + self.rtt_s) + self.report.compute_s
+        return find_offset(self.queue, duration_s / self.tick_s, default=max(frontier, self.report.position))
+
+    def measure_lag(self, run_position: int, now: float) -> None:
+        """Update `lag_s` from the report just received."""
+        begun = subtract_ranges(self.report.held, [(self.report.position, MAX_TICK)])
+        self.num_begun = self.num_trained + self.count_micro_batches(total_length(begun))
+        position, reached_s, num_begun_before = self.milestone
+        delay_s = now - reached_s - (self.num_begun - num_begun_before) * self.report.compute_s
+        if self.report.position < min(position, run_position):
+            self.lag_s = max(self.lag_s, delay_s)
+        else:
+            self.lag_s = min(self.lag_s, delay_s) if self.report.position < run_position else 0.0
+            self.milestone = _Milestone(run_position, now, self.num_begun)
+
+    def compute_s_for(self, ticks: int) -> float:
+        return self.count_micro_batches(ticks) * self.report.compute_s
+
+    def record_script(self, report: MicroBatchReport) -> None:
+        self.settings = self.settings or {setting.name: setting for setting in report.settings}
+        self.steps |= {fingerprint.step: fingerprint for fingerprint in report.steps}
+        for step in list(self.steps)[:-MAX_COMPARED_STEPS]:
+            del self.steps[step]
+
+    def compare_batches(self, reference: ScheduledWorker, steps: Iterable[int]) -> None:
+        """Update `has_equal_batches` with the given steps, as far as both loops have reported them."""
+        for step in self.steps.keys() & steps & reference.steps.keys():
+            own, other = self.steps[step], reference.steps[step]
+            if own.dataset_size != other.dataset_size:
+                continue  # One of the fingerprints describes the last batch of an evaluation.
+            hashes = (own.order, other.order) if own.order and other.order else (own.digest, other.digest)
+            if own.num_micro_batches != other.num_micro_batches:
+                self.has_equal_batches = False
+            elif all(hashes) and self.has_equal_batches is not False:
+                self.has_equal_batches = hashes[0] == hashes[1]
+
+    def describe_script(self) -> MicroBatchReport:
+        settings = tuple(self.settings.values())[:MAX_REPORTED_SETTINGS]
+        steps = tuple(self.steps.values())[-MAX_REPORTED_STEPS:]
+        return MicroBatchReport(self.report.per_step, self.report.total_steps, steps=steps, settings=settings)
+
+    @property
+    def cells_per_step(self) -> int:
+        """Number of equal parts of a step that the loop can compute or skip separately."""
+        return 1 if self.report.takes_whole_steps else self.report.per_step
+
+    def count_micro_batches(self, ticks: int) -> float:
+        return ticks * self.report.per_step / TICKS_PER_STEP

@@ -1,0 +1,67 @@
+"""Lets a loop wait in the rare case that it gets ahead of the server's plan."""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+from collections.abc import Callable
+
+from loscar._sync.server_group import ServerGroup
+from loscar._sync.worker import Worker
+
+log = logging.getLogger("loscar.worker")
+
+OUTAGE_WARNING_S = 5.0
+END_CHECK_INTERVAL_S = 0.025
+"""A waiting loop checks this often whether its session has ended or failed. It sends nothing meanwhile."""
+
+
+class AssignmentWaiter:
+    """Waits for the server's messages. Callers of its methods hold the lock of the connection's `MicroBatchMailbox`."""
+
+    def __init__(self, worker: Worker, servers: ServerGroup) -> None:
+        self._worker = worker
+        self._sync = servers.primary
+        self._connection = servers.primary_connection
+        self._mailbox = self._connection.micro_batches
+
+    @property
+    def is_run_ending(self) -> bool:
+        plan = self._sync.communicator.status.plan  # None once the server of a finished run has exited.
+        return self._sync.mailbox.run_end is not None or (plan is not None and plan.kind.ends_training)
+
+    def ask(self, step: int, index: int, per_step: int) -> bool:
+        """Return whether a micro-batch is this worker's. This waits only if the server has not said so yet."""
+        cursor = self._mailbox.cursor
+
+        def is_decided() -> bool:
+            if cursor.claim_early_report():
+                self._connection.request_heartbeat()
+            return cursor.is_own(step, index, per_step) is not None
+
+        if not is_decided():
+            self._wait_until(is_decided)
+        return bool(cursor.is_own(step, index, per_step))
+
+    def wait_until_checked(self) -> None:
+        """Report now, and wait until the server has checked the report, unless it is unreachable."""
+        requested_ns = time.perf_counter_ns()
+        self._connection.request_heartbeat()
+        self._wait_until(lambda: self._mailbox.answered_ns >= requested_ns or not self._connection.connected)
+        self._sync.mailbox.raise_if_failed()
+
+    def _wait_until(self, is_done: Callable[[], bool]) -> None:
+        """Wait until `is_done` or the end of training."""
+        started_s = time.perf_counter()
+        warning_due_s = started_s + OUTAGE_WARNING_S
+        while not is_done():
+            self._sync.mailbox.raise_if_failed()
+            if self.is_run_ending or self._worker.closed or self._sync.stats.draining:
+                break
+            is_outage = not (self._connection.connected or self._connection.awaits_admission)
+            if is_outage and time.perf_counter() > warning_due_s:
+                warning_due_s = math.inf
+                log.warning("training pauses until the server is reachable and assigns further micro-batches")
+            self._mailbox.condition.wait(END_CHECK_INTERVAL_S)
+        self._sync.stats.record_wait(time.perf_counter() - started_s)
