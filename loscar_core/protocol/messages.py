@@ -24,6 +24,7 @@ from loscar_core.protocol.model_size_policy import MAX_FINAL_ROUNDS
 from loscar_core.protocol.round_plan import HistoryEntry, RoundPlan
 from loscar_core.protocol.shard import Shard
 from loscar_core.protocol.term_history import Position, TermHistory
+from loscar_core.split_work.link_record import LinkSpeed
 from loscar_core.split_work.micro_batches import MicroBatchAssignment, MicroBatchReceipt, MicroBatchReport
 
 PROTECTED_NAME_PREFIX = b"\xf0OWN"
@@ -132,6 +133,7 @@ class Hello:
         is_bandwidth_limited: Whether the user has limited the worker's bandwidth.
         trains_all_batches: Whether the worker's loop cannot skip batches, so that a run that it begins splits no work.
         measures_link: Whether the worker can measure its link and wait for a verdict before it joins.
+        link: An earlier measurement of the link, with which the worker may join at once if it suffices.
     """
 
     protocol_version: int
@@ -154,6 +156,7 @@ class Hello:
     is_bandwidth_limited: bool = False
     trains_all_batches: bool = False
     measures_link: bool = False
+    link: LinkSpeed | None = None
 
     @property
     def has_model_state(self) -> bool:

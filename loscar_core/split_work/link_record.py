@@ -2,17 +2,31 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import NamedTuple
+
+from loscar_core.errors import MalformedMessageError
 
 
-class LinkSpeed(NamedTuple):
+@dataclass(frozen=True, slots=True)
+class LinkSpeed:
     """A link's rates to and from the server in bytes per second, and its round-trip time."""
 
     upload_rate: float
     download_rate: float
     rtt_s: float
+
+    def __post_init__(self) -> None:
+        if not (self.upload_rate > 0 and self.download_rate > 0):
+            raise MalformedMessageError(
+                f"a link's rates must be positive, got {self.upload_rate} and {self.download_rate}"
+            )
+
+    def limited_to(self, max_rate: float | None) -> LinkSpeed:
+        """Return the speed under a bandwidth limit in bytes per second. None and 0 mean no limit."""
+        max_rate = max_rate or math.inf
+        return LinkSpeed(min(self.upload_rate, max_rate), min(self.download_rate, max_rate), self.rtt_s)
 
     @property
     def rate(self) -> float:

@@ -10,6 +10,7 @@ has to leave once its updates have arrived. Measurements are noisy, so only a la
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 from typing import NamedTuple
 
 from loscar_core.compression.dtypes import WireDtype, payload_size
@@ -78,7 +79,11 @@ def must_wait(server: ServerState, hello: Hello) -> bool:
     if (record := server.split_run.links.get(hello.incarnation)) is not None:
         return record.admission in (Admission.WAITING, Admission.DISMISSED)
     # A worker of a previous server may hold the model, and a finished run has no work to give.
-    return hello.position.term == 0 and server.phase is not ServerPhase.FINISHED
+    if hello.position.term > 0 or server.phase is ServerPhase.FINISHED:
+        return False
+    # An early measurement is short and may understate the link, so it can only admit a worker.
+    record = LinkRecord(hello.name, hello.vector_checksum, Admission.WAITING)
+    return hello.link is None or not _predict(server, record, hello.link).may_join
 
 
 def judge(server: ServerState, incarnation: bytes, measured: LinkSpeed) -> Verdict:
@@ -114,7 +119,7 @@ def judge(server: ServerState, incarnation: bytes, measured: LinkSpeed) -> Verdi
 
 def _predict(server: ServerState, record: LinkRecord, own: LinkSpeed) -> Verdict:
     # An average has to cross the main worker's link too.
-    speed = own._replace(upload_rate=min(own.upload_rate, _main_worker_rate(server)))
+    speed = replace(own, upload_rate=min(own.upload_rate, _main_worker_rate(server)))
     sweep_s, final_s = _sweep_s(server, speed), HARMLESS_S * harmless_rate(server) / speed.rate
     # A new worker cannot delay a run in which nobody trains. An outage of the others reverses no verdict, however.
     may_return = server.now < server.members.departures.last_s + server.limits.recovery_timeout_s
@@ -152,6 +157,7 @@ def _predict(server: ServerState, record: LinkRecord, own: LinkSpeed) -> Verdict
 def review(server: ServerState, member: Member, worker: ScheduledWorker) -> None:
     """Judge a member other than the main worker by its recent rounds, and set `worker.is_excluded`."""
     record = ensure_record(server, member.hello, Admission.ADMITTED)
+    record.speed = record.speed or member.hello.link
     stats = member.stats
     if record.admission is Admission.DRAINING:
         if _allows_averages(server, member, min(stats.round_rates, default=SLOWEST_RATE), MIN_AVERAGES_TO_JOIN):

@@ -397,13 +397,16 @@ class ParameterService:
         try:
             if not request.incarnation:
                 padding = os.urandom(check_at_most(request.reply_bytes, "reply_bytes", MAX_PROBE_BYTES))
-                return pb.ProbeLinkReply(padding=padding, sufficient_rate=math.ceil(harmless_rate(self.machine)))
-            max_rate = self.admission.bandwidth.bytes_per_s or math.inf
+                return pb.ProbeLinkReply(
+                    padding=padding,
+                    sufficient_rate=math.ceil(harmless_rate(self.machine)),
+                    max_rate=math.ceil(self.admission.bandwidth.bytes_per_s or 0),
+                )
             speed = LinkSpeed(
-                upload_rate=min(max(1, request.upload_rate), max_rate),
-                download_rate=min(max(1, request.download_rate), max_rate),
+                upload_rate=max(1, request.upload_rate),
+                download_rate=max(1, request.download_rate),
                 rtt_s=check_duration(request.rtt_s, "rtt_s"),
-            )
+            ).limited_to(self.admission.bandwidth.bytes_per_s)
             verdict, effects = self.machine.on_link_measured(request.incarnation, speed, self.clock())
         except LoscarError as error:
             await self.admission.reject(context, error)

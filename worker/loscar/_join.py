@@ -10,6 +10,7 @@ import threading
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
+from dataclasses import replace
 from functools import wraps
 from inspect import signature
 from itertools import count
@@ -32,6 +33,7 @@ from loscar._torch.model_metadata import model_metadata
 from loscar._torch.optimizer_hooks import parameters_of
 from loscar._torch.private_api import check_private_api
 from loscar.client.connection import ConnectionOptions
+from loscar.client.early_link import EarlyLink
 from loscar.client.event_loop import get_shared_loop
 from loscar.network_options import NetworkOptions
 from loscar.round_record import RoundRecord
@@ -76,10 +78,12 @@ class _InternalOptions(NamedTuple):
     Attributes:
         observer: Receives the worker's uploads and merges, for example to write an audit log.
         trains_all_batches: Whether to tell the server that this worker cannot split work.
+        early_link: What the supervisor has found out about the link to the first server.
     """
 
     observer: SyncObserver | None = None
     trains_all_batches: bool = False
+    early_link: EarlyLink = EarlyLink()
 
 
 _internal_options: ContextVar[_InternalOptions] = ContextVar("internal_options")
@@ -321,6 +325,7 @@ def join(
     network = network or NetworkOptions()
     internal = _internal_options.get(_InternalOptions())
     connection_options = _make_connection_options(addresses, network, trains_all_batches=internal.trains_all_batches)
+    connection_options[0] = replace(connection_options[0], early_link=internal.early_link)
     if optimizer is not None:
         _check_optimizer(optimizer, model)
     overrides = SyncScheduleOverrides(local_steps, sync_interval_s, overlap_steps)

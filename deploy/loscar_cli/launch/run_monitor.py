@@ -6,8 +6,10 @@ import asyncio
 import tempfile
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 
+from loscar.client.early_link import prepare_link
 from loscar.client.retry_policy import RetryPolicy
 from loscar_cli.log_format import WarningLine, announce
 from loscar_cli.monitor.progress_log import ProgressLog
@@ -39,7 +41,8 @@ class RunMonitor:
         traffic_log: States this machine's traffic; None if the server is on this machine.
     """
 
-    def __init__(self, client: AdminClient, server: str, status: RunStatus) -> None:
+    def __init__(self, client: AdminClient, server: str, security: ClientSecurity, status: RunStatus) -> None:
+        self.prepare_link = partial(prepare_link, server, security)
         self._key = (server.fingerprint if isinstance(server, JoinUrl) else server) + status.run_id
         self.status = status
         self.own_names: list[str] = []
@@ -124,7 +127,7 @@ async def monitor_run(server: str, security: ClientSecurity, connect_timeout_s: 
     async with AdminClient(server, security) as client:
         while True:
             try:
-                monitor = RunMonitor(client, server, await client.status())
+                monitor = RunMonitor(client, server, security, await client.status())
                 break
             except LoscarError as error:
                 if not error.retriable:

@@ -211,7 +211,12 @@ class ScriptWorkers:
                 self._state_root.mkdir(parents=True, exist_ok=True)
                 self._pending_file.touch()
         with warn_about_missing_hook(first.process.pid, first.joined_marker.exists) as lacks_hook:
-            status = await self.wait()
+            directories = [worker.report_dir for worker in self._workers]
+            preparation = asyncio.create_task(monitor.prepare_link(directories))
+            try:
+                status = await self.wait()
+            finally:
+                preparation.cancel()
         if may_be_main and not (first.read_exit_status() and monitor.status.config["split_work"]):
             self._remove_finished_state()
 

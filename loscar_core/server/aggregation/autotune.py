@@ -19,7 +19,7 @@ from collections.abc import Collection
 from loscar_core.compression.dtypes import WireDtype, payload_size
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.messages import WorkerReport
-from loscar_core.protocol.model_size_policy import PREFERRED_SWEEP_LENGTH_LARGE_MODEL, MemoryPolicy
+from loscar_core.protocol.model_size_policy import MIN_SWEEP_LENGTH, PREFERRED_SWEEP_LENGTH_LARGE_MODEL, MemoryPolicy
 from loscar_core.protocol.round_plan import MAX_COPY_FRACTION_PER_STEP, RoundPlan, resolve_num_coordinates
 from loscar_core.protocol.training_policy import TrainingPolicy
 from loscar_core.protocol.transfer_sizes import TransferSizes
@@ -61,6 +61,9 @@ each worker, an MLP learned more with int2 when that took 30 steps.
 
 MIN_ROUND_INTERVAL_S = 0.05
 """Minimum time between the openings of two rounds. More frequent rounds only cost CPU time."""
+
+SHORT_SWEEP_LENGTH, MAX_SHORT_SWEEP_S = 2, 0.5
+"""A sweep of at most this duration has only so many rounds, because short steps feel the fixed cost of each round."""
 
 MIN_SWEEP_STEPS = 1.5
 """Minimum duration of a sweep in steps of the fastest worker, because the parameters change only once per step."""
@@ -389,7 +392,11 @@ class AutoTuner:
             grown_s = min(grown * step_s, self._max_grown_sweep_s)
             min_sweep_s = max(min_sweep_s, initial * step_s, min(grown_s, MAX_DRAINING_SWEEP_S))
 
-        if self._tunes_density:
+        usual_sweep_s = max(min_sweep_s, MIN_SWEEP_LENGTH * MIN_ROUND_INTERVAL_S)
+        if self._suits_large_rounds(per_byte_s, fixed_s, usual_sweep_s):
+            min_sweep_s = usual_sweep_s
+            self._set_sweep_length(SHORT_SWEEP_LENGTH)
+        elif self._tunes_density:
             self._tune_density(per_byte_s, max(fixed_s, min_interval_s), rtt_s, min_sweep_s)
         if self._tunes_pause:
             self.min_sweep_s = min_sweep_s
@@ -397,6 +404,16 @@ class AutoTuner:
             interval_s = max(min_interval_s, max(min_sweep_s, grown_s) * self.count / self._num_parameters)
             margin = PAUSE_HYSTERESIS_FACTOR_LARGE_MODEL if is_prefetch_limited else math.sqrt(HYSTERESIS_FACTOR)
             self._tune_pause(interval_s, round_s=fixed_s + per_byte_s * self.round_bytes, margin=margin)
+
+    def _suits_large_rounds(self, per_byte_s: float, fixed_s: float, sweep_s: float) -> bool:
+        """Return whether a sweep is so short that it should have fewer rounds, and the links are fast enough."""
+        is_tunable = self._training_policy.stretches_sweeps and self._tunes_density and self._tunes_pause
+        if not is_tunable or self._memory_policy.works_in_ranges:
+            return False
+        # As in any sweep, a coordinate should be in flight for at most a quarter of the time.
+        margin = HYSTERESIS_FACTOR if self.sweep_length == SHORT_SWEEP_LENGTH else 1.0
+        round_s = fixed_s + per_byte_s * payload_size(self.wire_dtype, self._num_parameters) / SHORT_SWEEP_LENGTH
+        return MIN_SWEEP_LENGTH * round_s / margin <= sweep_s <= MAX_SHORT_SWEEP_S * margin
 
     def _min_interval_s(self, speeds: Collection[WorkerSpeedEstimator], step_s: float) -> float:
         """Return the shortest time between rounds that keeps the workers' sync overhead acceptable."""

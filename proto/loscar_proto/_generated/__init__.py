@@ -1,3 +1,3 @@
 """Generated from proto/loscar/v1/parameter_server.proto: `make proto`."""
 
-SHA256 = "a5979b1b85b30782aa04c5da5c4ee8ddae96b19f29b56b4f3bdc8a36066b1031"
+SHA256 = "6c17a093f62f3a3e9d15e9a311c8f2b9e8b07ad22e9e1ceb561a560482d8b535"

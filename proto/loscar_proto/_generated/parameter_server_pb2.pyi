@@ -274,7 +274,7 @@ class RunConfig(_message.Message):
     def __init__(self, seed: _Optional[int] = ..., density: _Optional[float] = ..., selection: _Optional[int] = ..., wire_dtype: _Optional[str] = ..., merge: _Optional[str] = ..., local_steps: _Optional[int] = ..., sync_interval_s: _Optional[float] = ..., overlap_steps: _Optional[int] = ..., rounds: _Optional[int] = ..., duration_s: _Optional[float] = ..., max_steps: _Optional[int] = ..., final_round: _Optional[str] = ..., method: _Optional[str] = ..., shard: _Optional[_Union[Shard, _Mapping]] = ..., name: _Optional[str] = ..., aggregation: _Optional[str] = ..., generation: _Optional[int] = ..., generation_round: _Optional[int] = ..., split_work: bool = ..., steps: _Optional[int] = ..., outer_step: _Optional[str] = ..., start_id: _Optional[int] = ..., main_worker: _Optional[str] = ..., drift_correction: bool = ...) -> None: ...
 
 class Hello(_message.Message):
-    __slots__ = ("protocol_version", "run_id", "name", "incarnation", "slot", "layout", "vector_checksum", "term", "members", "position", "digest", "term_history", "recent_rounds", "any_run", "partial_snapshot", "shard", "config", "is_bandwidth_limited", "trains_all_batches", "measures_link")
+    __slots__ = ("protocol_version", "run_id", "name", "incarnation", "slot", "layout", "vector_checksum", "term", "members", "position", "digest", "term_history", "recent_rounds", "any_run", "partial_snapshot", "shard", "config", "is_bandwidth_limited", "trains_all_batches", "measures_link", "link")
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
@@ -295,6 +295,7 @@ class Hello(_message.Message):
     IS_BANDWIDTH_LIMITED_FIELD_NUMBER: _ClassVar[int]
     TRAINS_ALL_BATCHES_FIELD_NUMBER: _ClassVar[int]
     MEASURES_LINK_FIELD_NUMBER: _ClassVar[int]
+    LINK_FIELD_NUMBER: _ClassVar[int]
     protocol_version: int
     run_id: bytes
     name: str
@@ -315,7 +316,18 @@ class Hello(_message.Message):
     is_bandwidth_limited: bool
     trains_all_batches: bool
     measures_link: bool
-    def __init__(self, protocol_version: _Optional[int] = ..., run_id: _Optional[bytes] = ..., name: _Optional[str] = ..., incarnation: _Optional[bytes] = ..., slot: _Optional[int] = ..., layout: _Optional[_Union[Layout, _Mapping]] = ..., vector_checksum: _Optional[int] = ..., term: _Optional[int] = ..., members: _Optional[int] = ..., position: _Optional[_Union[Position, _Mapping]] = ..., digest: _Optional[int] = ..., term_history: _Optional[_Iterable[_Union[TermStart, _Mapping]]] = ..., recent_rounds: _Optional[_Iterable[_Union[CommittedRound, _Mapping]]] = ..., any_run: bool = ..., partial_snapshot: _Optional[_Union[PartialSnapshot, _Mapping]] = ..., shard: _Optional[_Union[Shard, _Mapping]] = ..., config: _Optional[_Union[RunConfig, _Mapping]] = ..., is_bandwidth_limited: bool = ..., trains_all_batches: bool = ..., measures_link: bool = ...) -> None: ...
+    link: LinkSpeed
+    def __init__(self, protocol_version: _Optional[int] = ..., run_id: _Optional[bytes] = ..., name: _Optional[str] = ..., incarnation: _Optional[bytes] = ..., slot: _Optional[int] = ..., layout: _Optional[_Union[Layout, _Mapping]] = ..., vector_checksum: _Optional[int] = ..., term: _Optional[int] = ..., members: _Optional[int] = ..., position: _Optional[_Union[Position, _Mapping]] = ..., digest: _Optional[int] = ..., term_history: _Optional[_Iterable[_Union[TermStart, _Mapping]]] = ..., recent_rounds: _Optional[_Iterable[_Union[CommittedRound, _Mapping]]] = ..., any_run: bool = ..., partial_snapshot: _Optional[_Union[PartialSnapshot, _Mapping]] = ..., shard: _Optional[_Union[Shard, _Mapping]] = ..., config: _Optional[_Union[RunConfig, _Mapping]] = ..., is_bandwidth_limited: bool = ..., trains_all_batches: bool = ..., measures_link: bool = ..., link: _Optional[_Union[LinkSpeed, _Mapping]] = ...) -> None: ...
+
+class LinkSpeed(_message.Message):
+    __slots__ = ("upload_rate", "download_rate", "rtt_s")
+    UPLOAD_RATE_FIELD_NUMBER: _ClassVar[int]
+    DOWNLOAD_RATE_FIELD_NUMBER: _ClassVar[int]
+    RTT_S_FIELD_NUMBER: _ClassVar[int]
+    upload_rate: float
+    download_rate: float
+    rtt_s: float
+    def __init__(self, upload_rate: _Optional[float] = ..., download_rate: _Optional[float] = ..., rtt_s: _Optional[float] = ...) -> None: ...
 
 class Block(_message.Message):
     __slots__ = ("start", "stop")
@@ -878,16 +890,18 @@ class ProbeLinkRequest(_message.Message):
     def __init__(self, padding: _Optional[bytes] = ..., reply_bytes: _Optional[int] = ..., incarnation: _Optional[bytes] = ..., upload_rate: _Optional[int] = ..., download_rate: _Optional[int] = ..., rtt_s: _Optional[float] = ...) -> None: ...
 
 class ProbeLinkReply(_message.Message):
-    __slots__ = ("padding", "sufficient_rate", "may_join", "obstacle")
+    __slots__ = ("padding", "sufficient_rate", "may_join", "obstacle", "max_rate")
     PADDING_FIELD_NUMBER: _ClassVar[int]
     SUFFICIENT_RATE_FIELD_NUMBER: _ClassVar[int]
     MAY_JOIN_FIELD_NUMBER: _ClassVar[int]
     OBSTACLE_FIELD_NUMBER: _ClassVar[int]
+    MAX_RATE_FIELD_NUMBER: _ClassVar[int]
     padding: bytes
     sufficient_rate: int
     may_join: bool
     obstacle: str
-    def __init__(self, padding: _Optional[bytes] = ..., sufficient_rate: _Optional[int] = ..., may_join: bool = ..., obstacle: _Optional[str] = ...) -> None: ...
+    max_rate: int
+    def __init__(self, padding: _Optional[bytes] = ..., sufficient_rate: _Optional[int] = ..., may_join: bool = ..., obstacle: _Optional[str] = ..., max_rate: _Optional[int] = ...) -> None: ...
 
 class SavedState(_message.Message):
     __slots__ = ("format", "run_id", "term", "layout", "state", "residual_lost_round", "lost_progress", "pending_stop_reason", "micro_batches", "dropped_steps", "account", "finish_reason")

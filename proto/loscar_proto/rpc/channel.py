@@ -111,7 +111,9 @@ ChannelAndMetadata = tuple[grpc.aio.Channel, list[tuple[str, str]]]
 """A channel to a server, and the metadata to send with every call on it."""
 
 
-async def connect(target: str, security: ClientSecurity, *, has_heartbeats: bool = False) -> ChannelAndMetadata:
+async def connect(
+    target: str, security: ClientSecurity, *, has_heartbeats: bool = False, server: tuple[str, bytes] | None = None
+) -> ChannelAndMetadata:
     """Open a channel to a server, and return it with the metadata that authenticates calls.
 
     For a join URL, the server's certificate is first fetched and compared with the URL's fingerprint. The channel then
@@ -121,6 +123,7 @@ async def connect(target: str, security: ClientSecurity, *, has_heartbeats: bool
         target: HOST:PORT or a `JoinUrl`.
         security: Token and TLS settings; ignored for a join URL.
         has_heartbeats: Whether the caller detects a dead server by itself.
+        server: An earlier result of `find_server` for this join URL, which saves two round trips.
 
     Raises:
         ConfigError: A credential file is unreadable, the token would be sent unencrypted, or `grpc_proxy` is
@@ -132,7 +135,8 @@ async def connect(target: str, security: ClientSecurity, *, has_heartbeats: bool
         options = _client_options(target, has_heartbeats=has_heartbeats)
         return _open_channel(target, security, options), call_metadata(security)
     try:
-        address, certificate = await _find_server(target)
+        is_known = server is not None and compute_fingerprint(server[1]) == target.fingerprint
+        address, certificate = server if server and is_known else await find_server(target)
     except (ConnectError, JoinUrlError) as error:
         raise explain_unreachable(error, target) from None
     credentials = grpc.ssl_channel_credentials(ssl.DER_cert_to_PEM_cert(certificate).encode())
@@ -141,7 +145,7 @@ async def connect(target: str, security: ClientSecurity, *, has_heartbeats: bool
     return grpc.aio.secure_channel(address, credentials, options=options), call_metadata(ClientSecurity(target.token))
 
 
-async def _find_server(url: JoinUrl) -> tuple[str, bytes]:
+async def find_server(url: JoinUrl) -> tuple[str, bytes]:
     """Return the first HOST:PORT at which the URL's server shows the pinned certificate, and that certificate (DER)."""
 
     async def attempt(index: int, address: str) -> tuple[str, bytes]:

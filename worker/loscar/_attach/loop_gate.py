@@ -408,7 +408,8 @@ class LoopGate:
         loop.has_run_model = False
         if applies and splitter is not None and undo is not None:
             with script_clock.paused():
-                undo.enter_context(loop.random_numbers)  # Some update rules round stochastically.
+                if not type(optimizer).__module__.startswith("torch.optim."):
+                    undo.enter_context(loop.random_numbers)  # Other libraries' update rules may round stochastically.
                 splitter.optimizers.scale_step(optimizer, undo)
         return applies
 

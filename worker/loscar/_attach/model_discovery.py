@@ -32,6 +32,19 @@ _initial_states: WeakKeyDictionary[Optimizer, object] = WeakKeyDictionary()  # U
 _search_result: ContextVar[tuple[tuple[type, ...], Sequence[Any]]] = ContextVar("search_result", default=((), ()))
 
 
+class _Marker:
+    """An object that is older than the script's models. A search that finds it has missed none of them."""
+
+
+_markers: list[_Marker] = []
+
+
+def hide_existing_objects() -> None:
+    """Leave PyTorch's own objects out of searches and collections. Call this before the script can have a model."""
+    gc.freeze()
+    _markers.append(_Marker())
+
+
 def watch_optimizers(patches: Patches) -> None:
     """Record the order in which optimizers are created, which is the same on all machines, and their steps."""
 
@@ -51,6 +64,16 @@ def subclasses_of(cls: type) -> set[type]:
 
 
 def _search(classes: set[type]) -> list[Any]:
+    """Return the objects of these exact types, including those that the script has frozen with `gc.freeze`."""
+    results = _search_unfrozen(classes | {_Marker})
+    if _Marker not in map(type, results) and gc.get_freeze_count():
+        gc.unfreeze()
+        results = _search_unfrozen(classes)
+        gc.freeze()
+    return [result for result in results if type(result) is not _Marker]
+
+
+def _search_unfrozen(classes: set[type]) -> list[Any]:
     """Return the objects of these exact types that the garbage collector tracks.
 
     The list of all objects also holds the tuples that other threads are still building, which makes those threads fail.
@@ -63,11 +86,7 @@ def _search(classes: set[type]) -> list[Any]:
     fill = map(objects.extend, starmap(gc.get_objects, [()]))
     matches = compress(objects, map(class_ids.__contains__, map(identify, map(type, objects))))
     clear = starmap(objects.clear, [()])
-    num_frozen = gc.get_freeze_count()  # The search omits frozen objects.
-    gc.unfreeze()
     results = list(chain(fill, matches, clear))
-    if num_frozen:
-        gc.freeze()
     return results[1:-1]  # Without the results of `fill` and `clear`.
 
 

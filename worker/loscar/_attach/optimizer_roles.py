@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Container
+from operator import attrgetter
 from weakref import WeakKeyDictionary, WeakSet
 
+from torch import Tensor
 from torch.optim import Optimizer
 
 from loscar._attach.model_discovery import (
     trainable_parameters,
 )
 from loscar._sync.worker import Worker
+from loscar._torch.optimizer_hooks import parameters_of
 from loscar_core.errors import ConfigError, LoscarError, ModelChangedError
 
 log = logging.getLogger("loscar.worker")
@@ -32,6 +35,8 @@ class OptimizerRoles:
         self.unrelated: WeakSet[Optimizer] = WeakSet()
         self._worker = worker
         self._frozen = frozen
+        # For each optimizer, its number of parameters and those that the run does not average.
+        self._outside_of_run: WeakKeyDictionary[Optimizer, tuple[int, list[Tensor]]] = WeakKeyDictionary()
         self._first_loss_inputs = first_loss_inputs
         self._last_step_of: WeakKeyDictionary[Optimizer, int] = WeakKeyDictionary()  # Values of `worker.steps`.
 
@@ -41,6 +46,16 @@ class OptimizerRoles:
 
     def trains_new_parameters(self, optimizer: Optimizer) -> bool:
         """Return whether the script has unfrozen or added parameters that the run does not average."""
+        # This runs in every step, so all parameters are visited only if their number has changed.
+        size = sum(len(group["params"]) for group in optimizer.param_groups)
+        known_size, outside = self._outside_of_run.get(optimizer, (-1, []))
+        if size != known_size:
+            synced_ids = set(map(id, self._worker.flat_model.parameters))
+            outside = [p for p in parameters_of(optimizer) if id(p) not in synced_ids]
+            self._outside_of_run[optimizer] = size, outside
+        if not any(map(attrgetter("requires_grad"), outside)):
+            return False
+
         trained = set(map(id, trainable_parameters(optimizer)))
         unsynced = trained.difference(map(id, self._worker.flat_model.parameters))
         return 0 < len(unsynced) < len(trained) or any(key in self._frozen for key in unsynced)

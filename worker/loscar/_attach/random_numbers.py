@@ -2,13 +2,42 @@
 
 from __future__ import annotations
 
+import ctypes  # noqa: TID251 - It only reads memory here, which works on every platform.
 import random
-from collections.abc import Callable, Iterable
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from functools import lru_cache
 
 import numpy as np
 import torch
 from torch.utils import checkpoint
+
+MT19937_STATE_BYTES = 625 * 4
+"""Size of the key and the position of NumPy's default generator."""
+
+
+@lru_cache(maxsize=4)
+def _may_have_spare_normal(_version: object) -> bool:
+    """Return whether NumPy's global generator keeps a normal value. Reading its state is too slow for every step."""
+    return bool(np.random.get_state(legacy=False)["has_gauss"])
+
+
+@contextmanager
+def use_numpy_generator(generator: np.random.BitGenerator) -> Iterator[None]:
+    """Let NumPy's global functions draw from `generator`, and afterward continue exactly where they were."""
+    previous = np.random.get_bit_generator()
+    # Exchanging the generator discards the spare value of the last normal draw, which only the full state shows. A new
+    # spare value also changes the generator's memory, so a state that has none stays valid until then.
+    is_default = type(previous) is np.random.MT19937
+    version = ctypes.string_at(previous.ctypes.state_address, MT19937_STATE_BYTES) if is_default else object()
+    state = np.random.get_state(legacy=False) if _may_have_spare_normal(version) else None
+    np.random.set_bit_generator(generator)
+    try:
+        yield
+    finally:
+        np.random.set_bit_generator(previous)
+        if state is not None:
+            np.random.set_state(state)
 
 
 class _OwnStates:
@@ -65,21 +94,24 @@ class OwnRandomNumbers(_OwnStates):
         torch_seed, python_seed, numpy_seed = np.random.SeedSequence([torch.initial_seed(), stream]).generate_state(3)
         self.torch_only = _OwnTorchStates(int(torch_seed), device)
         self._python_state = random.Random(int(python_seed)).getstate()
-        self._numpy_state = np.random.RandomState(numpy_seed).get_state()
+        self._numpy_generator = np.random.MT19937(int(numpy_seed))
+        self._numpy_use = ExitStack()
 
     def _swap(self) -> None:
         python_state, self._python_state = self._python_state, random.getstate()
         random.setstate(python_state)
-        numpy_state, self._numpy_state = self._numpy_state, np.random.get_state()
-        np.random.set_state(numpy_state)
 
     def __enter__(self) -> None:
+        if not self._depth:
+            self._numpy_use.enter_context(use_numpy_generator(self._numpy_generator))
         super().__enter__()
         self.torch_only.__enter__()
 
     def __exit__(self, *_: object) -> None:
         self.torch_only.__exit__()
         super().__exit__()
+        if not self._depth:
+            self._numpy_use.close()
 
 
 def unless_checkpointed(

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
-from functools import lru_cache
+from functools import lru_cache, partial
 from math import ceil
 
 from loscar._sync.thread_mailbox import LocalValues, PendingRound, StagedValues
@@ -29,6 +29,9 @@ from loscar_core.worker.state_machine import WorkerStateMachine
 
 INITIAL_CAPTURE_TIMEOUT_S = 1.0
 """How long a round waits for the current step to end while the duration of a step is still unknown."""
+
+PREFETCH_LEAD_STEPS = 2.0
+"""If rounds are further apart than this many steps, only the steps just before a round copy values for it."""
 
 MIN_CAPTURE_TIMEOUT_S = 0.05
 """Lower limit of that wait once the duration of a step is known."""
@@ -76,14 +79,22 @@ class RoundRateEstimator:
     @property
     def rounds_to_prefetch(self) -> int:
         """Number of future rounds to copy values for, enough to last through the next step."""
-        return 0 if self._rounds_per_step < MIN_ROUNDS_PER_STEP_TO_PREFETCH else int(self._rounds_per_step) + 2
+        if self._rounds_per_step < MIN_ROUNDS_PER_STEP_TO_PREFETCH:
+            return 0
+        return int(self._rounds_per_step) + 2
+
+    @property
+    def prefetch_delay_s(self) -> float:
+        """Seconds after a contribution in which copies would be outdated before the next round needs them."""
+        steps_per_round = 1 / max(self._rounds_per_step, MIN_ROUNDS_PER_STEP_TO_PREFETCH)
+        return max(0.0, steps_per_round - PREFETCH_LEAD_STEPS) * self._step_s
 
     def capture_timeout_s(self, steps_per_copy: int) -> float:
         """Return how long an open round may wait for a copy of the parameters that takes `steps_per_copy` steps.
 
         The result is 0 if rounds are frequent compared to optimizer steps.
         """
-        if self._rounds_per_step >= MIN_ROUNDS_PER_STEP_TO_PREFETCH:
+        if not self.prefetch_delay_s:
             return 0.0
         return max(MIN_CAPTURE_TIMEOUT_S, (1 + steps_per_copy) * self._step_s)
 
@@ -234,7 +245,7 @@ class Prefetcher:
 
         # If these coordinates were in a round since the copy was made, the copy holds no new progress.
         values = None if plan in self._missed_updates else copies[plan]
-        if values is None and (self._is_lone(plan) or not self._rate.rounds_to_prefetch):
+        if values is None and (self._is_lone(plan) or self._rate.prefetch_delay_s):
             return  # Only a waiting round requests a new copy now, as after an outage.
 
         previous_steps = max((used.steps for used in self.used_values.values()), default=staged.steps)
@@ -255,6 +266,8 @@ class Prefetcher:
             self.sweep_requests = {key: self.prepare_selection(key) for key in sweep}
             return
         offsets = range(1 if self._awaiting_copy is None else 0, self._rate.rounds_to_prefetch + 1)
+        if self._rate.prefetch_delay_s:
+            offsets = offsets[:1]  # A copy for a later round would be several steps old by then.
         is_limited = self._engine.memory_policy.works_in_ranges
         if is_limited:  # If rounds are frequent enough to reach the limit, the open round does not wait for its copy.
             limit = ceil(MAX_COPY_FRACTION_PER_STEP * rounds_to_cover_model(num_parameters, plan.count))
@@ -263,3 +276,10 @@ class Prefetcher:
         self.prefetch_requests = {key: self.prepare_selection(key) for key in plans}
         if is_limited:  # Otherwise the selections of a full sweep stay cached.
             self._selections = dict(self.prefetch_requests)
+        elif self._awaiting_copy is None and (delay_s := self._rate.prefetch_delay_s):
+            requests, self.prefetch_requests = self.prefetch_requests, {}
+            self._call_later(delay_s, partial(self._resume_copies, self.prefetch_requests, requests))
+
+    def _resume_copies(self, placeholder: object, requests: dict[RoundPlan, PreparedSelection]) -> None:
+        if self.prefetch_requests is placeholder:  # Otherwise a round has made newer requests.
+            self.prefetch_requests = requests

@@ -80,12 +80,12 @@ class Synchronizer:
         self.synchronize(should_leave)
         return servers.finished
 
-    def require_local_model(self) -> None:
+    def require_local_model(self, *, visits_all: bool = True) -> None:
         """Raise an error if a merge would be lost, or the module no longer has the parameters that the run averages."""
         if self._holds_global_model:
             raise SessionFailedError("this call is not allowed within global_model()")
         if not self._servers.finished:
-            self._flat_model.change_detector.check()
+            self._flat_model.change_detector.check(visits_all=visits_all)
 
     @contextlib.contextmanager
     def swap_in_global_model(self) -> Iterator[None]:

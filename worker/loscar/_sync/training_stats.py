@@ -50,7 +50,10 @@ class LossMeter:
     def add(self, loss: Tensor | float) -> None:
         """Queue the loss of one step, and start its copy to the host."""
         self.steps_without_loss = 0
-        copy = copy_to_host(loss.detach().float().mean().reshape(1)) if isinstance(loss, Tensor) else float(loss)
+        if isinstance(loss, Tensor) and (loss.dim() or loss.requires_grad or not loss.is_cpu):
+            copy: HostCopy | float = copy_to_host(loss.detach().float().mean().reshape(1))
+        else:
+            copy = float(loss)
         with self._lock:
             self._pending.append(copy)
             self._collect()

@@ -57,6 +57,7 @@ class ValueCapturer:
 
     def capture(self, pending: PendingRound, schedule: SyncSchedule) -> None:
         """Copy the buffers and the parameters that the open round averages, and hand them to the I/O thread."""
+        self._flat_model.change_detector.check()
         captured = LocalValues(
             pending.announcement,
             values=self._flat_model.gather(pending.selection, self._communicator.array_pool),
@@ -96,6 +97,7 @@ class ValueCapturer:
         self._prefetch_in_progress = None
         self._num_step_boundaries = 1
         self._copies = {}
+        self._flat_model.reattach_parameters()
         on_disk = self._communicator.memory_policy.spills_to_disk
         for plan, selection in requests.items():
             # The shared pool would keep the memory of a whole model after the sweep.
@@ -122,6 +124,7 @@ class ValueCapturer:
 
         if len(requests) > 1 and self._communicator.memory_policy.works_in_ranges:
             self._copies.clear()  # Reuse the memory of the copies that no round has taken.
+        self._flat_model.reattach_parameters()
         self._copies = {}
         for plan, selection in requests.items():
             if self._copies and is_past_deadline():
@@ -135,6 +138,7 @@ class ValueCapturer:
         self._submit_copies(num_merged, schedule)
 
     def _submit_copies(self, num_merged: int, schedule: SyncSchedule) -> None:
+        self._flat_model.change_detector.check()
         staged = StagedValues(
             values=self._copies,
             buffers=self._take_buffers(),

@@ -5,6 +5,7 @@ The training thread calls the meter. The I/O thread reads it for its heartbeats.
 
 from __future__ import annotations
 
+import math
 import sys
 from collections.abc import Callable
 from pathlib import Path
@@ -15,6 +16,7 @@ from loscar_core.protocol.messages import Validation, WorkReport
 
 MAX_SAMPLED_DURATIONS = 128
 MIN_TIMED_BATCHES = 3
+CORE_WAIT_INTERVAL_S = 0.25
 OUTLIER_FACTOR = 3.0
 """An interval of more than this many times the median probably contains an evaluation or a checkpoint."""
 
@@ -84,6 +86,8 @@ class WorkMeter:
         self._pass_error_s = pass_error_s
         self._fixed_error_s = fixed_error_s
         self._last_core_wait_s = 0.0
+        self._core_wait_read_s = -math.inf
+        self._computed_s = 0.0  # Since then.
         self._core_wait_s = 0.0  # In the computed passes and updates.
         script = Path(sys.argv[0] if sys.argv else "").name
         self._script = script if script.endswith(".py") and script != "__main__.py" else ""
@@ -120,7 +124,6 @@ class WorkMeter:
 
     def _begin_interval(self, kind: _Durations, amount: float) -> None:
         now_s = self._clock()
-        core_wait_s = self._core_wait_clock()
         if self._interval is not None:
             started_s, ended_kind, ended_amount = self._interval
             duration_s = max(0.0, now_s - started_s)
@@ -129,10 +132,20 @@ class WorkMeter:
                 ended_kind.add(duration_s)
             self._busy_s += duration_s
             self._timed_amount += ended_amount
-            if ended_kind in (self._passes[True], self._updates[True]):
-                self._core_wait_s += min(duration_s, max(0.0, core_wait_s - self._last_core_wait_s))
-        self._last_core_wait_s = core_wait_s
+            self._computed_s += duration_s * (ended_kind in (self._passes[True], self._updates[True]))
+        # Reading the waits takes system calls, so it happens only now and then.
+        if now_s >= self._core_wait_read_s + CORE_WAIT_INTERVAL_S:
+            self._sample_core_wait(now_s)
         self._interval = now_s, kind, amount
+
+    def _sample_core_wait(self, now_s: float) -> None:
+        """Add the part of the latest waits for a core that falls on computed passes and updates."""
+        core_wait_s = self._core_wait_clock()
+        fraction = max(0.0, core_wait_s - self._last_core_wait_s) / (now_s - self._core_wait_read_s)
+        self._core_wait_s += min(1.0, fraction) * self._computed_s
+        self._last_core_wait_s = core_wait_s
+        self._core_wait_read_s = now_s
+        self._computed_s = 0.0
 
     def make_report(self) -> WorkReport | None:
         if self._interval is None and self.validation is None:

@@ -48,6 +48,9 @@ log = logging.getLogger("loscar.worker")
 
 MAX_ERROR_DETAIL_LENGTH = 500
 
+NUM_FULLY_CHECKED_STEPS = 16
+"""After these steps, the model's structure is checked only when values are copied for a round."""
+
 
 class Worker:
     """Joins a run with a model, synchronizes after each optimizer step, and leaves the run.
@@ -202,7 +205,7 @@ class Worker:
         if self.step_counter.is_step_skipped:
             if servers is not None and not self.finished and any(sync.has_work for sync in servers.model_syncs):
                 with servers.stats.count_overhead():
-                    self.synchronizer.require_local_model()
+                    self.synchronizer.require_local_model(visits_all=False)
                     self._synchronize_after_step()
             return
 
@@ -218,9 +221,9 @@ class Worker:
         """Count a step and synchronize. Return the changes of the drift correction, which all ranks need."""
         if self.closed:
             raise SessionFailedError("step() after the session was closed")
-        self.synchronizer.require_local_model()
         servers = self._servers
         stats = servers.stats
+        self.synchronizer.require_local_model(visits_all=stats.steps < NUM_FULLY_CHECKED_STEPS)
         micro_batches = servers.primary_connection.micro_batches
         if not stats.steps and servers.status.splits_work and not micro_batches.follows_micro_batches:
             raise ConfigError("this run splits the work of a script, but this worker would train all of it").with_hint(

@@ -7,6 +7,7 @@ the parameters were registered. Updates and merges are computed in float32 and r
 
 from __future__ import annotations
 
+import operator
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from copy import copy
@@ -254,6 +255,9 @@ class FlatModel:
         Raises:
             ModelChangedError: If a parameter has changed its size, dtype or device, as by `.to()` or `.half()`.
         """
+        places = zip(map(Tensor.data_ptr, self.parameters), map(Tensor.numel, self.parameters), strict=True)
+        if all(map(operator.eq, places, self._storage_map.pointers)):
+            return
         for index, (p, (pointer, size)) in enumerate(zip(self.parameters, self._storage_map.pointers, strict=True)):
             if (p.data_ptr() != pointer or p.numel() != size) and size:
                 storage = self.storages[self._storage_map.storage_offsets[index][0]]
@@ -329,6 +333,7 @@ class FlatModel:
     def gather(self, selection: PreparedSelection, pool: ArrayPool | None = None) -> HostCopy:
         """Copy the selected values to the host. On a GPU this only queues the copy; `HostCopy.values` waits for it."""
         copy = HostCopy(selection.size, pool or ArrayPool())
+        self.reattach_parameters()
         for _ in self.gather_incrementally(selection, copy, lambda: False):
             pass
         return copy
@@ -336,8 +341,10 @@ class FlatModel:
     def gather_incrementally(
         self, selection: PreparedSelection, out: HostCopy, should_pause: Callable[[], bool] = lambda: True
     ) -> Iterator[None]:
-        """Copy the selected values into `out`. Yield between two chunks if `should_pause`, so the caller can train."""
-        self.reattach_parameters()
+        """Copy the selected values into `out`. Yield between two chunks if `should_pause`, so the caller can train.
+
+        Call `reattach_parameters` first, once for any number of selections.
+        """
         for count, chunks in enumerate(self._group_chunks(selection, self._sizes.gather_block_size, in_place=True)):
             if count and should_pause():
                 yield
@@ -453,6 +460,7 @@ class FlatModel:
         """Return all parameters as a new float32 array of shape (num_parameters,)."""
         selected = self.select(None)
         copy = HostCopy(selected.size, ArrayPool())
+        self.reattach_parameters()
         for _ in self.gather_incrementally(selected, copy):
             copy.values()  # Lets the next chunk reuse the pinned memory, which PyTorch never releases.
         return copy.values()

@@ -10,6 +10,7 @@ import logging
 import math
 import threading
 from collections.abc import Callable, Sequence
+from operator import attrgetter
 from typing import Any
 
 import torch
@@ -76,9 +77,9 @@ class BackwardLossObserver:
         """
         weights = pass_weights if any(pass_weights) else [1.0] * len(losses)
         count = len(weights)
-        total = torch.stack([loss.to(losses[0].device, torch.float32) for loss in losses]).sum() * (
-            count / sum(weights)
-        )
+        total = losses[0].float()
+        if len(losses) > 1 or count != sum(weights):
+            total = torch.stack([loss.to(total) for loss in losses]).sum() * (count / sum(weights))
         (previous, previous_count), self._previous = self._previous or (total, count), (total, count)
         self._first_count = self._first_count or count
         if count != previous_count:
@@ -149,12 +150,12 @@ class EditObserver:
     def _after_step(self, optimizer: Optimizer) -> None:
         if self._trains_model(optimizer):
             self._steps += 1
-            self._versions = [parameter._version for parameter in self._parameters]
+            self._versions = list(map(attrgetter("_version"), self._parameters))
 
     def _before_step(self, optimizer: Optimizer) -> None:
         if self._versions is None or not self._trains_model(optimizer):
             return
-        versions = [parameter._version for parameter in self._parameters]
+        versions = list(map(attrgetter("_version"), self._parameters))
         if versions == self._versions:
             return
         edited = {}

@@ -57,17 +57,20 @@ class ModelChangeDetector:
                 return False
         return self._lengths == list(map(len, self._tables))
 
-    def check(self) -> None:
+    def check(self, *, visits_all: bool = True) -> None:
         """Check that the run still averages everything that the module trains.
 
         If nothing has changed, this takes a fraction of a microsecond per tensor and layer.
+
+        Args:
+            visits_all: Whether to compare the module's structure too, and not only its frozen parameters.
 
         Raises:
             ModelChangedError: If the module trains a tensor that is not averaged, or has lost an averaged tensor.
         """
         if not self.is_enabled:
             return
-        if not self._is_structure_unchanged():
+        if visits_all and not self._is_structure_unchanged():
             self._check_structure()
             self._record_structure()
         self._check_unfrozen([p for p in self._unsynced if p.requires_grad])

@@ -7,42 +7,58 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager
+
+
+class _Switch:
+    """A context that pauses or resumes one thread's clock. A step enters dozens, so this avoids a generator's cost."""
+
+    def __init__(self, times: _Times, *, is_paused: bool) -> None:
+        self._times = times
+        self._is_paused = is_paused
+
+    def __enter__(self) -> None:
+        self._times.count_pause()
+        self._times.pauses.append(self._is_paused)
+
+    def __exit__(self, *_: object) -> None:
+        self._times.count_pause()
+        self._times.pauses.pop()
+
+
+class _Times:
+    """The total of one thread's pauses, and whether each of its open contexts is a pause."""
+
+    def __init__(self) -> None:
+        self.pauses = [False]
+        self.paused_s = 0.0
+        self.counted_s = 0.0
+
+    def count_pause(self) -> None:
+        now_s = time.perf_counter()
+        if self.pauses[-1]:
+            self.paused_s += now_s - self.counted_s
+        self.counted_s = now_s
 
 
 class ScriptClock(threading.local):
     """Measures the time of the calling thread. Its contexts may be nested in any order."""
 
-    _is_paused = False
-    _paused_s = 0.0
-    _switched_s = 0.0
+    def __init__(self) -> None:
+        self._times = _Times()
+        self._pause = _Switch(self._times, is_paused=True)
+        self._resume = _Switch(self._times, is_paused=False)
 
     def read(self) -> float:
         """Return the seconds since an arbitrary moment, without the pauses."""
-        return (self._switched_s if self._is_paused else time.perf_counter()) - self._paused_s
+        self._times.count_pause()
+        return self._times.counted_s - self._times.paused_s
 
     def paused(self) -> AbstractContextManager[None]:
-        return self._switched(is_paused=True)
+        return self._pause
 
     def running(self) -> AbstractContextManager[None]:
-        return self._switched(is_paused=False)
-
-    @contextmanager
-    def _switched(self, *, is_paused: bool) -> Iterator[None]:
-        was_paused = self._is_paused
-        self._switch(is_paused=is_paused)
-        try:
-            yield
-        finally:
-            self._switch(is_paused=was_paused)
-
-    def _switch(self, *, is_paused: bool) -> None:
-        now_s = time.perf_counter()
-        if self._is_paused:
-            self._paused_s += now_s - self._switched_s
-        self._is_paused = is_paused
-        self._switched_s = now_s
+        return self._resume
 
 
 script_clock = ScriptClock()

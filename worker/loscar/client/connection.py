@@ -19,6 +19,7 @@ from typing import Any, TypeVar
 
 import grpc
 
+from loscar.client.early_link import EarlyLink
 from loscar.client.event_loop import get_shared_loop, register_server_address
 from loscar.client.link_probe import LinkProbe
 from loscar.client.retry_policy import Attempt, RetryPolicy, may_retry
@@ -141,6 +142,7 @@ class ConnectionOptions:
         bandwidth: The worker's bandwidth limit, which all of its connections share.
         trains_all_batches: Whether to tell the server that the worker's loop cannot skip batches.
         measures_link: Whether the server may keep the worker waiting because of its link.
+        early_link: What a supervisor has found out about the link to `address`.
     """
 
     address: str
@@ -150,6 +152,7 @@ class ConnectionOptions:
     bandwidth: BandwidthLimit = field(default_factory=BandwidthLimit)
     trains_all_batches: bool = False
     measures_link: bool = False
+    early_link: EarlyLink = field(default_factory=EarlyLink)
 
 
 class Connection:
@@ -181,6 +184,7 @@ class Connection:
         self.download_progress = 0.0
         self.micro_batches = MicroBatchMailbox()
         self._options = options
+        self._known_server = options.early_link.server
         self.retry = RetryPolicy(options.connect_timeout_s, options.server_timeout_s)
         self._deliver: Callable[[Sequence[WorkerEffect]], None] = lambda _: None
         self._make_report = make_report
@@ -327,6 +331,7 @@ class Connection:
                 continue
 
             # Wait before the next call, or give up.
+            self._known_server = None  # It may be at another address of the join URL by now.
             if attempt is Attempt.FAILED:
                 self._warn_if_end_was_missed()
             delay_s = retry.on_failure(cause, target, attempt, is_training=self.engine.run.initialized)
@@ -382,13 +387,8 @@ class Connection:
     async def _wait_for_admission(self, target: str) -> None:
         channel, metadata = await self._connect(target)
         try:
-            probe = LinkProbe(
-                (channel, metadata),
-                self.engine.membership.incarnation,
-                self._options.bandwidth.bytes_per_s,
-                self.retry.restart,
-            )
-            await probe.wait_for_admission()
+            probe = LinkProbe((channel, metadata), self.retry.restart)
+            await probe.wait_for_admission(self.engine.membership.incarnation, self._options.bandwidth.bytes_per_s)
         finally:
             self.awaits_admission = False  # After a failure, the next hello shows whether the server still objects.
             await channel.close()
@@ -404,11 +404,13 @@ class Connection:
         # The hello needs the checksum. Compute a large one in a thread, so that other sessions' heartbeats continue.
         if self.engine.layout.num_parameters > 1 << 20:
             await asyncio.to_thread(self.engine.replica.checksum)
+        speed = self._options.early_link.speed
         hello = replace(
             self.engine.make_hello(),
             is_bandwidth_limited=self._options.bandwidth.bytes_per_s is not None,
             trains_all_batches=self._options.trains_all_batches,
             measures_link=self._options.measures_link,
+            link=speed and speed.limited_to(self._options.bandwidth.bytes_per_s),
         )
 
         welcome = self.engine.run.welcome
@@ -436,7 +438,7 @@ class Connection:
         self.micro_batches.on_disconnect()
 
     async def _connect(self, target: str) -> ChannelAndMetadata:
-        return await connect(target, self._options.security, has_heartbeats=True)
+        return await connect(target, self._options.security, has_heartbeats=True, server=self._known_server)
 
     async def _unless_leaving(self, step: Coroutine[Any, Any, T]) -> T:
         """Return the result of a step that precedes a call. Raises ConnectError if the worker leaves first."""

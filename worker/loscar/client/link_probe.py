@@ -13,6 +13,7 @@ from contextlib import suppress
 import grpc
 
 from loscar_core.errors import ConnectError
+from loscar_core.split_work.link_record import LinkSpeed
 from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.rpc.channel import MAX_PROBE_BYTES, PROBE_LINK_METHOD, ChannelAndMetadata
 from loscar_proto.rpc.errors import from_rpc_error
@@ -26,6 +27,9 @@ MIN_TRANSFER_S = 0.3
 MIN_TRANSFER_FRACTION = 0.1
 """A smaller part of a call's duration is indistinguishable from the jitter of its round trip."""
 
+DEFAULT_SUFFICIENT_RATE = 1e6
+"""Bytes per second at which a measurement ends while the server does not know the model's size."""
+
 CALL_TIMEOUT_S = 30.0
 POLL_INTERVAL_S = 0.5
 MEASUREMENT_INTERVAL_S = 30.0
@@ -35,32 +39,41 @@ class LinkProbe:
     """Makes the `ProbeLink` calls of one worker on an open channel.
 
     Args:
-        max_rate: The worker's own bandwidth limit in bytes per second, or None.
         on_reply: Called whenever the server has answered.
     """
 
-    def __init__(
-        self, connection: ChannelAndMetadata, incarnation: bytes, max_rate: float | None, on_reply: Callable[[], None]
-    ) -> None:
+    def __init__(self, connection: ChannelAndMetadata, on_reply: Callable[[], None] = lambda: None) -> None:
         channel, self._metadata = connection
         self._method = channel.unary_unary(
             PROBE_LINK_METHOD, pb.ProbeLinkRequest.SerializeToString, pb.ProbeLinkReply.FromString
         )
-        self._incarnation = incarnation
-        self._max_rate = max_rate or math.inf
         self._on_reply = on_reply
 
-    async def wait_for_admission(self) -> None:
+    async def wait_for_admission(self, incarnation: bytes, max_rate: float | None) -> None:
         """Return when the worker may join.
+
+        Args:
+            max_rate: The worker's own bandwidth limit in bytes per second, or None.
 
         Raises:
             SlowLinkError: If the run ends first.
             LoscarError: If a call fails.
         """
-        request = await self._measure()
+
+        async def make_request(delay_s: float) -> pb.ProbeLinkRequest:
+            await asyncio.sleep(delay_s)
+            speed = (await self.measure()).limited_to(max_rate)
+            return pb.ProbeLinkRequest(
+                incarnation=incarnation,
+                upload_rate=math.ceil(speed.upload_rate),
+                download_rate=math.ceil(speed.download_rate),
+                rtt_s=speed.rtt_s,
+            )
+
+        request = await make_request(0.0)
         obstacle = ""
         # The questions go on during later measurements, because the server exits soon after the end of the run.
-        next_request = asyncio.create_task(self._measure(MEASUREMENT_INTERVAL_S))
+        next_request = asyncio.create_task(make_request(MEASUREMENT_INTERVAL_S))
         try:
             while not (reply := await self._call(request)).may_join:
                 if reply.obstacle != obstacle:
@@ -69,24 +82,19 @@ class LinkProbe:
                 await asyncio.sleep(POLL_INTERVAL_S)
                 if next_request.done():
                     request = next_request.result()
-                    next_request = asyncio.create_task(self._measure(MEASUREMENT_INTERVAL_S))
+                    next_request = asyncio.create_task(make_request(MEASUREMENT_INTERVAL_S))
         finally:
             next_request.cancel()
             await asyncio.gather(next_request, return_exceptions=True)
 
-    async def _measure(self, delay_s: float = 0.0) -> pb.ProbeLinkRequest:
-        """Measure both directions after a delay, and return the request that asks for a verdict on the result."""
-        await asyncio.sleep(delay_s)
-        sufficient_rate = (await self._call(pb.ProbeLinkRequest())).sufficient_rate  # This call also connects.
+    async def measure(self) -> LinkSpeed:
+        """Measure both directions, within the server's bandwidth limit. Raises LoscarError if a call fails."""
+        reply = await self._call(pb.ProbeLinkRequest())  # This call also connects.
+        sufficient_rate = reply.sufficient_rate or DEFAULT_SUFFICIENT_RATE
         rtt_s = min(await self._time_call(), await self._time_call())
         upload_rate = await measure_rate(lambda size: self._time_call(upload_bytes=size), rtt_s, sufficient_rate)
         download_rate = await measure_rate(lambda size: self._time_call(download_bytes=size), rtt_s, sufficient_rate)
-        return pb.ProbeLinkRequest(
-            incarnation=self._incarnation,
-            upload_rate=math.ceil(min(upload_rate, self._max_rate)),
-            download_rate=math.ceil(min(download_rate, self._max_rate)),
-            rtt_s=rtt_s,
-        )
+        return LinkSpeed(upload_rate, download_rate, rtt_s).limited_to(reply.max_rate)
 
     async def _time_call(self, upload_bytes: int = 0, download_bytes: int = 0) -> float:
         # A tunnel could compress anything but random bytes.

@@ -17,20 +17,8 @@ from loscar._attach.deferred.stand_in import Call, Recorder, Slot, StandIn, load
 from loscar._torch.module_calls import iter_tensors
 
 WRITERS = {"setitem", "add", "sub", "mul", "div", "iadd", "isub", "imul", "idiv", "itruediv"}
-CONVERSIONS = {
-    "to",
-    "cuda",
-    "cpu",
-    "type",
-    "float",
-    "half",
-    "bfloat16",
-    "long",
-    "contiguous",
-    "clone",
-    "detach",
-    "data",
-}
+CASTS = {"to", "cuda", "cpu", "type", "float", "half", "bfloat16", "long"}
+CONVERSIONS = CASTS | {"contiguous", "clone", "detach", "data"}
 SAME_SIZE = WRITERS | CONVERSIONS | {"eq", "ne", "flip", "roll", "rsub", "truediv"}
 DEFERRED = SAME_SIZE | {"getitem", "view", "reshape", "flatten", "squeeze", "unsqueeze", "permute", "transpose", "t"}
 DEFERRED |= {"cat", "interpolate", "repeat", "expand", "stack"}
@@ -69,7 +57,7 @@ class DeferredBatch(Recorder):
 
     def copy(self, stand_in: StandIn) -> Tensor:
         slot = Slot(stand_in.slot.knows_size)
-        self.defer(Call(Tensor.clone, (stand_in,)), [slot])
+        self.defer_copy(stand_in.slot, slot)
         return self.make_stand_in(stand_in.template, slot)  # No operation writes to a template, so both can share it.
 
     def apply(self, call: Call) -> Any:
@@ -102,7 +90,10 @@ class DeferredBatch(Recorder):
         # Run the operation on the templates to learn its result's dtype and shape.
         if not isinstance(template := call.run(StandIn.peek), Tensor):
             return None
-        keeps_length = call.name in SAME_SIZE and all(stand_in.dim() == template.dim() for stand_in in own)
+        # A batch that already has the dtype and the device is returned as it is, unless its strides matter.
+        if template is own[0].template and call.name in CASTS and "memory_format" not in call.kwargs:
+            return own[0]
+        keeps_length = call.name in SAME_SIZE and all(stand_in.template.dim() == template.dim() for stand_in in own)
         keeps_length |= call.name in ("view", "reshape") and call.leaves[1:2] == list(template.shape[:1])
         return self.record(call, template, known if known is KnownSizes.ALL or keeps_length else KnownSizes.NONE)
 

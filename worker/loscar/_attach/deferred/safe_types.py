@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections import OrderedDict, UserDict
 from collections.abc import Iterable, Iterator
 from enum import Enum
+from functools import lru_cache
 from numbers import Number
 from types import EllipsisType, NoneType
 from typing import Any, NamedTuple
@@ -26,7 +27,7 @@ LIBRARY_OUTPUTS = {("transformers", "ModelOutput"), ("diffusers", "BaseOutput")}
 LIBRARY_CACHES = {("transformers", "Cache")}
 """Language models return these objects even in training, where scripts ignore them."""
 
-CONSTANTS = NoneType, EllipsisType, Number, str, range, Enum, torch.dtype, torch.device, torch.memory_format
+CONSTANTS = NoneType, str, int, float, EllipsisType, range, Enum, torch.dtype, torch.device, torch.memory_format, Number
 """The immutable values that the arguments of a call may hold beside tensors."""
 
 
@@ -87,6 +88,20 @@ def flatten(value: object) -> tuple[list[Any], Structure | None]:
     return leaves, _append_leaves(value, leaves)
 
 
+def flatten_arguments(args: Any, kwargs: dict[str, Any]) -> tuple[list[Any], Structure | None]:
+    """Return `flatten((args, kwargs))`, but faster for the usual call whose arguments are no containers."""
+    leaves = [*args, *kwargs.values()]
+    structure = _find_flat_structure(tuple(map(type, leaves)), tuple(kwargs))
+    return (leaves, structure) if structure else flatten((args, kwargs))
+
+
+@lru_cache(maxsize=256)
+def _find_flat_structure(types: tuple[type, ...], keys: tuple[str, ...]) -> Structure | None:
+    if any(issubclass(cls, CONTAINER_BASES) for cls in types):
+        return None
+    return flatten(((None,) * (len(types) - len(keys)), dict.fromkeys(keys)))[1]
+
+
 def _append_leaves(value: object, leaves: list[Any]) -> Structure | None:
     if isinstance(value, Tensor) or (container := _split_container(value)) is None:
         leaves.append(value)
@@ -99,7 +114,7 @@ def unflatten(leaves: Iterator[Any], structure: Structure | None) -> Any:
     """Return new containers of the given structure, which hold the next values of `leaves`."""
     if structure is None:
         return next(leaves)
-    cls, items = structure.cls, [unflatten(leaves, inner) for inner in structure.items]
+    cls, items = structure.cls, [unflatten(leaves, inner) if inner else next(leaves) for inner in structure.items]
     if structure.keys is None:
         return slice(*items) if cls is slice else getattr(cls, "_make", cls)(items)
     mapping = dict(zip(structure.keys, items, strict=True))

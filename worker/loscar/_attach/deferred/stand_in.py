@@ -23,6 +23,7 @@ from loscar._attach.deferred.safe_types import (
     Structure,
     describe_layout,
     flatten,
+    flatten_arguments,
     flatten_like,
     is_dense_tensor,
     unflatten,
@@ -39,6 +40,8 @@ TYPE_READERS |= {Tensor.ndimension, torch.is_complex, torch.is_floating_point}
 SHAPE_READERS = {"len", "numel", "nelement", "shape", "size"}
 IN_PLACE_OPERATORS = {"setitem", "set", "iadd", "isub", "imul", "idiv", "itruediv", "ipow", "iand", "ior", "ixor"}
 
+ONE_ARGUMENT = flatten(((None,), {}))[1]
+
 MAX_COPIED_BYTES = 1 << 20
 """A deferred call copies its operands up to this size, and only refers to larger ones."""
 
@@ -54,7 +57,7 @@ class Call:
 
     def __init__(self, function: Any, args: Any = (), kwargs: Any = None) -> None:
         self.function, self.args, self.kwargs = function, args, kwargs or {}
-        self.leaves, self.structure = flatten((args, self.kwargs))
+        self.leaves, self.structure = flatten_arguments(args, self.kwargs)
         name = getattr(function, "__name__", "")
         self.name = (getattr(function.__self__, "__name__", "") if name == "__get__" else name).strip("_")
         is_in_place = self.name in IN_PLACE_OPERATORS or (name.endswith("_") and not name.endswith("__"))
@@ -73,7 +76,7 @@ class Call:
     def unsafe_leaves(self) -> list[Any]:
         """The arguments with which the call cannot be deferred."""
         safe_classes = TrackedTensor, torch.nn.Parameter, *CONSTANTS
-        return [leaf for leaf in self.leaves if not (is_dense_tensor(leaf) or isinstance(leaf, safe_classes))]
+        return [leaf for leaf in self.leaves if not (isinstance(leaf, safe_classes) or is_dense_tensor(leaf))]
 
     def run(self, convert: Callable[[StandIn], Any]) -> Any:
         """Call the function, with the results of `convert` in place of the stand-ins."""
@@ -266,6 +269,20 @@ class Recorder:
             autocast = partial(torch.autocast, device, *settings, cache_enabled=False)
         leaves, has_grad = list(map(keep, call.leaves)), torch.is_grad_enabled()
         self._calls.append(_DeferredCall(call.function, leaves, call.structure, slots, structure, has_grad, autocast))
+
+    def defer_copy(self, source: Slot, target: Slot) -> None:
+        """Remember to clone a result that has no gradient. Every skipped pass does so, and `defer` is too slow."""
+        self._calls.append(
+            _DeferredCall(
+                Tensor.clone,
+                [source],
+                ONE_ARGUMENT,
+                [target],
+                result_structure=None,
+                is_grad_enabled=False,
+                autocast=nullcontext,
+            )
+        )
 
     def compute(self) -> None:
         """Run the deferred calls. Raises ConfigError if an operand or the structure of a result has changed."""

@@ -35,7 +35,7 @@ from loscar._attach.loops.interception import CallSite, call_site
 from loscar._attach.loops.loop import Loop
 from loscar._attach.loops.script_history import ScriptHistory
 from loscar._attach.loops.skipping_cost import Obstacle
-from loscar._attach.random_numbers import record_generators
+from loscar._attach.random_numbers import use_numpy_generator
 from loscar._attach.splitting.batch_fingerprint import BatchHasher, SampleSelection, digest_indices
 from loscar._torch.patches import Patches
 from loscar._torch.private_api import ExceptionWrapper, LoaderIterator, MapDatasetFetcher
@@ -53,6 +53,8 @@ MAX_PREFETCH_WINDOWS = 8
 MAX_READ_AHEAD = 256
 """Number of batches by which a script may read ahead of its passes before their samples count as unknown."""
 
+_spare_generators: list[np.random.MT19937] = []
+
 
 def _seed_generators(seed: int, result: object = None) -> object:
     """Seed the global generators and return `result`, which an unpickled `_Request` thereby becomes."""
@@ -64,10 +66,17 @@ def _seed_generators(seed: int, result: object = None) -> object:
 
 @contextmanager
 def _seeded(seed: int) -> Iterator[None]:
-    with ExitStack() as undo:
-        undo.callback(record_generators())
-        _seed_generators(seed)
-        yield
+    python_state, torch_state = random.getstate(), torch.get_rng_state()
+    # A dataset may read from another loader, and each level needs a generator of its own. Creating one is slow.
+    generator = _spare_generators.pop() if _spare_generators else np.random.MT19937(0)
+    try:
+        with use_numpy_generator(generator):
+            _seed_generators(seed)
+            yield
+    finally:
+        _spare_generators.append(generator)
+        random.setstate(python_state)
+        torch.set_rng_state(torch_state)
 
 
 class _Request(NamedTuple):

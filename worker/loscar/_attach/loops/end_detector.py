@@ -35,6 +35,8 @@ log = logging.getLogger("loscar.worker")
 ESTIMATE_INTERVAL_STEPS = 16
 """Steps between two estimates of the script's length, after the first ones."""
 
+NUM_RECURSIVE_ARGUMENTS = 4
+
 MODEL_READERS = "state_dict", "__getstate__", "load_state_dict", "eval", "named_modules", "named_children"
 """The methods of `nn.Module` through which scripts save, replace, search, evaluate, cast or move their model."""
 
@@ -79,7 +81,8 @@ class EndDetector:
 
         @functools.wraps(method)
         def read(*args: Any, **kwargs: Any) -> Any:
-            if not torch.compiler.is_compiling() and self.is_between_passes:
+            # `named_modules` calls itself for each submodule, and only these calls have so many arguments.
+            if len(args) < NUM_RECURSIVE_ARGUMENTS and not torch.compiler.is_compiling() and self.is_between_passes:
                 caller = sys._getframe(1)
                 is_recursive = caller.f_code is method.__code__ or _is_in_recursive_conversion(caller)
                 if not is_recursive:

@@ -32,10 +32,12 @@ import torch
 from loscar._attach.attach import AttachContext, RunFinishedExit, attached_blocks
 from loscar._attach.life_cycle import Phase
 from loscar._attach.main_worker import is_main_worker, record_role, share_role
+from loscar._attach.model_discovery import hide_existing_objects
 from loscar._attach.process.final_model import FinalModelWriter
 from loscar._attach.trainers.trackers import mute_future_trackers
 from loscar._join import intercept_joins, internal_join_options
 from loscar._torch.patches import Patches
+from loscar.client.early_link import EarlyLink
 from loscar.network_options import NetworkOptions
 from loscar.session import Session
 from loscar_core.errors import ConfigError, LoscarError, SessionFailedError
@@ -86,6 +88,7 @@ class ScriptProcess:
         self._shutdown = _Shutdown.NONE
         self._script_owns_session = False  # Whether the script has called `loscar.join`.
         self._json_formatter = self._configure_log()
+        hide_existing_objects()
         self._wait_for_server()
         record_role(is_main=not (self._report_dir / NOT_MAIN_FILE).exists())
         if not is_main_worker():
@@ -144,7 +147,9 @@ class ScriptProcess:
             log.warning("this worker is named %s, not %s; use --name to change that", self._name, arguments["name"])
         if arguments["servers"] not in (None, os.environ.get("LOSCAR_JOIN")):
             log.warning("the script's address is ignored, because the `loscar` command that started it selects the run")
-        with internal_join_options(trains_all_batches=self._script_owns_session):
+        with internal_join_options(
+            trains_all_batches=self._script_owns_session, early_link=EarlyLink.read(self._report_dir)
+        ):
             session = join(**self._override(arguments))
         if self._script_owns_session:
             self._adopt(session, arguments["model"])

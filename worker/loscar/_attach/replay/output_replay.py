@@ -23,6 +23,7 @@ from loscar._attach.deferred.safe_types import (
     derives_from,
     describe_type,
     flatten,
+    flatten_arguments,
     is_dense_tensor,
     iter_sequences,
     unflatten,
@@ -40,7 +41,7 @@ from loscar._torch.script_clock import script_clock
 FIRST_STATE_CHECKS, STATE_CHECK_INTERVAL = 4, 16
 """A call's side effects are checked in its first computations, and then at this interval."""
 
-FREE_STATE_CHECK_S, MAX_STATE_CHECK_FRACTION = 0.25, 0.005
+FREE_STATE_CHECK_S, MAX_STATE_CHECK_FRACTION = 0.05, 0.001
 """The checks visit every submodule, so they may take only these seconds plus this fraction of the elapsed time."""
 
 MAX_FIXED_ITEMS = 4
@@ -259,7 +260,7 @@ class OutputReplay:
         # Comparing the module's attributes before and after a call is slow, so only some calls are checked.
         started_s, identities = time.perf_counter(), _identify(call.leaves)
         is_due = known.num_computed < FIRST_STATE_CHECKS or known.num_computed % STATE_CHECK_INTERVAL == 0
-        is_due &= started_s >= self._check_due_s or not known.num_computed
+        is_due &= started_s >= self._check_due_s or known.num_computed < FIRST_STATE_CHECKS
 
         generators = unless_checkpointed(self._context.random_numbers, site)
         with self._context.suspend(), generators, ExitStack() as probing:
@@ -278,7 +279,7 @@ class OutputReplay:
             known.record(call, output, pass_number)
 
         # The script may read what the model has stored in its arguments, so such a call cannot be skipped.
-        if identities != _identify(flatten((call.args, call.kwargs))[0]):
+        if identities != _identify(flatten_arguments(call.args, call.kwargs)[0]):
             known.obstacle = known.obstacle or "the model's forward pass changes its arguments"
         return output
 

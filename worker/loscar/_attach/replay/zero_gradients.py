@@ -6,6 +6,7 @@ import functools
 import inspect
 import logging
 from collections.abc import Iterable, Sequence
+from operator import itemgetter
 from typing import Any
 
 import torch
@@ -79,12 +80,12 @@ class ZeroGradients:
         """Give zeros to the parameters that lack their gradient."""
         # The script may have changed a gradient in place, or have assigned to its `data`.
         pointers = {zeros.zero_().data_ptr() for zeros in self._shared}
-        if not self._views or any(zeros.data_ptr() not in pointers for _, zeros in self._views):
+        if not self._views or not pointers.issuperset(map(Tensor.data_ptr, map(itemgetter(1), self._views))):
             self.remove()
             self._allocate()
         candidates = [*self._views, *((p, zeros.clone()) for p, zeros in self._sparse)]
-        missing = [(p, zeros) for p, zeros in candidates if p.grad is None and p.requires_grad]
-        self._filled = [*self._find_holders(), *missing]
+        missing = [pair for pair in candidates if pair[0].grad is None and pair[0].requires_grad]
+        self._filled = missing if len(missing) == len(candidates) else [*self._find_holders(), *missing]
         self._is_step_filled = True
         for parameter, zeros in missing:
             parameter.grad = zeros

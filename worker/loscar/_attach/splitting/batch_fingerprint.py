@@ -158,17 +158,31 @@ class DataComparison:
         return is_due or step <= self._first_step + NUM_FIRST_COMPARED_STEPS
 
     def record(self, batch: MicroBatch) -> None:
-        step = self._current
-        if step is None or step.step != batch.step:
-            if step is not None:
-                self.ended_steps.append(step)
-            digest = 0 if batch.data is None else self._hasher.digest(batch.data)
-            step = StepFingerprint(batch.step, digest, 0, 0, learning_rate=batch.learning_rate)
-            if (samples := batch.samples) is not None:
-                step = replace(step, order=digest_indices(samples.indices), dataset_size=samples.dataset_size)
-                step = replace(step, first_sample=digest_indices(samples.next_pass_indices, count=1))
-        self._current = replace(
-            step, num_micro_batches=step.num_micro_batches + 1, num_samples=step.num_samples + batch.num_samples
+        step, samples = self._current, batch.samples
+        if step is not None and step.step == batch.step:
+            self._current = replace(
+                step, num_micro_batches=step.num_micro_batches + 1, num_samples=step.num_samples + batch.num_samples
+            )
+            return
+        if step is not None:
+            self.ended_steps.append(step)
+
+        order = dataset_size = first_sample = 0
+        if samples is not None:
+            order = digest_indices(samples.indices)
+            dataset_size = samples.dataset_size
+            first_sample = digest_indices(samples.next_pass_indices, count=1)
+        # The indices identify a batch, so its values matter only in the steps in which all machines load them.
+        needs_digest = batch.data is not None and (not order or self.needs_values(batch.step, run_step=0))
+        self._current = StepFingerprint(
+            step=batch.step,
+            digest=self._hasher.digest(batch.data) if needs_digest else 0,
+            num_micro_batches=1,
+            num_samples=batch.num_samples,
+            order=order,
+            dataset_size=dataset_size,
+            learning_rate=batch.learning_rate,
+            first_sample=first_sample,
         )
 
     def pop_ended_steps(self, *, is_sample: bool) -> tuple[StepFingerprint, ...]:

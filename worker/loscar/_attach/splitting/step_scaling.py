@@ -127,7 +127,7 @@ class OptimizerScaler:
         """Raise the scaling slowly and lower it quickly, so that a script that is stable alone stays stable."""
         previous, self._gradient = self._gradient, _sample_gradient(optimizer)
         if previous is not None and previous.shape == self._gradient.shape:
-            self._cosines.append(copy_to_host(torch.cosine_similarity(previous, self._gradient, 0).reshape(1)))
+            self._cosines.append(copy_to_host(previous.dot(self._gradient).reshape(1)))
 
         # A GPU delivers a cosine some steps later. Each of them counts, so that it follows the same rule as a CPU.
         while self._cosines and self._cosines[0].is_ready:
@@ -144,13 +144,16 @@ def _round_factor(factor: float) -> float:
 
 
 def _sample_gradient(optimizer: Optimizer) -> Tensor:
-    """Return evenly spaced values of the last dense gradients, as a new float32 vector."""
+    """Return evenly spaced values of the last dense gradients, as a float32 vector with the norm 1."""
     gradients = (p.grad for group in reversed(optimizer.param_groups) for p in reversed(group["params"]))
     dense = (g for g in gradients if g is not None and g.numel() and g.is_floating_point() and not g.is_sparse)
-    last = (gradient.detach().flatten() for gradient in islice(dense, NUM_SAMPLED_TENSORS))
-
-    samples = [values[:: ceil_div(values.numel(), NUM_SAMPLED_VALUES)] for values in last]
-    return torch.cat([sample.to(samples[-1].device, torch.float32) for sample in samples] or [torch.zeros(1)])
+    samples = [gradient.flatten() for gradient in islice(dense, NUM_SAMPLED_TENSORS)] or [torch.zeros(1)]
+    device = samples[-1].device
+    for index, values in enumerate(samples):
+        if values.numel() > NUM_SAMPLED_VALUES or values.device != device:
+            samples[index] = values[:: ceil_div(values.numel(), NUM_SAMPLED_VALUES)].to(device)
+    sample = torch.cat(samples).detach().float()
+    return sample.div_(sample.dot(sample).sqrt_())
 
 
 def scale_running_statistics(layers: Iterable[nn.Module], stride: int, undo: ExitStack) -> None:

@@ -311,8 +311,10 @@ class WorkSplitter:
                 self._sync.stats.script_steps[self._sync.stats.steps :] = [self._step]
                 self._life.enter(Phase.TRAINING)
             self._mailbox.make_micro_batch_report = self._make_report
-        if self._waiter.is_run_ending:
-            self._connection.request_heartbeat()  # The server is about to log the final counts.
+            # The first report thereby travels while the loop computes the pass in which its model's call is found.
+            is_due = self._cursor.claim_early_report()
+        if is_due or self._waiter.is_run_ending:  # At the end, the server is about to log the final counts.
+            self._connection.request_heartbeat()
 
     def on_interrupt(self) -> None:
         """Give the remaining micro-batches back before the others pass them, and save the optimizers."""
