@@ -213,7 +213,7 @@ async def measure(fleet: Fleet, directory: Path, slots: asyncio.Semaphore, impor
         sys.exit(f"the script of fleet {fleet.number} has failed alone:\n{alone.read('output.txt')}")
     print(f"fleet {fleet.number}: {fleet_s:.1f} s, alone {alone_s:.1f} s", file=sys.stderr)
     server_log = launcher.read(".loscar/run-1/logs/server.log")
-    trained = re.search(r"micro-batches: (\d+) trained", server_log)
+    trained = re.search(r"micro-batches: (?:about )?(\d+) trained", server_log)
     verdicts = re.findall(r"(joiner-\d) gets (?:no work|no more work|work)\b", server_log)
     return {
         **asdict(fleet),

@@ -46,7 +46,7 @@ def read_machines(args: Namespace) -> EmulatedMachines:
     Raises:
         ConfigError: If a value is invalid, or a list does not match the number of workers.
     """
-    if args.rounds is None and args.duration is None and args.max_steps is None:
+    if all(getattr(args, limit, None) is None for limit in ("rounds", "duration", "max_steps", "steps")):
         args.duration = "30s"
 
     # Each of these options has either one value for all workers, or one value for each.

@@ -11,7 +11,13 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from loscar_core.split_work.micro_batches import MAX_TICK, TICKS_PER_STEP, MicroBatchLedger, TickRange, Watermark
-from loscar_core.split_work.ranges import add_range, merge_ranges, subtract_merged_ranges, subtract_ranges, total_length
+from loscar_core.split_work.ranges import (
+    add_range,
+    merge_ranges,
+    split_ranges,
+    subtract_ranges,
+    total_length,
+)
 
 MAX_OLD_GAPS = 256
 """Number of untrained ranges that the ledger remembers, in case a disconnected worker has trained them after all."""
@@ -88,9 +94,9 @@ class Ledger:
 
     def record(self, trained: tuple[TickRange, ...], empty: tuple[TickRange, ...]) -> None:
         """Add one range for each newly trained micro-batch, and the ticks at which the script has no micro-batch."""
-        num_new = len(subtract_merged_ranges([(start, start + 1) for start, _ in trained], self.done))
-        self.num_trained += num_new
-        self.num_repeated += len(trained) - num_new
+        num_repeated = sum(self._is_done(start) for start, _ in trained)
+        self.num_trained += len(trained) - num_repeated
+        self.num_repeated += num_repeated
         for start, stop in trained + empty:
             add_range(self.done, start, stop)
 
@@ -154,12 +160,16 @@ class Ledger:
             is_estimate=self.is_estimate,
         )
 
+    def _is_done(self, tick: int) -> bool:
+        index = bisect_right(self.done, (tick, MAX_TICK))
+        return index > 0 and tick < self.done[index - 1][1]
+
     def _close_gaps(self, stop: int) -> None:
         self.lost_ticks = self._count_untrained_ticks(stop)
         add_range(self.done, 0, stop)
 
     def _count_untrained_ticks(self, stop: int) -> int:
-        return total_length(subtract_merged_ranges([(0, stop)], self.done)) + self.lost_ticks
+        return stop - total_length(split_ranges(self.done, stop)[0]) + self.lost_ticks
 
     def _to_micro_batches(self, ticks: int) -> int:
         return round(ticks * self.per_step / TICKS_PER_STEP)

@@ -64,7 +64,8 @@ def on_micro_batch_report(server: ServerState, member: Member, report: MicroBatc
         scheduler.ledger.drop(worker.num_trained - num_trained)
     if not is_main:
         link_verdict.review(server, member, worker)
-        if worker.num_trained and num_trained < MIN_UPDATES_PER_WORKER:  # Its first steps show its speed.
+        # Its first steps show its speed. The check visits all workers, so it runs only when these steps have doubled.
+        if num_trained.bit_length() < min(worker.num_trained, MIN_UPDATES_PER_WORKER).bit_length():
             _warn_if_surplus(server, member, worker)
 
     plan_if_due(server)

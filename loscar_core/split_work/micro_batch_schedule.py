@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from itertools import chain
 
 from loscar_core.split_work.ledger import Ledger, MicroBatchCounts
@@ -30,22 +30,26 @@ from loscar_core.split_work.micro_batches import (
 )
 from loscar_core.split_work.ranges import (
     MAX_REPORTED_RANGES,
+    add_range,
     find_gaps,
     find_offset,
     merge_ranges,
+    split_ranges,
     subtract_merged_ranges,
     subtract_ranges,
     total_length,
 )
 from loscar_core.split_work.scheduled_worker import ScheduledWorker
 from loscar_core.split_work.window_planner import SLOW_PASS_FACTOR, LoopForecast, ScriptShape, plan_window
-from loscar_core.units import ceil_div
 
 WINDOW_RUN_FRACTION = 0.02
 """The window grows to `WINDOW_S` as this fraction of the run's time, so a failure affects little of a short run."""
 
 MAX_EARLY_REPORTS_PER_S = 16
 """A window is shorter than `WINDOW_S` only as far as all workers together report at most this often."""
+
+MAX_REPORTS_PER_S = 64
+"""A fleet that would report more often gets a longer window, up to the interval of its heartbeats."""
 
 WINDOW_ROUND_TRIPS = 2
 MAX_HIDDEN_DELAY_S = 30.0
@@ -54,7 +58,7 @@ MAX_HIDDEN_DELAY_S = 30.0
 RESERVE_WINDOWS = 0.75
 """A loop reports early if its queue falls below this number of windows, because it has been faster than planned."""
 
-PLANNING_INTERVAL_S_PER_WORKER, NUM_FREELY_PLANNED_WORKERS = 0.005, 8
+PLANNING_INTERVAL_S_PER_WORKER, NUM_FREELY_PLANNED_WORKERS = 0.02, 8
 """Early plans keep this distance for each further worker, so that their cost does not grow with the fleet's square."""
 
 MIN_SHARE_SAMPLES, SHARE_SAMPLES_PER_WORKER = 64, 8
@@ -113,6 +117,7 @@ class MicroBatchScheduler:
             self.ledger.per_step = script.per_step
         self.total_steps = 0
         self._heartbeat_s = heartbeat_s
+        self._may_hold_done_ticks = False
         self._started_s = math.inf
         self._inherited_s = -math.inf  # When a worker last showed that a previous server has planned further.
 
@@ -167,7 +172,13 @@ class MicroBatchScheduler:
             self.main = worker
 
         # A worker repeats its micro-batches until a receipt has reached it.
-        self.ledger.record(report.trained[max(0, worker.num_trained - report.num_omitted) :], report.empty)
+        trained = report.trained[max(0, worker.num_trained - report.num_omitted) :]
+        self.ledger.record(trained, report.empty)
+        # No two workers hold the same tick, so queues are affected only by ticks that this loop did not hold.
+        passed = worker.begun + split_ranges(worker.queue, report.position)[0]
+        self._may_hold_done_ticks |= bool(
+            report.empty or subtract_merged_ranges(set(trained).difference(passed), passed)
+        )
         worker.num_trained = max(worker.num_trained, report.num_omitted + len(report.trained))
 
         # Update what is known about the worker.
@@ -182,11 +193,13 @@ class MicroBatchScheduler:
         worker.num_unsent = 0
         worker.own_steps = own_steps
         worker.record_script(report)
-        worker.measure_lag(self._run_position, now)
 
-        # The loop may have passed ticks before their assignment arrived.
-        passed = subtract_ranges([(0, report.position)], report.held)
-        worker.held = subtract_ranges(worker.held, [*passed, *report.trained]) if report.wants_work else []
+        # The loop may have passed ticks before their assignment arrived, and these are free again.
+        worker.begun = split_ranges(report.held, report.position)[0]
+        worker.queue = split_ranges(worker.queue, report.position)[1]
+        worker.measure_lag(self._run_position, now)
+        if not report.wants_work:
+            worker.release()
 
         is_awaited = is_main and self._awaits_main
         self._schedule_plan(is_early=report.is_early or is_awaited or worker.status != status_before)
@@ -194,9 +207,10 @@ class MicroBatchScheduler:
 
     def _adopt_assignments(self, worker: ScheduledWorker, report: MicroBatchReport, now: float) -> None:
         """Let a worker keep the ticks that it got before an interruption, unless another worker has them by now."""
+        self._may_hold_done_ticks = True
         if claimed := subtract_ranges(report.held, worker.held):
             taken = chain.from_iterable(other.held for other in self.workers.values())
-            worker.held = merge_ranges([*worker.held, *subtract_ranges(claimed, taken)])
+            worker.queue = merge_ranges([*worker.queue, *subtract_ranges(claimed, taken)])
             worker.has_received_work = True
         if report.frontier > self._frontier:
             # A previous server has assigned the ticks in between, and their workers have probably not returned yet.
@@ -205,7 +219,7 @@ class MicroBatchScheduler:
 
     def _schedule_plan(self, *, is_early: bool) -> None:
         early_s = PLANNING_INTERVAL_S_PER_WORKER * max(0, len(self.shares) - NUM_FREELY_PLANNED_WORKERS)
-        interval_s = min(early_s, self.window_s) if is_early else self.window_s
+        interval_s = min(early_s, self.window_s / 2) if is_early else self.window_s
         self.plan_due_s = min(self.plan_due_s, self._planned_s + interval_s)
 
     # --- Plans ----------------------------------------------------------------------------------------------
@@ -236,17 +250,15 @@ class MicroBatchScheduler:
 
     def make_assignment(self, worker: ScheduledWorker, rate_backoff: float = 0.0) -> MicroBatchAssignment:
         """Return a worker's part of the latest plan."""
-        queue = worker.queue
-        queued = total_length(queue)
-        reserve = min(queued / 2, RESERVE_WINDOWS * self.window_s / worker.tick_s)
         run_position = self._run_position
         if self.end.has_given_up(worker) and self._find_running_main(self._planned_s) is None:
             run_position = worker.report.position + TICKS_PER_STEP  # The worker leaves, and the run waits for others.
+        worker.frontier = worker.report.frontier if self._awaits_returns else self._frontier
         return MicroBatchAssignment(
-            frontier=worker.report.frontier if self._awaits_returns else self._frontier,
-            held=tuple(queue[:MAX_REPORTED_RANGES]),
+            frontier=worker.frontier,
+            held=tuple(worker.queue[:MAX_REPORTED_RANGES]),
             window_s=self.window_s,
-            report_at=find_offset(queue, queued - reserve, default=MAX_TICK),
+            report_at=worker.find_reserve(RESERVE_WINDOWS * self.window_s),
             watermark=self.ledger.watermark,
             trained_end=self.ledger.end,
             cells_per_step=self.shape.cells_per_step,
@@ -269,8 +281,10 @@ class MicroBatchScheduler:
 
         unsettled = subtract_merged_ranges([(ledger.position, MAX_TICK + 1)], ledger.done)[:1]
         for worker in self.workers.values():
-            worker.held = subtract_merged_ranges(worker.held, ledger.done)
+            if self._may_hold_done_ticks:
+                worker.release(ledger.done)
             unsettled += worker.held[:1]
+        self._may_hold_done_ticks = False
         ledger.move_watermark(min(unsettled)[0])
 
     def _assign(self, able: Sequence[ScheduledWorker], now: float) -> None:
@@ -283,37 +297,43 @@ class MicroBatchScheduler:
         delayed = {worker for worker in self.workers.values() if self._is_delayed(worker, horizon_s, now)}
         punctual = [worker for worker in eligible if worker not in delayed] or eligible
 
-        # A delayed loop keeps the ticks that it may be about to begin, and those that the others may have passed.
-        reaches = [worker.find_reach(now, self._frontier) for worker in punctual]
-        if not all(worker.is_stalled for worker in punctual):
-            reach = min(reaches)
-            for worker in delayed.difference(punctual):
-                own_reach = worker.find_reach(worker.reported_s if self._is_silent(worker, now) else now, MAX_TICK)
-                step_start = ceil_div(max(reach, own_reach), TICKS_PER_STEP) * TICKS_PER_STEP
-                worker.held = subtract_ranges(worker.held, [(step_start, MAX_TICK)])
+        self._take_back(delayed.difference(punctual), punctual, now)
 
         # Loops skip the free ticks before the frontier, so these are assigned at once, if necessary to any loop.
-        self._assign_leftovers(punctual, reaches, now)
-        self._assign_leftovers(able, [worker.report.position for worker in able], now)
+        positions = [worker.report.position for worker in able]
+        leftovers, free = split_ranges(self._find_free(min(positions), MAX_TICK // 2), self._frontier)
+        if leftovers:
+            self._assign_leftovers(punctual, [self._find_reach(worker, now) for worker in punctual], now)
+            self._assign_leftovers(able, positions, now)
 
         # An evaluation must not see later steps, so the plan passes it only when the main worker is about to get there.
         main = self._find_running_main(now)
         self._awaits_main = False
         if main is not None and main in able and main.report.position < main.report.next_pause:
-            self._extend(punctual, main.report.next_pause, horizon_s, now)
+            self._extend(punctual, free, main.report.next_pause, horizon_s, now)
             if self._frontier < main.report.next_pause:
                 return
             self._awaits_main = main.is_stalled or main.forecast(now, self.window_s).start_s(self._frontier) > horizon_s
         if not self._awaits_main:
-            self._extend(punctual, MAX_TICK // 2, horizon_s, now)
+            self._extend(punctual, free, MAX_TICK // 2, horizon_s, now)
+
+    def _take_back(self, delayed: Collection[ScheduledWorker], punctual: Sequence[ScheduledWorker], now: float) -> None:
+        """Free the ticks of delayed loops, except those that any loop may reach before it hears of the change."""
+        reaches = (self._find_reach(worker, now) for worker in punctual if not worker.is_stalled)
+        if delayed and (reach := min(reaches, default=None)) is not None:
+            for worker in delayed:
+                own_reach = 0 if self._is_silent(worker, now) else self._find_reach(worker, now)
+                worker.queue = split_ranges(worker.queue, max(reach, own_reach))[0]
+
+    def _find_reach(self, worker: ScheduledWorker, now: float) -> int:
+        return self.shape.round_up(worker.find_reach(now))
 
     def _choose_window(self, workers: Sequence[ScheduledWorker], now: float) -> float:
         """Set `window_s`, and return the seconds for which the plan has to last."""
         rtt_s = max(worker.rtt_s for worker in workers)
         grown_s = max(WINDOW_RUN_FRACTION * (now - self._started_s), len(workers) / MAX_EARLY_REPORTS_PER_S)
-        self.window_s = max(
-            MIN_WINDOW_S, min(self._heartbeat_s, max(min(grown_s, WINDOW_S), WINDOW_ROUND_TRIPS * rtt_s))
-        )
+        wanted_s = max(min(grown_s, WINDOW_S), WINDOW_ROUND_TRIPS * rtt_s, len(workers) / MAX_REPORTS_PER_S)
+        self.window_s = max(MIN_WINDOW_S, min(wanted_s, self._heartbeat_s))
 
         # A data loader can leave out the batches of other workers only if it knows them when it prefetches.
         prefetched_ticks = max(w.report.num_prefetched / w.count_micro_batches(1) for w in workers)
@@ -332,10 +352,12 @@ class MicroBatchScheduler:
             ]
             self._grant(workers, loops, free, self.shape._replace(end=0), math.inf)
 
-    def _extend(self, workers: Sequence[ScheduledWorker], stop: int, horizon_s: float, now: float) -> None:
+    def _extend(
+        self, workers: Sequence[ScheduledWorker], free: Sequence[TickRange], stop: int, horizon_s: float, now: float
+    ) -> None:
         """Move the frontier toward the tick `stop`, as far as the workers get within `horizon_s`."""
         loops = [worker.forecast(now, self.window_s) for worker in workers]
-        free = self._find_free(max(self._frontier, min(loops).position), stop)
+        free = subtract_ranges(free, [(0, max(self._frontier, min(loops).position)), (stop, MAX_TICK)])
         num_granted = self._grant(workers, loops, free, self.shape, horizon_s)
         self._frontier = find_offset(free, num_granted, default=max(self._frontier, stop))
 
@@ -351,12 +373,11 @@ class MicroBatchScheduler:
         num_granted = 0
         for index, start, stop in plan_window(loops, free, shape, horizon_s):
             worker = workers[index]
-            worker.held.append((start, stop))
+            add_range(worker.queue, start, stop)
             worker.has_received_work = True
-            self._recent.append((worker, stop - start))
+            if not 0 < shape.end <= start:  # Beyond the end, only the loops that have not ended yet get ticks.
+                self._recent.append((worker, stop - start))
             num_granted += stop - start
-        for worker in workers:
-            worker.held = merge_ranges(worker.held)
         return num_granted
 
     def _find_free(self, start: int, stop: int) -> list[TickRange]:
@@ -369,7 +390,7 @@ class MicroBatchScheduler:
     def _is_delayed(self, worker: ScheduledWorker, horizon_s: float, now: float) -> bool:
         """Return whether a loop will be late for its queue, because it is silent, stalled, throttled or far behind."""
         backlog_s = worker.compute_s_for(total_length(worker.queue))
-        cell_s = worker.compute_s_for(TICKS_PER_STEP * max(1, self.shape.steps_per_group) // self.shape.cells_per_step)
+        cell_s = worker.compute_s_for(self.shape.cell_ticks)
         is_throttled = backlog_s > MAX_LAG_S + SLOW_PASS_FACTOR * (horizon_s + cell_s)
         is_late = worker.is_stalled or is_throttled or self._is_lagging(worker)
         return self._is_silent(worker, now) or (is_late and worker is not self.main)
@@ -403,7 +424,7 @@ class MicroBatchScheduler:
                 continue
             if worker.held:
                 released.append((worker.name, math.ceil(worker.count_micro_batches(total_length(worker.held)) - 0.01)))
-                worker.held = []
+                worker.release()
             if now - worker.disconnected_s > FORGET_WORKER_AFTER_S:
                 self.close_account(self.workers.pop(incarnation), is_complete=False)
         return released

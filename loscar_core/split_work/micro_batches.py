@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from itertools import islice, takewhile
 
 from loscar_core.errors import ConfigError, MalformedMessageError
-from loscar_core.split_work.ranges import MAX_REPORTED_RANGES, merge_ranges, subtract_ranges, total_length
+from loscar_core.split_work.ranges import MAX_REPORTED_RANGES, merge_ranges, split_ranges, subtract_ranges, total_length
 
 TickRange = tuple[int, int]
 """A half-open range [start, stop) of ticks."""
@@ -36,7 +36,7 @@ STRIDE_WINDOW = 16
 WINDOW_S, MIN_WINDOW_S = 1.0, 0.1
 """Usual and shortest time between two plans of the server, and between two reports of a worker."""
 
-MAX_SAMPLED_STEPS = 12
+MAX_SAMPLED_STEPS = 8
 """Limit of the fingerprints in a regular report. Only the main worker sends all, for comparison with the others."""
 
 NUM_COMPARED_PAUSES = 4
@@ -317,6 +317,7 @@ class MicroBatchCursor:
         position: The loop has begun all micro-batches before this tick.
         assignment: The worker's part of the server's latest plan.
         receipt: The server's latest reply to a report.
+        is_early: Whether an early report is due.
         upcoming: The assigned ticks from `position` on.
     """
 
@@ -326,7 +327,7 @@ class MicroBatchCursor:
         self.upcoming: deque[TickRange] = deque()
         self.receipt = MicroBatchReceipt()
         self._report_at = 0
-        self._is_early = False
+        self.is_early = False
         self._empty: list[TickRange] = []
         self._begun: list[TickRange] = []  # Computed, but the optimizer has not used their gradients yet.
         self._own_starts: set[int] = set()  # Of the computed micro-batches of the current step.
@@ -353,13 +354,13 @@ class MicroBatchCursor:
         if self.position < self._report_at:
             return False
         self._report_at = MAX_TICK
-        self._is_early = True
+        self.is_early = True
         return True
 
     def make_report(self, per_step: int) -> MicroBatchReport:
         """Return a report with the loop's position and its work, to which the caller adds the remaining fields."""
         first = max(0, min(len(self._trained), self.receipt.num_trained - self._num_forgotten))
-        is_early, self._is_early = self._is_early, False
+        is_early, self.is_early = self.is_early, False
         return MicroBatchReport(
             per_step=per_step,
             position=self.position,
@@ -375,7 +376,7 @@ class MicroBatchCursor:
     def on_assignment(self, assignment: MicroBatchAssignment) -> None:
         """Adopt an assignment, which may be based on an earlier report than the latest."""
         self.assignment = assignment
-        self.upcoming = deque(subtract_ranges(assignment.held, [(0, self.position)]))
+        self.upcoming = deque(split_ranges(assignment.held, self.position)[1])
         self._report_at = assignment.report_at
         self._empty = subtract_ranges(self._empty, [(0, assignment.watermark.tick)])
         for _ in range(min(len(self._trained), self.receipt.num_trained - self._num_forgotten)):
@@ -410,6 +411,17 @@ class MicroBatchCursor:
             self._recent.append((start, stop))
             self._own_starts.add(start)
         self._advance_to(stop)
+
+    def begin_next_own_step(self, stop: int = MAX_TICK) -> bool:
+        """Skip to the next assigned step before the tick `stop` and begin it, or return False if there is none.
+
+        This serves simulated loops, whose steps have one micro-batch, and which skip in no time.
+        """
+        if self.upcoming and self.upcoming[0][0] < stop:
+            self.begin(self.upcoming[0][0] // TICKS_PER_STEP, 0, 1, is_own=True)
+            return True
+        self._advance_to(min(self.assignment.frontier, stop))
+        return False
 
     def on_update(self, *, applies: bool) -> None:
         """Record that the optimizer has used the gradients of the begun micro-batches, or has discarded them."""

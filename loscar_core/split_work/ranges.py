@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Sequence
-from itertools import compress
-from operator import itemgetter, lt
+from itertools import compress, starmap
+from operator import itemgetter, lt, sub
 from typing import TypeVar
 
 Bound = TypeVar("Bound", int, float)
@@ -18,7 +18,7 @@ MAX_REPORTED_RANGES = 4096
 
 
 def total_length(ranges: Iterable[Range]) -> int:
-    return sum(stop - start for start, stop in ranges)
+    return -sum(starmap(sub, ranges))  # A generator expression would take three times as long.
 
 
 def merge_ranges(ranges: Iterable[tuple[Bound, Bound]]) -> list[tuple[Bound, Bound]]:
@@ -34,8 +34,24 @@ def merge_ranges(ranges: Iterable[tuple[Bound, Bound]]) -> list[tuple[Bound, Bou
 
 def add_range(merged: list[Range], start: int, stop: int) -> None:
     """Add [start, stop) in place to a result of `merge_ranges`. The time hardly depends on its length."""
-    touched = slice(bisect_left(merged, start, key=itemgetter(1)), bisect_right(merged, stop, key=itemgetter(0)))
-    merged[touched] = merge_ranges([*merged[touched], (start, stop)])
+    first = last = bisect_left(merged, (start,))
+    if first and merged[first - 1][1] >= start:
+        first = last = first - 1
+        start = merged[first][0]
+    while last < len(merged) and merged[last][0] <= stop:
+        stop = max(stop, merged[last][1])
+        last += 1
+    merged[first:last] = [(start, stop)]
+
+
+def split_ranges(merged: Sequence[Range], number: int) -> tuple[list[Range], list[Range]]:
+    """Return the parts of a result of `merge_ranges` before `number`, and those from `number` on."""
+    index = bisect_left(merged, (number,))
+    before, after = list(merged[:index]), list(merged[index:])
+    if before and before[-1][1] > number:
+        after.insert(0, (number, before[-1][1]))
+        before[-1] = before[-1][0], number
+    return before, after
 
 
 def find_offset(ranges: Iterable[Range], count: float, default: int) -> int:

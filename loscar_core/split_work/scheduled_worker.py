@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
+from itertools import islice
 from typing import NamedTuple
 
 from loscar_core.split_work.micro_batches import (
@@ -17,7 +18,7 @@ from loscar_core.split_work.micro_batches import (
     StepFingerprint,
     TickRange,
 )
-from loscar_core.split_work.ranges import find_offset, subtract_merged_ranges, subtract_ranges, total_length
+from loscar_core.split_work.ranges import find_offset, subtract_merged_ranges, total_length
 from loscar_core.split_work.window_planner import SLOW_PASS_FACTOR, LoopForecast
 
 MIN_COMPUTE_COST_FRACTION = 0.1
@@ -27,7 +28,7 @@ HUNG_LOOP_S = 3600.0
 """A loop that stands still for this long is not evaluating anymore, so the run goes on as if it had left."""
 
 SLOW_START_FACTOR = 4
-"""The first estimates of a speed are rough, so a queue has at most this many micro-batches for each begun one."""
+"""The first estimates of a speed are rough, so after n micro-batches, a queue holds at most this many times n²."""
 
 FAST_PASS_FACTOR = 1.5
 """A loop may be this many times as fast as it has reported."""
@@ -52,7 +53,9 @@ class ScheduledWorker:
     """What the server knows about one worker's loop.
 
     Attributes:
-        held: The ticks that are assigned to the worker and not done.
+        begun: The ticks that the loop has begun to compute, and whose gradients its optimizer has not used yet.
+        queue: The assigned ticks that the loop had not begun at its latest report.
+        frontier: The frontier of the latest assignment that it was sent.
         advanced_s: Server time at which the loop's position last changed.
         disconnected_s: Server time at which the worker lost its connection, or None while it is connected.
         has_received_work: Whether the worker has ever held ticks.
@@ -75,7 +78,9 @@ class ScheduledWorker:
     report: MicroBatchReport
     reported_s: float
     advanced_s: float
-    held: list[TickRange] = field(default_factory=list)
+    begun: list[TickRange] = field(default_factory=list)
+    queue: list[TickRange] = field(default_factory=list)
+    frontier: int = 0
     disconnected_s: float | None = None
     has_received_work: bool = False
     is_excluded: bool = False
@@ -117,9 +122,14 @@ class ScheduledWorker:
         return self.report.busy_s > MAX_STALL_S + SLOW_PASS_FACTOR * self.report.compute_s
 
     @property
-    def queue(self) -> list[TickRange]:
-        """The held ticks that the loop had not begun at its latest report."""
-        return subtract_merged_ranges(self.held, [(0, self.report.position)])
+    def held(self) -> list[TickRange]:
+        """The ticks that are assigned to the worker and not done."""
+        return self.begun + self.queue
+
+    def release(self, ticks: Sequence[TickRange] = ((0, MAX_TICK),)) -> None:
+        """Take some ticks from the worker, or by default all of them. The ranges must be ascending."""
+        self.begun = subtract_merged_ranges(self.begun, ticks)
+        self.queue = subtract_merged_ranges(self.queue, ticks)
 
     @property
     def tick_s(self) -> float:
@@ -131,24 +141,32 @@ class ScheduledWorker:
         report, queued = self.report, total_length(self.queue)
         skip_s = self.count_micro_batches(1) * report.skip_s
         compute_s = max(self.tick_s, skip_s + MIN_COMPUTE_COST_FRACTION * self.tick_s)
-        is_computing = not subtract_merged_ranges([(report.position - 1, report.position)], report.held)
+        is_computing = bool(self.begun) and self.begun[-1][1] == report.position
         work_s = is_computing * max(0.0, report.compute_s - report.busy_s) + queued * (compute_s - skip_s)
 
         # A loop that has stalled or missed a report is assumed to stand still, so its full queue gets no further work.
         age_s = 0.0 if self.is_stalled else min(now - self.reported_s, window_s) + self.rtt_s / 2
-        max_queued = min(MAX_HELD_MICRO_BATCHES, SLOW_START_FACTOR * max(1.0, self.num_begun))
+        max_queued = min(MAX_HELD_MICRO_BATCHES, SLOW_START_FACTOR * max(1.0, self.num_begun) ** 2)
         capacity = max_queued / self.count_micro_batches(1) - queued
         return LoopForecast(report.position, work_s - age_s, compute_s, skip_s, capacity, self.cells_per_step)
 
-    def find_reach(self, now: float, frontier: int) -> int:
+    def find_reserve(self, reserve_s: float) -> int:
+        """Return the tick from which the loop's queue lasts `reserve_s` seconds, but at least its middle."""
+        queued = total_length(self.queue)
+        skipping_s = (
+            self.count_micro_batches(max(0, self.frontier - self.report.position - queued)) * self.report.skip_s
+        )
+        fraction = reserve_s / max(2 * reserve_s, queued * self.tick_s + skipping_s)
+        return find_offset(self.queue, (1 - fraction) * queued, default=MAX_TICK)
+
+    def find_reach(self, now: float) -> int:
         """Return a tick that the loop has hardly passed by the time that an assignment sent now arrives."""
         duration_s = FAST_PASS_FACTOR * (now - self.reported_s + self.rtt_s) + self.report.compute_s
-        return find_offset(self.queue, duration_s / self.tick_s, default=max(frontier, self.report.position))
+        return find_offset(self.queue, duration_s / self.tick_s, default=max(self.frontier, self.report.position))
 
     def measure_lag(self, run_position: int, now: float) -> None:
         """Update `lag_s` from the report just received."""
-        begun = subtract_ranges(self.report.held, [(self.report.position, MAX_TICK)])
-        self.num_begun = self.num_trained + self.count_micro_batches(total_length(begun))
+        self.num_begun = self.num_trained + self.count_micro_batches(total_length(self.begun))
         position, reached_s, num_begun_before = self.milestone
         delay_s = now - reached_s - (self.num_begun - num_begun_before) * self.report.compute_s
         if self.report.position < min(position, run_position):
@@ -163,7 +181,7 @@ class ScheduledWorker:
     def record_script(self, report: MicroBatchReport) -> None:
         self.settings = self.settings or {setting.name: setting for setting in report.settings}
         self.steps |= {fingerprint.step: fingerprint for fingerprint in report.steps}
-        for step in list(self.steps)[:-MAX_COMPARED_STEPS]:
+        for step in list(islice(self.steps, max(0, len(self.steps) - MAX_COMPARED_STEPS))):
             del self.steps[step]
 
     def compare_batches(self, reference: ScheduledWorker, steps: Iterable[int]) -> None:

@@ -12,7 +12,7 @@ import math
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
-from loscar_core.split_work.micro_batches import TICKS_PER_STEP, TickRange, first_tick
+from loscar_core.split_work.micro_batches import TICKS_PER_STEP, TickRange
 from loscar_core.units import ceil_div
 
 SLOW_PASS_FACTOR = 2.0
@@ -57,6 +57,17 @@ class ScriptShape(NamedTuple):
     steps_per_group: int = 0
     end: int = 0
 
+    @property
+    def cell_ticks(self) -> int:
+        """Length of a cell, rounded down."""
+        return self.round_up(1)
+
+    def round_up(self, tick: int) -> int:
+        """Return the first tick from `tick` on at which a cell begins."""
+        if self.steps_per_group > 1:
+            return tick + -tick % (self.steps_per_group * TICKS_PER_STEP)
+        return ceil_div(tick * self.cells_per_step, TICKS_PER_STEP) * TICKS_PER_STEP // self.cells_per_step
+
 
 class Grant(NamedTuple):
     """The assignment of the ticks [start, stop) to the loop with the index `loop`."""
@@ -84,6 +95,7 @@ def plan_window(
     """
     ticks_per_s = sum(1 / loop.compute_s for loop in loops)
     fastest_s = min(loop.compute_s for loop in loops)
+    cell_ticks = shape.cell_ticks
     capacities = [loop.capacity for loop in loops]
     ahead = sorted(range(len(loops)), key=lambda index: -loops[index].position)
     ready: list[tuple[float, int, int]] = []  # A heap of when a loop is free, its tick by then, and its index.
@@ -103,7 +115,7 @@ def plan_window(
         if not ready or ready[0][0] > horizon_s:
             break
 
-        if _is_whole(start, stop, shape.cells_per_step):
+        if stop - start >= cell_ticks:
             free_s, tick, index = heapq.heappop(ready)
         else:
             # Loops with larger micro-batches have joined, so the rest of a cell suits only a loop with smaller ones.
@@ -120,22 +132,13 @@ def plan_window(
 
 def _iter_cells(free: Iterable[TickRange], position: int, shape: ScriptShape) -> Iterator[TickRange]:
     """Cut the free ticks from `position` on into cells."""
-    group_ticks = shape.steps_per_group * TICKS_PER_STEP
     for first, end in free:
         start = max(first, position)
         while start < end:
-            if shape.steps_per_group > 1:
-                stop = (start // group_ticks + 1) * group_ticks
-            else:
-                stop = _round_up(start + 1, shape.cells_per_step)
+            stop = shape.round_up(start + 1)
             yield start, min(stop, end)
             start = stop
 
 
-def _round_up(tick: int, per_step: int) -> int:
-    """Return the first tick from `tick` on at which one of `per_step` equal parts of a step begins."""
-    return first_tick(0, ceil_div(tick * per_step, TICKS_PER_STEP), per_step)
-
-
 def _is_whole(start: int, stop: int, per_step: int) -> bool:
-    return (_round_up(start, per_step), _round_up(stop, per_step)) == (start, stop)
+    return tuple(map(ScriptShape(per_step).round_up, (start, stop))) == (start, stop)

@@ -193,7 +193,7 @@ def test_same_command_resumes_an_interrupted_run(how: str, desktop: Machine, mon
     resumed = desktop.launch()
     expect_success(resumed)
     assert "Resuming run-1" in resumed.err
-    assert " 0 never trained" in resumed.err
+    assert re.search(r"micro-batches: about \d+ trained$", resumed.err, re.MULTILINE)
     assert join_line(launch) == join_line(resumed)
     assert how == "sigkill" or len(desktop.result()["computed"]) <= 2 * STEPS - 10
     assert_same_model(desktop.result())
@@ -331,7 +331,7 @@ def test_checkpoints_of_a_large_model_hold_one_step_and_the_run_trains_the_rest(
     desktop.slow.unlink()
     expect_success(resumed := desktop.launch())
     assert (desktop.directory / "counts.txt").read_text() == str(STEPS)
-    assert " 0 never trained" in resumed.err
+    assert re.search(r"micro-batches: about \d+ trained$", resumed.err, re.MULTILINE)
 
 
 @pytest.mark.slow

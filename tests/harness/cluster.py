@@ -119,7 +119,7 @@ class Cluster(InvariantChecker):
         steps = np.random.default_rng([self.seed, len(self.workers) + 1])
         worker = SimWorker(model, view, engine, steps, lambda: self.now, self._record_contribution)
         if self.config.steps is not None:
-            worker.loop = SplitLoop(self.config.steps)
+            worker.loop = SplitLoop(self.config.steps, worker.session.cursor)
         self.workers.append(worker)
         return worker
 

@@ -21,7 +21,7 @@ from loscar._torch.flat_model import FlatModel
 from loscar.simulation import SimulatedSync
 from loscar_core.errors import LoscarError
 from loscar_core.protocol.global_model_replica import Floats
-from loscar_core.protocol.messages import HeartbeatReply, ServerMessage, WorkerMessage
+from loscar_core.protocol.messages import ServerMessage, WorkerMessage
 from loscar_core.server.state_machine import ServerStateMachine
 from loscar_core.worker import effects as we
 from loscar_core.worker.contribution_log import ContributionRecord
@@ -257,8 +257,6 @@ class SimWorker:
                 case we.InitializeModel():
                     self.progress[:] = 0
                     self.joined_round = self.engine.replica.position.round
-                case HeartbeatReply(micro_batches=assignment) if assignment and self.loop:
-                    self.loop.cursor.on_assignment(assignment)
                 case we.RoundOpened():
                     self.last_server = None if self.stream is None else self.stream.server
 

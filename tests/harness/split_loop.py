@@ -7,7 +7,6 @@ from dataclasses import replace
 from loscar_core.split_work.micro_batches import MicroBatchCursor, MicroBatchReport
 
 PER_STEP = 2
-LOOKAHEAD_PASSES = 6.5
 
 
 class SplitLoop:
@@ -19,8 +18,8 @@ class SplitLoop:
             too late for the end of the run, however the events are ordered.
     """
 
-    def __init__(self, total_steps: int) -> None:
-        self.cursor = MicroBatchCursor()
+    def __init__(self, total_steps: int, cursor: MicroBatchCursor) -> None:
+        self.cursor = cursor
         self.trained: list[int] = []
         self.compute_s = 300.0
         self._total_steps = total_steps
@@ -54,5 +53,5 @@ class SplitLoop:
             self.cursor.make_report(PER_STEP),
             total_steps=self._total_steps,
             compute_s=self.compute_s,
-            lookahead_s=0.0 if self.has_ended else LOOKAHEAD_PASSES * self.compute_s,
+            has_ended=self.has_ended,
         )

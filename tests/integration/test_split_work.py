@@ -354,8 +354,8 @@ def test_finished_run_is_extended_and_a_rollback_trains_the_undone_steps_again(
     flags = "--checkpoint-dir", str(tmp_path / "run"), "--recovery-timeout", "0s", "--linger", "0s"
     assert "10 trained, 0 repeated, 0 never trained" in train(10)
     first = shutil.copy(max((tmp_path / "run").glob("state-*")), tmp_path)
-    assert "30 trained, 0 never trained" in train(30)
-    assert "20 trained, 0 never trained. It is unknown how many samples were trained twice" in train(20, str(first))
+    assert "about 30 trained\n" in train(30)
+    assert "about 20 trained\n" in train(20, str(first))
 
 
 # --- Scripts that are refused -------------------------------------------------------------------------------

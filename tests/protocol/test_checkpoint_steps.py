@@ -22,7 +22,7 @@ from loscar._torch.flat_model import FlatModel
 from loscar.simulation import SimulatedSync
 from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.config import RunConfig
-from loscar_core.protocol.messages import HeartbeatReply, ServerMessage, WorkerMessage, make_incarnation_id
+from loscar_core.protocol.messages import ServerMessage, WorkerMessage, make_incarnation_id
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits
@@ -49,7 +49,6 @@ class Machine:
     ) -> None:
         self.now = 0.0
         self.server = ServerStateMachine(config, ServerLimits(min_workers=1, sizes=sizes), b"r" * 16, 0.0, saved)
-        self.loop = SplitLoop(STEPS)
         self.weights = nn.Parameter(torch.zeros(40))
         self._rng = rng
         self._up: deque[WorkerMessage] = deque()
@@ -70,6 +69,7 @@ class Machine:
             call_later=lambda delay_s, call: self._timers.append((self.now + delay_s, call)),
             call_soon=self._io_calls.append,
         )
+        self.loop = SplitLoop(STEPS, self.worker.cursor)
         self._up.append(engine.make_hello())
 
     def run_event(self) -> None:
@@ -95,9 +95,7 @@ class Machine:
         while self._io_calls:
             self._io_calls.popleft()()
         for _ in range(self._rng.randint(0, len(self._down))):
-            self.worker.receive(message := self._down.popleft())
-            if isinstance(message, HeartbeatReply) and message.micro_batches is not None:
-                self.loop.cursor.on_assignment(message.micro_batches)
+            self.worker.receive(self._down.popleft())
 
     def _serve(self) -> None:
         effects = []

@@ -35,7 +35,7 @@ def test_worker_that_reports_before_the_main_one_gets_no_work_until_its_settings
     cluster.drain()
     server = cluster.machine.handler.server
     main, joiner = (server.members.names.by_name[name] for name in ("w0", "w1"))
-    report = MicroBatchReport(per_step=1, compute_s=1.0, lookahead_s=4.0)
+    report = MicroBatchReport(per_step=1, compute_s=1.0, is_early=True)
     on_micro_batch_report(server, joiner, report)
     assert on_micro_batch_report(server, main, report).held == ((0, 5 * TICKS_PER_STEP),)
     assert on_micro_batch_report(server, joiner, report).held

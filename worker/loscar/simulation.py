@@ -5,9 +5,15 @@ This is the interface through which `loscar_lab` and the benchmarks use the part
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import ExitStack
 from dataclasses import replace
 
+from torch import Tensor
+from torch.optim import Optimizer
+
+from loscar._attach.splitting.step_scaling import OptimizerScaler, scale_running_statistics
 from loscar._sync.communicator import Communicator
 from loscar._sync.drift_correction import DRIFT_RATE, DRIFT_STRENGTH, DriftCorrection
 from loscar._sync.model_sync import ModelSync, SyncScheduleOverrides
@@ -15,9 +21,18 @@ from loscar._sync.server_group import ServerGroup
 from loscar._sync.training_stats import TrainingStats
 from loscar._sync.update_observer import SyncObserver
 from loscar._torch.flat_model import FlatModel
+from loscar._torch.private_api import NormBase
 from loscar.round_record import RoundRecord
 from loscar.session import Session
-from loscar_core.protocol.messages import ServerMessage, WorkerMessage
+from loscar_core.protocol.messages import Heartbeat, HeartbeatReply, ServerMessage, WorkerMessage
+from loscar_core.protocol.training_policy import TrainingPolicy
+from loscar_core.split_work.micro_batches import (
+    TICKS_PER_STEP,
+    MicroBatchAssignment,
+    MicroBatchCursor,
+    MicroBatchReport,
+    StepFingerprint,
+)
 from loscar_core.worker.effects import SendMessage, WorkerEffect
 from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_core.worker.sync_schedule import TrainingAction
@@ -27,6 +42,7 @@ __all__ = [
     "DRIFT_STRENGTH",
     "DriftCorrection",
     "FlatModel",
+    "SimulatedLoop",
     "SimulatedSync",
     "SyncScheduleOverrides",
     "merge_only_in_step",
@@ -54,6 +70,7 @@ class SimulatedSync(ServerGroup):
 
     Attributes:
         has_joined: Whether training has started for this worker.
+        cursor: The worker's micro-batches in a run that splits work.
     """
 
     def __init__(
@@ -79,6 +96,7 @@ class SimulatedSync(ServerGroup):
         self.mailbox = self.communicator.mailbox
         super().__init__(flat_model, [ModelSync(flat_model, self.communicator, stats, on_round)], stats)
         self.has_joined = False
+        self.cursor = MicroBatchCursor()
         self._overrides = overrides
         self._send = send
 
@@ -86,17 +104,23 @@ class SimulatedSync(ServerGroup):
         """Process a message from the server, and return the actions that the protocol state machine requested."""
         effects = self.engine.on_message(message)
         for effect in effects:
-            if isinstance(effect, SendMessage):
-                self._send(effect.message)
+            match effect:
+                case SendMessage():
+                    self._send(effect.message)
+                case MicroBatchAssignment():
+                    self.cursor.on_assignment(effect)
+                case HeartbeatReply():
+                    self.cursor.receipt = effect.micro_batches or self.cursor.receipt
         self.communicator.deliver_to_training_thread(effects)
         return effects
 
     def on_disconnect(self) -> None:
         """Handle the loss of the connection to the server."""
         self.engine.on_disconnect()
+        self.cursor.on_disconnect()
         self.communicator.publish_status()
 
-    def make_heartbeat(self, timestamp_ns: int, rtt_s: float) -> WorkerMessage:
+    def make_heartbeat(self, timestamp_ns: int, rtt_s: float) -> Heartbeat:
         report = self.stats.make_report(self.communicator.publish_status())
         return self.engine.make_heartbeat(timestamp_ns, replace(report, rtt_s=rtt_s))
 
@@ -112,3 +136,69 @@ class SimulatedSync(ServerGroup):
         """Merge averages and send parameters as far as is due, and return whether the worker may take its next step."""
         action, _ = self.advance()
         return action is TrainingAction.TRAIN and not self.finished
+
+
+class SimulatedLoop:
+    """A script's loop in a run that splits work. Each step has one micro-batch, and skipping it takes no time.
+
+    Args:
+        optimizer: The script's optimizer, which is scaled as under `loscar launch`.
+        total_steps: Number of the script's steps.
+    """
+
+    def __init__(self, session: SimulatedSync, optimizer: Optimizer, total_steps: int) -> None:
+        self._session = session
+        self._cursor = session.cursor
+        self._optimizer = optimizer
+        self._total_steps = total_steps
+        self._norm_layers = [layer for layer in session.flat_model.module.modules() if isinstance(layer, NormBase)]
+        self._scaler: OptimizerScaler | None = None
+        self._began_s = math.inf
+
+    @property
+    def step(self) -> int:
+        """Number of the step that the loop has begun last, from 0."""
+        return self._cursor.position // TICKS_PER_STEP - 1
+
+    def try_begin_step(self) -> bool:
+        """Begin the next assigned step. Return False if the loop has to wait, or has ended and now drains."""
+        stats = self._session.stats
+        if self._cursor.begin_next_own_step(self._total_steps * TICKS_PER_STEP):
+            self._began_s = stats.clock()
+            stats.work.on_pass(self.step, 1, is_own=True)
+            return True
+        if self.step + 1 == self._total_steps:
+            self._session.start_drain(leave_when_drained=False)
+            stats.draining = True
+        return False
+
+    def train(self, take_step: Callable[[], Tensor]) -> Tensor:
+        """Call `take_step` with the scaled optimizer, record the begun step as trained, and return its loss."""
+        cursor, stats = self._cursor, self._session.stats
+        policy = TrainingPolicy.for_run(self._session.engine.run.require_config())
+        scaler = self._scaler = self._scaler or OptimizerScaler(self._optimizer, missed_steps=self.step)
+        with ExitStack() as undo:
+            # The scaler looks at the gradients, so it has to run between the backward pass and the update.
+            hook = self._optimizer.register_step_pre_hook(
+                lambda *_: scaler.scale_to_share(self._optimizer, policy, cursor.assignment, cursor.stride, undo)
+            )
+            undo.callback(hook.remove)
+            scale_running_statistics(self._norm_layers, round(cursor.stride), undo)
+            loss = take_step()
+        cursor.on_update(applies=True)
+        stats.script_steps.append(self.step + 1)
+        stats.has_unknown_momentum = scaler.has_unknown_momentum
+        self._began_s = math.inf
+        return loss
+
+    def make_report(self, step_s: float) -> MicroBatchReport:
+        """Return the loop's state for a heartbeat, given the seconds of a computed step."""
+        stats = self._session.stats
+        return replace(
+            self._cursor.make_report(per_step=1),
+            total_steps=self._total_steps,
+            compute_s=step_s,
+            busy_s=max(0.0, stats.clock() - self._began_s),
+            has_ended=stats.draining,
+            steps=(StepFingerprint(step=0, digest=1, num_micro_batches=1, num_samples=0),),  # All read equal batches.
+        )

@@ -28,7 +28,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     options.add_emulated_worker_options(parser)
     options.add_evaluation_options(parser)
     options.add_task_options(parser)
-    options.add_run_config(parser, *options.SERVER_ONLY_OPTIONS)
+    options.add_run_config(parser, *(name for name in options.SERVER_ONLY_OPTIONS if name != "steps"))
 
 
 def run(args: Namespace) -> int:

@@ -66,7 +66,7 @@ class SyntheticLoop:
             if not self._is_waiting:
                 self.steps += 1
                 self._mailbox.cursor.on_update(applies=True)
-            self._is_waiting = self._mailbox.follows_micro_batches and not self._try_begin_micro_batch()
+            self._is_waiting = self._mailbox.follows_micro_batches and not self._mailbox.cursor.begin_next_own_step()
             if self._is_waiting:
                 return
             self.step_end_s += self.step_s
@@ -78,17 +78,7 @@ class SyntheticLoop:
         mailbox.follows_micro_batches = True
         mailbox.make_micro_batch_report = self._make_report
         if mailbox.cursor.claim_early_report():
-            self._connection.send_heartbeat()
-
-    def _try_begin_micro_batch(self) -> bool:
-        """Skip forward to the next assigned micro-batch, and return whether there is one."""
-        cursor = self._mailbox.cursor
-        frontier = max(cursor.position, cursor.assignment.frontier)
-        if cursor.upcoming and cursor.upcoming[0][0] <= frontier:
-            cursor.begin(cursor.upcoming[0][0] // TICKS_PER_STEP, 0, 1, is_own=True)
-            return True
-        cursor.position = frontier
-        return False
+            self._connection.schedule_report()
 
     def _make_report(self) -> MicroBatchReport:
         step = self._mailbox.cursor.position // TICKS_PER_STEP

@@ -18,6 +18,7 @@ from loscar_core.protocol.training_policy import TrainingPolicy
 from loscar_core.selection.selectors import indexer_size
 from loscar_core.server import effects as fx
 from loscar_core.server.state_machine import ServerStateMachine
+from loscar_core.split_work.micro_batches import MicroBatchAssignment
 from loscar_lab.simulator.cpu import Processor
 from loscar_lab.simulator.events import EventQueue
 from loscar_lab.simulator.result import SimulationPlan
@@ -158,7 +159,7 @@ class SimulatedNetwork:
     def _send_to_worker(self, worker: SimulatedWorker, peer: int, message: ServerMessage, size: int) -> None:
         arrival_s = worker.downlink.send(self._events.now, size)
         self._events.call_at(arrival_s, partial(self._on_arrival_at_worker, worker, peer, message))
-        if isinstance(message, HeartbeatReply):
+        if isinstance(message, HeartbeatReply | MicroBatchAssignment):
             return
         # A real outbox is empty once its messages are on the link. Waiting for their arrival would leave the link idle
         # between the chunks of a snapshot, and count rounds that are in flight as a backlog.

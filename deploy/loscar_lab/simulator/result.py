@@ -101,6 +101,9 @@ class SimulationPlan:
                 raise ConfigError(f"{name} must have one entry for each of {self.workers} workers, got {len(values)}")
         if min(self.step_s) <= 0:
             raise ConfigError("--step-time must be positive in a simulation")
+        has_one_script = self.partition == "iid" and len(set(self.batch_sizes or ())) <= 1
+        if self.config.split_work and not (self.config.steps and has_one_script):
+            raise ConfigError("a simulation that splits work needs --steps, one --batch-size and no --partition")
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,12 +12,15 @@ import random
 from argparse import Namespace
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
+import numpy as np
+
 from loscar.client.retry_policy import may_retry
 from loscar.round_record import RoundRecord
-from loscar.simulation import DriftCorrection, FlatModel, SimulatedSync, SyncScheduleOverrides
+from loscar.simulation import DriftCorrection, FlatModel, SimulatedLoop, SimulatedSync, SyncScheduleOverrides
 from loscar_cli.run_dir.writer import RunDirectory
 from loscar_core.errors import ConfigError, LoscarError
 from loscar_core.protocol.round_plan import RoundKind
@@ -134,7 +137,11 @@ class Simulation:
             call_later=self._events.call_later,
             on_round=partial(self._record_round, index),
         )
-        session.stats.samples_per_step = trainer.batches.batch_size
+        loop = None
+        if plan.config.steps is None:
+            session.stats.samples_per_step = trainer.batches.batch_size
+        else:
+            loop = SimulatedLoop(session, trainer.optimizer, plan.config.steps)
         model.train()
         if predecessor is None:
             link = plan.links[index]
@@ -147,12 +154,14 @@ class Simulation:
             uplink = OrderedChannel(predecessor.uplink.model, predecessor.uplink.bytes_sent)
             downlink = OrderedChannel(predecessor.downlink.model, predecessor.downlink.bytes_sent)
         return SimulatedWorker(
-            index, incarnation, plan.step_s[index], uplink, downlink, session, trainer, Processor(self._events)
+            index, incarnation, plan.step_s[index], uplink, downlink, session, trainer, Processor(self._events), loop
         )
 
     def _make_batches(self, index: int, incarnation: int) -> BatchIterator:
         plan = self._plan
         batch_size = plan.task.batch_size if plan.batch_sizes is None else plan.batch_sizes[index]
+        if plan.config.split_work:  # All workers run the same script.
+            return BatchIterator(plan.task.train, np.arange(len(plan.task.train)), batch_size, seed=plan.config.seed)
         samples = self._partitions[index]
         return BatchIterator(
             plan.task.train, samples, batch_size, seed=plan.config.seed, slot=index, incarnation=incarnation
@@ -160,7 +169,7 @@ class Simulation:
 
     def _start_worker(self, worker: SimulatedWorker) -> None:
         self._network.connect(worker)
-        self._events.call_later(self._server.limits.heartbeat_s, partial(self._send_heartbeat, worker))
+        self._schedule_heartbeat(worker, self._server.limits.heartbeat_s)
 
     # --- Messages and timers --------------------------------------------------------------------------------
 
@@ -182,8 +191,21 @@ class Simulation:
         if not worker.is_running:
             return
         heartbeat = worker.session.make_heartbeat(int(self._events.now * 1e9), self._plan.links[worker.index].rtt_s)
+        interval_s = self._server.limits.heartbeat_s
+        if worker.loop is not None and worker.session.has_joined:
+            heartbeat = replace(heartbeat, micro_batches=worker.loop.make_report(worker.step_s))
+            interval_s = worker.session.cursor.assignment.window_s
         self._network.send_to_server(worker, heartbeat)
-        self._events.call_later(self._server.limits.heartbeat_s, partial(self._send_heartbeat, worker))
+        self._schedule_heartbeat(worker, interval_s)
+
+    def _schedule_heartbeat(self, worker: SimulatedWorker, delay_s: float) -> None:
+        due_s = worker.heartbeat_due_s = self._events.now + delay_s
+
+        def send_unless_postponed() -> None:
+            if worker.heartbeat_due_s == due_s:
+                self._send_heartbeat(worker)
+
+        self._events.call_at(due_s, send_unless_postponed)
 
     # --- Training -------------------------------------------------------------------------------------------
 
@@ -197,7 +219,8 @@ class Simulation:
         if self._plan.config.drift_correction and worker.drift_correction is None:
             worker.drift_correction = DriftCorrection(worker.session.flat_model, worker.session)
             worker.trainer.optimizer.register_step_pre_hook(worker.drift_correction.before_step)
-        worker.session.stats.losses.add(worker.trainer.step())
+        loss = worker.trainer.step() if worker.loop is None else worker.loop.train(worker.trainer.step)
+        worker.session.stats.losses.add(loss)
         worker.session.record_step()
         if worker.drift_correction is not None:
             worker.drift_correction.apply(worker.drift_correction.exchange(worker.session.stats.steps))
@@ -213,12 +236,26 @@ class Simulation:
             return
         mixvr = worker.trainer.mixvr
         while session.advance_until_trainable():
+            if worker.loop is not None and not self._try_begin_assigned_step(worker, worker.loop):
+                break
             if mixvr is None or not mixvr.prepare_round(session.status):
                 self._start_step(worker)
                 return
             session.request_round()
         if not session.finished:
             worker.waiting_since_s = self._events.now
+
+    def _try_begin_assigned_step(self, worker: SimulatedWorker, loop: SimulatedLoop) -> bool:
+        session = worker.session
+        is_short_of_work = session.cursor.claim_early_report()
+        has_begun = loop.try_begin_step()
+        if is_short_of_work or session.stats.draining:
+            self._send_heartbeat(worker)
+        if has_begun:
+            worker.trainer.batches.seek(loop.step)
+        else:
+            session.advance()  # A loop that has just ended contributes to the open round.
+        return has_begun
 
     # --- Churn ----------------------------------------------------------------------------------------------
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
-from loscar.simulation import DriftCorrection, SimulatedSync
+from loscar.simulation import DriftCorrection, SimulatedLoop, SimulatedSync
 from loscar_lab.netem.link_model import OrderedChannel
 from loscar_lab.simulator.cpu import Processor
 from loscar_lab.trainer import Trainer
@@ -19,6 +19,8 @@ class SimulatedWorker:
         incarnation: Number of earlier workers with this index.
         step_s: Virtual duration of one optimizer step.
         processor: The core that encodes and decodes the worker's messages.
+        loop: The script's loop if the run splits work, and otherwise None.
+        heartbeat_due_s: Virtual time of the next regular heartbeat.
         peer: ID of the worker's stream at the server. None while the worker is disconnected.
         outbox_empty_s: Virtual time at which the server's last queued message for this worker will have been sent. None
             if no message is queued.
@@ -34,6 +36,8 @@ class SimulatedWorker:
     session: SimulatedSync
     trainer: Trainer
     processor: Processor
+    loop: SimulatedLoop | None = None
+    heartbeat_due_s: float = 0.0
     drift_correction: DriftCorrection | None = None
     peer: int | None = None
     outbox_empty_s: float | None = None

@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from loscar_core.errors import ConfigError
+from loscar_core.units import ceil_div
 from loscar_lab.tasks.base import ArrayDataset, Batch
 
 # Larger values overflow the sampler, and the proportions are practically equal already.
@@ -150,6 +151,13 @@ class BatchIterator(Iterator[Batch]):
         # Convert once per epoch, because a small model's step takes only 100 microseconds.
         self._order: Tensor = torch.from_numpy(order)
         self._augment_seed = int(np.random.SeedSequence([_STREAM_AUGMENT, *key]).generate_state(1)[0])
+
+    def seek(self, number: int) -> None:
+        """Make the batch with this number, counted from 0 over all epochs, the next one."""
+        epoch, index = divmod(number, ceil_div(len(self._indices), self.batch_size))
+        if epoch != self._epoch:
+            self._start_epoch(epoch)
+        self._position = index * self.batch_size
 
     def __next__(self) -> Batch:
         if self._position >= len(self._order):

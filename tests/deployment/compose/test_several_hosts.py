@@ -117,14 +117,16 @@ def assert_true_summary(output: str, run_dir: Path, projects: dict[str, Path]) -
     (account,) = set(re.findall(r"micro-batches: (.*)", output))
     print(account, {name: len(batches) for name, batches in computed.items()})
     stated = {label: int(count) for count, label in re.findall(r"(\d+) (trained|repeated|never trained)", account)}
-    if "unknown how many samples were trained twice" not in account:
+    if "about" not in account:
         assert stated.pop("repeated") == counts.total() - len(counts)
     # The server scales down the update of a worker that returns, and counts that share as missing too.
     status = json.loads((run_dir / "metrics.jsonl").read_text().splitlines()[-1])
     num_dropped = sum(map(int, re.findall(r"(\d+) of its steps arrived late", str(status["lost_progress"]))))
     num_trained = len(counts) - num_dropped
-    tolerance = int("restarted" in account)  # A restarted server rounds the counts that it takes over.
-    assert stated == pytest.approx({"trained": num_trained, "never trained": NUM_BATCHES - num_trained}, abs=tolerance)
+    tolerance = int("about" in account)  # A restarted server rounds the counts that it takes over.
+    assert {"never trained": 0} | stated == pytest.approx(
+        {"trained": num_trained, "never trained": NUM_BATCHES - num_trained}, abs=tolerance
+    )
     for name, batches in computed.items():
         (percent,) = re.findall(rf"  {name}\b\S* +(\d+)% of the batches", output)
         assert int(percent) == pytest.approx(100 * len(batches) / counts.total(), abs=1)

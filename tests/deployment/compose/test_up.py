@@ -151,7 +151,7 @@ def test_same_command_resumes_after_ctrl_c_and_then_starts_the_next_run(host: Ho
     for run_name in ("run-1", "run-2"):
         shutil.rmtree(host.project / "out")
         output = output_of(host.up(ONE_WORKER))
-        assert " 0 never trained" in output
+        assert re.search(r"micro-batches: about \d+ trained$", output, re.MULTILINE)
         assert "Installing" not in output
         host.assert_script_has_saved_the_model(run_name)
 

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-import heapq
 import math
 import random
 from collections import Counter
+from collections.abc import Callable
 from dataclasses import replace
 from fractions import Fraction
-from itertools import count, pairwise
+from functools import partial
+from itertools import pairwise
 
 import pytest
 
@@ -18,13 +19,16 @@ from loscar_core.split_work.micro_batch_schedule import MicroBatchScheduler
 from loscar_core.split_work.micro_batches import (
     MAX_HELD_MICRO_BATCHES,
     TICKS_PER_STEP,
+    WINDOW_S,
     MicroBatchAssignment,
     MicroBatchCursor,
+    MicroBatchReceipt,
     MicroBatchReport,
     PauseForecast,
     TickRange,
 )
 from loscar_core.split_work.ranges import find_gaps, subtract_ranges, total_length
+from loscar_lab.simulator.events import EventQueue
 
 STEPS = 400
 EVALUATION_STEPS = 50
@@ -44,9 +48,11 @@ class SimulatedWorker:
         fails_s: float = math.inf,
         lengths: dict[int, int] | None = None,
         evaluation_s: float = 0.0,
+        skip_s: float = SKIP_S,
     ) -> None:
         self.compute_s = compute_s
         self.per_step = per_step
+        self.skip_s = skip_s
         self.joins_s = joins_s
         self.fails_s = fails_s
         self.cursor = MicroBatchCursor()
@@ -54,6 +60,9 @@ class SimulatedWorker:
         self.wait_times: list[float] = []
         self.finished_s: float | None = None
         self.step_times = [0.0]
+        self.report_times: list[float] = []
+        self.assignments: list[tuple[float, MicroBatchAssignment]] = []
+        self.began_s = math.inf
         self._evaluation_s = evaluation_s
         self._pauses = PauseForecast()
         self._lengths = lengths or {}
@@ -61,10 +70,13 @@ class SimulatedWorker:
         self._begun: list[tuple[int, int]] = []
 
     def report(self) -> MicroBatchReport:
-        lookahead_s = 6.0 if self.finished_s is None else 0.0
-        report = self.cursor.make_report(self.per_step)
-        report = replace(report, next_pause=self._pauses.next_after(report.position))
-        return replace(report, compute_s=self.compute_s, skip_s=SKIP_S, lookahead_s=lookahead_s)
+        return replace(
+            self.cursor.make_report(self.per_step),
+            next_pause=self._pauses.next_after(self.cursor.position),
+            compute_s=self.compute_s,
+            skip_s=self.skip_s,
+            has_ended=self.finished_s is not None,
+        )
 
     def advance(self, now: float) -> float:
         """Begin the next micro-batch, and return how long it takes."""
@@ -82,46 +94,70 @@ class SimulatedWorker:
             self.finished_s = now
             return math.inf
         is_own = self.cursor.is_own(self._step, self._index, self.per_step)
+        self.began_s = math.inf if is_own is None else now
         if is_own is None:
             self.wait_times.append(now)
             return 0.05
         self.cursor.begin(self._step, self._index, self.per_step, is_own=is_own)
         self._begun += [(self._step, self._index)] * is_own
         self._index += 1
-        return self.compute_s if is_own else SKIP_S
+        return self.compute_s if is_own else self.skip_s
 
 
 def simulate(
-    *workers: SimulatedWorker, restart_s: float = math.inf, seed: int = 0, expected_steps: int = 0
+    *workers: SimulatedWorker, restart_s: float = math.inf, seed: int = 0, expected_steps: int = 0, rtt_s: float = 1.0
 ) -> MicroBatchScheduler:
-    """Run the workers' loops to their end over a round trip of 1 s that loses a fifth of the replies."""
+    """Run the workers' loops to their end. The first one is the main worker."""
     scheduler = MicroBatchScheduler(HEARTBEAT_S)
     scheduler.end.expected_steps = expected_steps
-    generator, order = random.Random(seed), count()
-    events: list[tuple[float, int, str, int, MicroBatchAssignment | None]] = []
-    for index, worker in enumerate(workers):
-        heapq.heappush(events, (worker.joins_s + generator.random(), next(order), "heartbeat", index, None))
-        heapq.heappush(events, (worker.joins_s, next(order), "loop", index, None))
-    while events and events[0][0] < math.inf:
-        now, _, kind, index, reply = heapq.heappop(events)
-        worker, key = workers[index], bytes([index])
-        if now >= restart_s:
-            scheduler, restart_s = MicroBatchScheduler(HEARTBEAT_S), math.inf
-        if now >= worker.fails_s:
-            if kind == "loop":
-                scheduler.on_leave(key, now, may_return=False)
-        elif reply is not None:
-            worker.cursor.on_assignment(reply)
-        elif kind == "loop":
-            heapq.heappush(events, (now + worker.advance(now), next(order), kind, index, None))
-        else:
-            scheduler.record(key, str(index), worker.report(), now, is_main=index == 0)
-            scheduler.release_departed(now)
-            reply = scheduler.assign(key, now)
-            if generator.random() > 0.2:
-                heapq.heappush(events, (now + 1.0, next(order), "reply", index, reply))
+    events, generator = EventQueue(), random.Random(seed)
+
+    def transmit(deliver: Callable[[], None]) -> None:
+        server = scheduler  # A restart loses the messages in flight.
+        events.call_later(rtt_s / 2, lambda: deliver() if server is scheduler else None)
+
+    def plan_if_due() -> None:
+        if events.now >= scheduler.plan_due_s:
+            scheduler.release_departed(events.now)
+            scheduler.plan(events.now)
+            for record in scheduler.shares:
+                worker, assignment = workers[int(record.name)], scheduler.make_assignment(record)
+                worker.assignments.append((events.now, assignment))
+                transmit(partial(worker.cursor.on_assignment, assignment))
+
+    def receive(index: int, report: MicroBatchReport) -> None:
+        record = scheduler.record(bytes([index]), str(index), report, events.now, is_main=index == 0)
+        record.rtt_s = rtt_s
+        transmit(partial(setattr, workers[index].cursor, "receipt", MicroBatchReceipt(record.num_trained)))
+        events.call_at(max(events.now, scheduler.plan_due_s), plan_if_due)
+
+    def send_report(index: int, number: int) -> None:
+        worker = workers[index]
+        if number == len(worker.report_times) and events.now < worker.fails_s:
+            worker.report_times.append(events.now)
+            transmit(partial(receive, index, replace(worker.report(), busy_s=max(0.0, events.now - worker.began_s))))
             if worker.finished_s is None:
-                heapq.heappush(events, (now + HEARTBEAT_S, next(order), kind, index, None))
+                events.call_later(worker.cursor.assignment.window_s, partial(send_report, index, number + 1))
+
+    def advance(index: int) -> None:
+        worker = workers[index]
+        if events.now >= worker.fails_s:
+            transmit(lambda: scheduler.on_leave(bytes([index]), events.now, may_return=False))
+            return
+        if worker.cursor.claim_early_report():
+            send_report(index, len(worker.report_times))
+        if (duration_s := worker.advance(events.now)) < math.inf:
+            events.call_later(duration_s, partial(advance, index))
+
+    for index, worker in enumerate(workers):
+        events.call_at(worker.joins_s + generator.random(), partial(advance, index))
+    while events:
+        events.advance()()
+        assert events.now < 10_000, "the loops do not end"
+        if events.now >= restart_s:
+            scheduler, restart_s = MicroBatchScheduler(HEARTBEAT_S), math.inf
+            for worker in workers:
+                worker.cursor.on_disconnect()
     return scheduler
 
 
@@ -136,7 +172,8 @@ def test_each_micro_batch_is_computed_once_in_about_the_ideal_time(speeds: tuple
     assert count_trained(*workers) == Counter((step, index) for step in range(STEPS) for index in range(3))
     assert scheduler.counts == MicroBatchCounts(3 * STEPS, 0, 0)
     assert max(worker.finished_s or 0.0 for worker in workers) < 1.1 * 3 * STEPS * 0.3 / sum(speeds)
-    assert max(scheduler.shares().values()) == pytest.approx(1 / sum(speeds), abs=0.1)
+    _, midway = workers[0].assignments[len(workers[0].assignments) // 2]
+    assert midway.largest_share == pytest.approx(1 / sum(speeds), abs=0.1)
 
 
 def test_assignments_are_interleaved_although_a_round_trip_takes_ten_micro_batches() -> None:
@@ -199,43 +236,48 @@ def test_account_survives_a_server_without_a_checkpoint(seed: int) -> None:
     assert counts.never_trained + trained.total() - len(trained) <= 2 * HEARTBEAT_S * 3 / 0.1
 
 
+def assign(scheduler: MicroBatchScheduler, key: bytes, now: float) -> MicroBatchAssignment:
+    scheduler.plan(now)
+    return scheduler.make_assignment(scheduler.workers[key])
+
+
 def request(scheduler: MicroBatchScheduler, key: bytes, now: float, **fields: object) -> list[float]:
     """Report a loop with four micro-batches per step, and return the bounds of its ranges, in micro-batches."""
-    report = replace(MicroBatchReport(4, compute_s=1.0, lookahead_s=2.0), **fields)  # type: ignore[arg-type]
+    report = replace(MicroBatchReport(4, compute_s=1.0, is_early=True), **fields)  # type: ignore[arg-type]
     scheduler.record(key, key.decode(), report, now)
     scheduler.release_departed(now)
-    return [4 * tick / TICKS_PER_STEP for ticks in scheduler.assign(key, now).held for tick in ticks]
+    return [4 * tick / TICKS_PER_STEP for ticks in assign(scheduler, key, now).held for tick in ticks]
 
 
-def test_disconnected_worker_keeps_its_assignments_for_one_heartbeat_interval() -> None:
+def test_disconnected_worker_keeps_its_assignments_for_one_window() -> None:
     scheduler = MicroBatchScheduler(HEARTBEAT_S)
     assert request(scheduler, b"a", 0.0) == [0, 3]
     scheduler.on_leave(b"a", 0.0, may_return=True)
-    assert request(scheduler, b"b", 1.0) == [3, 6]
-    assert request(scheduler, b"a", 1.0) == [0, 3]
-    scheduler.on_leave(b"a", 1.0, may_return=True)
-    assert request(scheduler, b"b", 3.0, lookahead_s=5.0) == [0, 6]
-    assert request(scheduler, b"a", 3.0, held=((0, TICKS_PER_STEP // 2),))[0] == 6
+    assert request(scheduler, b"b", 0.5) == [3, 6]
+    assert request(scheduler, b"a", 0.5) == [0, 3]
+    scheduler.on_leave(b"a", 0.5, may_return=True)
+    assert request(scheduler, b"b", 0.5 + WINDOW_S) == [0, 6]
+    assert request(scheduler, b"a", 0.5 + WINDOW_S, held=((0, TICKS_PER_STEP // 2),))[0] == 6
 
 
 def test_joining_worker_of_unknown_speed_gets_little_although_another_looks_far_ahead() -> None:
     scheduler = MicroBatchScheduler(HEARTBEAT_S)
-    request(scheduler, b"new", 0.0, compute_s=0.1, lookahead_s=0.2)
-    request(scheduler, b"old", 0.0, compute_s=0.5, lookahead_s=30.0)
+    request(scheduler, b"new", 0.0, compute_s=0.1)
+    request(scheduler, b"old", 0.0, compute_s=0.5, num_prefetched=100)
     assert 4 * total_length(scheduler.workers[b"new"].held) / TICKS_PER_STEP <= 4
 
 
 def test_queue_is_bounded_for_a_worker_that_reports_no_duration() -> None:
     scheduler = MicroBatchScheduler(HEARTBEAT_S)
     for _ in range(3):
-        assert request(scheduler, b"a", 0.0, compute_s=0.0) == [0, MAX_HELD_MICRO_BATCHES]
+        assert request(scheduler, b"a", 0.0, compute_s=0.0, num_omitted=1000) == [0, MAX_HELD_MICRO_BATCHES]
 
 
 def test_ledger_stays_short_and_keeps_counting_old_gaps() -> None:
     scheduler = MicroBatchScheduler(HEARTBEAT_S)
     for step in range(1000):
         trained = ((step * TICKS_PER_STEP, step * TICKS_PER_STEP + TICKS_PER_STEP // 4),)
-        request(scheduler, b"a", 0.0, position=trained[0][1], trained=trained)
+        request(scheduler, b"a", 0.0, position=trained[0][1], trained=trained, num_omitted=step)
     assert len(scheduler.ledger.done) <= MAX_OLD_GAPS + 2
     assert scheduler.counts == MicroBatchCounts(1000, 0, 3 * 999)
 
@@ -250,16 +292,22 @@ def test_invalid_reports_are_rejected() -> None:
 def test_loop_that_waits_at_a_released_micro_batch_gets_it_although_its_queue_is_full() -> None:
     scheduler = MicroBatchScheduler(heartbeat_s=2.0)
     later = ((10 * TICKS_PER_STEP, 20 * TICKS_PER_STEP),)
-    scheduler.record(b"a", "a", MicroBatchReport(per_step=1, held=later, compute_s=1.0, lookahead_s=2.0), now=0.0)
-    assert scheduler.assign(b"a", now=0.0).held == ((0, TICKS_PER_STEP), *later)
+    scheduler.record(
+        b"a",
+        "a",
+        MicroBatchReport(per_step=1, held=later, frontier=TICKS_PER_STEP, compute_s=1.0, is_early=True),
+        now=0.0,
+    )
+    assert assign(scheduler, b"a", now=2 * HEARTBEAT_S).held == ((0, TICKS_PER_STEP), *later)
 
 
 def test_run_waits_for_the_first_micro_batches_of_a_slow_worker() -> None:
     scheduler = MicroBatchScheduler(heartbeat_s=2.0)
-    scheduler.record(b"slow", "slow", MicroBatchReport(per_step=1, compute_s=9.0, lookahead_s=2.0), now=0.0)
-    assert scheduler.assign(b"slow", now=0.0).held == ((0, TICKS_PER_STEP),)
+    scheduler.record(b"slow", "slow", MicroBatchReport(per_step=1, compute_s=9.0, is_early=True), now=0.0)
+    assert assign(scheduler, b"slow", now=0.0).held[0][0] == 0
     ended = MicroBatchReport(per_step=1, position=2 * TICKS_PER_STEP, trained=((TICKS_PER_STEP, 2 * TICKS_PER_STEP),))
-    scheduler.record(b"fast", "fast", ended, now=1.0)
+    scheduler.record(b"fast", "fast", replace(ended, has_ended=True), now=1.0)
+    scheduler.plan(now=1.0)
     assert scheduler.has_work_left(scheduler.workers[b"slow"])
 
 
@@ -316,14 +364,14 @@ def test_restarted_server_assigns_the_ticks_whose_assignment_never_arrived(delay
 
     def report(step: int) -> MicroBatchReport:
         tick = step * TICKS_PER_STEP
-        return MicroBatchReport(per_step=1, position=tick, frontier=tick, compute_s=1.0, lookahead_s=2.0)
+        return MicroBatchReport(per_step=1, position=tick, frontier=tick, compute_s=1.0, is_early=True)
 
     scheduler = MicroBatchScheduler(HEARTBEAT_S)
     scheduler.record(b"a", "ahead", report(11), 0.0, own_steps=5)
-    scheduler.assign(b"a", 0.0)
+    assign(scheduler, b"a", 0.0)
     for now in range(delay_s, delay_s + 6):
         scheduler.record(b"b", "behind", report(10), now, own_steps=5)
-        assignment = scheduler.assign(b"b", now)
+        assignment = assign(scheduler, b"b", now)
         if assignment.frontier > 10 * TICKS_PER_STEP:  # Its loop goes on.
             break
     assert assignment.held[0][0] == 10 * TICKS_PER_STEP
@@ -340,9 +388,9 @@ def test_micro_batches_taken_from_a_worker_before_its_first_update_are_assigned_
     scheduler = MicroBatchScheduler(heartbeat_s=2.0)
 
     def request(name: str, step: int, now: float, trained: tuple[TickRange, ...] = ()) -> tuple[TickRange, ...]:
-        report = MicroBatchReport(1, position=step * TICKS_PER_STEP, compute_s=1.0, lookahead_s=2.0, trained=trained)
+        report = MicroBatchReport(1, position=step * TICKS_PER_STEP, compute_s=1.0, is_early=True, trained=trained)
         scheduler.record(name.encode(), name, report, now, is_main=name == "main")
-        return scheduler.assign(name.encode(), now).held
+        return assign(scheduler, name.encode(), now).held
 
     first_steps = request("slow", 0, now=0.0)
     trained = request("main", 0, now=0.0)
@@ -352,3 +400,45 @@ def test_micro_batches_taken_from_a_worker_before_its_first_update_are_assigned_
 
     assert not scheduler.workers[b"slow"].held  # It has been silent for too long.
     assert taken_over[0] == first_steps[0]
+
+
+@pytest.mark.parametrize("size", [16, 64])
+def test_workers_report_once_per_window_and_their_assignments_do_not_grow_with_the_fleet(size: int) -> None:
+    workers = [SimulatedWorker(per_step=size // 2, skip_s=0.0) for _ in range(size)]
+    assert simulate(*workers, rtt_s=0.2).counts == MicroBatchCounts(STEPS * size // 2)
+    for worker in workers:
+        assert sum(8 <= time_s < 18 for time_s in worker.report_times) == 10 / WINDOW_S
+        assert not [time_s for time_s in worker.wait_times if time_s > 8]
+        assert max(len(assignment.held) for _, assignment in worker.assignments) <= 4 * WINDOW_S / worker.compute_s
+
+
+def test_loop_that_waits_for_the_main_workers_evaluation_does_not_poll() -> None:
+    main, other = SimulatedWorker(evaluation_s=200.0), SimulatedWorker()
+    simulate(main, other, rtt_s=0.01)
+    assert any(100 < time_s < 200 for time_s in other.wait_times)
+    assert sum(100 <= time_s < 200 for time_s in other.report_times) == 100 / WINDOW_S
+
+
+@pytest.mark.parametrize("change", ["throttled", "stalled", "dead"])
+@pytest.mark.parametrize("seed", range(4))
+def test_work_moves_away_from_a_delayed_worker_within_two_windows(change: str, seed: int) -> None:
+    changed_s = 60.0
+
+    class DelayedWorker(SimulatedWorker):
+        def advance(self, now: float) -> float:
+            if change == "throttled" and now > changed_s:
+                self.compute_s = 1.0
+            is_stalled = change == "stalled" and changed_s < now < changed_s + 10
+            return 10.0 if is_stalled else super().advance(now)
+
+    main = SimulatedWorker(per_step=4)
+    delayed = DelayedWorker(per_step=4, fails_s=changed_s if change == "dead" else math.inf)
+    counts = simulate(main, delayed, rtt_s=0.2, seed=seed).counts
+
+    # The main worker gets all micro-batches that are planned from then on, and it never waits.
+    first = next(assignment for time_s, assignment in main.assignments if time_s > changed_s + 2 * WINDOW_S)
+    second = next(assignment for _, assignment in main.assignments if assignment.frontier > first.frontier)
+    assert not subtract_ranges([(first.frontier, second.frontier)], second.held)
+    assert max(main.wait_times) < changed_s
+    assert counts.repeated == 0
+    assert counts.never_trained <= (2 * WINDOW_S / main.compute_s if change == "dead" else 0)

@@ -33,6 +33,7 @@ from loscar_core.server import effects as fx
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.phases.base import ServerPhase
 from loscar_core.server.state_machine import ServerStateMachine
+from loscar_core.split_work.link_record import LinkSpeed
 from loscar_core.split_work.micro_batches import (
     MAX_PASS_S,
     MicroBatchAssignment,
@@ -197,11 +198,16 @@ def message(cls: type) -> st.SearchStrategy[Any]:
         special = {"slot": st.integers(0, (1 << 31) - 1), "heartbeat_s": interval, "lease_s": interval}
         special |= {"elapsed_s": TIMES | st.just(-1.0), "term": st.integers(1, 1 << 40)}
     if cls is MicroBatchReport:
-        special = dict.fromkeys(("per_step", "position", "frontier", "steps_per_group"), st.integers(1, 1 << 12))
-        special |= dict.fromkeys(("compute_s", "skip_s", "lookahead_s"), st.floats(0, MAX_PASS_S))
+        special = dict.fromkeys(
+            ("per_step", "position", "frontier", "steps_per_group", "num_prefetched"), st.integers(1, 1 << 12)
+        )
+        special |= dict.fromkeys(("compute_s", "skip_s", "busy_s"), st.floats(0, MAX_PASS_S))
     if cls is MicroBatchAssignment:
         special = {"largest_share": st.floats(0.01, 1), "loss": st.none() | TIMES, "cells_per_step": st.integers(1, 9)}
         special["rate_backoff"] = st.floats(0, 1)
+        special["window_s"] = st.floats(0.1, 10)
+    if cls is LinkSpeed:
+        special = dict.fromkeys(("upload_rate", "download_rate", "rtt_s"), st.floats(1, 1e6))
     if cls is StepFingerprint:
         special = {"digest": U32, "first_sample": U32}
     if cls is ScriptSetting:

@@ -191,6 +191,7 @@ class Connection:
         self._call: TrainCall | None = None
         self._opened_s = 0.0  # The `time.monotonic()` at which the latest call began.
         self._idle_s = 0.0  # That call's age when it last answered a heartbeat and had nothing to transfer.
+        self._reported_ns = 0  # The timestamp of the loop's latest report.
         self._leaving = asyncio.Event()
         self._run_ended = False
         self._has_warned_of_end = False
@@ -272,12 +273,23 @@ class Connection:
                 self.send_heartbeat()  # The server accepts the request if the reported steps have reached --max-steps.
             self._call.send(message)
 
+    def schedule_report(self) -> None:
+        """Let the loop report after a window, or at once if it needs work, provided that its last report is answered.
+
+        Until then only the usual heartbeats are sent, so reports cannot pile up at a busy server or on a slow link.
+        """
+        cursor = self.micro_batches.cursor
+        if self._call is not None and self.micro_batches.answered_ns >= self._reported_ns:
+            self._call.advance_heartbeat(0.0 if cursor.is_early else cursor.assignment.window_s)
+
     def send_heartbeat(self) -> None:
         if self._call is not None:
             self.download_progress = self.engine.download_progress
             report = replace(self._make_report(), rtt_s=self.rtt_s)
             heartbeat = self.engine.make_heartbeat(time.perf_counter_ns(), report)
-            self._call.send(replace(heartbeat, micro_batches=self.micro_batches.report_micro_batches()))
+            if (loop := self.micro_batches.report_micro_batches()) is not None:
+                self._reported_ns = heartbeat.timestamp_ns
+            self._call.send(replace(heartbeat, micro_batches=loop))
 
     def leave(self, reason: LeaveReason, detail: str = "") -> None:
         """Notify the server that the worker is leaving, and make `run` return."""
@@ -468,7 +480,7 @@ class Connection:
         effects = self.engine.on_message(message)
 
         if isinstance(message, Welcome):
-            call.set_heartbeat_interval(message.heartbeat_s)
+            call.heartbeat_s = message.heartbeat_s
             call.timeout_s = message.lease_s
             if not call.is_accepted:  # A recovery sends a second welcome.
                 self.connected = call.is_accepted = True
@@ -510,10 +522,11 @@ class Connection:
                     self._idle_s = time.monotonic() - self._opened_s
                 if micro_batches is not None:
                     self.micro_batches.on_receipt(micro_batches, timestamp_ns)
+                    self.schedule_report()
 
             case MicroBatchAssignment():
-                call.set_heartbeat_interval(effect.window_s)
                 self.micro_batches.on_assignment(effect)
+                self.schedule_report()
 
             case AggregateUpdate(plan=plan):
                 call.outbox.discard_through_round(plan.round)

@@ -56,9 +56,9 @@ class TrainCall:
         bandwidth: The worker's bandwidth limit.
         on_message: Handles a message of the server, and returns whether it was the last one.
         on_heartbeat_due: Sends a heartbeat.
-        heartbeat_s: Longest time between two heartbeats, in seconds.
 
     Attributes:
+        heartbeat_s: Longest time between two heartbeats, in seconds.
         timeout_s: Seconds without a message after which the call fails.
         is_accepted: Whether the server has welcomed the worker. The owner sets it.
         has_timed_out: Whether the call has failed because no message arrived.
@@ -75,6 +75,7 @@ class TrainCall:
         heartbeat_s: float,
         timeout_s: float,
     ) -> None:
+        self.heartbeat_s = heartbeat_s
         self.timeout_s = timeout_s
         self.is_accepted = False
         self.has_timed_out = False
@@ -83,7 +84,7 @@ class TrainCall:
         self._target = target
         self._on_message = on_message
         self._on_heartbeat_due = on_heartbeat_due
-        self._heartbeat_s = heartbeat_s
+        self._interval_s = heartbeat_s  # Between the last heartbeat and the next.
         self._last_heartbeat_s = time.monotonic()
         self._wake_heartbeats = asyncio.Event()
         self._stream = Stream(self.outbox)
@@ -109,10 +110,11 @@ class TrainCall:
         """Whether more data than a few heartbeats has arrived at either end."""
         return max(self.outbox.window.acked_bytes, self.outbox.receipts.received_bytes) >= MIN_RECEIPT_BYTES
 
-    def set_heartbeat_interval(self, heartbeat_s: float) -> None:
-        if heartbeat_s < self._heartbeat_s:
+    def advance_heartbeat(self, interval_s: float) -> None:
+        """Send the next heartbeat `interval_s` seconds after the last one, unless it is due earlier."""
+        if interval_s < self._interval_s:
+            self._interval_s = interval_s
             self._wake_heartbeats.set()
-        self._heartbeat_s = heartbeat_s
 
     def send(self, message: WorkerMessage) -> None:
         """Queue a message. After a `Leave`, the call sends what is queued and then ends."""
@@ -123,10 +125,11 @@ class TrainCall:
         elif isinstance(message, Contribution):
             payload = LazyMessage(len(message.values), partial(encode_worker_message, message))
             self.outbox.put(payload, round_=message.round)
-            if time.monotonic() > self._last_heartbeat_s + MIN_HEARTBEAT_FRACTION * self._heartbeat_s:
+            if time.monotonic() > self._last_heartbeat_s + MIN_HEARTBEAT_FRACTION * self._interval_s:
                 self._on_heartbeat_due()
         elif isinstance(message, Heartbeat):
             self._last_heartbeat_s = time.monotonic()
+            self._interval_s = self.heartbeat_s
             # Nothing may overtake the hello, which has arrived once the server has replied.
             self.outbox.put(encode_worker_message(message), urgent=self.outbox.receipts.received_bytes > 0)
         else:
@@ -243,10 +246,10 @@ class TrainCall:
 
     async def _send_heartbeats(self) -> None:
         while True:
-            if time.monotonic() >= self._last_heartbeat_s + self._heartbeat_s:
+            if time.monotonic() >= self._last_heartbeat_s + self._interval_s:
                 self._on_heartbeat_due()
             self._wake_heartbeats.clear()
-            delay_s = max(MIN_TIMER_S, self._last_heartbeat_s + self._heartbeat_s - time.monotonic())
+            delay_s = max(MIN_TIMER_S, self._last_heartbeat_s + self._interval_s - time.monotonic())
             timer = asyncio.get_running_loop().call_later(delay_s, self._wake_heartbeats.set)
             await self._wake_heartbeats.wait()
             timer.cancel()

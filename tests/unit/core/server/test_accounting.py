@@ -12,7 +12,7 @@ from loscar_core.protocol.checkpoint import RunAccount
 from loscar_core.protocol.messages import Heartbeat, Leave, LeaveReason, Validation, WorkerReport, WorkReport
 from loscar_core.server.accounting import MAX_WARNINGS, Accountant
 from loscar_core.server.status import build_status
-from loscar_core.split_work.micro_batches import TICKS_PER_STEP, MicroBatchLedger, MicroBatchReport
+from loscar_core.split_work.micro_batches import TICKS_PER_STEP, MicroBatchReport
 from loscar_proto.convert.fields import CONVERTER
 
 
@@ -101,8 +101,8 @@ def test_warnings_are_bounded_and_not_repeated() -> None:
 
 def report_step(server: ScriptedServer, peer: int, step: int, own_steps: int) -> None:
     ticks = step * TICKS_PER_STEP
-    ledger = MicroBatchLedger(done=((0, ticks),))
-    loop = MicroBatchReport(1, total_steps=1000, position=ticks, ledger=ledger, compute_s=1.0, lookahead_s=2.0)
+    done = ((0, ticks),)
+    loop = MicroBatchReport(1, total_steps=1000, position=ticks, empty=done, compute_s=1.0, is_early=True)
     work = WorkReport(own_steps, own_steps, own_steps)
     report = WorkerReport(own_steps, elapsed_s=server.machine.handler.elapsed_s(server.now), work=work)
     server.send(peer, Heartbeat(0, 0, report, micro_batches=loop))

@@ -33,7 +33,7 @@ class Run(ScriptedServer):
             position=step * TICKS_PER_STEP,
             trained=tuple((number * TICKS_PER_STEP, (number + 1) * TICKS_PER_STEP) for number in trained),
             compute_s=1.0,
-            lookahead_s=0.0 if has_ended else 2.0,
+            has_ended=has_ended,
         )
         self.send(peer, Heartbeat(0, 0, WorkerReport(done=has_ended), micro_batches=loop))
 

@@ -18,7 +18,6 @@ from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.messages import (
     Commit,
     Heartbeat,
-    HeartbeatReply,
     Leave,
     LeaveReason,
     LogMessage,
@@ -42,6 +41,7 @@ from loscar_core.split_work.micro_batches import (
     ScriptSetting,
     StepFingerprint,
     TickRange,
+    Watermark,
 )
 from loscar_server.checkpoint import CheckpointStore
 from loscar_server.config import ServerOptions
@@ -53,11 +53,10 @@ def start(*peers: int) -> ScriptedServer:
 
 
 def report(server: ScriptedServer, peer: int, **fields: Any) -> MicroBatchAssignment | None:
-    """Send a heartbeat that asks for three micro-batches, and return the assignment, or None if there is no reply."""
-    loop = replace(MicroBatchReport(per_step=4, compute_s=1.0, lookahead_s=2.0), **fields)
-    server.send(peer, Heartbeat(0, 0, WorkerReport(done=not loop.lookahead_s), micro_batches=loop))
-    reply = server.last(peer, HeartbeatReply)
-    return None if reply is None else reply.micro_batches
+    """Send a heartbeat that asks for three micro-batches, and return the latest assignment, or None."""
+    loop = replace(MicroBatchReport(per_step=4, compute_s=1.0, is_early=True), **fields)
+    server.send(peer, Heartbeat(0, 0, WorkerReport(done=not loop.wants_work), micro_batches=loop))
+    return server.last(peer, MicroBatchAssignment)
 
 
 def micro_batches(*numbers: int) -> tuple[TickRange, ...]:
@@ -159,7 +158,7 @@ def test_refused_worker_does_not_delay_the_end() -> None:
     report(server, 1, steps=steps(1, 2, 3, 4))
     report(server, 2, steps=steps(9, 9, 9, 9, passes=8, samples=64), per_step=8)
     assert "product of batch size, accumulation and GPUs per worker on all machines" in str(server.error(2))
-    report(server, 1, position=TICKS_PER_STEP, trained=micro_batches(0, 1, 2, 3), lookahead_s=0.0)
+    report(server, 1, position=TICKS_PER_STEP, trained=micro_batches(0, 1, 2, 3), has_ended=True)
     for _ in ("open round", "final round"):
         server.contribute(1)
     assert server.machine.phase is ServerPhase.FINISHED
@@ -189,15 +188,14 @@ def finish(server: ScriptedServer, *peers: int) -> str:
 @pytest.mark.parametrize("is_ahead", [False, True])
 def test_account_claims_no_zeros_unless_the_batches_were_equal(other_steps: Any, reason: str, is_ahead: bool) -> None:
     server = ScriptedServer(config={"steps": 2}).start(1, 2)
-    end: dict[str, Any] = {"position": 2 * TICKS_PER_STEP, "lookahead_s": 0.0}
+    end: dict[str, Any] = {"position": 2 * TICKS_PER_STEP, "has_ended": True}
     report(server, 1, trained=micro_batches(0, 2, 4, 6), steps=() if is_ahead else steps(1, 2))
     report(server, 2, trained=micro_batches(1, 3, 5, 7), steps=other_steps, **end)
     report(server, 1, steps=steps(1, 2) if is_ahead else (), **end)
     account, status = finish(server, 1, 2), build_status(server.machine, server.now)
     assert ("0 repeated" in account) == ("0 never trained" in account) == (not reason)
     assert list(status.micro_batches) == (["trained"] if reason else ["trained", "repeated", "never_trained"])
-    assert reason in account
-    assert reason in format_summary(status)
+    assert ("about" in account) == ("is an estimate" in format_summary(status)) == bool(reason)
 
 
 def test_account_claims_no_zeros_after_a_worker_has_vanished_with_its_work() -> None:
@@ -205,33 +203,21 @@ def test_account_claims_no_zeros_after_a_worker_has_vanished_with_its_work() -> 
     report(server, 1)
     report(server, 2, held=micro_batches(3))
     server.send(2, Leave(LeaveReason.LEFT))
-    report(server, 1, position=TICKS_PER_STEP, trained=micro_batches(0, 1, 2, 3), lookahead_s=0.0)
-    assert finish(server, 1) == (
-        "micro-batches: 4 trained. It is unknown how many samples were trained twice or missed, because a worker has "
-        "not delivered its last work."
-    )
+    report(server, 1, position=TICKS_PER_STEP, trained=micro_batches(0, 1, 2, 3), has_ended=True)
+    assert finish(server, 1) == "micro-batches: about 4 trained"
 
 
-@pytest.mark.parametrize("fate", ["dies with the server", "has left before", "returns"])
-@pytest.mark.parametrize("is_newcomer_first", [False, True])
-def test_account_claims_no_zeros_after_a_worker_has_died_with_the_server(fate: str, is_newcomer_first: bool) -> None:
-    crashed = ScriptedServer(config={"steps": 1}).start(1, 2)
-    report(crashed, 1, trained=micro_batches(0, 1))
-    if fate == "has left before":
-        report(crashed, 1, lookahead_s=0.0, is_interrupted=True)
-        crashed.send(1, Leave(LeaveReason.LEFT))
-    last = report(crashed, 2)
+def test_restarted_server_estimates_the_account_from_a_workers_watermark() -> None:
+    crashed = ScriptedServer(config={"steps": 2}).start(1, 2)
+    report(crashed, 1, position=TICKS_PER_STEP, trained=micro_batches(0, 1, 3))
+    last = report(crashed, 2, position=TICKS_PER_STEP)
     assert last is not None
-    peers = [2, 1, 3] if fate == "returns" else [2, 3]
-    server = ScriptedServer(config={"steps": 1}).start(*peers)
-    for peer in sorted(peers, reverse=is_newcomer_first):
-        inherited: dict[str, Any] = {} if peer == 3 else {"ledger": last.ledger, "frontier": last.frontier}
-        report(server, peer, steps=steps(1), **inherited)
-    report(server, 2, position=TICKS_PER_STEP, trained=micro_batches(2, 3), lookahead_s=0.0)
-    account = finish(server, 2)
-    is_lost = fate == "dies with the server"
-    assert ("never trained" in account) != is_lost
-    assert ("twice or missed, because a worker has not delivered its last work" in account) == is_lost
+
+    server = ScriptedServer(config={"steps": 2}).start(2)
+    inherited: dict[str, Any] = {"watermark": last.watermark, "frontier": last.frontier}
+    report(server, 2, position=2 * TICKS_PER_STEP, trained=micro_batches(4, 5, 6, 7), has_ended=True, **inherited)
+
+    assert finish(server, 2) == "micro-batches: about 7 trained, about 1 never trained"
 
 
 # --- a lone worker ------------------------------------------------------------------------------------------
@@ -331,13 +317,13 @@ def test_hung_worker_delays_the_end_only_briefly_and_its_micro_batches_are_count
     for _ in range(2):
         assert server.machine.ending.stop_reason is None
         report(server, 2, position=TICKS_PER_STEP // 4, trained=micro_batches(0), compute_s=0.1)
-        report(server, 1, position=2 * TICKS_PER_STEP, trained=micro_batches(0, 3, 4, 5, 6), lookahead_s=0.0)
+        report(server, 1, position=2 * TICKS_PER_STEP, trained=micro_batches(0, 3, 4, 5, 6), has_ended=True)
         server.now += 5
     assert server.machine.ending.stop_reason == "the script's loop has ended"
     server.send(2, Leave(LeaveReason.LEFT))  # It has never sent its one update.
     for _ in ("open round", "final round"):
         server.contribute(1)
-    assert log(server).count("micro-batches: 4 trained, 4 never trained. It is unknown") == 1
+    assert log(server).count("micro-batches: about 4 trained, about 4 never trained") == 1
     assert any("4 never trained" in line.text and not line.is_informational for line in server.received(1, LogMessage))
     assert build_status(server.machine, server.now).micro_batches == {"trained": 4, "never_trained": 4}
 
@@ -345,14 +331,14 @@ def test_hung_worker_delays_the_end_only_briefly_and_its_micro_batches_are_count
 def test_worker_that_is_still_skipping_forward_does_not_delay_the_end() -> None:
     server = start(1, 2)
     report(server, 2)
-    report(server, 1, position=TICKS_PER_STEP, trained=micro_batches(0, 1, 2, 3), lookahead_s=0.0)
+    report(server, 1, position=TICKS_PER_STEP, trained=micro_batches(0, 1, 2, 3), has_ended=True)
     assert server.machine.ending.stop_reason == "the script's loop has ended"
 
 
 def test_worker_that_is_still_downloading_does_not_delay_the_end() -> None:
     server = start(1)
     server.hello(2)
-    report(server, 1, position=TICKS_PER_STEP, trained=micro_batches(0, 1, 2, 3), lookahead_s=0.0)
+    report(server, 1, position=TICKS_PER_STEP, trained=micro_batches(0, 1, 2, 3), has_ended=True)
     for _ in ("open round", "final round"):
         server.contribute(1)
     assert server.machine.phase is ServerPhase.FINISHED
@@ -360,9 +346,9 @@ def test_worker_that_is_still_downloading_does_not_delay_the_end() -> None:
 
 def test_script_from_before_a_rollback_is_told_to_start_again() -> None:
     server = ScriptedServer(config={"steps": 100, "generation": 1}).start(1)
-    report(server, 1, generation=0, position=50 * TICKS_PER_STEP, ledger=MicroBatchLedger(((0, 50 * TICKS_PER_STEP),)))
+    report(server, 1, generation=0, position=50 * TICKS_PER_STEP, frontier=1, watermark=Watermark(50 * TICKS_PER_STEP))
     assert "rolled back to step 0" in str(server.error(1))
-    assert server.machine.split_run.scheduler.ledger == MicroBatchLedger()
+    assert server.machine.split_run.scheduler.ledger.done == []
 
 
 @pytest.mark.parametrize(("steps", "is_extended"), [(None, False), (50, False), (100, False), (101, True)])
@@ -421,7 +407,7 @@ def test_conflicting_options_do_not_end_the_workers_that_hold_the_run() -> None:
 
 def test_a_few_untrained_micro_batches_are_reported_without_a_warning() -> None:
     server = ScriptedServer(config={"steps": 25}).start(1)
-    report(server, 1, position=25 * TICKS_PER_STEP, trained=micro_batches(*range(1, 100)), lookahead_s=0.0)
+    report(server, 1, position=25 * TICKS_PER_STEP, trained=micro_batches(*range(1, 100)), has_ended=True)
     for _ in ("open round", "final round"):
         server.contribute(1)
     text = "micro-batches: 99 trained, 0 repeated, 1 never trained"
@@ -519,7 +505,7 @@ def test_model_is_torn_from_a_download_until_frequent_rounds_have_covered_it() -
 
 def test_finished_run_keeps_its_last_step_and_its_counts_for_a_returning_main_worker() -> None:
     server = ScriptedServer(config={"split_work": True}).start(1)
-    report(server, 1, position=3 * TICKS_PER_STEP, trained=micro_batches(0, 3, 4), lookahead_s=0.0)
+    report(server, 1, position=3 * TICKS_PER_STEP, trained=micro_batches(0, 3, 4), has_ended=True)
     for _ in ("open round", "final round"):
         server.contribute(1)
     *_, saved = server.machine.iter_saved_state()
@@ -531,7 +517,7 @@ def test_time_limit_of_another_worker_does_not_finish_the_run_of_a_crashed_main_
     server = start(1, 2)
     report(server, 1)
     server.send(1, Leave(LeaveReason.FAILED))
-    assignment = report(server, 2, position=TICKS_PER_STEP, trained=micro_batches(0, 1, 2, 3), lookahead_s=0.0)
+    assignment = report(server, 2, position=TICKS_PER_STEP, trained=micro_batches(0, 1, 2, 3), has_ended=True)
     assert assignment is not None
     assert assignment.run_position > TICKS_PER_STEP, "the worker must leave instead of waiting"
     assert server.machine.ending.stop_reason is None
@@ -541,7 +527,7 @@ def test_another_script_changes_neither_the_validation_loss_nor_the_duration_of_
     server = start(1, 2)
     for peer in (1, 2):
         server.send(peer, Heartbeat(0, 0, WorkerReport(work=WorkReport(validation=Validation(peer, peer, False)))))
-    report(server, 1, position=TICKS_PER_STEP, trained=micro_batches(0, 1, 2, 3), lookahead_s=0.0)
+    report(server, 1, position=TICKS_PER_STEP, trained=micro_batches(0, 1, 2, 3), has_ended=True)
     for _ in ("open round", "final round"):
         server.contribute(1)
     server.send(2, Heartbeat(0, 0, WorkerReport(elapsed_s=100.0)))

@@ -9,7 +9,7 @@ from loscar_core.errors import ConfigError
 from loscar_core.protocol.messages import Heartbeat, WorkerReport
 from loscar_core.server.accounting import MAX_WARNINGS
 from loscar_core.server.status import build_status
-from loscar_core.split_work.micro_batches import TICKS_PER_STEP, MicroBatchLedger, MicroBatchReport
+from loscar_core.split_work.micro_batches import TICKS_PER_STEP, MicroBatchReport
 
 
 def shown(server: ScriptedServer) -> tuple[str, ...]:
@@ -58,9 +58,9 @@ def test_condition_is_replaced_within_its_topic_but_not_by_ended_conditions() ->
 
 def test_worker_is_shown_as_catching_up_until_it_reaches_the_run() -> None:
     server = ScriptedServer(config={"split_work": True}).start(1)
-    ledger = MicroBatchLedger(done=((0, 100 * TICKS_PER_STEP),))
+    done = ((0, 100 * TICKS_PER_STEP),)
     for step in (40, 100):
-        loop = MicroBatchReport(1, position=step * TICKS_PER_STEP, ledger=ledger, compute_s=1.0, lookahead_s=2.0)
+        loop = MicroBatchReport(1, position=step * TICKS_PER_STEP, empty=done, compute_s=1.0, is_early=True)
         server.send(1, Heartbeat(timestamp_ns=0, round=0, report=WorkerReport(), micro_batches=loop))
         status = build_status(server.machine, server.now)
         views = (

@@ -37,7 +37,7 @@ class AssignmentWaiter:
 
         def is_decided() -> bool:
             if cursor.claim_early_report():
-                self._connection.request_heartbeat()
+                self._connection.call_soon(self._connection.schedule_report)
             return cursor.is_own(step, index, per_step) is not None
 
         if not is_decided():

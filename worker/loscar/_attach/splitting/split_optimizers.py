@@ -61,14 +61,9 @@ class SplitOptimizers:
             self.local_state.restore_optimizer(optimizer, step, self._first_step)
             missed_steps = 0 if has_stepped(optimizer) else max(0, self._stats.script_steps[0] - 1)
             self._scalers[optimizer] = OptimizerScaler(optimizer, missed_steps)
-        if not self._policy.scales_optimizer:
-            return
-
         with self._connection.micro_batches.condition:
-            assignment = self._cursor.assignment
-            own_stride = max(1.0, self._cursor.stride / assignment.cells_per_step)
-        rate_factor = self._policy.learning_rate_factor(1 / assignment.largest_share, assignment.fastest_stride)
-        self._scalers[optimizer].scale(optimizer, rate_factor, own_stride, undo, assignment.rate_backoff)
+            assignment, stride = self._cursor.assignment, self._cursor.stride
+        self._scalers[optimizer].scale_to_share(optimizer, self._policy, assignment, stride, undo)
         self._stats.has_unknown_momentum |= self._scalers[optimizer].has_unknown_momentum
 
     def save_if_due(self, step: int) -> None:

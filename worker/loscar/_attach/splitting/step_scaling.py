@@ -25,7 +25,8 @@ from torch.optim import Optimizer, RMSprop
 
 from loscar._torch.host_copy import HostCopy, copy_to_host
 from loscar._torch.optimizer_probe import Momentum, map_momenta, measure_momentum, measure_shrinking_steps, read_momenta
-from loscar_core.protocol.training_policy import MAX_SCALED_WORKERS
+from loscar_core.protocol.training_policy import MAX_SCALED_WORKERS, TrainingPolicy
+from loscar_core.split_work.micro_batches import MicroBatchAssignment
 from loscar_core.units import ceil_div
 
 WARMUP_UPDATES = 16
@@ -62,6 +63,20 @@ class OptimizerScaler:
     def has_unknown_momentum(self) -> bool:
         """Whether a group of parameters should have been scaled, but no rule suits its momentum."""
         return Momentum.UNKNOWN in self._momenta.values()
+
+    def scale_to_share(
+        self,
+        optimizer: Optimizer,
+        policy: TrainingPolicy,
+        assignment: MicroBatchAssignment,
+        stride: float,
+        undo: ExitStack,
+    ) -> None:
+        """Call `scale` for a worker that computes one in `stride` micro-batches, if the run's policy asks for that."""
+        if policy.scales_optimizer:
+            rate_factor = policy.learning_rate_factor(1 / assignment.largest_share, assignment.fastest_stride)
+            own_stride = max(1.0, stride / assignment.cells_per_step)
+            self.scale(optimizer, rate_factor, own_stride, undo, assignment.rate_backoff)
 
     def scale(
         self, optimizer: Optimizer, rate_factor: float, own_stride: float, undo: ExitStack, rate_backoff: float = 0.0

@@ -312,8 +312,9 @@ class WorkSplitter:
                 self._life.enter(Phase.TRAINING)
             self._mailbox.make_micro_batch_report = self._make_report
             # The first report thereby travels while the loop computes the pass in which its model's call is found.
-            is_due = self._cursor.claim_early_report()
-        if is_due or self._waiter.is_run_ending:  # At the end, the server is about to log the final counts.
+            if self._cursor.claim_early_report():
+                self._connection.call_soon(self._connection.schedule_report)
+        if self._waiter.is_run_ending:  # At the end, the server is about to log the final counts.
             self._connection.request_heartbeat()
 
     def on_interrupt(self) -> None:
