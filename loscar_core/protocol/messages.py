@@ -299,6 +299,9 @@ class WorkerReport:
         batch_fingerprint: A 64-bit hash of the worker's first batches, or 0 if it is unknown.
         step_offset: The run's step count in the worker's local model, minus `steps`.
         work: What the worker has trained, if it measures that.
+        compute_s: Seconds that the training thread has spent on its own batches and the rest of the script.
+        skip_s: Seconds that the training thread has spent on passing the batches of other workers.
+        timeline: The spans recorded since the previous heartbeat, encoded by `loscar_core.protocol.timeline`.
     """
 
     steps: int = 0
@@ -317,6 +320,9 @@ class WorkerReport:
     batch_fingerprint: int = 0
     step_offset: int = 0
     work: WorkReport | None = None
+    compute_s: float = 0.0
+    skip_s: float = 0.0
+    timeline: bytes = b""
 
     @property
     def run_steps(self) -> int:

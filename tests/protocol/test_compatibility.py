@@ -23,7 +23,7 @@ from loscar_core.worker.current_round import top_k
 from loscar_proto._generated import parameter_server_pb2 as pb
 
 RECORDED = {
-    "messages": "8e06a054",
+    "messages": "0f840243",
     "values": "70d078f6",
     "indices": "d8863ca5",
     "selections": "734574ae",

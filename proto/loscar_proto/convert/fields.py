@@ -16,6 +16,7 @@ from loscar_core.protocol.inclusion_table import INCARNATION_ID_BYTES, Inclusion
 from loscar_core.protocol.model_layout import MAX_METADATA_ENTRIES, MAX_NUM_PARAMETERS, Layout, TensorSpec
 from loscar_core.protocol.round_plan import HistoryEntry, RoundKind, RoundPlan
 from loscar_core.protocol.term_history import Position, TermHistory
+from loscar_core.protocol.timeline import MAX_TIMELINE_BYTES, SPAN_BYTES
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.split_work.micro_batches import ScriptSetting
 from loscar_core.split_work.ranges import Range
@@ -213,6 +214,12 @@ def _check_elapsed(seconds: float) -> float:
     return seconds if seconds == -1.0 else check_duration(seconds, "run time")
 
 
+def _check_timeline(timeline: bytes) -> bytes:
+    check_at_most(len(timeline), "number of bytes in a timeline", MAX_TIMELINE_BYTES)
+    check_at_most(len(timeline) % SPAN_BYTES, "number of bytes after a timeline's last span", 0)
+    return timeline
+
+
 def _read_list(max_items: int, read: Callable[[Any], V], description: str, items: Sequence[Any]) -> tuple[V, ...]:
     """Convert a repeated field with `read`, and reject more than `max_items` items."""
     check_at_most(len(items), f"number of {description}", max_items)
@@ -247,6 +254,7 @@ CONVERTER: DataclassConverter = DataclassConverter(
         (ScriptSetting, "value"): sanitize_text,
         "device": sanitize_text,
         "script": sanitize_text,
+        "timeline": _check_timeline,
         "amount": lambda amount: amount if MIN_WORK_AMOUNT <= amount <= MAX_COUNTER else 0.0,
         "text": sanitize_text,
         "pause_ms": sync_interval_from_pb,

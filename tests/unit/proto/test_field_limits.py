@@ -87,10 +87,16 @@ def test_duplicate_inclusion_table_entry_is_rejected() -> None:
         decode_from_worker(snapshot_header=message)
 
 
-@pytest.mark.parametrize("field", ["idle_s", "elapsed_s", "rtt_s", "overhead_s"])
+@pytest.mark.parametrize("field", ["idle_s", "elapsed_s", "rtt_s", "overhead_s", "compute_s", "skip_s"])
 def test_report_with_infinite_time_is_rejected(field: str) -> None:
     with pytest.raises(MalformedMessageError):
         decode_from_worker(heartbeat=pb.Heartbeat(report=pb.WorkerReport(**{field: math.inf})))
+
+
+@pytest.mark.parametrize("num_bytes", [7, 129 * 8])
+def test_timeline_with_partial_or_too_many_spans_is_rejected(num_bytes: int) -> None:
+    with pytest.raises(MalformedMessageError, match="timeline"):
+        decode_from_worker(heartbeat=pb.Heartbeat(report=pb.WorkerReport(timeline=bytes(num_bytes))))
 
 
 def welcome() -> pb.Welcome:

@@ -180,6 +180,7 @@ def message(cls: type) -> st.SearchStrategy[Any]:
     if cls is m.WorkerReport:
         special = {"idle_s": TIMES, "elapsed_s": TIMES, "rtt_s": st.none() | TIMES, "overhead_s": TIMES}
         special["device"] = LINES
+        special |= {"compute_s": TIMES, "skip_s": TIMES, "timeline": st.binary(min_size=16, max_size=16)}
     if cls is m.WorkReport:
         special = {"amount": st.floats(1, 1e12), "alone_s": TIMES, "alone_error_s": TIMES, "script": LINES}
     if cls is m.SnapshotHeader:

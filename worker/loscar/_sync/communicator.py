@@ -259,6 +259,8 @@ class Communicator:
         """Copy the engine's current state into `status`, and return it."""
         self._engine.align_steps(self._stats.steps)
         self.status = make_status(self._engine)
+        if self.status.config is not None and self.status.config.shard.index == 0:  # Each server has its own clock.
+            self._stats.activity.observe_run_time(self.status.elapsed_s)
         return self.status
 
     def deliver_to_training_thread(self, effects: Sequence[WorkerEffect]) -> None:

@@ -23,6 +23,7 @@ from loscar_core.errors import (
 from loscar_core.protocol.config import Aggregation, FinalRound
 from loscar_core.protocol.messages import Validation
 from loscar_core.protocol.model_layout import tensor_offsets
+from loscar_core.protocol.timeline import Activity
 from loscar_core.protocol.training_policy import TrainingPolicy
 from loscar_core.worker.run_steps import to_run_steps
 
@@ -64,7 +65,9 @@ class LoopReporter:
         started_s = time.perf_counter()
         self._reported_loss_step = stats.steps
         stats.losses.add(loss)
-        stats.overhead_s += time.perf_counter() - started_s
+        duration_s = time.perf_counter() - started_s
+        stats.overhead_s += duration_s
+        stats.activity.insert(Activity.SYNCHRONIZING, duration_s)
 
     def collect_losses(self, step_counter: StepCounter) -> None:
         """Record the losses of a step's backward passes, unless the loop reports its loss itself."""

@@ -1,4 +1,4 @@
-"""Calls the user's callback after each merged round. Runs in the training thread."""
+"""Reports each merged round to the timeline and to the user's callback. Runs in the training thread."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from loscar._sync.status import EngineStatus
 from loscar._sync.thread_mailbox import PreparedUpdate
 from loscar._sync.training_stats import TrainingStats
 from loscar.round_record import RoundRecord
+from loscar_core.protocol.timeline import Activity
 from loscar_core.worker.effects import AggregateUpdate
 
 
@@ -19,6 +20,7 @@ class RoundReporter:
         self._stats = stats
         self._on_round = on_round
         self._captured_s: float | None = None
+        self._received_s = 0.0  # Run time at which the previous average arrived.
         self._local_steps = 0
         self._steps_at_staged_values = 0
 
@@ -43,8 +45,15 @@ class RoundReporter:
         plan = aggregate.plan
         stats = self._stats
         waits = stats.pop_waits()
+        has_contribution = overlap_steps is not None
+        received_s = stats.elapsed_at(merged.ready_s)
+        if has_contribution and self._captured_s is not None:
+            # Parameters that were copied in advance do not leave before the previous round has ended.
+            in_flight_s = received_s - max(self._captured_s, self._received_s)
+            stats.activity.add_span(Activity.IN_FLIGHT, merged.ready_s - in_flight_s, merged.ready_s)
+        self._received_s = received_s
+
         if self._on_round is not None:
-            has_contribution = overlap_steps is not None
             record = RoundRecord(
                 round=plan.round,
                 kind=plan.kind.name.lower(),
@@ -52,7 +61,7 @@ class RoundReporter:
                 local_steps=self._local_steps if has_contribution else 0,
                 overlap_steps=overlap_steps or 0,
                 captured_s=self._captured_s if has_contribution else None,
-                received_s=stats.elapsed_at(merged.ready_s),
+                received_s=received_s,
                 merged_s=stats.elapsed_s,
                 merge_s=merge_s,
                 waited_s=sum(end - start for start, end in waits),

@@ -217,6 +217,7 @@ class ServerGroup:
         """Count an optimizer step, and ask the server to end the run once `max_steps` is reached."""
         stats = self.stats
         stats.steps += 1
+        stats.activity.end_span()
         stats.losses.steps_without_loss += 1
         for sync in self.model_syncs:
             sync.record_step()
@@ -357,7 +358,7 @@ def make_shard_report(shard: Shard, stats: TrainingStats, status: EngineStatus) 
     if shard.index == 0:
         return stats.make_report(status)
     # No other server may learn that the worker is done, or it could end its part of the run too early.
-    report = stats.make_report(status, collect_losses=False)
+    report = stats.make_report(status, is_primary=False)
     return replace(report, done=False, batch_fingerprint=0)
 
 

@@ -77,7 +77,8 @@ class Synchronizer:
         servers.stats.draining = True
         if not servers.stop_requested:  # Otherwise the run ends anyway, and the heartbeat would overtake the reason.
             servers.primary_connection.request_heartbeat()
-        self.synchronize(should_leave)
+        with servers.stats.count_overhead():
+            self.synchronize(should_leave)
         return servers.finished
 
     def require_local_model(self) -> None:
@@ -105,7 +106,8 @@ class Synchronizer:
     def _wait_until_drained(self, should_leave: Callable[[], bool] = lambda: False) -> bool:
         """Take part in rounds until all local training has been sent. Return False after a timeout or an interrupt."""
         while True:
-            _, versions = self._advance()
+            with self._servers.stats.count_overhead():
+                _, versions = self._advance()
             drained = self._servers.drained
             if drained or self._should_stop_waiting or should_leave():
                 return drained

@@ -14,12 +14,14 @@ from contextlib import contextmanager
 import torch
 from torch import Tensor
 
+from loscar._sync.activity_log import ActivityLog
 from loscar._sync.status import EngineStatus
 from loscar._sync.work_meter import WorkMeter
 from loscar._torch.host_copy import HostCopy, copy_to_host
 from loscar._torch.script_clock import script_clock
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.messages import LOSS_WINDOW_STEPS, WorkerReport
+from loscar_core.protocol.timeline import Activity
 from loscar_core.system.critical_section import critical_section
 from loscar_core.worker.run_steps import to_run_steps
 
@@ -98,6 +100,7 @@ class TrainingStats:
         samples_per_step: Samples or tokens in a recent step; 0 if unknown.
         idle_s: Seconds for which the training thread waited for a server.
         overhead_s: Seconds that the training thread spent on synchronization, excluding waits.
+        activity: Divides the training thread's time, for display.
         draining: Whether the worker has stopped training and waits for the end of the run.
         losses: The recent training losses.
         pass_weights: In a run that splits work, the factor for the loss of each pass of the last step; 0 if skipped.
@@ -118,6 +121,8 @@ class TrainingStats:
         self.losses = LossMeter()
         self.pass_weights: tuple[float, ...] = ()
         self.work = work or WorkMeter(lambda: clock() - self.idle_s - self.overhead_s)
+        self.activity = ActivityLog(clock)
+        self.work.on_activity = self.activity.switch
         self.num_edits = 0
         self.has_unknown_momentum = False
         self.script_steps: list[int] = []  # See `ContributionBuilder`.
@@ -139,10 +144,12 @@ class TrainingStats:
         self._joined_s = max(0.0, get_status().elapsed_s)
         self._clock_at_run_start_s = self.clock() - self._joined_s
         self._get_status = get_status
+        self.activity.start()
 
     def end_training(self) -> None:
         """Stop the timers at the end of the run."""
         self._ended_s = self.elapsed_s
+        self.activity.stop()
 
     @property
     def started(self) -> bool:
@@ -201,13 +208,19 @@ class TrainingStats:
             self._waits.append((ended_s - waited_s, ended_s))
         self._last_wait_step = self.steps
         self.idle_s += waited_s
+        self.activity.insert(Activity.WAITING, waited_s)
 
     @contextmanager
     def count_overhead(self) -> Iterator[None]:
         """Add the duration of the block, without its waits, to `overhead_s`."""
         started_s = self.clock() - self.idle_s
-        with script_clock.paused():
-            yield
+        interrupted = self.activity.current
+        self.activity.switch(Activity.SYNCHRONIZING)
+        try:
+            with script_clock.paused():
+                yield
+        finally:
+            self.activity.switch(interrupted)
         self.overhead_s += self.clock() - self.idle_s - started_s
 
     def pop_waits(self) -> tuple[tuple[float, float], ...]:
@@ -215,10 +228,12 @@ class TrainingStats:
         waits, self._waits = tuple(self._waits), []
         return waits
 
-    def make_report(self, status: EngineStatus, *, collect_losses: bool = True) -> WorkerReport:
-        """Build the report for a heartbeat on the I/O thread. Without `collect_losses`, it repeats the last mean."""
-        if collect_losses:
+    def make_report(self, status: EngineStatus, *, is_primary: bool = True) -> WorkerReport:
+        """Build a heartbeat's report on the I/O thread. Only the primary server gets new losses and the timeline."""
+        timeline = b""
+        if is_primary:
             self.losses.update_mean()
+            timeline = self.activity.pop_timeline()
         steps = self.steps
         return WorkerReport(
             steps,
@@ -232,4 +247,7 @@ class TrainingStats:
             batch_fingerprint=self.batch_fingerprint,
             step_offset=to_run_steps(steps, status.step_offset) - steps,
             work=self.work.make_report(),
+            compute_s=self.activity.totals_s[Activity.COMPUTING],
+            skip_s=self.activity.totals_s[Activity.SKIPPING],
+            timeline=timeline,
         )

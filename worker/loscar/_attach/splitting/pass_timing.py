@@ -8,6 +8,7 @@ from collections import deque
 from loscar._sync.training_stats import TrainingStats
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.script_clock import script_clock
+from loscar_core.protocol.timeline import Activity
 from loscar_core.split_work.micro_batches import MAX_LOOKAHEAD_S
 
 TIMED_PASSES, TIMING_PERIOD_PASSES = 8, 61
@@ -63,6 +64,8 @@ class PassTimer:
         self._started_s = self._busy_s()
 
     def stop(self) -> None:
+        if self.has_paused:  # An evaluation is no cost of skipping, although it may follow a skipped pass.
+            self._stats.activity.current = Activity.COMPUTING
         self._wait_for_device(is_needed=self._times_next_pass)
         if self.running is not None and self._stats.work.is_interval_exact:
             loading_s = self._loading_s if self.running is self.computed else 0.0
@@ -73,6 +76,7 @@ class PassTimer:
 
     def record_loading(self, duration_s: float) -> None:
         """Count the wait for an own batch toward a computed pass, although it may follow a skipped one."""
+        self._stats.activity.insert(Activity.COMPUTING, duration_s)
         if self.computed.count:
             self._started_s += duration_s
             self._loading_s += duration_s
