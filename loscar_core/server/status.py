@@ -31,6 +31,9 @@ T = TypeVar("T")
 QUARANTINED = "quarantined"
 """Shown in place of the state of a member whose updates the divergence guard discards."""
 
+MAX_TIMELINES = 8
+"""Number of workers whose timeline a status contains."""
+
 JOIN_AND_LEAVE_S = 0.7
 """Least time that a script needs to join and leave a run. The run's duration omits it, but the speedup must not."""
 
@@ -115,6 +118,10 @@ class MemberStatus:
         "last contribution",
     )
     contributed: int = status_field(0, "Number of rounds that the worker has contributed to.", "contributed")
+    compute_s: float = status_field(
+        0.0, "Total seconds that the training thread spent on its own batches, including loading and evaluations."
+    )
+    skip_s: float = status_field(0.0, "Total seconds that the training thread spent skipping other workers' batches.")
     idle_s: float = status_field(0.0, "Total seconds that the training thread spent waiting for synchronization.")
     overhead_s: float = status_field(
         0.0, "Total seconds that the training thread spent on synchronization, excluding waits."
@@ -267,6 +274,9 @@ class RunStatus:
     merge: str = status_field("", "Either delay-corrected or overwrite, or the name of a method with its own merge.")
     config: dict[str, Any] = status_field({}, "Settings of the run, by option name.")
     members: tuple[MemberStatus, ...] = status_field((), "Status of each worker, ordered by slot.")
+    timelines: dict[str, bytes] = status_field(
+        {}, "The latest encoded spans of up to 8 workers by name, in Base64. Empty except in metrics.jsonl."
+    )
     departure_counts: dict[str, int] = status_field({}, "Number of departures, by reason code.")
     departures: tuple[DepartureStatus, ...] = status_field((), "The latest 256 departures, oldest first.")
     rejection_counts: dict[str, int] = status_field({}, "Number of rejected streams and calls, by error class.")
@@ -321,6 +331,7 @@ def build_status(
     )
     aggregator, members = machine.handler.aggregator, machine.members.workers()
     work_fractions = aggregator.weighting.work_fractions([member.name for member in members]) if aggregator else {}
+    main_first = sorted(members, key=lambda member: member.name != machine.config.main_worker)
     rejected_kinds = sorted({rejection.kind for rejection in rejections})
     policy = TrainingPolicy.for_run(machine.config)
 
@@ -331,7 +342,7 @@ def build_status(
         stop_reason=machine.ending.stop_reason or "",
         lost_progress=machine.ending.all_lost_progress,
         ended_early=finished and machine.config.split_work and not has_script_ended,
-        progress=1.0 if finished else machine.progress(now),
+        progress=1.0 if finished and has_script_ended else machine.progress(now),
         step=machine.run_steps,
         total_steps=machine.total_steps,
         elapsed_s=machine.handler.elapsed_s(now),
@@ -350,6 +361,7 @@ def build_status(
         merge=policy.merge,
         config=config_to_dict(machine.config),
         members=tuple(_member_status(member, machine, now, work_fractions) for member in members),
+        timelines={member.name: member.stats.timeline for member in main_first[:MAX_TIMELINES]},
         departure_counts={reason.value: count for reason, count in machine.members.departures.counts.items()},
         departures=tuple(
             DepartureStatus(

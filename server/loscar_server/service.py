@@ -349,7 +349,7 @@ class ParameterService:
     async def status(self, data: bytes, context: Context) -> pb.StatusReply:
         await self.admission.parse_request(pb.StatusRequest, data, context)
         self._last_status_call_s = self.clock()
-        status = self.current_status()
+        status = replace(self.current_status(), timelines={})  # Every `loscar join` polls this over its slow link.
         with contextlib.suppress(OSError):  # The process may have no file descriptor left.
             status = replace(status, **read_usage(os.getpid())._asdict())
         return pb.StatusReply(json=to_json(status))

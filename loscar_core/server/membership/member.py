@@ -24,6 +24,7 @@ from loscar_core.protocol.messages import (
     PartialSnapshot,
     WorkerReport,
 )
+from loscar_core.protocol.timeline import MAX_TIMELINE_BYTES
 from loscar_core.server.aggregation.aggregator import Aggregator
 from loscar_core.server.aggregation.autotune import WorkerSpeedEstimator
 from loscar_core.server.config import ServerLimits
@@ -177,6 +178,7 @@ class MemberStats:
         merged_round: Last round that the worker reported as merged into its local model.
         staleness: Number of committed rounds that it had not merged at its last heartbeat.
         report: Metrics from its last heartbeat.
+        timeline: The latest encoded spans of its heartbeats.
         speed: Step time and round-trip time, estimated from all its heartbeats.
         local_steps: Local steps of its last contribution.
         overlap_steps: Overlap steps reported with its last contribution.
@@ -195,6 +197,7 @@ class MemberStats:
     merged_round: int = 0
     staleness: int = 0
     report: WorkerReport = field(default_factory=WorkerReport)
+    timeline: bytes = b""
     speed: WorkerSpeedEstimator = field(default_factory=WorkerSpeedEstimator)
     local_steps: int = 0
     overlap_steps: int = 0
@@ -231,6 +234,7 @@ class MemberStats:
         """Store a worker's heartbeat. Its staleness is measured against `committed_round`, unless that is None."""
         self.merged_round = heartbeat.round
         self.report = heartbeat.report
+        self.timeline = (self.timeline + heartbeat.report.timeline)[-MAX_TIMELINE_BYTES:]
         self.speed.on_report(heartbeat.report)
         if committed_round is not None:
             self.staleness = max(0, committed_round - heartbeat.round)
