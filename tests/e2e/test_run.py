@@ -117,6 +117,7 @@ def test_standard_output_contains_only_json(run: Run) -> None:
 def test_progress_is_plain_text_without_a_terminal(run: Run) -> None:
     assert "\x1b" not in run.process.err
     assert re.search(r"^Finished in ", run.process.err, re.MULTILINE)
+    assert "steps were padded with sleep" in run.process.err
     assert "Traceback" not in run.process.err
 
 

@@ -83,6 +83,10 @@ def run(args: Namespace) -> int:
     if not RunDirectory.is_complete(run_dir.path):
         announce(f"The run has not finished. Its logs are in {run_dir.path}.")
         return outcome.exit_status or WorkerFailedError.exit_code
+    announce(
+        f"The machines were emulated: steps were padded with sleep to --step-time {args.step_time} "
+        f"times --slowdown {args.slowdown}."
+    )
     _report(args, config, links, run_dir)
     return 0
 
