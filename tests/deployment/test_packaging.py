@@ -38,6 +38,8 @@ PACKAGES = (
 )
 DATA = (
     *(f"loscar_cli/monitor/dashboard/page.{kind}" for kind in ("html", "css", "js")),
+    *(f"loscar_cli/monitor/dashboard/charts.{kind}" for kind in ("css", "js")),
+    *(f"loscar_cli/monitor/dashboard/vendor/uPlot.{kind}" for kind in ("iife.min.js", "min.css", "LICENSE")),
     "loscar_cli/schemas/summary.schema.json",
 )
 ERRORS = """AuthenticationError ConfigError ConnectError InterruptedRunError LoscarError ModelChangedError

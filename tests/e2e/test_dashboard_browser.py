@@ -18,6 +18,12 @@ import pytest
 from paths import HARNESS
 from processes import DEADLINE_S, Processes, Server, token_flags, wait_until
 
+from loscar_cli.monitor.dashboard.assets import CONTENT_TYPES
+from loscar_cli.run_dir.report import write_report
+from loscar_core.protocol.timeline import Activity, encode_span
+from loscar_core.server.status import MemberStatus, RunStatus
+from loscar_proto.convert.status_json import to_json
+
 playwright = pytest.importorskip("playwright.sync_api", reason="no browser driver: pip install '.[browser]'")
 axe = pytest.importorskip("axe_playwright_python.sync_playwright", reason="pip install '.[browser]'")
 
@@ -124,7 +130,7 @@ def open_dashboard(open_url: OpenUrl, run: DashboardRun, size: str = "desktop", 
     page.locator("#protocol").evaluate("details => details.open = true")
     for name in ("w0", "w1"):
         playwright.expect(page.locator("#loss li", has_text=name)).to_be_visible()
-    playwright.expect(page.locator("#loss polyline")).not_to_have_count(0)
+    playwright.expect(page.locator("#timeline canvas")).to_be_visible()
     return page
 
 
@@ -141,8 +147,8 @@ def test_first_screen_shows_summary_and_hides_protocol_details(run: DashboardRun
     playwright.expect(page.locator("#workers td[data-label=device]")).to_have_text(["cpu", "cpu"])
     headings = ["step", "loss", "throughput", "workers"]
     playwright.expect(page.locator("#headline dt")).to_have_text(headings)
-    playwright.expect(page.locator("#loss polyline")).to_have_count(2)
-    for section in ("#gain", "#headline", "#loss", "#workers"):
+    playwright.expect(page.locator("#loss li")).to_have_count(2)
+    for section in ("#headline", "#times", "#timeline", "#loss canvas"):
         playwright.expect(page.locator(section)).to_be_in_viewport(ratio=1)
     details = [page.get_by_text(name, exact=True).first for name in ("term", "N", "Q", "deadline")]
     assert not any(detail.is_visible() for detail in details)
@@ -162,6 +168,73 @@ def test_page_warns_about_lost_progress(processes: Processes, open_url: OpenUrl)
     workers[1].signal_group(signal.SIGKILL)
     playwright.expect(warning).to_contain_text("the final model lacks progress of worker w1")
     playwright.expect(warning).to_be_in_viewport()
+
+
+# --- Where the time goes ---
+
+PAINTED_SHARE = """(canvas, name) => {
+  const color = parseInt(getComputedStyle(canvas).getPropertyValue(name).slice(1), 16);
+  const pixels = new DataView(canvas.getContext("2d").getImageData(0, 0, canvas.width, canvas.height).data.buffer);
+  const columns = new Set();
+  for (let i = 0; i < pixels.byteLength / 4; i++) {
+    if (pixels.getUint32(4 * i) >>> 8 === color) columns.add(i % canvas.width);
+  }
+  return columns.size / canvas.parentElement.querySelector(".u-over").clientWidth;
+}"""
+
+
+def painted_share(page: Any, color: str) -> float:
+    """Return the fraction of the timeline's width in which the color of a CSS variable occurs."""
+    return float(page.locator("#timeline canvas").evaluate(PAINTED_SHARE, color))
+
+
+def write_large_report(run_dir: Path) -> Path:
+    """Report a minute of 200 workers. The main worker waits for 5 s, and then computes while its updates travel."""
+    names = ["<img src=x>", *(f"w{slot}" for slot in range(1, 200))]
+    times: dict[str, Any] = {"compute_s": 4, "skip_s": 3, "overhead_s": 2, "idle_s": 1}
+    lines = []
+    for second in range(1, 60):
+        members = tuple(
+            MemberStatus(name=name, loss=1 / second, elapsed_s=second, bytes_up=2000 * second, rtt_s=i / 1000, **times)
+            for i, name in enumerate(names)
+        )
+        timeline = encode_span(Activity.WAITING if second < 5 else Activity.COMPUTING, second - 1, second)
+        timeline += encode_span(Activity.IN_FLIGHT, second - 0.5, second) + b"\xff" * 8  # An unknown activity.
+        status = RunStatus(elapsed_s=second, members=members, main_worker="w7", timelines={"w7": timeline})
+        lines.append(f"{to_json(status)}\n")
+    (run_dir / "metrics.jsonl").write_text("".join(lines))
+    (run_dir / "config.toml").touch()
+    return write_report(run_dir)
+
+
+def test_live_page_shows_measured_steps_updates_and_traffic(run: DashboardRun, open_url: OpenUrl) -> None:
+    page = open_dashboard(open_url, run)
+    wait_until(lambda: painted_share(page, "--blue") and painted_share(page, "--amber"), "steps and updates are drawn")
+    playwright.expect(page.locator("#times .bar")).to_have_count(2)
+    for chart, unit in (("rtt", "ms"), ("upload", "B/s"), ("download", "B/s")):
+        playwright.expect(page.locator(f"#{chart} li", has_text="w0")).to_contain_text(unit)
+
+
+def test_report_of_many_workers_draws_their_values(open_url: OpenUrl, activity: PageActivity, tmp_path: Path) -> None:
+    page = open_url(write_large_report(tmp_path).as_uri())
+    _, main, hostile, *_ = page.locator("#times [role=row]").all_inner_texts()
+    assert main.split() == ["w7", "(main)", "40.0%", "30.0%", "20.0%", "10.0%"]
+    assert hostile.startswith("<img src=x>")
+    assert page.locator("#upload li").first.inner_text() == "w7 (main) 2 kB/s"
+    assert page.locator("#rtt li").first.inner_text() == "w199 199 ms"
+    assert painted_share(page, "--blue") > 0.8
+
+    # Select the first excerpt, zoom into its first update, and zoom out again.
+    page.locator("#excerpt").fill("0")
+    shares = [painted_share(page, color) for color in ("--blue", "--red", "--amber")]
+    assert shares == pytest.approx([0, 1, 0.5], abs=0.02)
+    plot = page.locator("#timeline .u-over")
+    width = plot.bounding_box()["width"]
+    plot.drag_to(plot, source_position={"x": 0.15 * width, "y": 9}, target_position={"x": 0.2 * width, "y": 9})
+    assert painted_share(page, "--amber") > 0.98
+    plot.dblclick()
+    assert painted_share(page, "--amber") < 0.52
+    assert activity.errors == []
 
 
 # --- Events of a run ---
@@ -192,7 +265,7 @@ def test_page_reports_a_killed_worker(run: DashboardRun, open_url: OpenUrl, acti
     wait_until(lambda: int(tile(page, "round").replace(",", "")) > before, "the page shows a later round")
     assert activity.errors == []
     assert {url.partition("?")[0] for url in activity.requests} == {
-        run.url + name for name in ("", "page.js", "page.css", "state.json")
+        run.url + name for name in ("", "state.json", *CONTENT_TYPES.keys() - {"page.html"})
     }, "the page must load only its own resources, with no token in their URLs"
 
 
@@ -259,7 +332,7 @@ def test_page_passes_the_accessibility_rules(run: DashboardRun, open_url: OpenUr
     results = axe.Axe().run(page)
     assert results.violations_count == 0, results.generate_report()
     passed = {rule["id"] for rule in results.response["passes"]}
-    assert {"color-contrast", "html-has-lang", "document-title", "svg-img-alt"} <= passed
+    assert {"color-contrast", "html-has-lang", "document-title", "role-img-alt"} <= passed
 
 
 def test_login_form_passes_the_accessibility_rules(run: DashboardRun, open_url: OpenUrl) -> None:
@@ -316,7 +389,7 @@ def test_saved_report_shows_the_run_without_a_server(
     page = open_url(url, "phone")
     playwright.expect(page.locator("#connection")).to_have_text("saved report of a simulation")
     assert page.locator("#headline dt").all_inner_texts()[:3] == ["test loss", "test accuracy", "step"]
-    assert [page.locator(f"#{chart} polyline").count() for chart in ("validation", "loss")] == [1, 2]
+    assert [page.locator(f"#{chart} li").count() for chart in ("validation", "loss")] == [1, 2]
     assert page.locator("#workers tbody th").all_inner_texts() == ["w0", "w1"]
     assert page.locator("#events time").first.inner_text() == "0:08"
     assert page.locator("#pause").is_hidden()
@@ -326,8 +399,9 @@ def test_saved_report_shows_the_run_without_a_server(
 
 def test_the_keyboard_reaches_everything(run: DashboardRun, open_url: OpenUrl) -> None:
     page = open_dashboard(open_url, run)
+    playwright.expect(page.locator("canvas")).to_have_count(6)
     reached = []
-    for _ in range(12):
+    for _ in range(16):
         page.keyboard.press("Tab")
         focused = page.evaluate(
             """() => {
@@ -342,25 +416,26 @@ def test_the_keyboard_reaches_everything(run: DashboardRun, open_url: OpenUrl) -
             break
         assert focused[2], f"{focused[:2]}: the focus is not visible"
         reached.append(tuple(focused[:2]))
-    assert reached[:6] == [
+    assert reached[:13] == [
         ("pause", "button"),
-        ("h-loss", "svg"),
+        ("times", "div"),
+        ("excerpt", "input"),
+        *((f"h-{chart}", "div") for chart in ("timeline", "loss", "rtt", "upload", "download", "rounds")),
         ("h-workers", "div"),
         ("", "summary"),
         ("h-links", "div"),
         ("h-links", "summary"),
     ]
-    page.locator("#loss > svg").focus()
-    readout = page.locator("#loss .readout")
-    assert "arrow keys" in readout.inner_text()
+    page.locator("#loss .plot").focus()
+    readout = page.locator("#loss .legend")
     page.keyboard.press("Home")
     first = readout.inner_text()
-    assert re.match(r".+: .*w0 [\d.]+, w1 [\d.]+", first)
+    assert re.search(r"w[01].* [\d.]+\s.*at \d+:\d\d", first, re.DOTALL)
     assert readout.get_attribute("aria-live") == "polite"
     page.keyboard.press("End")
-    playwright.expect(readout).not_to_have_text(first)
+    playwright.expect(readout).not_to_have_text(first, use_inner_text=True)
     page.keyboard.press("Tab")
-    playwright.expect(readout).to_contain_text("arrow keys")
+    playwright.expect(readout).not_to_contain_text("at ")
     page.locator("#pause").focus()
     page.keyboard.press("Enter")
     playwright.expect(page.locator("#connection")).to_contain_text("paused at")

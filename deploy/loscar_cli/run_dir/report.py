@@ -1,21 +1,19 @@
 """Saves the dashboard page of a recorded run as one self-contained HTML file.
 
 The statuses in metrics.jsonl are replayed into the dashboard's history, which is embedded in the page together with the
-style sheet and the script.
+style sheets and the scripts.
 """
 
 from __future__ import annotations
 
 from dataclasses import replace
-from importlib import resources
 from pathlib import Path
 from typing import Any
 
-from loscar_cli.monitor import dashboard
+from loscar_cli.monitor.dashboard.assets import embed_assets, read_asset
 from loscar_cli.monitor.dashboard.history import DownsampledSeries, StatusHistory
 from loscar_cli.monitor.status_text import format_summary, format_title
 from loscar_cli.run_dir.reader import load_options, read_loss_curve, read_statuses, read_summary
-from loscar_cli.strict_json import dumps
 from loscar_core.errors import ConfigError
 from loscar_core.server.status import MemberStatus, RunStatus
 from loscar_core.system.atomic_files import explain_write_error, write_atomic
@@ -30,7 +28,7 @@ def write_report(run_dir: Path, page: Path | None = None) -> Path:
         ResourceError: If the page cannot be written.
     """
     page = page or run_dir / "report.html"
-    html = _render_page(_build_state(run_dir))
+    html = embed_assets(read_asset("page.html"), _build_state(run_dir))
     with explain_write_error(page):
         write_atomic(page, html)
     return page
@@ -56,6 +54,8 @@ def _build_state(run_dir: Path) -> dict[str, Any]:
     for point in read_loss_curve(run_dir):
         test_losses.add([point.elapsed_s, point.loss])
     note = "saved report of a simulation" if "churn" in options else "saved report"
+    if "step_time" in options and "churn" not in options:
+        note += " of emulated machines, whose steps are padded with sleep"
     if statuses[-1].phase != "finished":
         note += "; the run had not finished"
     return {**state, "report": {"note": note, "tiles": tiles, "test_losses": test_losses.points}}
@@ -75,15 +75,3 @@ def _replay(statuses: list[RunStatus]) -> dict[str, Any]:
         members = (members if status.phase == "finished" else {}) | {m.name: m for m in status.members}
         history.add(replace(status, members=tuple(members.values())), status.elapsed_s)
     return history.since(0)
-
-
-def _render_page(state: dict[str, Any]) -> str:
-    files = resources.files(dashboard)
-    html, css, script = (files.joinpath(f"page.{suffix}").read_text("utf-8") for suffix in ("html", "css", "js"))
-    # Workers choose their own names, and "</script>" in a name would end the element.
-    data = dumps(state).replace("<", "\\u003c")
-    html = html.replace('<link rel="stylesheet" href="page.css">', f"<style>\n{css}</style>")
-    html = html.replace('<script src="page.js" defer></script>\n', "")
-    # An inline script cannot be deferred, so it must follow the elements that it uses.
-    scripts = f'<script id="saved-state" type="application/json">{data}</script>\n<script>\n{script}</script>\n'
-    return html.replace("</body>", f"{scripts}</body>")

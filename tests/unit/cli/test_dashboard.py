@@ -24,6 +24,7 @@ from processes import DEADLINE_S, Processes, wait_until
 
 from loscar_cli.monitor.dashboard import http as pages
 from loscar_cli.monitor.dashboard.app import Dashboard, open_dashboard
+from loscar_cli.monitor.dashboard.assets import CONTENT_TYPES
 from loscar_cli.monitor.dashboard.history import StatusHistory
 from loscar_cli.monitor.dashboard.http import MAX_CONNECTIONS
 from loscar_cli.tls.certificates import create_self_signed_certificate
@@ -34,7 +35,8 @@ from loscar_proto.rpc.join_url import JoinUrl, JoinUrlIssuer
 from loscar_server.process import ServerOptions, ServerProcess
 
 WORKER = ["join", "--task", "tiny_task:Tiny", "--step-time", "2ms"]
-FILES = ["/", "/page.js", "/page.css"]
+LINKED_FILES = sorted(CONTENT_TYPES.keys() - {"page.html"})
+FILES = ["/", *(f"/{name}" for name in LINKED_FILES)]
 
 
 @dataclass(frozen=True)
@@ -263,13 +265,14 @@ def test_every_response_has_security_headers(idle_url: str) -> None:
 
 
 def test_page_is_self_contained(idle_url: str) -> None:
-    page, script, style = (get(idle_url, path).body.decode() for path in FILES)
-    assert set(re.findall(r'\b(?:src|href)="([^"]*)"', page)) == {"page.js", "page.css", "data:,"}
+    page, *linked = (get(idle_url, path).body.decode() for path in FILES)
+    code = "\n".join(linked)
+    assert set(re.findall(r'\b(?:src|href)="([^"]*)"', page)) == {*LINKED_FILES, "data:,"}
     assert not re.search(r"<script(?![^>]*\bsrc=)|<style|\bstyle=|\bon\w+=", page), "the CSP would block inline code"
-    assert "url(" not in style
-    assert "@import" not in style
-    assert set(re.findall(r"https?://[^\"'` ]+", page + script + style)) == {"http://www.w3.org/2000/svg"}
-    assert not re.search(r"innerHTML|insertAdjacentHTML|document\.write|\beval\(", script), "names are untrusted"
+    assert "url(" not in code
+    assert "@import" not in code
+    assert set(re.findall(r"https?://[^\"'` ]+", page + code)) == {"https://github.com/leeoniya/uPlot"}
+    assert not re.search(r"innerHTML|insertAdjacentHTML|document\.write|\beval\(", code), "names are untrusted"
 
 
 def test_unknown_paths_and_malformed_requests_are_rejected(idle_url: str) -> None:

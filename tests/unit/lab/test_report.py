@@ -52,6 +52,7 @@ def test_page_refers_to_no_other_file(run_dir: Path, tmp_path: Path, capsys: pyt
     html = page.read_text(encoding="utf-8")
     assert re.findall(r'\b(?:src|href)="([^"]*)"', html) == ["data:,"]
     assert "<style>\n:root" in html
+    assert "The MIT License" in html
     assert html.index('id="events"') < html.index('id="saved-state"') < html.index('<script>\n"use strict"')
 
 
@@ -85,7 +86,7 @@ def test_worker_name_cannot_inject_markup(run_dir: Path) -> None:
     metrics = run_dir / "metrics.jsonl"
     metrics.write_text(metrics.read_text().replace('"w1"', json.dumps(NAME)))
     assert list(report(run_dir)["losses"]) == ["w0", NAME]
-    assert (run_dir / "report.html").read_text(encoding="utf-8").count("<script") == 2
+    assert (run_dir / "report.html").read_text(encoding="utf-8").count("<script") == 4
 
 
 def test_interrupted_run_can_be_reported(run_dir: Path) -> None:

@@ -13,7 +13,8 @@ from loscar_cli.monitor.display import StatusDisplay
 from loscar_cli.monitor.trackers import status_scalars
 from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol.messages import Heartbeat, Leave, LeaveReason, WorkerReport
-from loscar_core.server.status import MemberStatus, RunStatus, build_status
+from loscar_core.protocol.timeline import MAX_TIMELINE_BYTES, Activity, encode_span
+from loscar_core.server.status import MAX_TIMELINES, MemberStatus, RunStatus, build_status
 from loscar_proto.convert.status_json import from_json, to_json
 
 
@@ -75,3 +76,26 @@ def test_field_with_heading_appears_in_every_view() -> None:
             assert heading in text
             assert heading in page["summary"] | page["details"]
             assert field.type == "str" or f"run/{field.name}" in scalars
+
+
+def test_history_gets_each_span_once_and_status_stays_bounded() -> None:
+    server = ScriptedServer()
+    server.start(*range(1, MAX_TIMELINES + 3))
+    history = StatusHistory()
+    for second in range(200):
+        span = encode_span(Activity.COMPUTING, second, second + 1)
+        server.send(1, Heartbeat(0, 0, WorkerReport(compute_s=4, skip_s=3, overhead_s=2, idle_s=1, timeline=span)))
+        if second % 10 == 9:
+            status = from_json(to_json(build_status(server.machine, server.now)))
+            history.add(status, 0.0)
+    page = history.since(0)
+    assert [start_s for *_, start_s, _ in page["spans"]] == list(range(200))
+    assert page["members"][0]["times"] == [4, 3, 2, 1]
+    assert (len(status.timelines), max(map(len, status.timelines.values()))) == (MAX_TIMELINES, MAX_TIMELINE_BYTES)
+
+
+def test_run_that_ends_before_its_limit_keeps_its_progress() -> None:
+    server = ScriptedServer(config={"max_steps": 40})
+    server.start(1)
+    server.send(1, Heartbeat(0, 0, WorkerReport(steps=10)))
+    assert build_status(server.machine, server.now, phase="finished").progress == 0.25

@@ -10,18 +10,22 @@ import os
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, field
 from itertools import islice
 from operator import itemgetter
 from typing import Any
 
 from loscar_cli.monitor import status_text
 from loscar_cli.monitor.progress_log import ProgressLog
+from loscar_core.protocol.timeline import TIMELINE_PERIOD_S, decode_spans
 from loscar_core.server.status import RunStatus
 
-MAX_MEMBERS = 128
+MAX_MEMBERS = 256
 """Maximum number of members that are shown individually."""
 MAX_CURVE_POINTS = 400
 MAX_EVENTS = 200
+MAX_SPANS = 16_384
+"""Number of spans that are kept of all timelines together: at least the last 80 seconds."""
 MAX_TRACKED_WORKERS = 2 * MAX_MEMBERS
 """Number of workers whose history is kept, including those that have left."""
 
@@ -30,14 +34,9 @@ Point = list[Any]
 
 
 class DownsampledSeries:
-    """A series of at most `MAX_CURVE_POINTS` evenly spaced points. When it is full, every second point is dropped.
-
-    Attributes:
-        gaps: Numbers of the samples at which the series resumes after an interruption.
-    """
+    """A series of at most `MAX_CURVE_POINTS` evenly spaced points. When it is full, every second point is dropped."""
 
     def __init__(self) -> None:
-        self.gaps: deque[int] = deque(maxlen=MAX_CURVE_POINTS)
         self.points: list[Point] = []
         self._stride = 1
         self._count = 0
@@ -51,11 +50,27 @@ class DownsampledSeries:
         self._count += 1
 
 
+@dataclass
+class _WorkerCurves:
+    """The history of one worker.
+
+    Attributes:
+        losses: Points [sample, run time in s, loss].
+        link: Points [sample, run time in s, the worker's clock in s, bytes up, bytes down, round-trip time in s].
+            The bytes are cumulative, so that downsampling loses no traffic.
+        gaps: Numbers of the samples at which the curves resume after an absence.
+    """
+
+    losses: DownsampledSeries = field(default_factory=DownsampledSeries)
+    link: DownsampledSeries = field(default_factory=DownsampledSeries)
+    gaps: deque[int] = field(default_factory=lambda: deque(maxlen=MAX_CURVE_POINTS))
+
+
 class StatusHistory:
-    """Accumulates a run's statuses into loss curves, with points [sample, run time in s, loss], and a list of events.
+    """Accumulates a run's statuses into curves, a timeline and a list of events.
 
     Args:
-        earlier: The statuses of the run's earlier servers, whose loss curves this history continues.
+        earlier: The statuses of the run's earlier servers, whose curves this history continues.
 
     Attributes:
         instance: Random ID that lets a browser detect a restarted server.
@@ -68,10 +83,11 @@ class StatusHistory:
         self._status = RunStatus()
         self._run_time_s = 0.0  # The latest so far. A resumed server's clock is unset at first, and may then be behind.
         self._log = ProgressLog()
-        self._losses: dict[str, DownsampledSeries] = {}  # The worker that was seen last is at the end.
+        self._workers: dict[str, _WorkerCurves] = {}  # The worker that was seen last is at the end.
         self._validation_losses = DownsampledSeries()
         self._round_times = DownsampledSeries()
         self._round_start = RunStatus()  # The first status that showed the latest round.
+        self._spans: deque[Point] = deque(maxlen=MAX_SPANS)  # [sample, worker, activity, start in s, end in s]
         self._events: deque[Point] = deque(maxlen=MAX_EVENTS)
         for status in earlier:
             self._add_points(status)
@@ -90,17 +106,24 @@ class StatusHistory:
         self.number += 1
         self._run_time_s = max(self._run_time_s, status.elapsed_s)
 
-        # Extend each worker's loss curve. A worker that was missing from the previous status gets a gap.
+        # Extend each worker's curves. A worker that was missing from the previous status gets a gap.
         reported_s = {member.name: member.elapsed_s for member in previous.members}
         for member in status.members[:MAX_MEMBERS]:
-            losses = self._losses[member.name] = self._losses.pop(member.name, DownsampledSeries())
-            if losses.points and member.name not in reported_s:
-                losses.gaps.append(self.number)
-            is_new = status.elapsed_s == self._run_time_s and member.elapsed_s != reported_s.get(member.name)
-            if is_new and member.loss is not None:
-                losses.add([self.number, round(self._run_time_s, 2), member.loss])
-        for name in list(self._losses)[:-MAX_TRACKED_WORKERS]:
-            del self._losses[name]
+            curves = self._workers[member.name] = self._workers.pop(member.name, _WorkerCurves())
+            if curves.link.points and member.name not in reported_s:
+                curves.gaps.append(self.number)
+            if status.elapsed_s == self._run_time_s and member.elapsed_s != reported_s.get(member.name):
+                when = [self.number, round(self._run_time_s, 2)]
+                curves.link.add([*when, round(member.elapsed_s, 3), member.bytes_up, member.bytes_down, member.rtt_s])
+                if member.loss is not None:
+                    curves.losses.add([*when, member.loss])
+        for name in list(self._workers)[:-MAX_TRACKED_WORKERS]:
+            del self._workers[name]
+
+        # A status repeats a worker's spans until newer ones displace them.
+        for name, timeline in sorted(status.timelines.items() - previous.timelines.items()):
+            known = set(decode_spans(previous.timelines.get(name, b"")))
+            self._spans += ([self.number, name, *span] for span in decode_spans(timeline) if span not in known)
 
         if status.validation_loss not in (None, previous.validation_loss):
             self._validation_losses.add([self.number, round(self._run_time_s, 2), status.validation_loss])
@@ -128,13 +151,21 @@ class StatusHistory:
             "warnings": status.warnings,
             "columns": list(status_text.COLUMNS.values()),
             "num_summary_columns": status_text.NUM_SUMMARY_COLUMNS,
+            "main_worker": status.main_worker,
             "members": [
-                {"name": member.name, "cells": status_text.format_member_cells(member, status)}
+                {
+                    "name": member.name,
+                    "cells": status_text.format_member_cells(member, status),
+                    "times": [member.compute_s, member.skip_s, member.overhead_s, member.idle_s],
+                }
                 for member in status.members[:MAX_MEMBERS]
             ],
             "hidden": max(0, len(status.members) - MAX_MEMBERS),
-            "losses": {name: _points_after(losses.points, number) for name, losses in self._losses.items()},
-            "gaps": {name: list(losses.gaps) for name, losses in self._losses.items() if losses.gaps},
+            "losses": {name: _points_after(curves.losses.points, number) for name, curves in self._workers.items()},
+            "links": {name: _points_after(curves.link.points, number) for name, curves in self._workers.items()},
+            "gaps": {name: list(curves.gaps) for name, curves in self._workers.items() if curves.gaps},
+            "spans": _points_after(self._spans, number),
+            "timeline": {"period_s": TIMELINE_PERIOD_S, "max_spans": MAX_SPANS},
             "round_times": _points_after(self._round_times.points, number),
             "validation_losses": _points_after(self._validation_losses.points, number),
             "events": _points_after(self._events, number),

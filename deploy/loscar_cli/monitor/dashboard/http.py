@@ -15,12 +15,12 @@ import ssl
 import time
 from collections.abc import AsyncIterator, Iterable
 from functools import partial
-from importlib import resources
 
 import msgspec
 from aiohttp import web
 from aiohttp.typedefs import Handler
 
+from loscar_cli.monitor.dashboard.assets import CONTENT_TYPES, read_asset
 from loscar_cli.monitor.dashboard.history import StatusHistory
 from loscar_core.errors import AuthenticationError
 from loscar_proto.rpc.address import is_loopback
@@ -40,7 +40,6 @@ REPLY_THROTTLE_FACTOR = 9.0
 """Pause after each reply, as a multiple of the time that the reply took. Replies use at most 10 % of the loop."""
 MIN_REPLY_INTERVAL_S = 0.001
 
-STATIC_FILES = {"page.html": "text/html", "page.js": "text/javascript", "page.css": "text/css"}
 HEADERS = {
     "Content-Security-Policy": (
         "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; "
@@ -73,8 +72,8 @@ class RequestHandlers:
     def app(self) -> web.Application:
         app = web.Application(middlewares=[self._guard])
         app.router.add_get("/state.json", self._state)
-        for name, content_type in STATIC_FILES.items():
-            handler = partial(_serve_file, resources.files(__package__).joinpath(name).read_bytes(), content_type)
+        for name, content_type in CONTENT_TYPES.items():
+            handler = partial(_serve_file, read_asset(name).encode(), content_type)
             app.router.add_get("/" if name == "page.html" else f"/{name}", handler)
         app.on_response_prepare.append(_add_headers)
         return app

@@ -1,9 +1,21 @@
 "use strict";
 (() => {
   const $ = (id) => document.getElementById(id);
-  const SVG = "http://www.w3.org/2000/svg";
+  const { el, formatNumber, formatSeconds } = charts;
   const MAX_EVENTS_SHOWN = 30;
   const MAX_EVENTS = 500;
+  const MAX_TIMELINE_ROWS = 8;
+  const MAX_EXCERPT_SPANS = 120;
+  const MAX_CLOCK_JITTER_S = 0.1;
+  const MIN_TRAFFIC_INTERVAL_S = 1.5;
+  /** In the order of `Activity` in loscar_core/protocol/timeline.py. */
+  const ACTIVITIES = [
+    { name: "computing", color: "--blue" },
+    { name: "skipping", color: "--gray" },
+    { name: "synchronizing", color: "--text" },
+    { name: "waiting", color: "--red" },
+    { name: "update in flight", color: "--amber", overlaps: true },
+  ];
   const reducedMotion = matchMedia("(prefers-reduced-motion: reduce)");
   const pollIntervalMs = () => (reducedMotion.matches ? 5000 : 1000);
 
@@ -12,10 +24,12 @@
 
   // --- State ---
 
-  const state = { instance: "", sample: 0, reply: null, losses: new Map(), validation: [], rounds: [], events: [] };
+  const state = {};
+  resetState("");
 
   function resetState(instance) {
-    Object.assign(state, { instance, sample: 0, reply: null, losses: new Map(), validation: [], rounds: [], events: [] });
+    const curves = { losses: new Map(), links: new Map(), validation: [], rounds: [] };
+    Object.assign(state, { instance, sample: 0, reply: null, spans: [], excerpt: null, events: [] }, curves);
   }
 
   /** Merge a server update into the state. Return its events, or null for the first update, which is all history. */
@@ -23,8 +37,12 @@
     const first = state.sample === 0;
     state.reply = reply;
     state.sample = reply.sample;
-    const curves = Object.entries(reply.losses);
-    state.losses = new Map(curves.map(([name, points]) => [name, (state.losses.get(name) || []).concat(points)]));
+    for (const key of ["losses", "links"]) {
+      const curves = Object.entries(reply[key]);
+      state[key] = new Map(curves.map(([name, points]) => [name, (state[key].get(name) || []).concat(points)]));
+    }
+    const spans = reply.spans.map(([, name, kind, start, end]) => ({ name, kind: ACTIVITIES[kind], start, end }));
+    state.spans = state.spans.concat(spans.filter((span) => span.kind)).slice(-reply.timeline.max_spans);
     state.validation.push(...reply.validation_losses);
     state.rounds.push(...reply.round_times);
     const events = reply.events.map(([sample, time, text]) => ({ key: `${sample} ${time} ${text}`, time, text }));
@@ -147,8 +165,15 @@
     const [h, m] = [Math.floor(Math.round(s) / 3600), Math.floor(Math.round(s) / 60) % 60];
     return `${h ? `${h}:${pad(m)}` : m}:${pad(Math.round(s) % 60)}`;
   };
-  const compact = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 3 });
-  const byName = (a, b) => a.localeCompare(b, "en", { numeric: true });
+  const formatRate = (bytesPerSecond) => {
+    const power = Math.min(3, Math.floor(Math.log10(Math.max(1, bytesPerSecond)) / 3));
+    return `${formatNumber(bytesPerSecond / 1000 ** power)} ${["B", "kB", "MB", "GB"][power]}/s`;
+  };
+  const isMain = (name) => name === state.reply.main_worker;
+  const workerLabel = (name) => (isMain(name) ? `${name} (main)` : name);
+  const collator = new Intl.Collator("en", { numeric: true });
+  const byName = (a, b) => isMain(b) - isMain(a) || collator.compare(a, b);
+  const sortedMembers = () => [...state.reply.members].sort((a, b) => byName(a.name, b.name));
 
   // --- Screen reader announcements ---
 
@@ -178,15 +203,6 @@
 
   function setText(element, text) {
     if (element.textContent !== text) element.textContent = text;
-  }
-
-  /** Create an HTML or SVG element. */
-  function el(tag, attributes = {}, ...children) {
-    const svg = ["svg", "path", "line", "text", "polyline"].includes(tag);
-    const element = svg ? document.createElementNS(SVG, tag) : document.createElement(tag);
-    for (const [name, value] of Object.entries(attributes)) element.setAttribute(name, value);
-    element.append(...children);
-    return element;
   }
 
   /** Give `parent` one child per key, in order, calling `build` only for new keys. Return a map from key to child. */
@@ -223,7 +239,9 @@
     for (const part of document.querySelectorAll(".work")) part.hidden = !state.losses.size;
     showValidationLosses();
     showRoundTimes();
-    showLosses();
+    showTimes();
+    showTimeline();
+    showWorkerCurves();
     showWorkers();
     showEvents();
   }
@@ -233,7 +251,7 @@
     const { phase, "run time": runTime, ...tiles } = state.reply.summary;
     setText($("phase"), [phase, runTime].filter(Boolean).join(" · "));
     showTiles($("headline"), { ...saved?.report.tiles, ...tiles });
-    $("gain").hidden = !state.reply.gain;
+    $("gain-card").hidden = !state.reply.gain;
     setText($("gain"), state.reply.gain);
   }
 
@@ -252,150 +270,65 @@
 
   // --- Charts ---
 
-  /** SVG paths of the curve markers: circle, square, triangle, diamond, inverted triangle and cross. */
-  const MARKERS = [
-    "M-4 0a4 4 0 1 0 8 0a4 4 0 1 0-8 0z", "M-3.5-3.5h7v7h-7z", "M0-4.5 4.5 3.5h-9z", "M0-5 5 0 0 5-5 0z",
-    "M0 4.5 4.5-3.5h-9z", "M-4-4 4 4M4-4-4 4",
-  ];
-  const MARKERS_PER_CURVE = 5;
+  const RUN_TIME_AXIS = {
+    name: "run time",
+    format: time,
+    steps: [1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 14400, 43200, 86400, 604800, 2592000],
+  };
+  const LOSS_AXIS = { format: formatNumber, allowsLog: true };
+  const SECONDS_AXIS = { format: formatSeconds, startsAtZero: true };
+  const RATE_AXIS = { format: formatRate, startsAtZero: true };
 
-  const marker = (number, x, y) =>
-    el("path", { class: `marker c${number % 6}`, d: MARKERS[number % 6], transform: `translate(${x} ${y})` });
+  const showCurves = (id, title, y, series) => charts.lines($(id), { title, x: RUN_TIME_AXIS, y, series });
 
-  const SECONDS = [1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 14400, 43200, 86400];
-
-  /** Return about `count` round tick values from `low` to `high`. With `seconds`, use round durations. */
-  function ticks(low, high, count, seconds) {
-    const rough = (high - low) / count || 1;
-    const unit = 10 ** Math.floor(Math.log10(rough));
-    const usual = [1, 2, 5, 10].map((f) => f * unit).find((s) => s >= rough);
-    const step = (seconds && SECONDS.find((s) => s >= rough)) || usual;
-    const items = [];
-    for (let v = Math.ceil(low / step) * step; v <= high + step * 1e-6; v += step) items.push(v);
-    return items;
+  function showTimes() {
+    const rows = sortedMembers()
+      .filter((member) => member.times[0] + member.times[1] > 0) // Not every client measures its time.
+      .map((member) => ({ name: workerLabel(member.name), values: member.times }));
+    const kinds = ACTIVITIES.filter((kind) => !kind.overlaps);
+    $("times-card").hidden = !rows.length;
+    charts.shares($("times"), { title: "Time of each worker", kinds, rows, format: formatSeconds });
   }
 
-  /** Return ticks for a logarithmic axis: 1, 2 and 5 times each power of ten, or only the powers for a wide range. */
-  function logTicks(low, high) {
-    const [first, last] = [Math.floor(Math.log10(low)), Math.ceil(Math.log10(high))];
-    const factors = last - first > 3 ? [1] : [1, 2, 5];
-    const items = [];
-    for (let e = first; e <= last; e++) for (const f of factors) items.push(f * 10 ** e);
-    return items.filter((v) => v >= low && v <= high);
+  /** Show the recording period that the slider selects, or else the latest one that all workers have reported. */
+  function showTimeline() {
+    const periodOf = (span) => Math.floor(span.end / state.reply.timeline.period_s);
+    const threadSpans = state.spans.filter((span) => !span.kind.overlaps);
+    const periods = [...new Set(threadSpans.map(periodOf))].sort((a, b) => a - b);
+    $("timeline-card").hidden = !periods.length;
+    if (!periods.length) return;
+
+    // The newest period of a live run is incomplete, and that of a finished run shows mostly its end.
+    const usual = periods.at(-2) ?? periods[0];
+    const period = periods.includes(state.excerpt) ? state.excerpt : usual;
+    const slider = $("excerpt");
+    slider.max = periods.indexOf(saved || runFinished() ? periods.at(-1) : usual);
+    slider.value = periods.indexOf(period);
+    slider.setAttribute("aria-valuetext", time(period * state.reply.timeline.period_s));
+    slider.oninput = () => {
+      state.excerpt = periods[slider.value] === usual ? null : periods[slider.value];
+      charts.resetZoom($("timeline"));
+      showTimeline();
+    };
+
+    // A worker with shorter steps records a shorter stretch. Show the shortest, unless it is an outlier.
+    const length = ([start, end]) => end - start;
+    const namesIn = (spans) => [...new Set(spans.map((span) => span.name))].sort(byName).slice(0, MAX_TIMELINE_ROWS);
+    const stretches = namesIn(threadSpans.filter((span) => periodOf(span) === period))
+      .map((name) => lastStretch(threadSpans.filter((span) => span.name === name && periodOf(span) <= period)))
+      .sort((a, b) => length(a) - length(b));
+    const median = stretches[Math.floor((stretches.length - 1) / 2)];
+    const range = stretches.find((stretch) => length(stretch) >= length(median) / 2);
+    const visible = state.spans.filter((span) => span.end >= range[0] && span.start <= range[1]);
+    const rows = namesIn(visible).map((name) => ({ name: workerLabel(name), spans: visible.filter((s) => s.name === name) }));
+    charts.timeline($("timeline"), { title: "Timeline of each worker", kinds: ACTIVITIES, rows, range });
   }
 
-  /** Draw series of [x, y, segment] points with a legend. The pointer and the arrow keys move a cursor over them. */
-  function chart(container, label, series) {
-    let view = container.view;
-    if (!view) {
-      view = container.view = {
-        svg: el("svg", { tabindex: "0", role: "img" }), read: el("p", { class: "readout muted" }), key: el("ul"), at: null,
-      };
-      container.append(view.svg, view.read, view.key);
-      const move = (event) => {
-        const box = view.svg.getBoundingClientRect();
-        view.at = view.back ? view.back(event.clientX - box.left) : null;
-        container.draw();
-      };
-      view.svg.addEventListener("pointermove", move);
-      view.svg.addEventListener("pointerdown", move);
-      for (const away of ["pointerleave", "blur"]) view.svg.addEventListener(away, () => { view.at = null; container.draw(); });
-      view.svg.addEventListener("keydown", (event) => {
-        const [low, high] = view.range || [0, 1];
-        const step = (high - low) / 40;
-        const at = view.at === null ? high : view.at;
-        const to = { ArrowLeft: at - step, ArrowRight: at + step, Home: low, End: high }[event.key];
-        if (to === undefined) return;
-        event.preventDefault();
-        view.at = Math.min(high, Math.max(low, to));
-        container.draw();
-      });
-    }
-    container.draw = () => drawChart(view, label, series);
-    container.draw();
-  }
-
-  function drawChart(view, label, series) {
-    const { svg } = view;
-    // Number each series once, so that it keeps its color, dash pattern and marker between updates.
-    view.numbers = view.numbers || new Map();
-    for (const s of series) if (!view.numbers.has(s.name)) view.numbers.set(s.name, view.numbers.size);
-    const number = (name) => view.numbers.get(name);
-    const curveClass = (name) => `curve c${number(name) % 6} d${number(name) % 4}`;
-    const width = svg.clientWidth || 300;
-    const height = svg.clientHeight || 240;
-    const drawn = series.filter((s) => s.points.length);
-    svg.setAttribute("viewBox", `0 0 ${width} ${height}`);
-    const all = drawn.flatMap((s) => s.points);
-    if (!all.length) {
-      const text = "waiting for the workers' first reports";
-      svg.replaceChildren(el("text", { x: width / 2, y: height / 2, "text-anchor": "middle" }, text));
-      svg.setAttribute("aria-label", `${label}: nothing yet`);
-      view.key.replaceChildren();
-      view.key.childrenByKey = null;
-      view.back = null;
-      setText(view.read, "");
-      return;
-    }
-    const xs = all.map((p) => p[0]);
-    const ys = all.map((p) => p[1]);
-    const minOf = (values) => values.reduce((a, b) => Math.min(a, b));
-    const maxOf = (values) => values.reduce((a, b) => Math.max(a, b));
-    const [x0, x1] = [minOf(xs), Math.max(maxOf(xs), minOf(xs) + 1)];
-    const bottom = minOf(ys);
-    const top = Math.max(maxOf(ys), bottom + Math.abs(bottom) * 0.04 + 1e-9); // Labels have only three digits.
-    const margin = (top - bottom) * 0.05;
-    const log = minOf(ys) > 0 && top > 10 * bottom;
-    const [y0, y1] = log ? [bottom / 1.15, top * 1.15] : [bottom - margin, top + margin];
-    const lines = log ? logTicks(y0, y1) : ticks(y0, y1, 4);
-    const texts = lines.map((v) => compact.format(Number(v.toPrecision(6))));
-    const box = { left: 14 + 7 * maxOf(texts.map((t) => t.length)), right: width - 16, top: 10, bottom: height - 24 };
-    const x = (v) => box.left + ((v - x0) / (x1 - x0)) * (box.right - box.left);
-    const up = (v) => (log ? Math.log(v / y0) / Math.log(y1 / y0) : (v - y0) / (y1 - y0));
-    const y = (v) => box.bottom - up(v) * (box.bottom - box.top);
-    view.range = [x0, x1];
-    view.back = (px) => Math.min(x1, Math.max(x0, x0 + ((px - box.left) / (box.right - box.left)) * (x1 - x0)));
-    const items = [];
-    lines.forEach((v, i) => {
-      items.push(el("line", { class: "grid", x1: box.left, x2: box.right, y1: y(v), y2: y(v) }));
-      items.push(el("text", { x: box.left - 6, y: y(v) + 4, "text-anchor": "end" }, texts[i]));
-    });
-    for (const v of ticks(x0, x1, Math.max(2, Math.floor(width / 110)), true)) {
-      items.push(el("text", { x: x(v), y: height - 6, "text-anchor": "middle" }, time(v)));
-    }
-    for (const s of drawn) {
-      for (const segment of new Set(s.points.map((p) => p[2]))) {
-        const points = s.points.filter((p) => p[2] === segment);
-        const line = points.map((p) => `${x(p[0]).toFixed(1)},${y(p[1]).toFixed(1)}`).join(" ");
-        items.push(el("polyline", { class: curveClass(s.name), points: line }));
-      }
-    }
-    for (const s of drawn) {
-      const last = s.points.length - 1;
-      const every = Math.ceil(s.points.length / MARKERS_PER_CURVE);
-      const shift = Math.floor(((number(s.name) % 6) * every) / 6);
-      s.points.forEach((p, i) => {
-        if (i === last || i % every === shift) items.push(marker(number(s.name), x(p[0]), y(p[1])));
-      });
-    }
-    if (view.at !== null) {
-      items.push(el("line", { class: "cursor", x1: x(view.at), x2: x(view.at), y1: box.top, y2: box.bottom }));
-    }
-    svg.replaceChildren(...items);
-    const latest = drawn.slice(0, 8).map((s) => `${s.name} ${compact.format(s.points.at(-1)[1])}`).join(", ");
-    svg.setAttribute("aria-label", `${label}${log ? ", logarithmic" : ""}. Latest: ${latest}. Arrow keys read earlier values.`);
-    const near = (s) => s.points.reduce((a, b) => (Math.abs(b[0] - view.at) < Math.abs(a[0] - view.at) ? b : a));
-    const values = (s) => `${s.name} ${compact.format((view.at === null ? s.points.at(-1) : near(s))[1])}`;
-    const hint = "Point at the chart, or use the arrow keys on it, to read values.";
-    const more = drawn.length > 6 ? ", …" : "";
-    setText(view.read, view.at === null ? hint
-      : `${time(view.at)}: ${drawn.slice(0, 6).map(values).join(", ")}${more}`);
-    const focused = document.activeElement === svg && view.at !== null;
-    view.read.setAttribute("aria-live", focused ? "polite" : "off");
-    const key = syncChildren(view.key, drawn.map((s) => s.name), (name) => el("li", {},
-      el("svg", { viewBox: "0 0 36 12", "aria-hidden": "true" },
-        el("line", { class: curveClass(name), x1: 0, x2: 36, y1: 6, y2: 6 }), marker(number(name), 18, 6)), el("span")));
-    for (const s of drawn) setText(key.get(s.name).lastChild, `${s.name} ${compact.format(s.points.at(-1)[1])}${s.note || ""}`);
+  /** Return the start and end of the last spans that follow each other without a pause of the recording. */
+  function lastStretch(allSpans) {
+    const spans = allSpans.slice(-MAX_EXCERPT_SPANS);
+    const first = spans.findLast((span, i) => i === 0 || Math.abs(span.start - spans[i - 1].end) > MAX_CLOCK_JITTER_S);
+    return [first.start, Math.max(spans.at(-1).end, first.start + 0.001)];
   }
 
   function showValidationLosses() {
@@ -404,23 +337,57 @@
       { name: "test loss", points: saved ? saved.report.test_losses : [] },
     ];
     $("validation-card").hidden = !series.some((s) => s.points.length);
-    if (!$("validation-card").hidden) chart($("validation"), "Validation loss over run time", series);
+    showCurves("validation", "Validation loss", LOSS_AXIS, series);
   }
 
   function showRoundTimes() {
-    const series = [{ name: "seconds per round", points: state.rounds.map((p) => [p[1], p[2]]) }];
     $("rounds-card").hidden = !state.rounds.length;
-    if (state.rounds.length) chart($("rounds"), "Round time over run time", series);
+    showCurves("rounds", "Round time", SECONDS_AXIS, [{ name: "round", points: state.rounds.map((p) => [p[1], p[2]]) }]);
   }
 
-  function showLosses() {
-    const note = (name) => (runFinished() || state.reply.members.some((m) => m.name === name) ? "" : " (left)");
-    const segment = (name, sample) => (state.reply.gaps[name] || []).filter((gap) => gap <= sample).length;
-    const series = [...state.losses]
-      .map(([name, points]) => ({ name, points: points.map((p) => [p[1], p[2], segment(name, p[0])]), note: note(name) }))
-      .sort((a, b) => byName(a.name, b.name));
-    chart($("loss"), "Training loss by worker over run time", series);
+  function showWorkerCurves() {
+    const roundTrips = (points) => points.map((p) => [p[0], p[1], p[5]]);
+    showCurves("loss", "Training loss", LOSS_AXIS, workerSeries(state.losses, (points) => points));
+    showCurves("rtt", "Round trip", SECONDS_AXIS, workerSeries(state.links, roundTrips));
+    showCurves("upload", "Traffic to the server", RATE_AXIS, workerSeries(state.links, (points) => rates(points, 3)));
+    showCurves("download", "Traffic from the server", RATE_AXIS, workerSeries(state.links, (points) => rates(points, 4)));
   }
+
+  /** Turn a cumulative `column` of a link's points into points [sample, run time, increase per second]. */
+  function rates(points, column) {
+    const result = [];
+    let base = points[0];
+    for (const point of points) {
+      const seconds = point[2] - base[2];
+      const increase = point[column] - base[column];
+      if (!base[2] || seconds < 0 || increase < 0) base = point; // The worker has started, or restarted.
+      else if (seconds >= MIN_TRAFFIC_INTERVAL_S) {
+        result.push([point[0], point[1], increase / seconds]);
+        base = point;
+      }
+    }
+    return result;
+  }
+
+  /** The number of each worker's color, which is the same in all charts and stays when others join. */
+  const workerStyles = new Map();
+
+  /** Return a series for each worker's curve, which `convert` turns into points [sample, run time, value]. */
+  function workerSeries(curves, convert) {
+    const present = new Set(state.reply.members.map((member) => member.name));
+    const gaps = new Map(Object.entries(state.reply.gaps));
+    return [...curves.keys()].sort(byName).map((name) => {
+      if (!workerStyles.has(name)) workerStyles.set(name, workerStyles.size);
+      const points = convert(curves.get(name)).flatMap(([sample, x, y], i, all) => {
+        const wasAbsent = i > 0 && gaps.get(name)?.some((gap) => all[i - 1][0] < gap && gap <= sample);
+        return wasAbsent ? [[(all[i - 1][1] + x) / 2, null], [x, y]] : [[x, y]];
+      });
+      const note = runFinished() || present.has(name) ? "" : " (left)";
+      return { name: workerLabel(name) + note, style: workerStyles.get(name), points };
+    });
+  }
+
+  // --- Tables and events ---
 
   function showWorkers() {
     const { columns, num_summary_columns: split, members, hidden } = state.reply;
@@ -435,14 +402,15 @@
   /** Fill `table` with the columns from `start` up to `end`. */
   function showTable(table, start, end) {
     const headings = state.reply.columns.slice(start, end);
-    const members = [...state.reply.members].sort((a, b) => byName(a.name, b.name));
+    const members = sortedMembers();
     syncChildren(table.tHead.rows[0], ["worker", ...headings], (name) =>
       el("th", { scope: "col", role: "columnheader" }, name));
     const rows = syncChildren(table.tBodies[0], members.map((m) => m.name), (name) =>
-      el("tr", { role: "row" }, el("th", { scope: "row", role: "rowheader" }, name),
+      el("tr", { role: "row" }, el("th", { scope: "row", role: "rowheader" }),
         ...headings.map((heading) => el("td", { role: "cell", "data-label": heading }, el("span")))));
     for (const m of members) {
       const cells = rows.get(m.name).children;
+      setText(cells[0], workerLabel(m.name));
       m.cells.slice(start, end).forEach((text, i) => setText(cells[i + 1].firstChild, text));
     }
     table.parentElement.hidden = !members.length;
@@ -461,11 +429,6 @@
     setText($("older"), `${older} older events are not shown; loscar server --event-log keeps all of them in a file.`);
   }
 
-  let resizeFrame = 0;
-  addEventListener("resize", () => {
-    cancelAnimationFrame(resizeFrame);
-    resizeFrame = requestAnimationFrame(() => state.reply && !$("page").hidden && show());
-  });
   if (saved) {
     applyUpdate(saved);
     show();
