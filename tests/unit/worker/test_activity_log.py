@@ -89,6 +89,16 @@ def test_timeline_stays_bounded_in_outage_and_then_follows_server_clock() -> Non
     assert loop.pop_spans()[-1] == (COMPUTING, run_time_s - 1, run_time_s)
 
 
+def test_correction_of_clock_does_not_start_next_period_early() -> None:
+    loop = Loop()
+    for _ in range(MAX_CLOCK_SAMPLES):
+        loop.take_steps(50, 0.01)
+        loop.log.observe_run_time(loop.now_s - 100.05)
+    loop.pop_spans()
+    loop.take_steps(200, 0.01)
+    assert loop.pop_spans()[0][2] >= 5
+
+
 def test_span_outside_of_format_is_clipped() -> None:
     early, long = decode_spans(encode_span(WAITING, -2, -1) + encode_span(WAITING, 0, 1e12))
     assert early[2] == 0

@@ -37,6 +37,7 @@ class ActivityLog:
         self._spans: deque[tuple[Activity, float, float]] = deque(maxlen=MAX_TIMELINE_SPANS)
         self._num_spans = 0  # In this period.
         self._paused_s = math.inf  # When this period reached its number of spans.
+        self._period = -math.inf
         self._period_end_s = -math.inf
         self._origin_s = 0.0  # The clock's reading at run time 0.
         self._origins_s: deque[float] = deque(maxlen=MAX_CLOCK_SAMPLES)
@@ -97,6 +98,9 @@ class ActivityLog:
     def _begin_period(self, now_s: float) -> None:
         # The message with the least delay gives the best estimate of the server's clock.
         self._origin_s = min(self._origins_s.copy(), default=0.0)
-        self._period_end_s = now_s + TIMELINE_PERIOD_S - (now_s - self._origin_s) % TIMELINE_PERIOD_S
-        self._num_spans = 0
-        self._paused_s = math.inf
+        period = (now_s - self._origin_s) // TIMELINE_PERIOD_S
+        self._period_end_s = self._origin_s + (period + 1) * TIMELINE_PERIOD_S
+        if period != self._period:  # By the new estimate, the old period may not be over yet.
+            self._period = period
+            self._num_spans = 0
+            self._paused_s = math.inf
