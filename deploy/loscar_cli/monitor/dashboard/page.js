@@ -17,7 +17,9 @@
     { name: "update in flight", color: "--amber", overlaps: true },
   ];
   const reducedMotion = matchMedia("(prefers-reduced-motion: reduce)");
-  const pollIntervalMs = () => (reducedMotion.matches ? 5000 : 1000);
+  const MAX_WORKERS_FOR_FAST_UPDATES = 32; // Drawing more curves every second would keep the browser busy.
+  const updatesSlowly = () => reducedMotion.matches || state.losses.size > MAX_WORKERS_FOR_FAST_UPDATES;
+  const pollIntervalMs = () => (updatesSlowly() ? 5000 : 1000);
 
   /** The final state of a recorded run if `loscar report` has saved this page, and null on a live dashboard. */
   const saved = $("saved-state") && JSON.parse($("saved-state").textContent);
@@ -97,7 +99,7 @@
       const newEvents = applyUpdate(reply);
       show();
       if (newEvents) announce(...newEvents.map((e) => e.text));
-      setConnectionStatus(reducedMotion.matches ? "live, every 5 s" : "live, every second", false);
+      setConnectionStatus(updatesSlowly() ? "live, every 5 s" : "live, every second", false);
     } catch (error) {
       if (paused) return;
       const since = lastReplyMs ? ` Showing data from ${formatClock(lastReplyMs / 1000)}.` : "";
