@@ -343,7 +343,7 @@ class MicroBatchScheduler:
 
     def _assign_leftovers(self, workers: Sequence[ScheduledWorker], positions: Sequence[int], now: float) -> None:
         """Assign the free ticks before the frontier. Each worker can take those from its entry in `positions` on."""
-        if free := self._find_free(min(positions), self._frontier):
+        if free := self._find_free(min(positions), min(self._frontier, self.end.tick or MAX_TICK)):
             loops = [
                 worker.forecast(now, self.window_s)._replace(
                     position=position, capacity=MAX_HELD_MICRO_BATCHES / worker.count_micro_batches(1)

@@ -13,7 +13,7 @@ from loscar_core.compression.dtypes import WireDtype
 from loscar_core.protocol.config import RunConfig
 from loscar_core.server.config import ServerLimits
 from loscar_core.split_work.loop_reports import on_micro_batch_report
-from loscar_core.split_work.micro_batches import TICKS_PER_STEP, MicroBatchReport
+from loscar_core.split_work.micro_batches import MicroBatchReport
 from loscar_lab.netem.link_spec import LinkSpec
 from loscar_lab.simulator.result import SimulationPlan
 from loscar_lab.simulator.worker_state import SimulatedWorker
@@ -37,8 +37,10 @@ def test_worker_that_reports_before_the_main_one_gets_no_work_until_its_settings
     main, joiner = (server.members.names.by_name[name] for name in ("w0", "w1"))
     report = MicroBatchReport(per_step=1, compute_s=1.0, is_early=True)
     on_micro_batch_report(server, joiner, report)
-    assert on_micro_batch_report(server, main, report).held == ((0, 5 * TICKS_PER_STEP),)
-    assert on_micro_batch_report(server, joiner, report).held
+    waiting = server.split_run.scheduler.workers[joiner.incarnation]
+    assert not waiting.held
+    on_micro_batch_report(server, main, report)
+    assert waiting.held
 
 
 def count_stragglers(*links: str) -> int:

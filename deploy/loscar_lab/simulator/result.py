@@ -102,8 +102,8 @@ class SimulationPlan:
         if min(self.step_s) <= 0:
             raise ConfigError("--step-time must be positive in a simulation")
         has_one_script = self.partition == "iid" and len(set(self.batch_sizes or ())) <= 1
-        if self.config.split_work and not (self.config.steps and has_one_script):
-            raise ConfigError("a simulation that splits work needs --steps, one --batch-size and no --partition")
+        if self.config.steps is not None and not has_one_script:
+            raise ConfigError("with --steps, all workers run the same script: give one --batch-size and no --partition")
 
 
 @dataclass(frozen=True, slots=True)

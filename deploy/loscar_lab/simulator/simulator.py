@@ -160,7 +160,7 @@ class Simulation:
     def _make_batches(self, index: int, incarnation: int) -> BatchIterator:
         plan = self._plan
         batch_size = plan.task.batch_size if plan.batch_sizes is None else plan.batch_sizes[index]
-        if plan.config.split_work:  # All workers run the same script.
+        if plan.config.steps is not None:  # All workers run the same script.
             return BatchIterator(plan.task.train, np.arange(len(plan.task.train)), batch_size, seed=plan.config.seed)
         samples = self._partitions[index]
         return BatchIterator(

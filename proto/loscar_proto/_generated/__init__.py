@@ -1,3 +1,3 @@
 """Generated from proto/loscar/v1/parameter_server.proto: `make proto`."""
 
-SHA256 = "6c17a093f62f3a3e9d15e9a311c8f2b9e8b07ad22e9e1ceb561a560482d8b535"
+SHA256 = "9a4082046570935df9c6edda6dd0a1323fd8a55ef236b574e827da697cdb4610"

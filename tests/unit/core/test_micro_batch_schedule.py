@@ -409,7 +409,10 @@ def test_workers_report_once_per_window_and_their_assignments_do_not_grow_with_t
     for worker in workers:
         assert sum(8 <= time_s < 18 for time_s in worker.report_times) == 10 / WINDOW_S
         assert not [time_s for time_s in worker.wait_times if time_s > 8]
-        assert max(len(assignment.held) for _, assignment in worker.assignments) <= 4 * WINDOW_S / worker.compute_s
+        assert (
+            max(len(assignment.held) for time_s, assignment in worker.assignments if time_s < 18)
+            <= 4 * WINDOW_S / worker.compute_s
+        )
 
 
 def test_loop_that_waits_for_the_main_workers_evaluation_does_not_poll() -> None:

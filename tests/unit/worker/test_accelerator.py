@@ -154,9 +154,9 @@ def test_a_report_does_not_wait_for_losses(monkeypatch: pytest.MonkeyPatch) -> N
     stats, status = make_stats()
     with monkeypatch.context() as patch:
         patch.setattr(HostCopy, "is_ready", False)
-        stats.losses.add(torch.tensor(2.0))
+        stats.losses.add(torch.tensor([2.0]))
         assert stats.make_report(status).loss is None
-        stats.losses.add(torch.tensor(4.0))
+        stats.losses.add(torch.tensor([4.0]))
         assert stats.make_report(status).loss is None
     assert stats.make_report(status).loss == 3
 

@@ -60,6 +60,7 @@ class RoundRateEstimator:
 
     def __init__(self) -> None:
         self._rounds_since_step = 0
+        self.last_round_steps = 0  # Between the last two contributions.
         self._rounds_per_step = 0.0
         self._step_s = INITIAL_CAPTURE_TIMEOUT_S / 2
 
@@ -87,14 +88,19 @@ class RoundRateEstimator:
     def prefetch_delay_s(self) -> float:
         """Seconds after a contribution in which copies would be outdated before the next round needs them."""
         steps_per_round = 1 / max(self._rounds_per_step, MIN_ROUNDS_PER_STEP_TO_PREFETCH)
-        return max(0.0, steps_per_round - PREFETCH_LEAD_STEPS) * self._step_s
+        return max(0.0, min(steps_per_round, self.last_round_steps) - PREFETCH_LEAD_STEPS) * self._step_s
+
+    @property
+    def waits_for_copies(self) -> bool:
+        """Whether rounds are so rare that not every step copies values, so that a round may have to wait for one."""
+        return not self.rounds_to_prefetch or self.prefetch_delay_s > 0
 
     def capture_timeout_s(self, steps_per_copy: int) -> float:
         """Return how long an open round may wait for a copy of the parameters that takes `steps_per_copy` steps.
 
         The result is 0 if rounds are frequent compared to optimizer steps.
         """
-        if not self.prefetch_delay_s:
+        if not self.waits_for_copies:
             return 0.0
         return max(MIN_CAPTURE_TIMEOUT_S, (1 + steps_per_copy) * self._step_s)
 
@@ -245,14 +251,14 @@ class Prefetcher:
 
         # If these coordinates were in a round since the copy was made, the copy holds no new progress.
         values = None if plan in self._missed_updates else copies[plan]
-        if values is None and (self._is_lone(plan) or self._rate.prefetch_delay_s):
+        if values is None and (self._is_lone(plan) or self._rate.waits_for_copies):
             return  # Only a waiting round requests a new copy now, as after an outage.
 
         previous_steps = max((used.steps for used in self.used_values.values()), default=staged.steps)
         self._awaiting_copy = None
         self.used_values[announcement.plan.round] = replace(staged, values={})
         staged.values[plan] = None  # The contribution takes over the memory.
-        local_steps = staged.steps - previous_steps
+        local_steps = self._rate.last_round_steps = staged.steps - previous_steps
         captured = LocalValues(announcement, values, staged.buffers, local_steps, staged.overlap_steps, staged.steps)
         self._contribute(replace(captured, samples_per_step=staged.samples_per_step))
 
