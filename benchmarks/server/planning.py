@@ -87,6 +87,7 @@ class Worker:
         self._pass_s = PASS_S / speed
         self._began_s = math.inf
         self._num_reports = 0
+        self._num_timed = 1  # The loop knows its speed from the start.
         self._events.call_later(0.0, self._advance)
 
     def on_assignment(self, assignment: MicroBatchAssignment) -> None:
@@ -104,6 +105,7 @@ class Worker:
 
     def _end_pass(self) -> None:
         self.cursor.on_update(applies=True)
+        self._num_timed += 1
         self.last_pass_s = self._events.now
         self._pass_s += 0.2 * (self.last_pass_s - self._began_s - self._pass_s)
         self._began_s = math.inf
@@ -113,7 +115,9 @@ class Worker:
         if number == self._num_reports:  # Otherwise an early report has taken the place of this one.
             self._num_reports += 1
             busy_s = max(0.0, self._events.now - self._began_s)
-            report = replace(self.cursor.make_report(1), compute_s=self._pass_s, busy_s=busy_s)
+            report = replace(
+                self.cursor.make_report(1), compute_s=self._pass_s, busy_s=busy_s, num_timed=self._num_timed
+            )
             self._events.call_later(DELAY_S, partial(self._server.on_report, self, report))
             self._events.call_later(self.cursor.assignment.window_s, partial(self._report, number + 1))
 

@@ -6,8 +6,6 @@ import math
 from dataclasses import dataclass
 from enum import Enum, auto
 
-from loscar_core.errors import MalformedMessageError
-
 
 @dataclass(frozen=True, slots=True)
 class LinkSpeed:
@@ -16,12 +14,6 @@ class LinkSpeed:
     upload_rate: float
     download_rate: float
     rtt_s: float
-
-    def __post_init__(self) -> None:
-        if not (self.upload_rate > 0 and self.download_rate > 0):
-            raise MalformedMessageError(
-                f"a link's rates must be positive, got {self.upload_rate} and {self.download_rate}"
-            )
 
     def limited_to(self, max_rate: float | None) -> LinkSpeed:
         """Return the speed under a bandwidth limit in bytes per second. None and 0 mean no limit."""

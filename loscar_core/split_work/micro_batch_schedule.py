@@ -94,7 +94,7 @@ class MicroBatchScheduler:
 
     Example:
         >>> scheduler = MicroBatchScheduler(heartbeat_s=2.0)
-        >>> worker = scheduler.record(b"a", "a", MicroBatchReport(per_step=4, compute_s=1.0), now=0.0)
+        >>> worker = scheduler.record(b"a", "a", MicroBatchReport(per_step=4, compute_s=1.0, num_timed=8), now=0.0)
         >>> scheduler.plan(now=0.0)
         >>> [(start / TICKS_PER_STEP, stop / TICKS_PER_STEP) for start, stop in worker.held]
         [(0.0, 0.75)]
@@ -187,6 +187,7 @@ class MicroBatchScheduler:
             self._adopt_assignments(worker, report, now)
         if report.position != worker.report.position:
             worker.advanced_s = now
+        worker.name = name
         worker.report = report
         worker.reported_s = now
         worker.disconnected_s = None
@@ -313,7 +314,8 @@ class MicroBatchScheduler:
             self._extend(punctual, free, main.report.next_pause, horizon_s, now)
             if self._frontier < main.report.next_pause:
                 return
-            self._awaits_main = main.is_stalled or main.forecast(now, self.window_s).start_s(self._frontier) > horizon_s
+            arrival_s = main.forecast(now, self.window_s).start_s(self._frontier)
+            self._awaits_main = main.is_stalled or arrival_s > horizon_s + main.report.compute_s
         if not self._awaits_main:
             self._extend(punctual, free, MAX_TICK // 2, horizon_s, now)
 

@@ -36,6 +36,9 @@ STRIDE_WINDOW = 16
 WINDOW_S, MIN_WINDOW_S = 1.0, 0.1
 """Usual and shortest time between two plans of the server, and between two reports of a worker."""
 
+NUM_FIRST_STEPS = 7
+"""Every loop loads and reports this number of its first steps, however many it skips afterward."""
+
 MAX_SAMPLED_STEPS = 8
 """Limit of the fingerprints in a regular report. Only the main worker sends all, for comparison with the others."""
 
@@ -167,6 +170,7 @@ class MicroBatchReport:
         watermark: The `watermark` of the last assignment that the worker has received.
         compute_s: Seconds that the loop needs for a micro-batch that it computes.
         skip_s: Seconds that the loop needs for a micro-batch that it skips.
+        num_timed: Number of micro-batches that the loop has timed. While it is 0, `compute_s` is a guess.
         busy_s: Seconds since the loop began its current pass, or 0 while it waits for an assignment.
         num_prefetched: Number of micro-batches by which the script's data loader is ahead of its loop.
         is_early: Whether the loop has reached its assignment's `report_at`, so that it needs the next plan early.
@@ -191,6 +195,7 @@ class MicroBatchReport:
     watermark: Watermark = Watermark()
     compute_s: float = 0.0
     skip_s: float = 0.0
+    num_timed: int = 0
     busy_s: float = 0.0
     num_prefetched: int = 0
     is_early: bool = False

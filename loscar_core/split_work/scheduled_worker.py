@@ -12,6 +12,7 @@ from loscar_core.split_work.micro_batches import (
     MAX_REPORTED_SETTINGS,
     MAX_REPORTED_STEPS,
     MAX_TICK,
+    NUM_FIRST_STEPS,
     TICKS_PER_STEP,
     MicroBatchReport,
     ScriptSetting,
@@ -27,8 +28,8 @@ MIN_COMPUTE_COST_FRACTION = 0.1
 HUNG_LOOP_S = 3600.0
 """A loop that stands still for this long is not evaluating anymore, so the run goes on as if it had left."""
 
-SLOW_START_FACTOR = 4
-"""The first estimates of a speed are rough, so after n micro-batches, a queue holds at most this many times n²."""
+MAX_UNTIMED_MICRO_BATCHES, SLOW_START_FACTOR = 2, 6
+"""The first estimates of a speed are rough, so a queue holds 2 micro-batches at first, and 6n² after n timed ones."""
 
 FAST_PASS_FACTOR = 1.5
 """A loop may be this many times as fast as it has reported."""
@@ -68,7 +69,6 @@ class ScheduledWorker:
         num_trained: Number of micro-batches that the worker has reported as trained.
         num_unsent: Estimated number of those that no round had collected when it lost its connection.
         own_steps: Number of updates that its optimizer has applied, including those under a previous server.
-        num_begun: Number of micro-batches that it has begun to compute.
         rtt_s: The usual round-trip time of its reports.
         milestone: A position of the run that the loop has yet to reach.
         lag_s: Seconds by which the loop is known to follow the run, apart from computing its own micro-batches.
@@ -92,7 +92,6 @@ class ScheduledWorker:
     num_trained: int = 0
     num_unsent: int = 0
     own_steps: int = 0
-    num_begun: float = 0.0
     rtt_s: float = 0.0
     milestone: _Milestone = field(default_factory=_Milestone)
     lag_s: float = 0.0
@@ -146,7 +145,9 @@ class ScheduledWorker:
 
         # A loop that has stalled or missed a report is assumed to stand still, so its full queue gets no further work.
         age_s = 0.0 if self.is_stalled else min(now - self.reported_s, window_s) + self.rtt_s / 2
-        max_queued = min(MAX_HELD_MICRO_BATCHES, SLOW_START_FACTOR * max(1.0, self.num_begun) ** 2)
+        max_queued = min(
+            MAX_HELD_MICRO_BATCHES, max(MAX_UNTIMED_MICRO_BATCHES, SLOW_START_FACTOR * report.num_timed**2)
+        )
         capacity = max_queued / self.count_micro_batches(1) - queued
         return LoopForecast(report.position, work_s - age_s, compute_s, skip_s, capacity, self.cells_per_step)
 
@@ -166,14 +167,14 @@ class ScheduledWorker:
 
     def measure_lag(self, run_position: int, now: float) -> None:
         """Update `lag_s` from the report just received."""
-        self.num_begun = self.num_trained + self.count_micro_batches(total_length(self.begun))
+        num_begun = self.num_trained + self.count_micro_batches(total_length(self.begun))
         position, reached_s, num_begun_before = self.milestone
-        delay_s = now - reached_s - (self.num_begun - num_begun_before) * self.report.compute_s
+        delay_s = now - reached_s - (num_begun - num_begun_before) * self.report.compute_s
         if self.report.position < min(position, run_position):
             self.lag_s = max(self.lag_s, delay_s)
         else:
             self.lag_s = min(self.lag_s, delay_s) if self.report.position < run_position else 0.0
-            self.milestone = _Milestone(run_position, now, self.num_begun)
+            self.milestone = _Milestone(run_position, now, num_begun)
 
     def compute_s_for(self, ticks: int) -> float:
         return self.count_micro_batches(ticks) * self.report.compute_s
@@ -181,7 +182,8 @@ class ScheduledWorker:
     def record_script(self, report: MicroBatchReport) -> None:
         self.settings = self.settings or {setting.name: setting for setting in report.settings}
         self.steps |= {fingerprint.step: fingerprint for fingerprint in report.steps}
-        for step in list(islice(self.steps, max(0, len(self.steps) - MAX_COMPARED_STEPS))):
+        # The first steps stay, because a fast loop that joins late may have no other step in common with this one.
+        for step in list(islice(self.steps, NUM_FIRST_STEPS, max(0, len(self.steps) - MAX_COMPARED_STEPS))):
             del self.steps[step]
 
     def compare_batches(self, reference: ScheduledWorker, steps: Iterable[int]) -> None:

@@ -53,5 +53,6 @@ class SplitLoop:
             self.cursor.make_report(PER_STEP),
             total_steps=self._total_steps,
             compute_s=self.compute_s,
+            num_timed=1 + len(self.trained),
             has_ended=self.has_ended,
         )

@@ -35,7 +35,7 @@ def test_worker_that_reports_before_the_main_one_gets_no_work_until_its_settings
     cluster.drain()
     server = cluster.machine.handler.server
     main, joiner = (server.members.names.by_name[name] for name in ("w0", "w1"))
-    report = MicroBatchReport(per_step=1, compute_s=1.0, is_early=True)
+    report = MicroBatchReport(per_step=1, compute_s=1.0, num_timed=1, is_early=True)
     on_micro_batch_report(server, joiner, report)
     waiting = server.split_run.scheduler.workers[joiner.incarnation]
     assert not waiting.held

@@ -198,6 +198,7 @@ class SimulatedLoop:
             self._cursor.make_report(per_step=1),
             total_steps=self._total_steps,
             compute_s=step_s,
+            num_timed=stats.steps,
             busy_s=max(0.0, stats.clock() - self._began_s),
             has_ended=stats.draining,
             steps=(StepFingerprint(step=0, digest=1, num_micro_batches=1, num_samples=0),),  # All read equal batches.

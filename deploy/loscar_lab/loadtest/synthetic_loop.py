@@ -90,5 +90,6 @@ class SyntheticLoop:
             self._mailbox.cursor.make_report(per_step=1),
             total_steps=TOTAL_STEPS,
             compute_s=self.step_s,
+            num_timed=self.steps,
             steps=tuple(map(_make_fingerprint, ended)),
         )

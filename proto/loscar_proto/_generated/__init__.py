@@ -1,3 +1,3 @@
 """Generated from proto/loscar/v1/parameter_server.proto: `make proto`."""
 
-SHA256 = "9a4082046570935df9c6edda6dd0a1323fd8a55ef236b574e827da697cdb4610"
+SHA256 = "94ae66db88a676507ca7fbd1e8643c2c7ffca062f2533a0ae120e7ec165a97a0"

@@ -257,6 +257,8 @@ CONVERTER: DataclassConverter = DataclassConverter(
         "timeline": _check_timeline,
         "amount": lambda amount: amount if MIN_WORK_AMOUNT <= amount <= MAX_COUNTER else 0.0,
         "text": sanitize_text,
+        "upload_rate": partial(max, 1.0),
+        "download_rate": partial(max, 1.0),
         "pause_ms": sync_interval_from_pb,
         (m.Welcome, "elapsed_s"): _check_elapsed,
         (m.OpenRound, "elapsed_s"): _check_elapsed,

@@ -25,14 +25,23 @@ from loscar_core.split_work.micro_batches import (
     MicroBatchReceipt,
     MicroBatchReport,
     PauseForecast,
+    StepFingerprint,
     TickRange,
 )
-from loscar_core.split_work.ranges import find_gaps, subtract_ranges, total_length
+from loscar_core.split_work.ranges import (
+    add_range,
+    find_gaps,
+    merge_ranges,
+    split_ranges,
+    subtract_ranges,
+    total_length,
+)
 from loscar_lab.simulator.events import EventQueue
 
 STEPS = 400
 EVALUATION_STEPS = 50
 SKIP_S = 0.002
+GUESSED_PASS_S = 0.1
 HEARTBEAT_S = 2.0
 
 
@@ -63,6 +72,7 @@ class SimulatedWorker:
         self.report_times: list[float] = []
         self.assignments: list[tuple[float, MicroBatchAssignment]] = []
         self.began_s = math.inf
+        self.num_timed = 0
         self._evaluation_s = evaluation_s
         self._pauses = PauseForecast()
         self._lengths = lengths or {}
@@ -73,13 +83,15 @@ class SimulatedWorker:
         return replace(
             self.cursor.make_report(self.per_step),
             next_pause=self._pauses.next_after(self.cursor.position),
-            compute_s=self.compute_s,
+            compute_s=self.compute_s if self.num_timed else GUESSED_PASS_S,
+            num_timed=self.num_timed,
             skip_s=self.skip_s,
             has_ended=self.finished_s is not None,
         )
 
     def advance(self, now: float) -> float:
         """Begin the next micro-batch, and return how long it takes."""
+        self.num_timed = len(self.trained) + len(self._begun)
         if self._index == self._lengths.get(self._step, self.per_step):
             self.cursor.on_update(applies=True)
             self.trained += self._begun
@@ -220,8 +232,8 @@ def test_work_of_a_failed_worker_is_reassigned_where_it_was_not_passed_and_the_r
     counts = simulate(survivor, victim, seed=seed).counts
     num_untrained = 3 * STEPS - len(count_trained(survivor, victim))
     assert counts.trained + counts.never_trained == 3 * STEPS
-    # What the victim has trained since its last report is lost with it.
-    assert num_untrained <= counts.never_trained <= num_untrained + HEARTBEAT_S / victim.compute_s
+    # What the victim has trained since its last report, including the step that was under way, is lost with it.
+    assert num_untrained <= counts.never_trained <= num_untrained + HEARTBEAT_S / victim.compute_s + victim.per_step
     assert num_untrained < 40, "it held 40 to 60"
 
 
@@ -243,7 +255,7 @@ def assign(scheduler: MicroBatchScheduler, key: bytes, now: float) -> MicroBatch
 
 def request(scheduler: MicroBatchScheduler, key: bytes, now: float, **fields: object) -> list[float]:
     """Report a loop with four micro-batches per step, and return the bounds of its ranges, in micro-batches."""
-    report = replace(MicroBatchReport(4, compute_s=1.0, is_early=True), **fields)  # type: ignore[arg-type]
+    report = replace(MicroBatchReport(4, compute_s=1.0, num_timed=1, is_early=True), **fields)  # type: ignore[arg-type]
     scheduler.record(key, key.decode(), report, now)
     scheduler.release_departed(now)
     return [4 * tick / TICKS_PER_STEP for ticks in assign(scheduler, key, now).held for tick in ticks]
@@ -262,15 +274,15 @@ def test_disconnected_worker_keeps_its_assignments_for_one_window() -> None:
 
 def test_joining_worker_of_unknown_speed_gets_little_although_another_looks_far_ahead() -> None:
     scheduler = MicroBatchScheduler(HEARTBEAT_S)
-    request(scheduler, b"new", 0.0, compute_s=0.1)
+    request(scheduler, b"new", 0.0, num_timed=0, compute_s=0.1)
     request(scheduler, b"old", 0.0, compute_s=0.5, num_prefetched=100)
-    assert 4 * total_length(scheduler.workers[b"new"].held) / TICKS_PER_STEP <= 4
+    assert 4 * total_length(scheduler.workers[b"new"].held) / TICKS_PER_STEP == 2
 
 
 def test_queue_is_bounded_for_a_worker_that_reports_no_duration() -> None:
     scheduler = MicroBatchScheduler(HEARTBEAT_S)
     for _ in range(3):
-        assert request(scheduler, b"a", 0.0, compute_s=0.0, num_omitted=1000) == [0, MAX_HELD_MICRO_BATCHES]
+        assert request(scheduler, b"a", 0.0, compute_s=0.0, num_timed=1000) == [0, MAX_HELD_MICRO_BATCHES]
 
 
 def test_ledger_stays_short_and_keeps_counting_old_gaps() -> None:
@@ -295,7 +307,7 @@ def test_loop_that_waits_at_a_released_micro_batch_gets_it_although_its_queue_is
     scheduler.record(
         b"a",
         "a",
-        MicroBatchReport(per_step=1, held=later, frontier=TICKS_PER_STEP, compute_s=1.0, is_early=True),
+        MicroBatchReport(per_step=1, held=later, frontier=TICKS_PER_STEP, compute_s=1.0, num_timed=1, is_early=True),
         now=0.0,
     )
     assert assign(scheduler, b"a", now=2 * HEARTBEAT_S).held == ((0, TICKS_PER_STEP), *later)
@@ -303,7 +315,7 @@ def test_loop_that_waits_at_a_released_micro_batch_gets_it_although_its_queue_is
 
 def test_run_waits_for_the_first_micro_batches_of_a_slow_worker() -> None:
     scheduler = MicroBatchScheduler(heartbeat_s=2.0)
-    scheduler.record(b"slow", "slow", MicroBatchReport(per_step=1, compute_s=9.0, is_early=True), now=0.0)
+    scheduler.record(b"slow", "slow", MicroBatchReport(per_step=1, compute_s=9.0, num_timed=1, is_early=True), now=0.0)
     assert assign(scheduler, b"slow", now=0.0).held[0][0] == 0
     ended = MicroBatchReport(per_step=1, position=2 * TICKS_PER_STEP, trained=((TICKS_PER_STEP, 2 * TICKS_PER_STEP),))
     scheduler.record(b"fast", "fast", replace(ended, has_ended=True), now=1.0)
@@ -364,7 +376,7 @@ def test_restarted_server_assigns_the_ticks_whose_assignment_never_arrived(delay
 
     def report(step: int) -> MicroBatchReport:
         tick = step * TICKS_PER_STEP
-        return MicroBatchReport(per_step=1, position=tick, frontier=tick, compute_s=1.0, is_early=True)
+        return MicroBatchReport(per_step=1, position=tick, frontier=tick, compute_s=1.0, num_timed=1, is_early=True)
 
     scheduler = MicroBatchScheduler(HEARTBEAT_S)
     scheduler.record(b"a", "ahead", report(11), 0.0, own_steps=5)
@@ -388,7 +400,9 @@ def test_micro_batches_taken_from_a_worker_before_its_first_update_are_assigned_
     scheduler = MicroBatchScheduler(heartbeat_s=2.0)
 
     def request(name: str, step: int, now: float, trained: tuple[TickRange, ...] = ()) -> tuple[TickRange, ...]:
-        report = MicroBatchReport(1, position=step * TICKS_PER_STEP, compute_s=1.0, is_early=True, trained=trained)
+        report = MicroBatchReport(
+            1, position=step * TICKS_PER_STEP, compute_s=1.0, num_timed=1, is_early=True, trained=trained
+        )
         scheduler.record(name.encode(), name, report, now, is_main=name == "main")
         return assign(scheduler, name.encode(), now).held
 
@@ -445,3 +459,35 @@ def test_work_moves_away_from_a_delayed_worker_within_two_windows(change: str, s
     assert max(main.wait_times) < changed_s
     assert counts.repeated == 0
     assert counts.never_trained <= (2 * WINDOW_S / main.compute_s if change == "dead" else 0)
+
+
+def test_slow_main_worker_of_unknown_speed_hardly_delays_a_fast_worker() -> None:
+    main, fast = SimulatedWorker(1.0, per_step=1), SimulatedWorker(0.1, per_step=1)
+    simulate(main, fast, rtt_s=0.2, expected_steps=STEPS)
+    assert max(main.step_times + fast.step_times) < STEPS / 11 + 4
+
+
+def test_first_steps_stay_comparable_in_a_long_run() -> None:
+    scheduler = MicroBatchScheduler(HEARTBEAT_S)
+    for first in range(0, 5000, 100):
+        request(
+            scheduler, b"a", 0.0, steps=tuple(StepFingerprint(step, 1, 4, 32) for step in range(first, first + 100))
+        )
+    steps = scheduler.workers[b"a"].steps
+    assert {0, 6, 4999} <= steps.keys()
+    assert len(steps) < 1100
+
+
+def test_adding_and_splitting_ranges_equal_the_general_operations() -> None:
+    generator = random.Random(0)
+    for _ in range(500):
+        merged: list[TickRange] = []
+        for _ in range(5):
+            start, stop = sorted(generator.sample(range(20), 2))
+            assert split_ranges(merged, start) == (
+                subtract_ranges(merged, [(start, 20)]),
+                subtract_ranges(merged, [(0, start)]),
+            )
+            expected = merge_ranges([*merged, (start, stop)])
+            add_range(merged, start, stop)
+            assert merged == expected

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Container
-from operator import attrgetter
 from weakref import WeakKeyDictionary, WeakSet
 
-from torch import Tensor
 from torch.optim import Optimizer
 
 from loscar._attach.model_discovery import (
@@ -35,8 +33,7 @@ class OptimizerRoles:
         self.unrelated: WeakSet[Optimizer] = WeakSet()
         self._worker = worker
         self._frozen = frozen
-        # For each optimizer, its number of parameters and those that the run does not average.
-        self._outside_of_run: WeakKeyDictionary[Optimizer, tuple[int, list[Tensor]]] = WeakKeyDictionary()
+        self._synced_ids = set(map(id, worker.flat_model.parameters))
         self._first_loss_inputs = first_loss_inputs
         self._last_step_of: WeakKeyDictionary[Optimizer, int] = WeakKeyDictionary()  # Values of `worker.steps`.
 
@@ -46,18 +43,10 @@ class OptimizerRoles:
 
     def trains_new_parameters(self, optimizer: Optimizer) -> bool:
         """Return whether the script has unfrozen or added parameters that the run does not average."""
-        # This runs in every step, so all parameters are visited only if their number has changed.
-        size = sum(len(group["params"]) for group in optimizer.param_groups)
-        known_size, outside = self._outside_of_run.get(optimizer, (-1, []))
-        if size != known_size:
-            synced_ids = set(map(id, self._worker.flat_model.parameters))
-            outside = [p for p in parameters_of(optimizer) if id(p) not in synced_ids]
-            self._outside_of_run[optimizer] = size, outside
-        if not any(map(attrgetter("requires_grad"), outside)):
+        if self._synced_ids.issuperset(map(id, parameters_of(optimizer))):  # This is all that most steps need.
             return False
-
         trained = set(map(id, trainable_parameters(optimizer)))
-        unsynced = trained.difference(map(id, self._worker.flat_model.parameters))
+        unsynced = trained - self._synced_ids
         return 0 < len(unsynced) < len(trained) or any(key in self._frozen for key in unsynced)
 
     def trains_unfrozen_parameters(self, optimizer: Optimizer) -> bool:
@@ -87,7 +76,7 @@ class OptimizerRoles:
         self._last_step_of[optimizer] = self._worker.steps
         if previous_step is None:
             trained_ids = set(map(id, trainable_parameters(optimizer)))
-            synced_ids = set(map(id, self._worker.flat_model.parameters))
+            synced_ids = self._synced_ids
             if not trained_ids <= synced_ids:
                 if any(key in self._first_loss_inputs for key in trained_ids - synced_ids):
                     raise _partial_average_error(optimizer)

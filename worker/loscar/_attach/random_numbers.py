@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import ctypes  # noqa: TID251 - It only reads memory here, which works on every platform.
+import ctypes  # noqa: TID251 - NumPy exposes its generators in this way on every platform.
 import random
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
-from functools import lru_cache
 
 import numpy as np
 import torch
@@ -16,28 +15,34 @@ MT19937_STATE_BYTES = 625 * 4
 """Size of the key and the position of NumPy's default generator."""
 
 
-@lru_cache(maxsize=4)
-def _may_have_spare_normal(_version: object) -> bool:
-    """Return whether NumPy's global generator keeps a normal value. Reading its state is too slow for every step."""
-    return bool(np.random.get_state(legacy=False)["has_gauss"])
+def _take_spare_normal(generator: np.random.BitGenerator) -> float | None:
+    """Return the normal value that NumPy's global functions keep from their last pair, or None.
+
+    Reading the default generator's state takes a tenth of a small model's step. So this draws a value, which was the
+    spare one if the generator has not moved, and moves the generator back. The caller must then exchange it.
+    """
+    if type(generator) is not np.random.MT19937:
+        state = np.random.get_state(legacy=False)
+        return state["gauss"] if state["has_gauss"] else None
+    memory = (ctypes.c_char * MT19937_STATE_BYTES).from_address(generator.ctypes.state_address)
+    before = memory.raw
+    value = np.random.standard_normal()
+    after, memory.raw = memory.raw, before
+    return value if after == before else None
 
 
 @contextmanager
 def use_numpy_generator(generator: np.random.BitGenerator) -> Iterator[None]:
     """Let NumPy's global functions draw from `generator`, and afterward continue exactly where they were."""
     previous = np.random.get_bit_generator()
-    # Exchanging the generator discards the spare value of the last normal draw, which only the full state shows. A new
-    # spare value also changes the generator's memory, so a state that has none stays valid until then.
-    is_default = type(previous) is np.random.MT19937
-    version = ctypes.string_at(previous.ctypes.state_address, MT19937_STATE_BYTES) if is_default else object()
-    state = np.random.get_state(legacy=False) if _may_have_spare_normal(version) else None
+    spare = _take_spare_normal(previous)  # Exchanging the generator would discard it.
     np.random.set_bit_generator(generator)
     try:
         yield
     finally:
         np.random.set_bit_generator(previous)
-        if state is not None:
-            np.random.set_state(state)
+        if spare is not None:
+            np.random.set_state({**previous.state, "has_gauss": 1, "gauss": spare})
 
 
 class _OwnStates:

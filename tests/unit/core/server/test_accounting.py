@@ -102,7 +102,7 @@ def test_warnings_are_bounded_and_not_repeated() -> None:
 def report_step(server: ScriptedServer, peer: int, step: int, own_steps: int) -> None:
     ticks = step * TICKS_PER_STEP
     done = ((0, ticks),)
-    loop = MicroBatchReport(1, total_steps=1000, position=ticks, empty=done, compute_s=1.0, is_early=True)
+    loop = MicroBatchReport(1, total_steps=1000, position=ticks, empty=done, compute_s=1.0, num_timed=1, is_early=True)
     work = WorkReport(own_steps, own_steps, own_steps)
     report = WorkerReport(own_steps, elapsed_s=server.machine.handler.elapsed_s(server.now), work=work)
     server.send(peer, Heartbeat(0, 0, report, micro_batches=loop))

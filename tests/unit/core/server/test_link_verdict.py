@@ -15,6 +15,7 @@ from loscar_core.server.phases.base import ServerPhase
 from loscar_core.split_work.link_record import LinkSpeed
 from loscar_core.split_work.link_verdict import Verdict
 from loscar_core.split_work.micro_batches import TICKS_PER_STEP, MicroBatchReport
+from loscar_proto.convert.fields import CONVERTER
 
 NUM_PARAMETERS = 40_000
 FAST, SLOW = 1e7, 1000.0
@@ -218,3 +219,19 @@ def test_link_that_carries_only_heartbeats_delays_neither_the_end_nor_the_exit()
     assert run.machine.phase is ServerPhase.FINISHED
     run.machine.end_late_deliveries(run.now, run.now + 2)
     assert [member.name for member in run.machine.members.workers()] == ["w1"]
+
+
+@pytest.mark.parametrize("rate", [FAST, SLOW])
+def test_early_measurement_admits_a_worker_at_once_but_never_condemns_its_link(rate: float) -> None:
+    run = Run(100)
+    run.start(1, measures_link=True)
+    run.report(1, 10, range(10))
+    run.hello(2, measures_link=True, link=LinkSpeed(rate, rate, 0.05))
+    assert isinstance(run.error(2), LinkPendingError) == (rate == SLOW)
+    assert run.ask(FAST).may_join
+    assert run.num_verdicts == 0
+
+
+@pytest.mark.parametrize("rate", [0.0, -1.0, 5e-324, float("nan")])
+def test_impossible_rate_in_a_hello_counts_as_the_slowest(rate: float) -> None:
+    assert CONVERTER.from_pb(LinkSpeed, CONVERTER.to_pb(LinkSpeed(FAST, rate, 0.05))).rate == 1

@@ -54,7 +54,7 @@ def start(*peers: int) -> ScriptedServer:
 
 def report(server: ScriptedServer, peer: int, **fields: Any) -> MicroBatchAssignment | None:
     """Send a heartbeat that asks for three micro-batches, and return the latest assignment, or None."""
-    loop = replace(MicroBatchReport(per_step=4, compute_s=1.0, is_early=True), **fields)
+    loop = replace(MicroBatchReport(per_step=4, compute_s=1.0, num_timed=1, is_early=True), **fields)
     server.send(peer, Heartbeat(0, 0, WorkerReport(done=not loop.wants_work), micro_batches=loop))
     return server.last(peer, MicroBatchAssignment)
 
@@ -569,3 +569,13 @@ def test_server_forgets_the_recent_rate_of_a_departed_worker() -> None:
     assert server.machine.accountant.batch_rates
     server.drop(2)
     assert not server.machine.accountant.batch_rates
+
+
+def test_process_that_returns_under_another_name_gets_its_assignment() -> None:
+    server = start(1, 2)
+    report(server, 1)
+    report(server, 2)
+    hello = server.member(2).hello
+    server.drop(2)
+    server.send(3, replace(hello, name="other"))
+    assert report(server, 3) is not None

@@ -60,7 +60,9 @@ def test_worker_is_shown_as_catching_up_until_it_reaches_the_run() -> None:
     server = ScriptedServer(config={"split_work": True}).start(1)
     done = ((0, 100 * TICKS_PER_STEP),)
     for step in (40, 100):
-        loop = MicroBatchReport(1, position=step * TICKS_PER_STEP, empty=done, compute_s=1.0, is_early=True)
+        loop = MicroBatchReport(
+            1, position=step * TICKS_PER_STEP, empty=done, compute_s=1.0, num_timed=1, is_early=True
+        )
         server.send(1, Heartbeat(timestamp_ns=0, round=0, report=WorkerReport(), micro_batches=loop))
         status = build_status(server.machine, server.now)
         views = (

@@ -26,12 +26,12 @@ from loscar._torch.module_calls import iter_tensors, set_observing
 from loscar._torch.optimizer_hooks import parameters_of
 from loscar._torch.patches import Patches
 from loscar._torch.private_api import disable_dynamo
-from loscar_core.split_work.micro_batches import MAX_REPORTED_STEPS, MAX_SAMPLED_STEPS, StepFingerprint
+from loscar_core.split_work.micro_batches import MAX_REPORTED_STEPS, MAX_SAMPLED_STEPS, NUM_FIRST_STEPS, StepFingerprint
 
 NUM_RELOADS = 16
 """A batch has no random augmentation if it has the same values this many times."""
 
-NUM_FIRST_COMPARED_STEPS, COMPARISON_INTERVAL_STEPS = 6, 48
+COMPARISON_INTERVAL_STEPS = 48
 """All machines load a batch in their first steps and at this interval, so that the server can compare their data."""
 
 MAX_SAMPLED_VALUES = 1024
@@ -139,14 +139,12 @@ class MicroBatch(NamedTuple):
 
 
 class DataComparison:
-    """Summarizes the data of each step of a loop that has started at `first_step`, for the server to compare.
-
-    Attributes:
-        ended_steps: The unreported steps. The training thread only appends to it, and the I/O thread only pops.
-    """
+    """Summarizes the data of each step of a loop that has started at `first_step`, for the server to compare."""
 
     def __init__(self, first_step: int) -> None:
-        self.ended_steps: deque[StepFingerprint] = deque(maxlen=MAX_REPORTED_STEPS)
+        # The unreported steps. The training thread only appends to them, and the I/O thread only pops.
+        self._first_steps: deque[StepFingerprint] = deque(maxlen=NUM_FIRST_STEPS)
+        self._later_steps: deque[StepFingerprint] = deque(maxlen=MAX_REPORTED_STEPS - NUM_FIRST_STEPS)
         self._first_step = first_step
         self._hasher = BatchHasher()
         self._current: StepFingerprint | None = None
@@ -155,7 +153,7 @@ class DataComparison:
     def needs_values(self, step: int, run_step: int) -> bool:
         """Return whether every machine loads the first batch of `step`, while the run is at `run_step`."""
         is_due = step % COMPARISON_INTERVAL_STEPS == 0 and step > run_step - MAX_REPORTED_STEPS
-        return is_due or step <= self._first_step + NUM_FIRST_COMPARED_STEPS
+        return is_due or step < self._first_step + NUM_FIRST_STEPS
 
     def record(self, batch: MicroBatch) -> None:
         step, samples = self._current, batch.samples
@@ -165,18 +163,16 @@ class DataComparison:
             )
             return
         if step is not None:
-            self.ended_steps.append(step)
+            (self._first_steps if step.step < self._first_step + NUM_FIRST_STEPS else self._later_steps).append(step)
 
         order = dataset_size = first_sample = 0
         if samples is not None:
             order = digest_indices(samples.indices)
             dataset_size = samples.dataset_size
             first_sample = digest_indices(samples.next_pass_indices, count=1)
-        # The indices identify a batch, so its values matter only in the steps in which all machines load them.
-        needs_digest = batch.data is not None and (not order or self.needs_values(batch.step, run_step=0))
         self._current = StepFingerprint(
             step=batch.step,
-            digest=self._hasher.digest(batch.data) if needs_digest else 0,
+            digest=0 if batch.data is None else self._hasher.digest(batch.data),
             num_micro_batches=1,
             num_samples=batch.num_samples,
             order=order,
@@ -187,7 +183,7 @@ class DataComparison:
 
     def pop_ended_steps(self, *, is_sample: bool) -> tuple[StepFingerprint, ...]:
         """Remove the unreported steps, and return all of them or at most `MAX_SAMPLED_STEPS`."""
-        steps = [self.ended_steps.popleft() for _ in range(len(self.ended_steps))]
+        steps = [queue.popleft() for queue in (self._first_steps, self._later_steps) for _ in range(len(queue))]
         if not is_sample or len(steps) <= MAX_SAMPLED_STEPS:
             return tuple(steps)
         # The checks need some consecutive steps, and some whose values every machine has loaded.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import deque
+from statistics import fmean
 
 from loscar._sync.training_stats import TrainingStats
 from loscar._torch.flat_model import FlatModel
@@ -25,6 +26,7 @@ class _Durations:
 
     def __init__(self, default_s: float = 0.0) -> None:
         self.count = 0
+        self.num_timed = 0
         self.mean_s = default_s
         self._recent: deque[float] = deque(maxlen=32)
 
@@ -33,8 +35,8 @@ class _Durations:
         recent.append(duration_s)
         while len(recent) > MIN_AVERAGED_PASSES and sum(recent) - max(recent) > WINDOW_S:
             recent.popleft()  # The next plan has to know if the machine is throttled.
-        if len(recent) > 1:
-            self.mean_s = min((sum(recent) - max(recent)) / (len(recent) - 1), MAX_PASS_S)
+        self.num_timed += 1
+        self.mean_s = min(fmean(sorted(recent)[:-1] or recent), MAX_PASS_S)
 
 
 class PassTimer:
@@ -55,6 +57,12 @@ class PassTimer:
     def current_pass_s(self) -> float:
         """Seconds since the current pass began, or 0 between two passes. Any thread may read it."""
         return self._is_in_pass * max(0.0, min(self._busy_s() - self._started_s, MAX_PASS_S))
+
+    @property
+    def compute_s(self) -> float:
+        """The expected seconds of a computed pass. Until one is timed, the first takes at least as long as it has."""
+        is_first = self.running is self.computed and not self.computed.num_timed
+        return max(self.computed.mean_s, is_first * self.current_pass_s)
 
     @property
     def has_paused(self) -> bool:
