@@ -361,6 +361,9 @@ def main() -> int:
     parser.add_argument("--steps", type=int, default=80, help="optimizer steps of a run (default %(default)s)")
     parser.add_argument("--data-dir", metavar="DIR", type=Path, help="directory of the datasets")
     parser.add_argument("--workload", choices=WORKLOADS, help="measure only this one, as the result headline_WORKLOAD")
+    parser.add_argument(
+        "--setups", nargs="+", choices=list(SETUPS)[1:], default=list(SETUPS), help="measure only these"
+    )
     parser.add_argument("--runs", type=Path, default=Path("runs", f"headline-{_bench.commit()}"), help="%(default)s")
     parser.add_argument("--max-repeats", type=int, default=2, help="repetitions of a pair (default %(default)s)")
     arguments = parser.parse_args()
@@ -384,7 +387,9 @@ def main() -> int:
             run = prepare(workload, steps).measure(SETUPS[setup], seed, directory, with_curve=seed == seeds[0])
             return {"workload": workload, "setup": setup, "seed": seed, **run}
 
-        for workload, setup, seed in (job for job in jobs if arguments.workload in (None, job[0])):
+        for workload, setup, seed in (
+            job for job in jobs if arguments.workload in (None, job[0]) and job[1] in arguments.setups
+        ):
             saved = arguments.runs / f"{workload}-{setup}-{seed}-{arguments.steps}.json"
             if not saved.exists():
                 baselines = [run for run in select(runs, workload, "alone") if run["seed"] == seed]

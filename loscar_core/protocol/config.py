@@ -131,7 +131,9 @@ class RunConfig:
     max_steps: int | None = option(
         None, "end after this many steps; steps that workers take side by side count once", "N", minimum=1
     )
-    steps: int | None = option(None, "like --split-work, with the expected number of optimizer steps", "N", minimum=1)
+    steps: int | None = option(
+        None, "split the work of a script that is expected to take N optimizer steps", "N", minimum=1
+    )
     split_work: bool = option(False, "divide the micro-batches of one script among the workers")
     final_round: FinalRound = option(FinalRound.DENSE, "how the run ends: dense or none", "KIND")
     seed: int = option(0, "seed for selections, model initialization and data order", "N", minimum=0, maximum=MAX_SEED)

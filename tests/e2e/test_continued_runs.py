@@ -101,7 +101,7 @@ def test_summary_is_true_after_a_random_schedule_of_stops_and_joins(
     result = first.result(IncompleteRunError.exit_code)
     assert result["steps"] == STEPS
     num_absent = int((result["model"]["marks"].abs() < 1e-4).sum())
-    num_reported = sum(map(int, re.findall(r"The model lacks (\d+) of", first.process.err)))
+    num_reported = sum(map(int, re.findall(r"The model lacks (?:about )?(\d+) of", first.process.err)))
     # A server cannot count the unsent batches of a worker that has died with it, or that this test has held for long.
     if has_lost_unobserved_worker or "stood still at the end" in first.process.err:
         assert num_absent <= num_reported or "were trained twice or missed" in first.process.err, first.process.err

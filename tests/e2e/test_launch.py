@@ -221,7 +221,7 @@ def test_other_machine_finishes_the_run_after_the_first_script_has_failed(deskto
     expect_success(join)
     assert launch.wait(WAIT_S) == 1
     # The other loop may already have passed a micro-batch that the failed script held.
-    assert re.search(r"^Finished|The model lacks \d of 600 ", launch.err, re.MULTILINE)
+    assert re.search(r"^Finished|The model lacks (about )?\d of 600 ", launch.err, re.MULTILINE)
     saved = load_file(desktop.directory / ".loscar/run-1/model.safetensors")
     torch.testing.assert_close(saved, dict(old_pc.result()["model"]), rtol=0, atol=0)
 

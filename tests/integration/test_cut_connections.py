@@ -8,6 +8,7 @@ import os
 import socket
 import time
 from collections.abc import AsyncIterator, Callable, Sequence
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
@@ -22,16 +23,17 @@ from raw_client import NO_BUFFERS, make_engine, make_layout
 
 from loscar.client import retry_policy
 from loscar.client.connection import Connection, ConnectionOptions
+from loscar.client.early_link import EarlyLink, prepare_link
 from loscar.client.train_call import TrainCall
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import ConnectError, ServerLostError
 from loscar_core.protocol.config import Aggregation, RunConfig
-from loscar_core.protocol.messages import LeaveReason, WorkerReport
+from loscar_core.protocol.messages import HeartbeatReply, LeaveReason, WorkerReport
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server import effects as fx
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.state_machine import ServerStateMachine
-from loscar_core.split_work.micro_batches import MicroBatchReport
+from loscar_core.split_work.micro_batches import MicroBatchReceipt, MicroBatchReport
 from loscar_core.worker.effects import RoundOpened, RunEnded, WorkerEffect
 from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_proto.rpc import admin_client
@@ -295,6 +297,46 @@ def test_loop_reports_at_once_after_a_cut() -> None:
             connection.micro_batches.make_micro_batch_report = make_report
             running = asyncio.create_task(connection.run(lambda _: None))
             await asyncio.wait_for(has_reported.wait(), 20)
+            connection.leave(LeaveReason.LEFT)
+            await running
+
+    asyncio.run(main())
+
+
+def test_supervisor_measures_the_link_for_its_scripts(tmp_path: Path) -> None:
+    async def main() -> None:
+        async with serve(min_workers=2) as (_, port):
+            await prepare_link(f"127.0.0.1:{port}", ClientSecurity(), [tmp_path])
+
+    assert EarlyLink.read(tmp_path) == EarlyLink()
+    asyncio.run(main())
+    assert EarlyLink.read(tmp_path).speed is not None
+
+
+def test_loop_sends_no_further_report_while_its_last_one_is_unanswered() -> None:
+    """This server splits no work, so it sends no receipts, like one that is too busy to read its reports."""
+
+    async def main() -> None:
+        async with serve(min_workers=2, heartbeat_s=60.0, worker_timeout_s=600.0) as (_, port):
+            connection = Connection(make_engine("w0", 8), ConnectionOptions(f"127.0.0.1:{port}"), WorkerReport)
+            mailbox, replies = connection.micro_batches, asyncio.Queue[HeartbeatReply]()
+            mailbox.make_micro_batch_report = lambda: mailbox.cursor.make_report(per_step=1)
+
+            def deliver(effects: Sequence[object]) -> None:
+                for effect in effects:
+                    if isinstance(effect, HeartbeatReply):
+                        replies.put_nowait(effect)
+
+            running = asyncio.create_task(connection.run(deliver))
+            first = await replies.get()
+            assert mailbox.cursor.claim_early_report()
+            connection.schedule_report()
+            await prepare_link(connection.address, ClientSecurity(), [])  # Several round trips pass.
+            assert mailbox.cursor.is_early
+
+            mailbox.on_receipt(MicroBatchReceipt(), first.timestamp_ns)
+            connection.schedule_report()
+            await asyncio.wait_for(replies.get(), 20)
             connection.leave(LeaveReason.LEFT)
             await running
 

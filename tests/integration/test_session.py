@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import logging
 import pickle
@@ -698,3 +699,16 @@ def test_reconnecting_does_not_change_the_global_random_state() -> None:
     with pytest.raises(ConnectError):
         loscar.join("127.0.0.1:1", nn.Linear(2, 2), network=loscar.NetworkOptions(connect_timeout_s=0.8))
     assert random.getstate() == before
+
+
+def test_layer_replaced_after_the_first_steps_is_refused_before_a_later_step_is_sent(processes: Processes) -> None:
+    server = processes.server("--min-workers", "1", "--local-steps", "10", "--overlap-steps", "0")
+    model = torch.nn.Sequential(torch.nn.Linear(4, 4))
+    with contextlib.closing(loscar.join(server.address, model)) as session:
+        for _ in range(35):
+            session.step()
+        sent = session.status.contributions["sent"]
+        model[0] = torch.nn.Linear(4, 4)
+        with pytest.raises(ModelChangedError, match="was replaced after joining"):
+            wait_until(session.step, "a round is due")
+        assert (session.steps, session.status.contributions["sent"]) == (40, sent)

@@ -23,7 +23,7 @@ from loscar_core.worker.current_round import top_k
 from loscar_proto._generated import parameter_server_pb2 as pb
 
 RECORDED = {
-    "messages": "0f840243",
+    "messages": "f9093ef8",
     "values": "70d078f6",
     "indices": "d8863ca5",
     "selections": "734574ae",

@@ -294,6 +294,7 @@ HEALTHY: dict[str, tuple[list[float], dict[str, Any]]] = {
     "all raise the rate": ([1, 1], {"lr_factor": lambda _, done: 1 if done > 0.3 else 0.01}),
     "different classes": ([1, 0.3, 1], {"partition": "by-label"}),
     "different batch sizes": ([1, 1], {"batch_sizes": (2, 256)}),
+    "different batch sizes, another seed": ([1, 1], {"batch_sizes": (2, 256), "config": {"seed": 1}}),
     "ranges during a warm-up": (
         [1, 0.1],
         {

@@ -109,7 +109,8 @@ def format_summary(status: RunStatus) -> str:
     if num_missing := status.micro_batches.get("never_trained"):
         total = num_missing + status.micro_batches["trained"]
         outcome = outcome.replace("Finished in", "Ended after")
-        outcome += f" The model lacks {num_missing:,} of {total:,} micro-batches ({num_missing / total:.1%})."
+        about = "about " * bool(status.micro_batches_note)
+        outcome += f" The model lacks {about}{num_missing:,} of {total:,} micro-batches ({num_missing / total:.1%})."
     losses = []
     if status.loss is not None:
         losses.append(f"Training loss: {format_field('loss', status.loss)}.")

@@ -248,6 +248,9 @@ class DivergenceGuard:
         worker = self._workers[name]
         usual_size = worker.accepted_size if peer is worker else peer.size
         ratio = worker.size / self._factor / max(usual_size, MIN_FRACTION_OF_PEAK_SIZE * peer.peak_size, 1e-30)
+        if 0 < worker.latest.samples_per_step < peer.latest.samples_per_step:
+            # Smaller batches have noisier gradients and losses, and they get less weight in the average.
+            ratio *= math.sqrt(worker.latest.samples_per_step / peer.latest.samples_per_step)
         min_ratio = 1.0 if worker.quarantine_steps is None else QUARANTINE_SIZE_FRACTION
 
         # After a sweep of discarded updates, a worker is back at the global model and gets another trial.

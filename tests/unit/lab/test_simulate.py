@@ -12,11 +12,14 @@ import pytest
 
 from loscar_cli.main import build_parser, main
 from loscar_core.backports import tomllib
+from loscar_core.errors import ConfigError
 from loscar_lab.commands.simulate import simulation_plan
 from loscar_lab.simulator.result import WorkerChurn
-from loscar_lab.simulator.simulator import execute
+from loscar_lab.simulator.simulator import Simulation, execute
 
 TINY = ["simulate", "--task", "tiny_task:Tiny", "--workers", "2"]
+DIGITS = ["simulate", "--workers", "2"]
+"""Split work needs a real optimizer, which the tiny task lacks."""
 
 
 def simulate(capsys: pytest.CaptureFixture[str], *flags: str) -> dict[str, Any]:
@@ -164,3 +167,33 @@ def test_regression_task_reports_no_accuracy(capsys: pytest.CaptureFixture[str])
     printed = capsys.readouterr().out
     assert printed.count("test loss") == 3
     assert "accuracy" not in printed
+
+
+@pytest.mark.parametrize("link", ["200ms", "rtt=200ms,outage=1s@4s"])
+def test_steps_are_split_by_speed_and_each_is_trained_once(link: str, tmp_path: Path) -> None:
+    flags = "--steps", "300", "--step-time", "50ms", "--slowdown", "1,2", "--link", link
+    assert main([*DIGITS, *flags, "--output", str(tmp_path / "out")]) == 0
+    status = read_jsonl(tmp_path / "out/metrics.jsonl")[-1]
+    assert status["micro_batches"] == {"trained": 300, "repeated": 0, "never_trained": 0}
+    steps = [json.loads((tmp_path / f"out/workers/w{index}.json").read_text())["steps"] for index in (0, 1)]
+    assert steps == pytest.approx([200, 100], abs=10)
+    assert 10 < status["elapsed_s"] < 13  # Virtual seconds, of which the faster worker alone needs 15.
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("seed", range(3))
+def test_split_run_reaches_its_end_although_workers_crash(seed: int) -> None:
+    flags = "--steps", "600", "--step-time", "100ms", "--link", "100ms", "--seed", str(seed)
+    plan = simulation_plan(build_parser("simulate").parse_args([*DIGITS, *flags]))
+    result = Simulation(replace(plan, churn=WorkerChurn(0.5), max_virtual_s=1000)).run()
+    assert result.deaths
+    assert result.status is not None
+    assert sum(result.status.micro_batches.values()) == 600
+
+
+@pytest.mark.parametrize("flags", [("--batch-size", "4,8"), ("--partition", "dirichlet:0.1")])
+def test_split_run_rejects_workers_with_different_batches(
+    flags: tuple[str, str], capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert main([*TINY, "--steps", "10", *flags]) == ConfigError.exit_code
+    assert "all workers run the same script" in capsys.readouterr().err

@@ -325,3 +325,9 @@ def test_small_round_is_one_bucket_unless_the_link_gains_from_pipelining() -> No
 
 def test_buckets_of_a_fixed_schedule_do_not_depend_on_the_link() -> None:
     assert not Link(rate=1e12, config=RunConfig(local_steps=4)).run(20).has_large_buckets
+
+
+@pytest.mark.parametrize(("step_s", "rtt_s", "length"), [(0.03, 0.005, 2), (0.03, 0.2, 4), (1.0, 0.005, 4)])
+def test_only_short_steps_on_a_near_link_get_fewer_and_larger_rounds(step_s: float, rtt_s: float, length: int) -> None:
+    link = Link(fixed_s=rtt_s, rtt_s=rtt_s, rate=1e9, step_s=step_s, config=RunConfig(split_work=True))
+    assert link.run(10).sweep_length == length
