@@ -18,7 +18,7 @@ MAX_REPORTED_RANGES = 4096
 
 
 def total_length(ranges: Iterable[Range]) -> int:
-    return -sum(starmap(sub, ranges))  # A generator expression would take three times as long.
+    return -int(sum(starmap(sub, ranges)))  # This is faster than a generator expression.
 
 
 def merge_ranges(ranges: Iterable[tuple[Bound, Bound]]) -> list[tuple[Bound, Bound]]:

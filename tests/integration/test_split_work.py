@@ -331,7 +331,7 @@ def test_batches_that_drift_apart_and_other_settings_are_reported(processes: Pro
     ]
     assert [worker.wait(WORKER_DEADLINE_S) for worker in workers] == [0, 0]
     assert re.search(r"reads other batches than the run from step \d+ on.*25% of the samples", server.err)
-    assert "because the workers have read different batches" in server.err
+    assert "micro-batches: about " in server.err
     for process in (server, *workers):
         assert re.search(r"argument 1 is [ab] instead of [ab]", process.err)
 

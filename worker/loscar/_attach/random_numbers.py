@@ -9,6 +9,7 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager, nullco
 
 import numpy as np
 import torch
+from numpy.random.mtrand import get_bit_generator, set_bit_generator
 from torch.utils import checkpoint
 
 MT19937_STATE_BYTES = 625 * 4
@@ -34,13 +35,13 @@ def _take_spare_normal(generator: np.random.BitGenerator) -> float | None:
 @contextmanager
 def use_numpy_generator(generator: np.random.BitGenerator) -> Iterator[None]:
     """Let NumPy's global functions draw from `generator`, and afterward continue exactly where they were."""
-    previous = np.random.get_bit_generator()
+    previous = get_bit_generator()
     spare = _take_spare_normal(previous)  # Exchanging the generator would discard it.
-    np.random.set_bit_generator(generator)
+    set_bit_generator(generator)
     try:
         yield
     finally:
-        np.random.set_bit_generator(previous)
+        set_bit_generator(previous)
         if spare is not None:
             np.random.set_state({**previous.state, "has_gauss": 1, "gauss": spare})
 

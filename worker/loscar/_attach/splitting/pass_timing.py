@@ -24,7 +24,8 @@ MIN_AVERAGED_PASSES = 8
 class _Durations:
     """The number of passes, and the mean time of recent ones. The longest may include an evaluation and is left out."""
 
-    def __init__(self, default_s: float = 0.0) -> None:
+    def __init__(self, default_s: float, min_timed: int) -> None:
+        self._min_timed = min_timed
         self.count = 0
         self.num_timed = 0
         self.mean_s = default_s
@@ -36,15 +37,16 @@ class _Durations:
         while len(recent) > MIN_AVERAGED_PASSES and sum(recent) - max(recent) > WINDOW_S:
             recent.popleft()  # The next plan has to know if the machine is throttled.
         self.num_timed += 1
-        self.mean_s = min(fmean(sorted(recent)[:-1] or recent), MAX_PASS_S)
+        if self.num_timed >= self._min_timed:
+            self.mean_s = min(fmean(sorted(recent)[:-1] or recent), MAX_PASS_S)
 
 
 class PassTimer:
     """Times each pass up to the beginning of the next one, without the waits for the server."""
 
     def __init__(self, model: FlatModel, stats: TrainingStats) -> None:
-        self.computed = _Durations(default_s=0.1)
-        self.skipped = _Durations()
+        self.computed = _Durations(default_s=0.1, min_timed=1)
+        self.skipped = _Durations(default_s=0.0, min_timed=2)  # A loop's only skipped pass may have an evaluation.
         self.running: _Durations | None = None  # Receives the time of the current pass.
         self._model = model
         self._stats = stats
