@@ -21,7 +21,7 @@ from loscar_core.compression.dtypes import WireDtype, payload_size
 from loscar_core.errors import ConfigError, LimitMissedError, RunMismatchError
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.selection.selectors import SelectionKind
-from loscar_core.server.status import RunStatus
+from loscar_core.server.status import MemberStatus, RunStatus
 from loscar_core.system.processes import ProcessUsage
 from loscar_lab.loadtest.options import LoadTestOptions
 from loscar_lab.loadtest.report import format_stages
@@ -98,15 +98,18 @@ def test_rounds_and_bytes_match_those_of_launch(case: Case) -> None:
 def test_server_that_splits_work_assigns_micro_batches_and_learns_the_overhead(
     loadtest: Start, processes: Processes
 ) -> None:
+    def has_main_workers_report(member: MemberStatus) -> bool:
+        return member.name == "first" and member.steps >= LoadTestOptions().start_step and member.overhead_s > 0
+
     server = processes.server("--min-workers", "1", "--split-work", "--main-worker", "first")
     for _ in range(2):  # The second test continues the script of the first.
         step = status_of(server.address).step
         process = loadtest(server.address, "--workers", "2", "--rounds", "100000")
         wait_until(lambda step=step: status_of(server.address).step > step + 20, "the workers train micro-batches")
-        status = status_of(server.address)
-        main = next(member for member in status.members if member.name == "first")
-        assert main.steps >= LoadTestOptions().start_step
-        assert main.overhead_s > 0
+        # The other worker may have trained those before the main one has reported a round.
+        wait_until(
+            lambda: any(map(has_main_workers_report, status_of(server.address).members)), "the overhead is known"
+        )
         process.signal(signal.SIGINT)
         process.wait()
 
