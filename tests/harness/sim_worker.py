@@ -207,6 +207,8 @@ class SimWorker:
         elif self.loop.has_ended and not self.session.stats.draining:
             self.session.start_drain(leave_when_drained=False)
             self.session.stats.draining = True
+        if self.loop is not None and self.loop.cursor.claim_early_report():
+            self.send_heartbeat()
 
     def send_heartbeat(self) -> None:
         heartbeat = self.session.make_heartbeat(0, rtt_s=0.1 / self.link)

@@ -200,7 +200,8 @@ def message(cls: type) -> st.SearchStrategy[Any]:
         special |= {"elapsed_s": TIMES | st.just(-1.0), "term": st.integers(1, 1 << 40)}
     if cls is MicroBatchReport:
         special = dict.fromkeys(
-            ("per_step", "position", "frontier", "steps_per_group", "num_prefetched"), st.integers(1, 1 << 12)
+            ("per_step", "position", "frontier", "steps_per_group", "num_prefetched", "next_pause", "num_omitted"),
+            st.integers(1, 1 << 12),
         )
         special |= dict.fromkeys(("compute_s", "skip_s", "busy_s"), st.floats(0, MAX_PASS_S))
     if cls is MicroBatchAssignment:

@@ -28,7 +28,8 @@ def _take_spare_normal(generator: np.random.BitGenerator) -> float | None:
     memory = (ctypes.c_char * MT19937_STATE_BYTES).from_address(generator.ctypes.state_address)
     before = memory.raw
     value = np.random.standard_normal()
-    after, memory.raw = memory.raw, before
+    after = memory.raw
+    ctypes.memmove(memory, before, MT19937_STATE_BYTES)
     return value if after == before else None
 
 
