@@ -173,9 +173,24 @@ def drift(result: Result) -> Figure:
     return figure
 
 
+def bandwidth(result: Result) -> Figure:
+    figure = _plots.new_figure(3.0)
+    axes = figure.subplots()
+    axes.axhline(1, **SINGLE_MACHINE)
+    for (label, speedups), style in zip(result["curves"].items(), (STREAMING_DILOCO, LOSCAR), strict=True):
+        axes.plot(result["bits"], speedups, label=label, marker="o", **style)
+    axes.set_xscale("log", base=2)
+    axes.set_xticks(result["bits"], map(str, result["bits"]))
+    axes.set_xlabel("Upload that the second machine's link allows in the whole run (bits per parameter)")
+    axes.set_ylabel("Speedup to an equal loss")
+    _plots.legend_above(figure)
+    return figure
+
+
 CHARTS: dict[str, Callable[[Result], Figure]] = {
     "headline": headline,
     "race": race,
+    "bandwidth": bandwidth,
     "claim_mixvr": claim_mixvr,
     "quality": quality,
     "drift": drift,

@@ -129,7 +129,7 @@ ROTATION = np.array([[(-1) ** (i & j).bit_count() for j in range(256)] for i in 
 
 
 def quantize(group: np.ndarray, dtype: str) -> tuple[bytes, np.ndarray]:
-    """Return the encoded scale of a group and its codes. In int2 and int1, whole groups without zeros are rotated."""
+    """Return the encoded scale of a group and its codes. In int2, whole groups without zeros are rotated."""
     if dtype in ("int8", "int4"):
         scale = np.abs(group).max() / (127 if dtype == "int8" else 7)
         integers = np.rint(group / max(scale, 1e-30))

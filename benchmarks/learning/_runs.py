@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks import _bench
+from loscar_core.errors import SlowLinkError
 
 HARNESS = _bench.ROOT / "tests" / "harness"
 sys.path.append(str(HARNESS))
@@ -32,7 +33,7 @@ TIMEOUT_S = 1200.0
 REFERENCE_RUN_S = 20.0
 PRELOADED = "peft transformers.trainer transformers.models.gpt_neox.modeling_gpt_neox torch._dynamo"
 
-FINISHED_CODES = 0, 23
+FINISHED_CODES = 0, 23, SlowLinkError.exit_code
 """With the second exit code, the model lacks some micro-batches, as after a quarantine. Its loss still counts."""
 
 
@@ -41,6 +42,7 @@ class Fleet:
     """The machines of a run. The first runs `launch`, and the others join at the fraction `joins_at` of its loop.
 
     `rtt_ms` and `mbit_per_s` describe the others' links in a run of `REFERENCE_RUN_S`; 0 means no delay or no limit.
+    `link` gives each of them that link instead, whatever the run's length.
     """
 
     label: str
@@ -49,6 +51,7 @@ class Fleet:
     mbit_per_s: float = 0.0
     joins_at: float = 0.0
     options: tuple[str, ...] = ()
+    link: str = ""
 
     @property
     def ideal_speedup(self) -> float:
@@ -99,6 +102,17 @@ class Commands(ExitStack):
         process = self.processes[name]
         self.callback(process.wait)
         self.callback(process.send_signal, signal.SIGTERM)
+
+    def start_link(self, name: str, link: str, server: str) -> str:
+        """Emulate a link in front of a server, and return its address."""
+        self.start(name, _bench.loscar(["link", link, "--to", server]))
+        return str(self.wait_until(lambda: re.search(r"listening on ([\d.]+:\d+)", self.read(f"{name}/log")))[1])
+
+    def close_link(self, name: str) -> list[int]:
+        """End a link, and return all bytes of its TCP streams, to the server and back."""
+        self.processes[name].send_signal(signal.SIGTERM)
+        totals = self.wait_until(lambda: re.search(r"(\d+) bytes up, (\d+) bytes down", self.read(f"{name}/log")))
+        return [int(total) for total in totals.groups()]
 
     def allow(self, names: Sequence[str], fraction: float = math.inf) -> None:
         """Let the scripts train up to this fraction of their loops."""
@@ -155,18 +169,17 @@ def train(
             commands.start("0", _bench.loscar(["launch", *options, "--", *script, str(alone_s)], script[0]))
             match = commands.wait_until(lambda: re.search(r"loscar://([^/]+)/[^\s']+", commands.read("0/log")))
             url, server = match[0], match[1]
-            if fleet.rtt_ms:
-                commands.start("link", _bench.loscar(["link", fleet.describe_link(run_s), "--to", server]))
-                link = commands.wait_until(lambda: re.search(r"listening on ([\d.]+:\d+)", commands.read("link/log")))
-                url = url.replace(server, link[1])
             for index, speed in enumerate(fleet.speeds[1:], start=1):
-                join = ["join", url, "--name", f"machine{index}"]
+                address = server
+                if fleet.link or fleet.rtt_ms:
+                    address = commands.start_link(f"link{index}", fleet.link or fleet.describe_link(run_s), server)
+                join = ["join", url.replace(server, address), "--name", f"machine{index}"]
                 commands.start(str(index), _bench.loscar([*join, "--", *script, str(alone_s / speed)], script[0]))
-        machines = [name for name in commands.processes if name != "link"]
+        machines = [name for name in commands.processes if name.isdigit()]
         commands.wait_for_progress(machines, 0)
         if fleet is not None and fleet.joins_at:
             # The first machine waits while the second skips forward, which could take the rest of so short a run.
-            for name in machines:
+            for name in machines[: 1 if fleet.link else None]:  # The verdict on a link needs a run that advances.
                 commands.allow([name], fleet.joins_at)
                 commands.wait_for_progress([name], fleet.joins_at)
         commands.allow(machines)
@@ -176,4 +189,6 @@ def train(
             status = json.loads(commands.read("0/.loscar/run-1/metrics.jsonl").splitlines()[-1])
             result |= {"rounds": status["round"], "bytes": status["bytes_in"] + status["bytes_out"]}
             result |= {name: status.get(name) for name in ("speedup", "alone_s", "duration_s", "micro_batches")}
+            result["link_bytes"] = [commands.close_link(name) for name in commands.processes if name not in machines]
+            result["top_k_workers"] = status.get("top_k_workers")
         return result

@@ -262,6 +262,45 @@ def lenet(data: Path) -> Recipe:
     return Recipe(model, [optimizer], _images(data / "mnist.pt"), 1000, 16, step_decay, validation_size=10_000)
 
 
+class MixerLayer(nn.Module):
+    def __init__(self, num_patches: int, width: int) -> None:
+        super().__init__()
+        self.norm = nn.LayerNorm(width)
+        self.patches = nn.Linear(num_patches, num_patches)
+        self.channels = nn.Sequential(
+            nn.LayerNorm(width), nn.Linear(width, 2 * width), nn.GELU(), nn.Linear(2 * width, width)
+        )
+
+    def forward(self, features: Tensor) -> Any:
+        features = features + self.patches(self.norm(features).mT).mT
+        return features + self.channels(features)
+
+
+def mixer(data: Path) -> Recipe:
+    """MLP-Mixer with AdamW, cosine decay, 600 steps"""
+    stem = nn.Flatten(), nn.Linear(768, 4 * 128), nn.Unflatten(1, (4, 128))
+    model = nn.Sequential(
+        *stem, MixerLayer(4, 128), MixerLayer(4, 128), nn.LayerNorm(128), nn.Flatten(), nn.Linear(512, 10)
+    )
+    optimizer = optim.AdamW(model.parameters(), 1e-3, weight_decay=0.05, fused=True)
+    return Recipe(model, [optimizer], _images(data / "cifar10.pt"), 600, 16, warm_cosine, validation_size=4000)
+
+
+def ngram(data: Path) -> Recipe:
+    """Neural n-gram model with SGD, linear decay, 800 steps"""
+    draw_passages = _text(data / "tokens.pt", 3)
+
+    def draw(split: str, count: int, generator: torch.Generator) -> Batch:
+        tokens, next_tokens = draw_passages(split, count, generator)
+        return tokens, next_tokens[:, -1]
+
+    layers = nn.Embedding(VOCABULARY, 96), nn.Flatten(), nn.Linear(3 * 96, 256), nn.Tanh(), nn.Linear(256, VOCABULARY)
+    model = nn.Sequential(*layers)
+    return Recipe(
+        model, [optim.SGD(model.parameters(), 0.1, momentum=0.9)], draw, 800, 48, linear, validation_size=8000
+    )
+
+
 _SCRIPTS = (
     classifier,
     cnn,
@@ -277,9 +316,11 @@ _SCRIPTS = (
     lstm,
     vit,
     lenet,
+    mixer,
+    ngram,
 )
 SCRIPTS = {script.__name__: script for script in _SCRIPTS}
-HELD_OUT = ("vit",)
+HELD_OUT = ("vit", "mixer", "ngram")
 """Never choose a rule or a constant by the results of these scripts."""
 
 

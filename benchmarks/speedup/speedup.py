@@ -70,8 +70,7 @@ def scaled_sizes(weight: float) -> TransferSizes:
         return max(256, int(size / weight))
 
     defaults = TransferSizes()
-    sizes = {"top_k_bucket_size": scaled(defaults.top_k_bucket_size)}
-    sizes |= {name: max(6144, scaled(getattr(defaults, name))) for name in ("max_bucket_size", "min_bucket_size")}
+    sizes = {name: max(6144, scaled(getattr(defaults, name))) for name in ("max_bucket_size", "min_bucket_size")}
     memory = MemoryLimits(large_model_size=scaled(defaults.memory.large_model_size))
     return TransferSizes(**sizes, memory=memory)
 

@@ -18,7 +18,7 @@ from loscar_core.compression.codecs import QUANTIZATION_BLOCK_SIZE as QUANTIZATI
 from loscar_core.compression.codecs import BFloat16Codec, Codec, Float32Codec, Floats, Int8Codec
 from loscar_core.compression.codecs import Payload as Payload
 from loscar_core.compression.codecs import require_finite as require_finite
-from loscar_core.compression.packed import Int4Codec, PackedCodec, RotatingCodec
+from loscar_core.compression.packed import Int2Codec, Int4Codec, PackedCodec
 from loscar_core.errors import DivergedError, MalformedMessageError
 
 
@@ -35,8 +35,7 @@ class WireDtype(Enum):
     BFLOAT16 = "bfloat16", BFloat16Codec()
     INT8 = "int8", Int8Codec()
     INT4 = "int4", Int4Codec()
-    INT2 = "int2", RotatingCodec(bits=2)
-    INT1 = "int1", RotatingCodec(bits=1)
+    INT2 = "int2", Int2Codec()
 
     _value_: str
     codec: Codec
@@ -52,7 +51,7 @@ class WireDtype(Enum):
         return self.codec.itemsize
 
 
-NOISE_FRACTION = {WireDtype.INT4: 0.03, WireDtype.INT2: 0.25, WireDtype.INT1: 0.5}
+NOISE_FRACTION = {WireDtype.INT4: 0.03, WireDtype.INT2: 0.25}
 """Upper estimate of the mean square of the quantization error, as a fraction of that of the surrounding block."""
 
 
@@ -75,15 +74,8 @@ def encode(values: Floats, wire_dtype: WireDtype) -> Payload:
     return wire_dtype.codec.encode(values)
 
 
-def encode_and_subtract(values: Floats, wire_dtype: WireDtype) -> bytes:
-    """Encode a contiguous 1-D float32 array like `encode`, and replace its values by their quantization errors."""
-    payload = bytes(encode(values, wire_dtype))
-    wire_dtype.codec.decode_add(payload, values, -1.0)
-    return payload
-
-
 def validate_payload(payload: Payload, wire_dtype: WireDtype, count: int, max_magnitude: float = math.inf) -> None:
-    """Check that a payload encodes `count` values. For int4, int2 and int1, this usually reads only the scales.
+    """Check that a payload encodes `count` values. For int4 and int2, this usually reads only the scales.
 
     Raises:
         MalformedMessageError: If the payload has the wrong size or an invalid encoding.
@@ -105,7 +97,7 @@ def decode(payload: Payload, wire_dtype: WireDtype, count: int, max_magnitude: f
 
 
 def payload_norms(payload: Payload, wire_dtype: WireDtype, count: int) -> Floats:
-    """Return the `block_norms` of a valid payload of `count` values, without decoding int4, int2 and int1."""
+    """Return the `block_norms` of a valid payload of `count` values, without decoding int4 and int2."""
     codec = wire_dtype.codec
     if not isinstance(codec, PackedCodec):
         return block_norms(codec.values(payload, count))

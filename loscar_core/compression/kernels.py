@@ -77,14 +77,12 @@ def _hadamard(integers: Any, scratch: Any) -> None:
 
 
 @_inline
-def _choose_codes(integers: Any, bits: int, codes: Any) -> tuple[float, float]:
+def _choose_codes(integers: Any, codes: Any) -> tuple[float, float]:
     """Store the codes for 256 int16 values, and return the sums of level * integer and of level²."""
     total = np.int32(0)
     for i in range(GROUP_SIZE):
         total = np.int32(total + np.int16(abs(integers[i])))
         codes[i] = integers[i] < 0
-    if bits == 1:
-        return float(total), float(GROUP_SIZE)
     threshold = np.int16(min(5 * total // (4 * GROUP_SIZE), 0x7FFF))
     large_total = np.int32(0)
     large_count = np.int16(0)
@@ -98,8 +96,8 @@ def _choose_codes(integers: Any, bits: int, codes: Any) -> tuple[float, float]:
 
 
 @_inline
-def _choose_sparse_codes(integers: Any, squares: Any, bits: int, codes: Any) -> tuple[float, float, int]:
-    """Store the codes for a sparse group, and return the sums of `_choose_codes` and the header's flags."""
+def _choose_sparse_codes(integers: Any, squares: Any, codes: Any) -> tuple[float, float]:
+    """Store the codes for a sparse group, and return the sums of `_choose_codes`."""
     total = np.int32(0)
     for i in range(GROUP_SIZE):
         total = np.int32(total + np.int16(abs(integers[i])))
@@ -113,14 +111,7 @@ def _choose_sparse_codes(integers: Any, squares: Any, bits: int, codes: Any) -> 
         positives = np.int16(positives + is_positive)
         negatives = np.int16(negatives + is_negative)
         codes[i] = is_positive + 3 * is_negative
-    if bits == 2:
-        return float(positive_sum + negative_sum), float(positives + negatives), SPARSE
-    negates = float(negative_sum) ** 2 / max(negatives, 1) > float(positive_sum) ** 2 / max(positives, 1)
-    for i in range(GROUP_SIZE):
-        codes[i] = codes[i] == (3 if negates else 1)
-    if negates:
-        return float(negative_sum), float(negatives), SPARSE | ROTATED
-    return float(positive_sum), float(positives), SPARSE
+    return float(positive_sum + negative_sum), float(positives + negatives)
 
 
 @_inline
@@ -132,10 +123,8 @@ def _peak_bits(patterns: Any, group: int, size: int) -> Any:
     return peak
 
 
-@_kernel(
-    _input(types.float32, 2), _input(types.int32, 2), types.int64, _output(types.uint16, 1), _output(types.uint8, 2)
-)
-def _encode_rotating(values: Any, patterns: Any, bits: int, headers: Any, packed: Any) -> bool:
+@_kernel(_input(types.float32, 2), _input(types.int32, 2), _output(types.uint16, 1), _output(types.uint8, 2))
+def _encode_int2(values: Any, patterns: Any, headers: Any, packed: Any) -> bool:
     integers = np.empty(GROUP_SIZE, np.int16)
     scratch = np.empty(GROUP_SIZE, np.int16)
     codes = np.empty(GROUP_SIZE, np.uint8)
@@ -153,17 +142,18 @@ def _encode_rotating(values: Any, patterns: Any, bits: int, headers: Any, packed
             integers[i] = integer
             squares = np.int32(squares + integer * integer)
             zeros = np.int32(zeros + (values[group, i] == 0))
-        product, energy = _choose_codes(integers, bits, codes)
+        product, energy = _choose_codes(integers, codes)
         kept = product * product / energy
         flag = 0
 
         if zeros and squares:
-            product, energy, flag = _choose_sparse_codes(integers, squares, bits, codes)
-        elif kept < MIN_KEPT_FRACTION[bits] * squares:
+            product, energy = _choose_sparse_codes(integers, squares, codes)
+            flag = SPARSE
+        elif kept < MIN_KEPT_FRACTION * squares:
             for i in range(GROUP_SIZE):
                 integers[i] *= SIGNS[i]
             _hadamard(integers, scratch)
-            new_product, new_energy = _choose_codes(integers, bits, rotated_codes)
+            new_product, new_energy = _choose_codes(integers, rotated_codes)
             new_product /= HADAMARD_NORM
             new_kept = new_product * new_product / new_energy
             if new_kept > kept:
@@ -174,12 +164,8 @@ def _encode_rotating(values: Any, patterns: Any, bits: int, headers: Any, packed
         scale = np.float32(min(product / energy * peak / PEAK_INTEGER, MAX_SCALE))
         headers[group] = (np.float32(scale).view(np.int32) + 0x10000) >> 16 & SCALE_BITS | flag
         # Each multiplication moves the four codes of a word to its highest byte.
-        if bits == 1:
-            for i in range(GROUP_SIZE // 8):
-                packed[group, i] = np.uint32((words[2 * i] | words[2 * i + 1] << 4) * 0x01020408) >> 24
-        else:
-            for i in range(GROUP_SIZE // 4):
-                packed[group, i] = np.uint32(words[i] * 0x01041040) >> 24
+        for i in range(GROUP_SIZE // 4):
+            packed[group, i] = np.uint32(words[i] * 0x01041040) >> 24
     return True
 
 
@@ -222,7 +208,7 @@ _DECODER_ARGUMENTS = (
 
 
 @_kernel(*_DECODER_ARGUMENTS, _input(types.uint16, 1), _input(types.uint64, 2))
-def _decode_rotating(headers: Any, packed: Any, out: Any, adds: bool, factor: Any, offsets: Any, table: Any) -> None:
+def _decode_int2(headers: Any, packed: Any, out: Any, adds: bool, factor: Any, offsets: Any, table: Any) -> None:
     """Decode groups of 256 values. `table` is `PackedCodec.levels_by_byte`, with four int16 levels in each word."""
     levels = np.empty(GROUP_SIZE, np.int16)
     scratch = np.empty(GROUP_SIZE, np.int16)
@@ -230,13 +216,8 @@ def _decode_rotating(headers: Any, packed: Any, out: Any, adds: bool, factor: An
     words = levels.view(np.uint64)
     for group in range(len(out)):
         levels_by_byte = table[offsets[group] :]
-        if packed.shape[1] == GROUP_SIZE // 8:
-            for i in range(GROUP_SIZE // 8):
-                byte = packed[group, i]
-                words[2 * i], words[2 * i + 1] = levels_by_byte[byte, 0], levels_by_byte[byte, 1]
-        else:
-            for i in range(GROUP_SIZE // 4):
-                words[i] = levels_by_byte[packed[group, i], 0]
+        for i in range(GROUP_SIZE // 4):
+            words[i] = levels_by_byte[packed[group, i], 0]
         scale = np.int32((headers[group] & SCALE_BITS) << 16).view(np.float32)
         if headers[group] & (ROTATED | SPARSE) == ROTATED:
             _hadamard(levels, scratch)
@@ -308,9 +289,8 @@ def decode_int8(payload: Any, out: Any, adds: bool, factor: Any) -> None:
 
 def encode(values: Any, bits: int, headers: Any, packed: Any) -> bool:
     """Encode each row of `values` into an entry of `headers` and a row of `packed`. Return whether all are finite."""
-    if bits == 4:
-        return bool(_encode_int4(values, values.view(np.int32), headers, packed))
-    return bool(_encode_rotating(values, values.view(np.int32), bits, headers, packed))
+    kernel = _encode_int4 if bits == 4 else _encode_int2
+    return bool(kernel(values, values.view(np.int32), headers, packed))
 
 
 def decode(headers: Any, offsets: Any, packed: Any, levels_by_byte: Any, out: Any, factor: np.float32 | None) -> None:
@@ -319,4 +299,4 @@ def decode(headers: Any, offsets: Any, packed: Any, levels_by_byte: Any, out: An
     if out.shape[1] == INT4_GROUP_SIZE:
         _decode_int4(*arguments)
     else:
-        _decode_rotating(*arguments, offsets, levels_by_byte.view(np.uint64))
+        _decode_int2(*arguments, offsets, levels_by_byte.view(np.uint64))

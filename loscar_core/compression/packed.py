@@ -1,13 +1,13 @@
-"""The codecs with several values per byte: int4, int2 and int1.
+"""The codecs with several values per byte: int4 and int2.
 
 A payload has one bfloat16 scale for each group of values, followed by all codes, the first in the lowest bits. A value
 decodes to level * scale, where the level is exact in float32, so the result is the same on every machine.
 
-Two or four levels cannot represent a group in which a few values dominate, as they do in the updates of SGD and of
-sparse embeddings. int2 and int1 therefore rotate such a group by a randomized Hadamard transform, after which its
+Four levels cannot represent a group in which a few values dominate, as they do in the updates of SGD and of
+sparse embeddings. int2 therefore rotates such a group by a randomized Hadamard transform, after which its
 values are close to normally distributed (Suresh et al., arXiv 1611.00429; Vargaftik et al., arXiv 2105.08339).
 
-Zeros decode to zeros in every codec, so that weights which nobody changes stay exact. In int2 and int1, a group that
+Zeros decode to zeros in every codec, so that weights which nobody changes stay exact. In int2, a group that
 contains a zero is therefore *sparse*: it has other levels, which include 0, and it is never rotated.
 
 This module computes with NumPy. After `load_kernels`, it passes whole groups to compiled loops that give the same bits.
@@ -27,7 +27,7 @@ from loscar_core.units import ceil_div
 
 Bytes = NDArray[np.uint8]
 Headers = NDArray[np.uint16]
-"""The bfloat16 bit patterns of the groups' scales. In int2 and int1, the highest and lowest bits are flags."""
+"""The bfloat16 bit patterns of the groups' scales. In int2, the highest and lowest bits are flags."""
 
 _VALUES_PER_PASS: Final = 1 << 15
 """Number of values that NumPy processes at a time, so that intermediate results stay in the CPU cache."""
@@ -129,14 +129,13 @@ class PackedCodec(Codec):
         headers, packed = self._split(np.frombuffer(payload, np.uint8), count)
         groups = count // self.group_size
         # A rotation preserves the norm, so the levels of the codes suffice.
-        sums = np.full(headers.size, self.group_size, np.float64)
+        sums = np.empty(headers.size, np.float64)
         offsets = self.table_offsets(headers)
-        if self.bits > 1 or offsets.any():
-            rows = packed[: groups * self._group_bytes].reshape(groups, self._group_bytes)
-            if Codec.kernels is None:
-                sums[:groups] = self._squares_by_byte.take(rows + offsets[:groups, np.newaxis]).sum(axis=1)
-            else:
-                Codec.kernels.sum_lookups(rows, offsets, self._squares_by_byte, sums)
+        rows = packed[: groups * self._group_bytes].reshape(groups, self._group_bytes)
+        if Codec.kernels is None:
+            sums[:groups] = self._squares_by_byte.take(rows + offsets[:groups, np.newaxis]).sum(axis=1)
+        else:
+            Codec.kernels.sum_lookups(rows, offsets, self._squares_by_byte, sums)
         if groups < headers.size:
             entries = packed[groups * self._group_bytes :] + offsets[-1:]
             rest = self.levels_by_byte[entries].reshape(-1)[: count % self.group_size]
@@ -148,7 +147,7 @@ class PackedCodec(Codec):
         """Return for each group the row of `levels_by_byte` at which its set of levels begins."""
         if self.bits == 4:
             return np.zeros(headers.size, np.uint16)
-        return np.asarray((headers & fmt.SPARSE) << (8 + (headers >> 15)), np.uint16)
+        return np.asarray((headers & fmt.SPARSE) << 8, np.uint16)
 
     def _decode(self, payload: Payload, out: Floats, factor: np.float32 | None) -> None:
         """Store the decoded values in `out` if `factor` is None, and otherwise add their multiple to it."""
@@ -219,22 +218,21 @@ class Int4Codec(PackedCodec):
         return (peaks / np.float32(7)).view(np.uint32) >> 16, scaled.astype(np.uint8)
 
 
-class RotatingCodec(PackedCodec):
-    """Quantizes to the levels ±1 (int1), or ±1 and ±3 (int2), after a rotation if that gives a smaller error.
+class Int2Codec(PackedCodec):
+    """Quantizes to the levels ±1 and ±3, after a rotation if that gives a smaller error.
 
     For any input, the quantization error is smaller than the input, so error feedback stays bounded. Values of equal
-    magnitude keep their size. A sparse group has the levels 0 and ±1 in int2. In int1 it has 0 and either 1 or -1, and
-    error feedback sends the values of the other sign in a later round.
+    magnitude keep their size. A sparse group has the levels 0 and ±1.
 
     The encoder first rounds each group to integers of eight bits. All sums are then exact, in whichever order NumPy or
     a compiled loop adds them.
     """
 
-    def __init__(self, bits: int) -> None:
-        levels = (1, -1, 3, -3)[: 1 << bits]
-        sparse_levels = (0, 1) if bits == 1 else (0, 1, 0, -1)
+    def __init__(self) -> None:
+        levels = 1, -1, 3, -3
+        sparse_levels = 0, 1, 0, -1
         super().__init__(
-            [levels, sparse_levels, tuple(-level for level in sparse_levels)],
+            [levels, sparse_levels],
             group_size=fmt.GROUP_SIZE,
             max_level=max(levels) * fmt.HADAMARD_NORM,
             max_header=int(np.float32(fmt.MAX_SCALE).view(np.uint32)) >> 16,
@@ -254,11 +252,12 @@ class RotatingCodec(PackedCodec):
         has_zero[-1] = not groups[-1, : fmt.GROUP_SIZE - padding].all()
         sparse = np.flatnonzero(has_zero & (squares > 0))
         if sparse.size:
-            codes[sparse], products[sparse], energies[sparse], flags[sparse] = self._choose_sparse_codes(
+            flags[sparse] = fmt.SPARSE
+            codes[sparse], products[sparse], energies[sparse] = self._choose_sparse_codes(
                 integers[sparse], squares[sparse]
             )
 
-        poor = np.flatnonzero(~has_zero & (kept < fmt.MIN_KEPT_FRACTION[self.bits] * squares))
+        poor = np.flatnonzero(~has_zero & (kept < fmt.MIN_KEPT_FRACTION * squares))
         if padding:
             poor = poor[poor < len(groups) - 1]
         if poor.size:
@@ -287,33 +286,27 @@ class RotatingCodec(PackedCodec):
         products = np.einsum("ij->i", magnitudes).astype(np.float64)
         energies = np.full(len(integers), fmt.GROUP_SIZE, np.float64)
         energies[-1] -= padding
-        if self.bits == 2:
-            # For normally distributed values, 5/4 of the mean magnitude is the best threshold between the levels.
-            thresholds = (5 * products // (4 * energies)).astype(np.float32)
-            is_large = np.greater(magnitudes, thresholds[:, np.newaxis])
-            codes += is_large.view(np.uint8) * np.uint8(2)
-            large = is_large.astype(np.float32)
-            products += 2 * np.einsum("ij,ij->i", magnitudes, large)
-            energies += 8 * np.einsum("ij->i", large)
+
+        # For normally distributed values, 5/4 of the mean magnitude is the best threshold between the levels.
+        thresholds = (5 * products // (4 * energies)).astype(np.float32)
+        is_large = np.greater(magnitudes, thresholds[:, np.newaxis])
+        codes += is_large.view(np.uint8) * np.uint8(2)
+        large = is_large.astype(np.float32)
+        products += 2 * np.einsum("ij,ij->i", magnitudes, large)
+        energies += 8 * np.einsum("ij->i", large)
         return codes, products, energies
 
     def _choose_sparse_codes(self, integers: Floats, squares: NDArray[np.float64]) -> tuple[np.ndarray, ...]:
-        """Return the results of `_choose_codes` and the header flags for sparse groups with these sums of squares."""
+        """Return the results of `_choose_codes` for sparse groups with these sums of squares."""
         # Σx² / 2Σ|x| is the best threshold for normally distributed values, ignores zeros, and rises with outliers.
         thresholds = (squares // (2 * np.einsum("ij->i", np.abs(integers)))).astype(np.float32)[:, np.newaxis]
         signs = np.stack((integers > thresholds, integers < -thresholds))
         products = np.abs(np.einsum("sij,ij->si", signs, integers), dtype=np.float64)
-        counts = signs.sum(axis=2)
-        if self.bits == 2:
-            codes = signs[0] + np.uint8(3) * signs[1]
-            return codes, products.sum(axis=0), counts.sum(axis=0), np.full(len(codes), fmt.SPARSE)
-        better = np.argmax(products * products / np.maximum(counts, 1), axis=0)
-        chosen = better, np.arange(len(integers))
-        return signs[chosen], products[chosen], counts[chosen], fmt.SPARSE | fmt.ROTATED * better
+        return signs[0] + np.uint8(3) * signs[1], products.sum(axis=0), signs.sum(axis=(0, 2))
 
 
 def is_rotated(headers: Headers) -> NDArray[np.bool_]:
-    """Return whether each header of int2 or int1 marks a rotated group."""
+    """Return whether each header of int2 marks a rotated group."""
     rotated: NDArray[np.bool_] = headers & (fmt.ROTATED | fmt.SPARSE) == fmt.ROTATED
     return rotated
 

@@ -1,4 +1,4 @@
-"""The constants that the NumPy and the compiled implementation of int4, int2 and int1 share.
+"""The constants that the NumPy and the compiled implementation of int4 and int2 share.
 
 Numba copies them into its cached machine code, and notices changes only in `kernels.py`. After changing a value, delete
 the `.nbi` files in `__pycache__`.
@@ -17,11 +17,11 @@ import numpy as np
 INT4_GROUP_SIZE: Final = 128
 """Number of values that share a scale in int4."""
 GROUP_SIZE: Final = 256
-"""Number of values that share a scale in int2 and int1, and that are rotated together."""
+"""Number of values that share a scale in int2, and that are rotated together."""
 ROTATED: Final = 0x8000
 """The bit of a group's header that marks a rotated group, unless the group is sparse."""
 SPARSE: Final = 0x0001
-"""The bit of a group's header that selects levels which include 0. The bit `ROTATED` then negates these levels."""
+"""The bit of a group's header that selects levels which include 0."""
 SCALE_BITS: Final = 0x7FFE
 """The bits of such a header that hold the scale."""
 SIGNS: Final = 1 - 2 * np.unpackbits(
@@ -33,16 +33,16 @@ HADAMARD_16: Final = functools.reduce(np.kron, [np.array([[1, 1], [1, -1]], np.f
 HADAMARD_NORM: Final = 16
 """Norm of a row of the Hadamard matrix."""
 MAX_SCALE: Final = 2.0**122
-"""Largest scale in int2 and int1, which keeps the largest rotated value, 48 times the scale, finite."""
+"""Largest scale in int2, which keeps the largest rotated value, 48 times the scale, finite."""
 
 # The choices of this encoder.
 
 MIN_PEAK: Final = np.float32(2.0**-120)
 """Smallest max|x| of a group for which `PEAK_INTEGER` / max|x| is finite."""
 PEAK_INTEGER: Final = 127
-"""The integer to which max|x| is scaled in int2 and int1. The sum of a group then fits in 16 bits."""
-MIN_KEPT_FRACTION: Final = (0.0, 0.59, 0.86)
-"""Fraction of a group's sum of squares that the codes must keep, by bits per value, or else the rotation is tried.
+"""The integer to which max|x| is scaled in int2. The sum of a group then fits in 16 bits."""
+MIN_KEPT_FRACTION: Final = 0.86
+"""Fraction of a group's sum of squares that the codes must keep, or else the rotation is tried.
 
-One bit keeps 0.64 of normally distributed values and two bits keep 0.88, so a rotation cannot gain much above these.
+Two bits keep 0.88 of normally distributed values, so a rotation cannot gain much above this.
 """

@@ -39,6 +39,7 @@ class Blend(Method, built_in_name="blend"):
     """
 
     ignores_catch_up = True
+    requires_shared_selection = "would discard a part of the changes that have not been sent yet"
 
     keep: float = 0.5
 

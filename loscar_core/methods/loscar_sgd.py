@@ -17,8 +17,8 @@ There are n workers and d coordinates. Worker i begins a round with the model x�
 
 `--method paper` runs exactly this round. The default method has the same merge, but selects consecutive ranges in step
 1, quantizes in step 3, and adds weights and an outer step to step 5. These additions are listed in
-`loscar_core.protocol.training_policy.TrainingPolicy`. With `--selection topk`, each worker instead selects its K
-largest changes in step 1 (`loscar_core.worker.current_round.top_k`), and sends them as index/value pairs.
+`loscar_core.protocol.training_policy.TrainingPolicy`. On a slow link or with `--selection topk`, each worker sends only
+its k largest changes on S in step 3, as index/value pairs (`loscar_core.compression.sparse.select_largest`).
 
 The messages carry differences instead of weights. Let a and a_new = m̄ be the global model before and after the round,
 of which every worker has a replica. A worker sends δ̂ = y − a, so the merges on S are:

@@ -4,9 +4,8 @@ A bucket is aggregated as a unit, as in DDP, so that a round is pipelined: the a
 downloaded while the last buckets are still being uploaded. One message holds one bucket.
 
 A bucket has a quarter of the selected coordinates, but between 2^14 and 2^18. If the pipelining is not worth its
-messages, the round's plan asks for 2^18. In a top-k round, a bucket is a range of 2^22 coordinates, regardless of how
-many of them are sent. The model's buffers follow in further buckets, as float32. These start small and grow, because
-the buffers that change come first and an unchanged bucket costs nothing.
+messages, the round's plan asks for 2^18. The model's buffers follow in further buckets, as float32. These start small
+and grow, because the buffers that change come first and an unchanged bucket costs nothing.
 """
 
 from __future__ import annotations

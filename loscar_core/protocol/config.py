@@ -53,7 +53,7 @@ class RunConfig:
 
     `density`, `wire_dtype` and `sync_interval_s` may be None, in which case the server tunes them. Tuning needs rounds
     whose duration depends only on the network. With fixed local or overlap steps they therefore default to
-    `DEFAULT_DENSITY`, float32 and `DEFAULT_SYNC_INTERVAL_S`. Top-k selection also uses `DEFAULT_DENSITY`.
+    `DEFAULT_DENSITY`, float32 and `DEFAULT_SYNC_INTERVAL_S`.
 
     Attributes:
         aggregation: None means `ADAPTIVE` for the default method, and `MEAN` for the others, as in their papers.
@@ -80,7 +80,7 @@ class RunConfig:
     )
     selection: SelectionKind | None = option(
         None,
-        f"how weights are selected: auto, {', '.join(kind.value for kind in SelectionKind)}",
+        "which weights a round sends: auto, topk (largest changes with their indices), range, sweep, random or all",
         "KIND",
         allows_auto=True,
     )
@@ -157,6 +157,8 @@ class RunConfig:
 
         if self.drift_correction:
             self._check_drift_correction()
+        if self.selection is SelectionKind.TOPK and self.merge is MergeKind.OVERWRITE:
+            raise ConfigError("--merge overwrite would discard the changes that --selection topk has not sent yet")
         if self.local_steps == 0 and self.overlap_steps == 0:
             raise ConfigError("local steps 0 with overlap steps 0 would average without ever training")
 
@@ -183,9 +185,8 @@ class RunConfig:
         """Yield (field name, default) for each setting that the other settings prevent the server from tuning."""
         if self.selection is SelectionKind.ALL:
             yield "density", 1.0
-        if self.has_fixed_sync_schedule or self.selection is SelectionKind.TOPK:
-            yield "density", DEFAULT_DENSITY
         if self.has_fixed_sync_schedule:
+            yield "density", DEFAULT_DENSITY
             yield from (("wire_dtype", WireDtype.FLOAT32), ("sync_interval_s", DEFAULT_SYNC_INTERVAL_S))
 
     @property

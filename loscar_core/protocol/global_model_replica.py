@@ -2,8 +2,8 @@
 
 All replicas commit rounds with the same float32 operations in the same order, so they are bitwise equal. A chained
 CRC-32, the digest, verifies this at a cost proportional to the round's size. Each round extends the previous digest
-with its indices (only in top-k rounds), the new values of its coordinates, and the buffers if they changed. In a
-large round, it covers sums of the values' bit patterns, which take a fraction of the time of a CRC.
+with the new values of its coordinates, and with the buffers if they changed. In a large round, it covers sums of the
+values' bit patterns, which take a fraction of the time of a CRC.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from loscar_core.protocol.inclusion_table import InclusionTable
 from loscar_core.protocol.messages import SnapshotHeader
 from loscar_core.protocol.round_plan import HistoryEntry, RoundHistory, RoundPlan
 from loscar_core.protocol.term_history import Position, TermHistory
-from loscar_core.selection.selectors import Indexer, as_indices
+from loscar_core.selection.selectors import Indexer
 
 MAX_UNSUMMED_DIGEST_VALUES = 1 << 16
 """Size of the largest round whose values enter the digest individually."""
@@ -178,14 +178,12 @@ class GlobalModelReplica:
             return self.position.round > 0 or self.position == position
         return position.round <= self.position.round and self.term_history.term_of(position.round) == position.term
 
-    def next_digest(self, plan: RoundPlan, indexer: Indexer, values: Floats, buffers: Floats | None) -> int:
-        """Return the model's chained checksum after a round writes `values` at the coordinates `indexer`.
+    def next_digest(self, values: Floats, buffers: Floats | None) -> int:
+        """Return the model's chained checksum after a round writes `values` at its coordinates.
 
         `buffers` are the model's new buffers, or None if the round leaves them unchanged.
         """
         digest = self.digest
-        if plan.is_top_k:  # In other rounds, the selection's checksum already covers the indices.
-            digest = crc32(as_bytes(as_indices(indexer).astype("<i8", copy=False)), digest)
         if values.size > MAX_UNSUMMED_DIGEST_VALUES:
             end = values.size - values.size % DIGEST_BLOCK_SIZE
             blocks = values[:end].view(np.uint32).reshape(-1, DIGEST_BLOCK_SIZE)

@@ -33,7 +33,7 @@ def find_due_blocks(plan: RoundPlan, previous_round: int, num_parameters: int, n
         >>> {plan.round: due for plan in plans if (due := find_due_blocks(plan, plan.round - 1, 4096, num_blocks=4))}
         {5: [0], 6: [1], 7: [2], 8: [3], 13: [0], 17: [1]}
     """
-    size_ratio = payload_size(plan.wire_dtype, num_parameters) / payload_size(GRADIENT_DTYPE, num_parameters)
+    size_ratio = plan.contribution_bytes / payload_size(GRADIENT_DTYPE, plan.count)
     exchanges_per_sweep = min(1.0, TRAFFIC_FRACTION * size_ratio)
 
     def count_blocks(round_: int) -> int:

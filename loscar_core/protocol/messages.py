@@ -201,18 +201,16 @@ LOSS_WINDOW_STEPS = 16
 class Contribution:
     """One bucket of a worker's update for a round.
 
-    The counts of steps and samples are set only in bucket 0. `indices` and `count` are set only in top-k rounds.
+    The counts of steps and samples are set only in bucket 0.
 
     Attributes:
         term: Term of the server that the message is meant for. A server ignores messages of earlier terms.
         round: Number of the round.
         bucket: Index of the bucket, a range of the round's values that is averaged as a unit.
-        values: Values in the round's wire dtype, or float32 for buffers.
+        values: Values in the round's wire dtype, with their indices in a top-k round, or float32 for buffers.
         checksum: `RoundPlan.checksum` as the worker computed it.
         local_steps: Optimizer steps since the worker's previous contribution.
         overlap_steps: Optimizer steps between the previous contribution and its merge.
-        indices: Compressed coordinates of the values, relative to the start of the bucket.
-        count: Number of values.
         total_steps: The worker's step count when it copied the values.
         update_steps: Steps that the update contains, that is, since a round last included these coordinates.
         samples_per_step: Samples or tokens in one of the worker's recent steps; 0 if unknown.
@@ -231,8 +229,6 @@ class Contribution:
     checksum: int
     local_steps: int = 0
     overlap_steps: int = 0
-    indices: bytes = b""
-    count: int = 0
     total_steps: int = 0
     update_steps: int = 0
     samples_per_step: int = 0
@@ -615,16 +611,12 @@ class AggregateChunk:
         bucket: Index of the bucket, a range of the round's values that is averaged as a unit.
         values: Encoded values. They are empty for unchanged buffers, and for a bucket that a snapshot will cover.
         included: Bitmap of the workers whose contributions the bucket includes.
-        indices: In a top-k round, the compressed coordinates of the values.
-        count: In a top-k round, the number of values.
     """
 
     round: int
     bucket: int
     values: Payload
     included: bytes = b""
-    indices: bytes = b""
-    count: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,7 +1,7 @@
 """Round plans, which say what a round is for and which coordinates it covers, and the history of committed rounds.
 
-The server announces each plan with the commit of the previous round. Except in top-k rounds, the selected coordinates
-follow from the plan and the run's seed, so no indices are sent.
+The server announces each plan with the commit of the previous round. The selected coordinates follow from the plan and
+the run's seed. A message has either a value for each of them, or the indices and values of the k largest changes.
 """
 
 from __future__ import annotations
@@ -14,6 +14,8 @@ from functools import lru_cache
 from itertools import takewhile
 
 from loscar_core.compression.dtypes import WireDtype
+from loscar_core.compression.encoded_vector import EncodedVector, SparseVector
+from loscar_core.compression.sparse import estimate_payload_size
 from loscar_core.protocol.buckets import Bucket, make_buckets
 from loscar_core.protocol.config import FinalRound, RunConfig
 from loscar_core.protocol.model_size_policy import MemoryPolicy
@@ -28,6 +30,7 @@ from loscar_core.selection.selectors import (
     select_indexer,
     selection_checksum,
 )
+from loscar_core.units import ceil_div
 
 HISTORY_ROUNDS = 256
 """Number of committed rounds whose plans and digests are kept, so that a short absence needs no full snapshot."""
@@ -37,6 +40,12 @@ MAX_COPY_FRACTION_PER_STEP = 1 / 6
 
 MIN_ROUNDS_PER_STEP_TO_PREFETCH = 0.15
 """Minimum rate of rounds at which copies are made for future rounds. At lower rates most copies would go unused."""
+
+MIN_TOP_K_RATIO, MAX_TOP_K_RATIO = 4, 32
+"""Limits of the number of coordinates in a top-k round for each value that a worker sends.
+
+At a quarter, a message is nearly as large as a dense one in int2. Below 3%, the indices take too many of the bits.
+"""
 
 MIN_SWEEPS_FOR_INT4_FINAL = 8
 """Number of sweeps after which so little unsent progress remains, relative to the total, that int4 can end the run."""
@@ -84,8 +93,9 @@ class RoundPlan:
 
     Attributes:
         round: Number of the round, starting at 1.
-        count: Number of selected coordinates, per worker in a top-k round. It is 0 for `RoundKind.END`.
+        count: Number of selected coordinates. It is 0 for `RoundKind.END`.
         has_large_buckets: Whether the buckets are as large as possible, so that a small round is a single message.
+        top_k: Most values that a worker may send in the top-k encoding, or 0 if the round's messages are dense.
     """
 
     round: int
@@ -94,22 +104,37 @@ class RoundPlan:
     count: int
     wire_dtype: WireDtype
     has_large_buckets: bool = False
+    top_k: int = 0
 
     def __hash__(self) -> int:
         return hash((self.round, self.count))  # The other fields rarely differ, and hashing enums is slow.
 
     def equals_except_round(self, other: RoundPlan) -> bool:
-        """Return whether two rounds can belong to one sweep. Their numbers and their buckets may differ."""
+        """Return whether two rounds can belong to one sweep. Their numbers, their buckets and k may differ."""
         same_kind = self.kind is other.kind and self.selection is other.selection
         return same_kind and self.wire_dtype is other.wire_dtype and self.count == other.count
 
     @property
-    def is_top_k(self) -> bool:
-        """Whether each worker selects its own coordinates and sends their indices. The aggregate covers their union."""
-        return self.selection is SelectionKind.TOPK
+    def contribution_bytes(self) -> int:
+        """Payload size of one worker's parameter values. With top-k, it is an estimate."""
+        return estimate_payload_size(self.wire_dtype, self.count, self.top_k)
+
+    def top_k_within(self, size: int) -> int:
+        """Return the part of `top_k` that corresponds to `size` of the round's coordinates, rounded up."""
+        return ceil_div(self.top_k * size, self.count)
+
+    def carries_buffers(self, num_values: int) -> bool:
+        """Return whether the round includes so many changed buffers, which must cost less than the parameters."""
+        # A buffer takes four bytes and a top-k value about one, so buffers get an eighth of a top-k round's bytes.
+        period = ceil_div(32 * num_values, self.top_k) if self.top_k else ceil_div(num_values, self.count)
+        return not self.kind.is_regular or self.round % period == 0
+
+    def make_vector(self, size: int) -> EncodedVector:
+        """Return a vector of `size` zeros that accepts the payloads of this round."""
+        return SparseVector(self.wire_dtype, size) if self.top_k else EncodedVector(self.wire_dtype, size)
 
     def indexer(self, seed: int, num_parameters: int) -> Indexer:
-        """Return the selected coordinates in ascending order, or all coordinates for a top-k round.
+        """Return the selected coordinates in ascending order.
 
         A returned array is cached and must not be modified.
         """
@@ -141,14 +166,14 @@ def _cached_checksum(plan: RoundPlan, seed: int, num_parameters: int, sizes: Tra
 def _cached_buckets(
     plan: RoundPlan, seed: int, num_parameters: int, buffer_size: int, sizes: TransferSizes
 ) -> tuple[Bucket, ...]:
-    if plan.is_top_k:
-        return make_buckets(num_parameters, buffer_size, sizes, sizes.top_k_bucket_size)
     bucket_size = sizes.max_bucket_size if plan.has_large_buckets else None
     return make_buckets(indexer_size(plan.indexer(seed, num_parameters)), buffer_size, sizes, bucket_size)
 
 
 def resolve_selection(config: RunConfig, num_parameters: int, sizes: TransferSizes) -> SelectionKind:
     """Return how training rounds select coordinates: as configured, or else by the default for this run and model."""
+    if config.selection is SelectionKind.TOPK:  # The plans' `top_k` narrows each range down.
+        return SelectionKind.RANGE
     if config.selection is not None:
         return config.selection
     needs_rows = TrainingPolicy.for_run(config).whitens
@@ -161,6 +186,9 @@ def resolve_num_coordinates(config: RunConfig, num_parameters: int, sizes: Trans
     requested = config.requested_num_coordinates(num_parameters)
     if requested is None:
         return None
+    if config.selection is SelectionKind.TOPK:  # The density counts the values that are sent, so a range is larger.
+        usual = ceil_div(num_parameters, MemoryPolicy.for_model(num_parameters, sizes).min_sweep_length)
+        requested = min(num_parameters, MAX_TOP_K_RATIO * requested, max(usual, MIN_TOP_K_RATIO * requested))
     return resolve_selection(config, num_parameters, sizes).max_coordinates_per_round(num_parameters, requested)
 
 

@@ -44,6 +44,8 @@ class TrainingPolicy:
         min_outer_step_speed: Sum of the workers' relative speeds below which a round has no outer step.
         reason_without_stragglers: Why a slow worker cannot get asynchronous rounds; None if it can.
         widest_tuned_dtype: The widest wire dtype that the auto-tuner chooses.
+        may_choose_top_k: Whether the server may give a slow link top-k messages. The options must leave that open, and
+            only the delay-corrected merge keeps the changes that such a message omits.
         stretches_sweeps: Whether the auto-tuner averages less often and with fewer bits as training goes on.
         tunes_early: Whether the workers report their speeds so soon that the auto-tuner need not wait for heartbeats.
         spares_lone_worker: Whether a lone worker beside the server gets rare and lossless rounds.
@@ -65,6 +67,7 @@ class TrainingPolicy:
     min_outer_step_speed: float
     reason_without_stragglers: str | None
     widest_tuned_dtype: WireDtype
+    may_choose_top_k: bool
     stretches_sweeps: bool
     tunes_early: bool
     spares_lone_worker: bool
@@ -78,16 +81,19 @@ class TrainingPolicy:
         is_default = method == LoscarSgd.name
         is_paper = method == PaperLoscarSgd.name
         splits_work = config.split_work
-        scales_optimizer = splits_work and not is_paper
         merge = config.merge.value if is_default or is_paper else method
+
+        leaves_encoding_open = config.selection in (None, SelectionKind.TOPK) and not (
+            config.density or config.wire_dtype
+        )
 
         limited_by = _find_setting_without_outer_step(config, method)
         has_outer_momentum = limited_by is None
-        if limited_by is None and config.selection not in (None, SelectionKind.RANGE, SelectionKind.ALL):
+        if limited_by is None and config.selection in (SelectionKind.RANDOM, SelectionKind.SWEEP):
             limited_by = f"--selection {config.selection.value}"
             # Scattered coordinates form no rows to whiten. Scaled optimizers still need the momentum, because they make
             # up for only part of the omitted steps.
-            has_outer_momentum = scales_optimizer
+            has_outer_momentum = splits_work
 
         return TrainingPolicy(
             method=method,
@@ -97,7 +103,7 @@ class TrainingPolicy:
             weighs_by_batch_size=not splits_work,
             needs_every_update=splits_work,
             guards_divergence=not is_paper,
-            scales_optimizer=scales_optimizer,
+            scales_optimizer=splits_work,
             has_outer_momentum=has_outer_momentum,
             whitens=limited_by is None,
             outer_step_limited_by=limited_by,
@@ -105,6 +111,7 @@ class TrainingPolicy:
             reason_without_stragglers=_find_reason_without_stragglers(config, method),
             # With error feedback, more than eight bits do not improve the model, and their CPU time delays a script.
             widest_tuned_dtype=WireDtype.INT8 if splits_work else WireDtype.FLOAT32,
+            may_choose_top_k=is_default and merge == MergeKind.DELAY_CORRECTED.value and leaves_encoding_open,
             stretches_sweeps=splits_work,
             tunes_early=splits_work,
             spares_lone_worker=splits_work,
@@ -133,16 +140,6 @@ class TrainingPolicy:
             return math.pow(min(num_workers, MAX_SCALED_WORKERS), 1 / 4)
         return min(math.sqrt(stride), 2.0)
 
-    @property
-    def warning(self) -> str | None:
-        """Why further machines make this run's model worse, or None if the policy gives no such reason."""
-        if self.needs_every_update and not self.scales_optimizer:
-            return (
-                f"with --method {self.method}, n machines that split a script's work move the model only 1/n as far as "
-                "the script alone. Raise its steps or its learning rate, or use --no-split-work"
-            )
-        return None
-
     def describe_omissions(self) -> list[str]:
         """Return log lines that name the parts of the default training rule which this run lacks."""
         lines = []
@@ -153,7 +150,7 @@ class TrainingPolicy:
         elif not self.whitens:
             lines.append(f"the outer step has momentum but no whitening because of {self.outer_step_limited_by}")
         if self.method == PaperLoscarSgd.name:
-            lines.append("--method paper has no scaled learning rates, no divergence guard and no asynchronous updates")
+            lines.append("--method paper has no divergence guard and no asynchronous updates")
         return lines
 
 
@@ -172,6 +169,4 @@ def _find_reason_without_stragglers(config: RunConfig, method: str) -> str | Non
         return "--method paper asks for rounds in which all workers take part"
     if config.has_fixed_sync_schedule:
         return "fixed local or overlap steps ask for rounds in which all workers take part"
-    if config.selection is SelectionKind.TOPK:
-        return "top-k rounds cover only the coordinates that their own workers select"
     return None

@@ -50,7 +50,6 @@ class TransferSizes:
             cost the server more time than they save on the network.
         min_buffer_bucket_size: Size of the first bucket of buffers. Each later bucket is as large as all earlier ones
             together, up to `max_bucket_size`.
-        top_k_bucket_size: Length of the coordinate range that forms one bucket of a top-k round.
         alignment: The size of a bucket is rounded up to a multiple of this value, to fill its quantization blocks.
         snapshot_chunk_size: Number of values in one message of a snapshot.
         min_snapshot_chunk_size: Lower limit of the snapshot chunk size for members on slow links.
@@ -64,7 +63,6 @@ class TransferSizes:
     max_bucket_size: int = 1 << 18
     min_bucket_size: int = 1 << 14
     min_buffer_bucket_size: int = 1 << 12
-    top_k_bucket_size: int = 1 << 22
     alignment: int = QUANTIZATION_BLOCK_SIZE
 
     snapshot_chunk_size: int = 1 << 16
@@ -86,7 +84,6 @@ def _protocol_sizes_crc(sizes: TransferSizes) -> int:
         sizes.max_bucket_size,
         sizes.min_bucket_size,
         sizes.min_buffer_bucket_size,
-        sizes.top_k_bucket_size,
         sizes.alignment,
     )
     return crc32(repr(protocol_sizes).encode())

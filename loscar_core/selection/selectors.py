@@ -50,7 +50,7 @@ class SelectionKind(Enum):
     RANGE = "range"
     """Nearly equal contiguous ranges of the model, in turn."""
     TOPK = "topk"
-    """The coordinates at which each worker's own update has the largest magnitudes, so that indices must be sent."""
+    """Ranges, of which each worker sends only its largest changes. Their plans have `RANGE` and a `top_k`."""
     ALL = "all"
     """All coordinates, regardless of the requested count."""
 
@@ -109,7 +109,7 @@ def rounds_to_cover_model(num_parameters: int, count: int) -> int:
 
 
 def select_indexer(kind: SelectionKind, seed: int, round: int, num_parameters: int, count: int) -> Indexer:
-    """Return the ascending coordinates of a round, or all coordinates for top-k selection.
+    """Return the ascending coordinates of a round.
 
     Time and memory are proportional to the result, not to the model, apart from a sort for random selection.
 
@@ -133,10 +133,10 @@ def select_indexer(kind: SelectionKind, seed: int, round: int, num_parameters: i
         case SelectionKind.SWEEP:
             coordinates = sweep_indices(range(ceil_div(num_parameters, length)), length, seed, round)
             return coordinates[:-1] if coordinates[-1] >= num_parameters else coordinates
-        case SelectionKind.RANGE:
+        case SelectionKind.RANGE | SelectionKind.TOPK:
             index = (round - 1) % length
             return slice(num_parameters * index // length, num_parameters * (index + 1) // length)
-        case SelectionKind.TOPK | SelectionKind.ALL:
+        case SelectionKind.ALL:
             return slice(0, num_parameters)
 
 

@@ -245,6 +245,8 @@ class RunStatus:
     density: float = status_field(
         0.0, "Fraction of the model that the open round covers; 0 if no round is open.", "density"
     )
+    top_k: int = status_field(0, "Most index/value pairs that a worker sends in the open round; 0 if it is dense.")
+    top_k_workers: tuple[str, ...] = status_field((), "Names of the workers that have sent top-k messages.")
     wire_dtype: str = status_field(
         "", "Dtype in which the open round sends values; empty if no round is open.", "wire dtype"
     )
@@ -394,6 +396,7 @@ def _with_rounds(status: RunStatus, aggregator: SyncAggregator, now: float) -> R
         status,
         round=replica.position.round,
         digest=replica.digest,
+        top_k_workers=tuple(aggregator.top_k_senders.values()),
         memory_policy=aggregator.memory_policy.name,
         sync_interval_s=aggregator.planner.tuner.pause_s,
     )
@@ -403,6 +406,7 @@ def _with_rounds(status: RunStatus, aggregator: SyncAggregator, now: float) -> R
     return replace(
         status,
         coordinates=plan.count,
+        top_k=plan.top_k,
         density=plan.count / replica.vector.size,
         wire_dtype=plan.wire_dtype.value,
         round_open_s=now - aggregator.opened_s,
@@ -412,7 +416,7 @@ def _with_rounds(status: RunStatus, aggregator: SyncAggregator, now: float) -> R
 def _name_selection(machine: ServerStateMachine) -> str:
     """Return the selection that the training rounds really use, which may depend on the model's size."""
     config = machine.config
-    if machine.layout is None:
+    if machine.layout is None or config.selection is SelectionKind.TOPK:
         return "auto" if config.selection is None else config.selection.value
     num_parameters = machine.layout.num_parameters
     if resolve_num_coordinates(config, num_parameters, machine.limits.sizes) == num_parameters:

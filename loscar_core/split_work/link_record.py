@@ -6,6 +6,8 @@ import math
 from dataclasses import dataclass
 from enum import Enum, auto
 
+from loscar_core.compression.dtypes import WireDtype
+
 
 @dataclass(frozen=True, slots=True)
 class LinkSpeed:
@@ -24,6 +26,19 @@ class LinkSpeed:
     def rate(self) -> float:
         """The rate of the slower direction. A round's buckets travel in both directions at the same time."""
         return min(self.upload_rate, self.download_rate)
+
+
+@dataclass(frozen=True, slots=True)
+class ThinLink:
+    """The verdict that a link suits only asynchronous rounds with top-k messages.
+
+    Attributes:
+        has_initial_model: Whether the worker begins from its own copy of the run's initial model, without a download.
+        catch_up_dtype: The dtype in which it first receives what the run has learned; None if that is too little.
+    """
+
+    has_initial_model: bool = False
+    catch_up_dtype: WireDtype | None = None
 
 
 class Admission(Enum):
@@ -48,6 +63,7 @@ class LinkRecord:
         speed: The worker's measurement on which the verdict rests, or None if it has sent none.
         asked_s: Server time at which the worker last asked for the verdict with a measurement, or None.
         obstacle: The warning that says why the worker gets no work; empty if there is none.
+        thin_link: How an admitted worker takes part if its link is too slow for dense rounds, and otherwise None.
     """
 
     name: str
@@ -56,3 +72,4 @@ class LinkRecord:
     speed: LinkSpeed | None = None
     asked_s: float | None = None
     obstacle: str = ""
+    thin_link: ThinLink | None = None

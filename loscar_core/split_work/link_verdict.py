@@ -3,8 +3,11 @@
 A worker measures its link before it joins, and becomes a member only if it would neither prolong the run nor make the
 model worse. Until then it downloads nothing and takes part in no round, so the run goes on as if it did not exist.
 
-A member is judged again only if the rounds show that its link has become much slower. It then gets no more work, and
-has to leave once its updates have arrived. Measurements are noisy, so only a large change can reverse a verdict.
+A link that is too slow for dense rounds may still suit top-k messages. It is then a *thin link*, whose worker joins as
+a straggler (straggler_aggregator.py).
+
+A member is judged again only if the rounds show that its link has become much slower. If top-k does not suffice, it
+leaves once its updates have arrived. Measurements are noisy, so only a large change can reverse a verdict.
 """
 
 from __future__ import annotations
@@ -14,19 +17,32 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from loscar_core.compression.dtypes import WireDtype, payload_size
+from loscar_core.compression.sparse import estimate_payload_size
 from loscar_core.errors import LinkPendingError, SlowLinkError
 from loscar_core.protocol.messages import Hello, LeaveReason
 from loscar_core.protocol.model_size_policy import MemoryPolicy
+from loscar_core.protocol.training_policy import TrainingPolicy
+from loscar_core.server.aggregation.encodings import TOP_K_ENCODINGS
 from loscar_core.server.effects import CloseStream
 from loscar_core.server.membership.member import Member
 from loscar_core.server.phases.base import ServerPhase, ServerState
-from loscar_core.split_work.link_record import Admission, LinkRecord, LinkSpeed
+from loscar_core.server.rounds.straggler_aggregator import TOP_K_REPLY_FACTOR, StragglerAggregator
+from loscar_core.split_work.link_record import Admission, LinkRecord, LinkSpeed, ThinLink
 from loscar_core.split_work.scheduled_worker import ScheduledWorker
 from loscar_core.split_work.split_run_end import MAX_SPENT_SAVINGS
 from loscar_core.units import format_duration, format_rate
 
 MIN_AVERAGES_TO_JOIN, MIN_AVERAGES_TO_STAY = 16, 8
 """With fewer averages of each weight in a run, a further machine makes the model worse (docs/development/design.md)."""
+
+MAX_DOWNLOAD_FRACTION = 0.1
+"""A late worker with the initial model uses top-k messages if a download would take more of the remaining time."""
+
+ASSUMED_STEPS = 800
+"""Steps that a script of unknown length is assumed to take when a worker could join it with top-k messages.
+
+Such a worker delays neither the rounds nor the end by much, so a wrong guess costs less than waiting for certainty.
+"""
 
 HARMLESS_S = 2.0
 """A link that needs less for an average and for the final exchange suits any run, so its worker joins at once."""
@@ -50,6 +66,15 @@ class Verdict(NamedTuple):
 
     may_join: bool
     obstacle: str = ""
+    thin_link: ThinLink | None = None
+
+
+class _Objection(NamedTuple):
+    """The parts of a sentence that says why a link does not suit the run."""
+
+    harm: str
+    need: str
+    available: str
 
 
 class _Outlook(NamedTuple):
@@ -60,12 +85,21 @@ class _Outlook(NamedTuple):
         remaining_s: Seconds until the end without that worker.
         share: The fraction of the work that it would take.
         is_length_known: If False, the totals cover the run so far, and the run is assumed to last as long again.
+        done_s: Seconds that the present workers would need for the steps so far.
+        step_s: Seconds per step of the fastest worker.
     """
 
     total_s: float
     remaining_s: float
     share: float
     is_length_known: bool
+    done_s: float
+    step_s: float
+
+    def with_min_length(self) -> _Outlook:
+        """Return this outlook for a run of at least `ASSUMED_STEPS` steps, unless its length is known."""
+        alone_s = 0.0 if self.is_length_known else ASSUMED_STEPS * self.step_s
+        return self._replace(total_s=max(self.total_s, alone_s / 2), remaining_s=max(self.remaining_s, alone_s))
 
 
 # --- Before a worker joins ----------------------------------------------------------------------------------
@@ -81,9 +115,9 @@ def must_wait(server: ServerState, hello: Hello) -> bool:
     # A worker of a previous server may hold the model, and a finished run has no work to give.
     if hello.position.term > 0 or server.phase is ServerPhase.FINISHED:
         return False
-    # An early measurement is short and may understate the link, so it can only admit a worker.
+    # An early measurement is short and may understate the link, so it can only admit a worker to dense rounds.
     record = LinkRecord(hello.name, hello.vector_checksum, Admission.WAITING)
-    return hello.link is None or not _predict(server, record, hello.link).may_join
+    return hello.link is None or _predict(server, record, hello.link) != Verdict(may_join=True)
 
 
 def judge(server: ServerState, incarnation: bytes, measured: LinkSpeed) -> Verdict:
@@ -109,6 +143,7 @@ def judge(server: ServerState, incarnation: bytes, measured: LinkSpeed) -> Verdi
         verdict = _predict(server, record, measured)
 
     if verdict.may_join:
+        record.thin_link = verdict.thin_link
         _admit(server, record)
     elif server.phase is ServerPhase.FINISHED:
         raise SlowLinkError(f"the run has ended without worker {record.name}, whose connection is too slow for it")
@@ -131,24 +166,62 @@ def _predict(server: ServerState, record: LinkRecord, own: LinkSpeed) -> Verdict
     if server.phase is not ServerPhase.RUNNING or (outlook := _find_outlook(server, record.name)) is None:
         return Verdict(may_join=False)
 
+    download_s = _count_download_bytes(server, record) / speed.download_rate
+    objection = _find_objection(outlook, sweep_s=sweep_s, download_s=download_s, final_s=final_s)
+
+    # Top-k is the alternative if dense rounds would do harm, or if the download would take long.
+    if speed.rate == own.rate and TrainingPolicy.for_run(server.config).may_choose_top_k:
+        thin_link, catch_up_s = _plan_thin_link(server, record, speed, outlook)
+        sparse_s = _sparse_sweep_s(server, speed)
+        thin_objection = _find_objection(
+            outlook.with_min_length(), sweep_s=sparse_s, download_s=catch_up_s, final_s=sparse_s
+        )
+        if objection or download_s - catch_up_s > MAX_DOWNLOAD_FRACTION * outlook.remaining_s:
+            if thin_objection is None:
+                return Verdict(may_join=True, thin_link=thin_link)
+            objection = objection and thin_objection
+    if objection is None:
+        return Verdict(may_join=True)
+
     link, remedy = f"its connection, {_describe(own)},", LINK_REMEDY if outlook.is_length_known else LENGTH_REMEDY
     if speed.rate < own.rate:
         link, remedy = f"the main worker's connection, at {format_rate(speed.rate)},", SERVER_REMEDY
-    download_s = _count_download_bytes(server, record) / speed.download_rate
-    saved_s = outlook.share * (outlook.remaining_s - download_s)
+    available = objection.available if outlook.is_length_known else "the script's length is unknown"
+    return Verdict(False, f"it could {objection.harm}: {link} needs {objection.need}, and {available}. {remedy}")
+
+
+def _find_objection(outlook: _Outlook, *, sweep_s: float, download_s: float, final_s: float) -> _Objection | None:
+    """Return why a worker that needs these times for an average, the model and the end would harm the run, or None."""
     if sweep_s > outlook.total_s / MIN_AVERAGES_TO_JOIN:
-        harm = "make the model worse"
-        need = f"{format_duration(sweep_s)} for each of at least {MIN_AVERAGES_TO_JOIN} averages of the model"
-        available = f"the run would take about {format_duration(outlook.total_s)}"
-    elif final_s > MAX_SPENT_SAVINGS * saved_s:
-        harm = "prolong the run"
-        need = f"{format_duration(download_s + final_s)} to receive the model and for the final exchange"
-        available = f"the run ends in about {format_duration(outlook.remaining_s)}"
-    else:
-        return Verdict(may_join=True)
-    if not outlook.is_length_known:
-        available = "the script's length is unknown"
-    return Verdict(False, f"it could {harm}: {link} needs {need}, and {available}. {remedy}")
+        return _Objection(
+            harm="make the model worse",
+            need=f"{format_duration(sweep_s)} for each of at least {MIN_AVERAGES_TO_JOIN} averages of the model",
+            available=f"the run would take about {format_duration(outlook.total_s)}",
+        )
+    if final_s > MAX_SPENT_SAVINGS * outlook.share * (outlook.remaining_s - download_s):
+        return _Objection(
+            harm="prolong the run",
+            need=f"{format_duration(download_s + final_s)} to receive the model and for the final exchange",
+            available=f"the run ends in about {format_duration(outlook.remaining_s)}",
+        )
+    return None
+
+
+def _plan_thin_link(
+    server: ServerState, record: LinkRecord, speed: LinkSpeed, outlook: _Outlook
+) -> tuple[ThinLink, float]:
+    """Return how a worker on a thin link would get the model, and the seconds that this takes."""
+    aggregator = server.handler.aggregator
+    assert aggregator is not None
+    if aggregator.store.initial is None or record.vector_checksum != aggregator.initial_checksum:
+        return ThinLink(), _count_download_bytes(server, record) / speed.download_rate
+
+    # The more the run has learned, the more precision is worth the wait. The top-k replies deliver the rest.
+    for dtype in WireDtype.INT4, WireDtype.INT2:
+        download_s = payload_size(dtype, aggregator.replica.vector.size) / speed.download_rate
+        if 2 * download_s < outlook.done_s:
+            return ThinLink(has_initial_model=True, catch_up_dtype=dtype), download_s
+    return ThinLink(has_initial_model=True), 0.0
 
 
 # --- While a worker is a member -----------------------------------------------------------------------------
@@ -165,17 +238,44 @@ def review(server: ServerState, member: Member, worker: ScheduledWorker) -> None
     elif not server.split_run.scheduler.end.tick:
         # A round may use the two directions in turn, and a busy server slows the main worker's rounds as well.
         expected_rate = min(record.speed.rate / 2 if record.speed else math.inf, _main_worker_rate(server))
-        has_slowed = CHANGE_FACTOR * stats.link_rate < expected_rate
-        if has_slowed and not _allows_averages(server, member, stats.link_rate, MIN_AVERAGES_TO_STAY):
-            record.admission = Admission.DRAINING
-            text = (
-                f"worker {member.name} gets no more work, because it could make the model worse: its updates arrive at "
-                f"{format_rate(stats.link_rate)}, which allows too few averages. Restart that worker to try again"
-            )
-            _warn(server, record, text)
+        if CHANGE_FACTOR * stats.link_rate < expected_rate:
+            _review_slowed_link(server, member, record)
+        elif record.thin_link is not None and _has_outgrown_top_k(server, record):
+            record.thin_link = None  # Its next update returns the worker to the synchronous rounds.
+
     # A worker that has missed a round or is catching up would train an outdated model.
-    is_in_rounds = member.is_ready or member.straggler_aggregator is not None
+    straggler = member.straggler_aggregator
+    is_in_rounds = not straggler.is_catching_up if isinstance(straggler, StragglerAggregator) else member.is_ready
     worker.is_excluded = record.admission is Admission.DRAINING or not is_in_rounds
+
+
+def _review_slowed_link(server: ServerState, member: Member, record: LinkRecord) -> None:
+    """If a member's link allows too few averages, switch it to top-k messages, or else give it no more work."""
+    rate = member.stats.link_rate
+    if _allows_averages(server, member, rate, MIN_AVERAGES_TO_STAY):
+        return
+    if member.straggler_aggregator is None and TrainingPolicy.for_run(server.config).may_choose_top_k:
+        record.thin_link = ThinLink()  # The next commit makes the worker a straggler.
+        if _allows_averages(server, member, rate, MIN_AVERAGES_TO_JOIN):
+            record.speed = LinkSpeed(rate, rate, member.stats.speed.rtt_s)
+            return
+        record.thin_link = None
+    record.admission = Admission.DRAINING
+    text = (
+        f"worker {member.name} gets no more work, because it could make the model worse: its updates arrive at "
+        f"{format_rate(rate)}, which allows too few averages. Restart that worker to try again"
+    )
+    _warn(server, record, text)
+
+
+def _has_outgrown_top_k(server: ServerState, record: LinkRecord) -> bool:
+    """Return whether the run has proved so long that dense rounds are worth the download of the global model."""
+    speed, outlook = record.speed, _find_outlook(server, record.name)
+    if speed is None or outlook is None or server.layout is None:
+        return False
+    download_s = payload_size(WireDtype.FLOAT32, server.layout.num_parameters) / speed.download_rate
+    has_enough_averages = CHANGE_FACTOR * MIN_AVERAGES_TO_JOIN * _sweep_s(server, speed) < outlook.total_s
+    return has_enough_averages and CHANGE_FACTOR * download_s < MAX_DOWNLOAD_FRACTION * outlook.remaining_s
 
 
 def dismiss_drained(server: ServerState) -> None:
@@ -199,7 +299,9 @@ def dismiss_drained(server: ServerState) -> None:
 
 
 def _allows_averages(server: ServerState, member: Member, rate: float, num_averages: int) -> bool:
-    sweep_s = _sweep_s(server, LinkSpeed(rate, rate, member.stats.speed.rtt_s))
+    # The rate of a member's rounds includes the time for their replies.
+    estimate_s = _sparse_sweep_s if server.split_run.links[member.incarnation].thin_link else _sweep_s
+    sweep_s = estimate_s(server, LinkSpeed(rate, math.inf, member.stats.speed.rtt_s))
     if num_averages * sweep_s <= MIN_AVERAGES_TO_STAY * HARMLESS_S:
         return True
     outlook = _find_outlook(server, member.name)
@@ -262,6 +364,15 @@ def _sweep_s(server: ServerState, speed: LinkSpeed) -> float:
     return payload_size(server.config.wire_dtype or WireDtype.INT2, size) / speed.rate + num_rounds * speed.rtt_s
 
 
+def _sparse_sweep_s(server: ServerState, speed: LinkSpeed) -> float:
+    """Return the seconds in which the smallest top-k messages cover the whole model once."""
+    assert server.layout is not None
+    size, encoding = server.layout.num_parameters, TOP_K_ENCODINGS[0]
+    reply_bytes = estimate_payload_size(encoding.wire_dtype, size, TOP_K_REPLY_FACTOR * encoding.top_k(size))
+    transfer_s = max(encoding.num_bytes(size) / speed.upload_rate, reply_bytes / speed.download_rate)
+    return transfer_s + MemoryPolicy.for_model(size, server.limits.sizes).min_sweep_length * speed.rtt_s
+
+
 def _count_download_bytes(server: ServerState, record: LinkRecord) -> int:
     """Return the size of a worker's catch-up. A worker with the initial model lacks only what rounds have changed."""
     aggregator = server.handler.aggregator
@@ -293,6 +404,11 @@ def _find_outlook(server: ServerState, name: str) -> _Outlook | None:
     share = max(steps_per_s) / (max(steps_per_s) + sum(steps_per_s))
     done_s = server.run_steps / sum(steps_per_s)
     progress = server.progress(server.now)
-    if not progress:
-        return _Outlook((1 - share) * done_s, done_s, share, is_length_known=False)
-    return _Outlook((1 - share) * done_s / progress, done_s / progress - done_s, share, is_length_known=True)
+    return _Outlook(
+        total_s=(1 - share) * done_s / (progress or 1),
+        remaining_s=done_s / progress - done_s if progress else done_s,
+        share=share,
+        is_length_known=bool(progress),
+        done_s=done_s,
+        step_s=1 / max(steps_per_s),
+    )

@@ -115,7 +115,7 @@ class ContributionBuilder:
         if 0 < sent_steps <= len(self.script_steps):
             run_steps = self.script_steps[sent_steps - 1]
         if values is not None:
-            indexer = open_round.candidate_indexer
+            indexer = open_round.indexer
             self.rounder.subtract_rounded(indexer, replica.gather(indexer), values)
         buffer_changes = _buffer_changes(plan, self._without_rounding(buffers, replica.buffers), replica.buffers)
         try:
@@ -137,7 +137,7 @@ class ContributionBuilder:
             first_loss=self.first_loss,
         )
         record.messages = (first, *record.messages[1:])
-        self.bytes_up += sum(len(message.values) + len(message.indices) for message in record.messages)
+        self.bytes_up += sum(len(message.values) for message in record.messages)
         return record
 
     def on_contribution_included(self, record: ContributionRecord, open_round: WorkerRound, model_steps: int) -> None:
@@ -163,7 +163,4 @@ def _buffer_changes(plan: RoundPlan, buffers: Floats, replica_buffers: Floats) -
     Large buffers skip regular rounds, so that on average they take no more bandwidth than the parameters.
     """
     changes = diff_buffers(buffers, replica_buffers)
-    if changes is None or not plan.kind.is_regular:
-        return changes
-    period = ceil_div(int(np.count_nonzero(~np.isnan(changes))), plan.count)
-    return None if plan.round % period else changes
+    return changes if changes is not None and plan.carries_buffers(int(np.count_nonzero(~np.isnan(changes)))) else None

@@ -38,7 +38,6 @@ class ContributionRecord:
         decided: Whether the round is known to be committed, with or without this contribution.
         terms: Terms of the servers that it was sent to. No other server can have included it.
         outcomes: Bit mask of the included buckets, for each term in which the round closed.
-        sent_all_progress: In a top-k round, whether the other coordinates had no significant progress.
         async_applied: For a straggler's update, the round of the run after which the server applied it; 0 if unknown.
         outdated: Whether it is for a final round and lacks progress that has since been added back to the model.
     """
@@ -51,7 +50,6 @@ class ContributionRecord:
     decided: bool = False
     terms: set[int] = field(default_factory=set)
     outcomes: dict[int, int] = field(default_factory=dict)
-    sent_all_progress: bool = False
     async_applied: int = 0
     outdated: bool = False
 
@@ -77,7 +75,7 @@ class ContributionRecord:
 
     def encoded_values(self, mask: int = -1) -> EncodedVector:
         """Return the sent values in their wire dtype, with 0 outside the buckets whose bit is set in `mask`."""
-        vector = EncodedVector(self.plan.wire_dtype, indexer_size(self.indexer))
+        vector = self.plan.make_vector(indexer_size(self.indexer))
         for message in self.messages:
             bucket = self.buckets[message.bucket]
             if not bucket.is_buffer and mask >> bucket.index & 1:

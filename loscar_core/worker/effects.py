@@ -42,7 +42,7 @@ class RoundOpened:
 
     Attributes:
         plan: The round's number, purpose, coordinate selection and wire dtype.
-        indexer: Coordinates to capture, as K ascending int64 indices or a slice. All coordinates in a top-k round.
+        indexer: Coordinates to capture, as K ascending int64 indices or a slice.
         contributed: Whether this worker has already contributed to the round.
         pause_s: Seconds from the opening of the round to the capture, if neither N nor Q is fixed.
     """
@@ -74,7 +74,6 @@ class AggregateUpdate:
         buffers: New values of the model's buffers, float32; None if the round did not change them.
         contributed: Whether this worker contributed to the round, even if the aggregate does not include it.
         fully_included: Whether the aggregate includes all of this worker's contribution.
-        covered_indexer: In a top-k round with `fully_included`, the coordinates whose local changes were sent.
     """
 
     plan: RoundPlan
@@ -86,7 +85,6 @@ class AggregateUpdate:
     buffers: Floats | None
     contributed: bool
     fully_included: bool
-    covered_indexer: Indexer | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -164,7 +162,7 @@ class RunEnded:
 
     Attributes:
         vector: Parameters of the final global model, float32, which the local model must take even if the worker missed
-            the final round. None if the run ends without a dense final round.
+            the final round. None if the run ends without a dense final round, or the worker has a thin link.
         buffers: Buffers of the final global model, float32; None if `vector` is None.
     """
 

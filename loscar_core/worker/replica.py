@@ -133,7 +133,7 @@ class WorkerReplica(GlobalModelReplica):
         before = array_pool.copy(after)
         open_round.aggregate.add_to(after)
         buffers = open_round.updated_buffers(self.buffers)
-        digest = self.next_digest(plan, indexer, after, buffers)
+        digest = self.next_digest(after, buffers)
         if digest != commit.digest:
             after[:] = before  # It may be a view of the replica.
             if self.status is ReplicaStatus.UNVERIFIED:

@@ -63,7 +63,7 @@ from loscar_core.units import ceil_div
 from loscar_core.worker.catch_up import IncomingSnapshot
 from loscar_core.worker.contribution_builder import ContributionBuilder
 from loscar_core.worker.contribution_log import ContributionLog, ContributionRecord
-from loscar_core.worker.current_round import WorkerRound, make_worker_round
+from loscar_core.worker.current_round import WorkerRound
 from loscar_core.worker.effects import (
     AggregateUpdate,
     CatchUpUpdate,
@@ -383,7 +383,7 @@ class WorkerStateMachine:
         size, seed = self.replica.vector.size, self.run.require_config().seed
         if not 0 < plan.count <= size:
             raise MalformedMessageError(f"round {plan.round} selects {plan.count} of {size} coordinates")
-        return make_worker_round(plan, seed, size, self.replica.buffers.size, self.sizes)
+        return WorkerRound(plan, seed, size, self.replica.buffers.size, self.sizes)
 
     def _enter_round(self) -> list[WorkerEffect]:
         """Take part in the open round, or end the run, now that the worker has the previous round's global model."""
@@ -407,9 +407,15 @@ class WorkerStateMachine:
 
     def _end_run(self) -> list[WorkerEffect]:
         self.array_pool.clear()
-        if self.run.require_config().final_round is FinalRound.DENSE:
-            return [RunEnded(self.replica.vector, self.replica.buffers)]
-        return [RunEnded(None, None)]
+        if self.run.require_config().final_round is FinalRound.NONE:
+            return [RunEnded(None, None)]
+        if ends_with_async_round(self.replica.history.last(1)):
+            text = (
+                f"worker {self.membership.name} keeps its own model, because its connection is too slow for the run's "
+                f"final model. Take that model from the main worker, {self.run.require_config().main_worker}"
+            )
+            return [LogWarning(text), RunEnded(None, None)]
+        return [RunEnded(self.replica.vector, self.replica.buffers)]
 
     def make_contribution(
         self,
@@ -460,7 +466,7 @@ class WorkerStateMachine:
         return record.messages
 
     def _on_aggregate_chunk(self, chunk: AggregateChunk) -> list[WorkerEffect]:
-        self.bytes_down += len(chunk.values) + len(chunk.indices)
+        self.bytes_down += len(chunk.values)
         snapshot = self.snapshot
         if snapshot is not None and snapshot.is_replaying:
             snapshot.add_replayed_chunk(chunk)
@@ -498,10 +504,7 @@ class WorkerStateMachine:
         record = self.contribution_log.in_flight_record(plan.round)
         mask = replica.mask_of_own_included_buckets(open_round.included)
         all_included = mask == (1 << len(open_round.buckets)) - 1
-        sent = None if record is None else open_round.included_values(record, mask)
-        covered_indexer = None
-        if record is not None and all_included and plan.is_top_k:
-            covered_indexer = slice(0, replica.vector.size) if record.sent_all_progress else record.indexer
+        sent = record.encoded_values(mask) if record is not None and record.buckets_in_mask(mask) else None
 
         old_buffers = replica.buffers
         change = replica.apply_round(self.progress.term, open_round, commit, self.array_pool)
@@ -521,7 +524,6 @@ class WorkerStateMachine:
             buffers=None if replica.buffers is old_buffers else replica.buffers,
             contributed=record is not None,
             fully_included=all_included and record is not None,
-            covered_indexer=covered_indexer,
         )
         effects: list[WorkerEffect] = [update]
         if not all_included:

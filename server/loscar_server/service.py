@@ -352,6 +352,8 @@ class ParameterService:
         status = replace(self.current_status(), timelines={})  # Every `loscar join` polls this over its slow link.
         with contextlib.suppress(OSError):  # The process may have no file descriptor left.
             status = replace(status, **read_usage(os.getpid())._asdict())
+        context.set_compression(grpc.Compression.Deflate)
+        await context.send_initial_metadata(())  # Without this call, gRPC ignores the compression of a unary reply.
         return pb.StatusReply(json=to_json(status))
 
     def current_status(self) -> RunStatus:

@@ -145,10 +145,10 @@ def test_aggregate_log_returns_the_latest_rounds_that_fit() -> None:
         ]
         log.append(round_, chunks)
         kept += chunks
-        while sum(len(chunk.values) + len(chunk.indices) for chunk in kept) > 100:
+        while sum(len(chunk.values) for chunk in kept) > 100:
             del kept[:2]
         after = round_ - len(kept) // 2
-        assert log.num_bytes(after, round_) == sum(len(chunk.values) + len(chunk.indices) for chunk in kept)
+        assert log.num_bytes(after, round_) == sum(len(chunk.values) for chunk in kept)
         assert log.num_bytes(after - 1, round_) is None
         assert list(log.chunks(0, round_)) == kept
 

@@ -52,7 +52,7 @@ def test_invariants_hold_in_random_schedules(name: str, seeds: range) -> None:
         SCHEDULES[name].run(seed)
 
 
-# The int2 and int1 schedules are skipped: a byte holds four or eight values, but a message holds only two values here.
+# The int2 schedules are skipped: a byte holds four or eight values, but a message holds only two values here.
 @pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in SCHEDULES if name not in ("int2", "int1")])
 def test_invariants_hold_with_many_buckets(name: str) -> None:

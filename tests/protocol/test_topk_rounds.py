@@ -11,10 +11,11 @@ import pytest
 from cluster import Cluster, SimWorker
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from loscar_core.compression.index_coding import encode_indices
+from loscar_core.server.aggregation.topk_accumulator import TopKAccumulator
 from scripted_server import ScriptedServer
 
 from loscar_core.compression.dtypes import WireDtype, decode, encode
-from loscar_core.compression.index_coding import encode_indices
 from loscar_core.errors import (
     ConfigError,
     DivergedError,
@@ -37,8 +38,7 @@ from loscar_core.protocol.messages import (
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan, plan_round
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import SelectionKind
-from loscar_core.server.aggregation.topk_accumulator import TopKAccumulator
-from loscar_core.worker.current_round import make_worker_round
+from loscar_core.worker.current_round import WorkerRound
 from loscar_core.worker.effects import AggregateUpdate
 
 D, K = 40, 7
@@ -56,7 +56,7 @@ def contribution_messages(server: ScriptedServer, delta: np.ndarray) -> list[Con
     """Return the messages that a worker with progress `delta` sends for the open round."""
     current = server.machine.current_round
     assert current is not None
-    worker = make_worker_round(current.plan, server.machine.config.seed, D, 0, server.machine.limits.sizes)
+    worker = WorkerRound(current.plan, server.machine.config.seed, D, 0, server.machine.limits.sizes)
     no_buffers = np.empty(0, np.float32)
     return list(worker.contribute(delta, no_buffers, term=server.machine.terms.current).messages)
 
@@ -194,7 +194,7 @@ BAD_CONTRIBUTIONS: dict[str, tuple[Callable[[Contribution], Contribution], type[
     "one less": (lambda m: replace(m, count=m.count - 1), MalformedMessageError, "indices"),
     "half a value": (lambda m: replace(m, values=m.values[:-1]), MalformedMessageError, "values take"),
     "fewer indices": (lambda m: replace(m, indices=m.indices[:-1]), MalformedMessageError, "ind"),
-    "no indices": (lambda m: replace(m, indices=b""), MalformedMessageError, "0 bytes of indices"),
+    "no indices": (lambda m: replace(m), MalformedMessageError, "0 bytes of indices"),
     "repeated indices": (
         # Coded gaps cannot be negative, so a repeated index decodes to an index out of range.
         lambda m: replace(m, indices=encode_indices(np.arange(m.count) + 16, 1 << 10)),
@@ -247,7 +247,7 @@ def test_contribution_must_have_exactly_k_values() -> None:
         server = start_server(1)
         plan = server.machine.current_round.plan if server.machine.current_round else None
         assert plan is not None
-        other = make_worker_round(replace(plan, count=k), 0, D, 0, SIZES)
+        other = WorkerRound(replace(plan, count=k), 0, D, 0, SIZES)
         good = contribution_messages(server, delta)
         chunks = other.contribute(delta, np.empty(0, np.float32)).messages
         for message, chunk in zip(good, chunks, strict=True):
@@ -340,7 +340,7 @@ def contribute_to_first_round(run: Cluster) -> SimWorker:
 
 
 BAD_AGGREGATES: dict[str, Callable[[AggregateChunk], AggregateChunk]] = {
-    "without coordinates": lambda a: replace(a, indices=b""),
+    "without coordinates": lambda a: replace(a),
     "another total": lambda a: replace(a, count=a.count - 1),
     "unknown bucket": lambda a: replace(a, bucket=3),
     "fewer values": lambda a: replace(a, values=a.values[:-4]),
@@ -422,11 +422,11 @@ def test_contribution_record_matches_the_decoded_messages(seed: int, wire_dtype:
     rng = np.random.default_rng(seed)
     delta = rng.normal(size=D).astype(np.float32) * rng.integers(0, 2, D).astype(np.float32)
     plan = RoundPlan(1, RoundKind.TRAIN, SelectionKind.TOPK, count, wire_dtype)
-    worker = make_worker_round(plan, 1, D, 0, SIZES)
+    worker = WorkerRound(plan, 1, D, 0, SIZES)
     record = worker.contribute(delta, np.empty(0, np.float32))
     assert record.indices.tolist() == top_indices(delta, count)
     assert record.sent_all_progress == (np.count_nonzero(delta) < count)
-    server = make_worker_round(plan, 1, D, 0, SIZES)
+    server = WorkerRound(plan, 1, D, 0, SIZES)
     for m in record.messages:
         server.add_chunk(AggregateChunk(1, m.bucket, m.values, b"", m.indices, m.count))
     assert server.is_complete
@@ -501,7 +501,7 @@ def test_draining_terminates_with_every_wire_dtype(wire_dtype: WireDtype) -> Non
     plan = RoundPlan(1, RoundKind.TRAIN, SelectionKind.TOPK, K, wire_dtype)
     for _ in range({WireDtype.INT1: 600, WireDtype.INT2: 200}.get(wire_dtype, 60)):
         no_buffers = np.empty(0, np.float32)
-        record = make_worker_round(plan, 1, D, 0, SIZES).contribute(unsent.copy(), no_buffers)
+        record = WorkerRound(plan, 1, D, 0, SIZES).contribute(unsent.copy(), no_buffers)
         if record.sent_all_progress:
             break
         unsent[record.indexer] -= record.sent

@@ -118,6 +118,9 @@ def format_summary(status: RunStatus) -> str:
         model = "final model" if status.validation_step is None else f"one worker, step {status.validation_step:,}"
         losses.append(f"Validation loss: {format_field('loss', status.validation_loss)} ({model}).")
     algorithm = format_algorithm(status.method, status.selection, status.merge) if status.method else ""
+    if status.top_k_workers and status.selection != "topk":
+        names = ", ".join(status.top_k_workers[:MAX_LISTED_SHARES])
+        algorithm += f"\nChosen for slow connections: top-k index/value deltas (selection topk) for {names}."
     return "\n".join(
         filter(None, [outcome, status.micro_batches_note, *format_gain(status), " ".join(losses), algorithm])
     )

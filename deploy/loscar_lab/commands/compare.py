@@ -19,6 +19,7 @@ from loscar_cli.extras import require_torch
 from loscar_cli.run_dir.writer import RUNS_DIR
 from loscar_cli.strict_json import print_json
 from loscar_core.errors import ConfigError, DivergedError, InterruptedRunError
+from loscar_core.methods.loscar_sgd import MergeKind
 from loscar_core.options import iter_options
 from loscar_core.protocol.config import RunConfig
 from loscar_core.system.atomic_files import write_json
@@ -33,11 +34,12 @@ log = logging.getLogger("loscar")
 
 PRESETS: dict[str, dict[str, Any]] = {
     "overwrite": {"method": "paper", "merge": "overwrite"},
+    "topk": {"method": "loscar", "selection": "topk"},
     "drift-correction": {"method": "loscar", "drift_correction": True},
 }
 """Methods with an option. The first is the baseline of arXiv 2605.20866, which lacks the delay correction."""
 
-DEFAULT_METHODS = "loscar,paper,overwrite,local-sgd,dppf,mixvr"
+DEFAULT_METHODS = "loscar,topk,paper,overwrite,local-sgd,dppf,mixvr"
 
 DEFAULT_DURATION = "5s"
 """Length of a run. It is shorter than that of `loscar run`, because a comparison has about a hundred runs."""
@@ -57,8 +59,8 @@ class _Comparison:
 def add_arguments(parser: ArgumentParser) -> None:
     text = (
         "methods to compare: any --method of `loscar run`, overwrite (paper with --merge overwrite), or "
-        f"drift-correction (loscar with that option) (default: {DEFAULT_METHODS}, and drift-correction unless "
-        "--partition is iid)"
+        f"topk and drift-correction (loscar with these options) (default: {DEFAULT_METHODS}, and "
+        "drift-correction unless --partition is iid)"
     )
     parser.add_argument("--method", metavar="NAME[,…]", help=text)
     text = "learning rates to try for each method (default: the task's, doubled or halved while that helps)"
@@ -123,9 +125,9 @@ def _method_options(name: str, args: Namespace) -> Namespace:
     try:
         method = load_method(preset["method"])
     except ConfigError as error:
-        raise error.with_hint(f"correct --method, which here also accepts {' and '.join(PRESETS)}") from None
+        raise error.with_hint(f"correct --method, which here also accepts {', '.join(PRESETS)}") from None
     given = options.explicit_options(RunConfig, args)
-    values = vars(args) | preset | given | {"method": preset["method"], "json": True, "lr": None}
+    values = vars(args) | given | preset | {"json": True, "lr": None}
     for option, field, _ in iter_options(RunConfig):
         if option in given and field.name in method.fixed:
             log.warning("%s does not apply to %s, which defines this setting", options.to_flag(option), name)
@@ -134,6 +136,7 @@ def _method_options(name: str, args: Namespace) -> Namespace:
         selection = options.read_dataclass_options(RunConfig, args, "selection")["selection"]
         try:
             method.check_selection(selection)
+            RunConfig(selection=selection, merge=MergeKind(preset.get("merge", MergeKind.DELAY_CORRECTED)))
         except ConfigError:
             log.warning("--selection %s does not apply to %s, which keeps its own", given["selection"], name)
             values["selection"] = None

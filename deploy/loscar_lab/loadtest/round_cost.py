@@ -7,16 +7,15 @@ long, but leaves the CPU to the others.
 from __future__ import annotations
 
 import time
+from dataclasses import replace
 from functools import cache
 from typing import NamedTuple
 
 import numpy as np
 
-from loscar_core.compression.dtypes import WireDtype
-from loscar_core.protocol.round_plan import RoundKind, RoundPlan
-from loscar_core.selection.selectors import SelectionKind
+from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.units import ceil_div
-from loscar_core.worker.current_round import make_worker_round
+from loscar_core.worker.current_round import WorkerRound
 
 MAX_MEASURED_PARAMETERS = 1 << 22
 """The times of a larger model are extrapolated, because a measurement blocks all synthetic workers."""
@@ -42,19 +41,19 @@ class RoundCost(NamedTuple):
 
 
 @cache
-def measure_round_cost(selection: SelectionKind, count: int, wire_dtype: WireDtype, num_parameters: int) -> RoundCost:
-    """Return the cost of a round that sends `count` of `num_parameters` values, with a real worker's codec."""
+def measure_round_cost(plan: RoundPlan, num_parameters: int) -> RoundCost:
+    """Return the cost of a round for a model with `num_parameters` parameters, with a real worker's codec."""
     scale = ceil_div(num_parameters, MAX_MEASURED_PARAMETERS)
-    plan = RoundPlan(1, RoundKind.TRAIN, selection, ceil_div(count, scale), wire_dtype)
+    plan = replace(plan, count=ceil_div(plan.count, scale), top_k=ceil_div(plan.top_k, scale))
     model = np.random.default_rng(0).standard_normal(ceil_div(num_parameters, scale), np.float32)
     replica = model / 2
     durations_s = []
     for _ in range(NUM_MEASUREMENTS):
-        round_ = make_worker_round(plan, 0, model.size, 0)
+        round_ = WorkerRound(plan, 0, model.size, 0)
         started_s = time.thread_time()
-        delta = np.array(model[round_.candidate_indexer])
+        delta = np.array(model[round_.indexer])
         copied_s = time.thread_time()
-        delta -= replica[round_.candidate_indexer]
+        delta -= replica[round_.indexer]
         record = round_.contribute(delta, None)
         encoded_s = time.thread_time()
         # A worker decodes the aggregate, for which the contribution stands here, and then the contribution itself.

@@ -10,14 +10,15 @@ import asyncio
 import math
 import os
 import time
+from dataclasses import replace
 from functools import lru_cache
 from typing import NamedTuple
 
 import numpy as np
 
 from loscar.client.connection import Connection, ConnectionOptions
-from loscar_core.compression.dtypes import WireDtype, encode
-from loscar_core.compression.index_coding import encode_indices
+from loscar_core.compression.dtypes import WireDtype
+from loscar_core.compression.sparse import encode_payload
 from loscar_core.protocol import messages as m
 from loscar_core.protocol.blocks import count_values
 from loscar_core.protocol.config import DEFAULT_SYNC_INTERVAL_S
@@ -49,11 +50,10 @@ class RoundSample(NamedTuple):
 
 
 @lru_cache(maxsize=8192)
-def _encode_noise(seed: int, wire_dtype: WireDtype, size: int, top_k_count: int) -> tuple[bytes, bytes]:
-    """Return the encoded values and indices of a bucket of `size` coordinates. Only top-k buckets have indices."""
-    rng = np.random.default_rng(seed)
-    values = bytes(encode(np.float32(1e-3) * rng.standard_normal(top_k_count or size, np.float32), wire_dtype))
-    return values, encode_indices(np.sort(rng.choice(size, top_k_count, replace=False)), size) if top_k_count else b""
+def _encode_noise(seed: int, wire_dtype: WireDtype, size: int, top_k: int | None) -> bytes:
+    """Return the payload of a bucket of `size` random values, or of the `top_k` largest among them."""
+    values = np.float32(1e-3) * np.random.default_rng(seed).standard_normal(size, np.float32)
+    return encode_payload(values, wire_dtype, top_k)
 
 
 class SyntheticWorker(WorkerStateMachine):
@@ -129,7 +129,7 @@ class SyntheticWorker(WorkerStateMachine):
         self.loop.advance()  # The time so far must not be spent on micro-batches that only arrive now.
         match message:
             case m.AggregateChunk():
-                self._round_bytes_down += len(message.values) + len(message.indices)
+                self._round_bytes_down += len(message.values)
                 self._is_included &= bool(self.replica.mask_of_own_included_buckets([message.included]))
             case m.Commit():
                 self._finish_round(message.round)
@@ -181,7 +181,7 @@ class SyntheticWorker(WorkerStateMachine):
     async def _contribute_when_due(self, plan: RoundPlan, pause_s: float) -> None:
         """Let the time pass in which a real worker decodes the last aggregate, trains, and encodes its update."""
         await asyncio.sleep(self._cost.decode_s + pause_s)
-        self._cost = measure_round_cost(plan.selection, plan.count, plan.wire_dtype, self.layout.num_parameters)
+        self._cost = measure_round_cost(replace(plan, round=1), self.layout.num_parameters)
         now = time.perf_counter()
         steps_per_round = (now - self._captured_s) / self.loop.step_s
         is_frequent = steps_per_round * MIN_ROUNDS_PER_STEP_TO_PREFETCH <= 1
@@ -216,21 +216,17 @@ class SyntheticWorker(WorkerStateMachine):
         steps = self.loop.steps
         update_steps = self.builder.unsent_steps.steps_in(plan.count, steps)
         self.builder.unsent_steps.on_included(plan.count, steps)
-        variant = self.index if plan.is_top_k else self.index % NUM_NOISE_VARIANTS
+        variant = self.index if plan.top_k else self.index % NUM_NOISE_VARIANTS
         for bucket in plan.buckets(seed, size):
-            # The server insists on exactly k values in all buckets together.
-            count = plan.count * bucket.stop // size - plan.count * bucket.start // size if plan.is_top_k else 0
-            is_empty = not (count if plan.is_top_k else update_steps)
-            values, indices = (b"", b"") if is_empty else _encode_noise(variant, plan.wire_dtype, bucket.size, count)
-            self._round_bytes_up += len(values) + len(indices)
+            top_k = plan.top_k * bucket.size // plan.count if plan.top_k else None
+            values = _encode_noise(variant, plan.wire_dtype, bucket.size, top_k) if update_steps else b""
+            self._round_bytes_up += len(values)
             message = m.Contribution(
                 self.progress.term,
                 plan.round,
                 bucket.index,
                 values,
                 plan.checksum(seed, size),
-                indices=indices,
-                count=count,
                 total_steps=steps,
                 update_steps=update_steps,
             )

@@ -138,7 +138,7 @@ class SimulatedNetwork:
     def _half_round_s(self, worker: SimulatedWorker) -> float:
         """Return the CPU seconds that a worker needs to send its values for the open round, or to merge the result."""
         open_round = worker.session.engine.open_round
-        return 0.0 if open_round is None else self._worker_s_per_value * indexer_size(open_round.candidate_indexer) / 2
+        return 0.0 if open_round is None else self._worker_s_per_value * indexer_size(open_round.indexer) / 2
 
     def _upload(self, worker: SimulatedWorker, peer: int, message: WorkerMessage, aggregate_s: float) -> None:
         if worker.peer != peer:

@@ -21,11 +21,9 @@ from loscar_core.compression.dtypes import (
     QUANTIZATION_BLOCK_SIZE,
     Payload,
     WireDtype,
-    encode,
-    encode_and_subtract,
-    validated_norms,
 )
-from loscar_core.compression.encoded_vector import EncodedVector
+from loscar_core.compression.encoded_vector import EncodedVector, SparseVector
+from loscar_core.compression.sparse import encode_payload
 from loscar_core.errors import MalformedMessageError, RoundMismatchError, SelectionMismatchError
 from loscar_core.protocol.buckets import Bucket
 from loscar_core.protocol.global_model_replica import Floats, GlobalModelReplica, slice_indexer
@@ -61,7 +59,6 @@ class BucketSum:
     """The contributions to one bucket, by slot. The bucket is open until they have been aggregated.
 
     Attributes:
-        wire_dtype: Wire dtype of its values; always float32 for a bucket of buffers.
         updates: The contributions. In a bucket of buffers, NaN marks an unchanged value.
         received: CRC of each contribution, or `ALL_ZERO_BUCKET_CRC`.
         norms: `block_norms` of each contribution that has parameter values.
@@ -70,7 +67,6 @@ class BucketSum:
     """
 
     bucket: Bucket
-    wire_dtype: WireDtype
     updates: dict[int, EncodedVector] = field(default_factory=dict)
     received: dict[int, int] = field(default_factory=dict)
     norms: dict[int, Floats] = field(default_factory=dict)
@@ -81,16 +77,6 @@ class BucketSum:
     def included(self) -> list[int]:
         """The slots whose contributions the aggregate includes, in ascending order."""
         return sorted(self.received.keys() - (self.weights.deferred_slots if self.weights else ()))
-
-    def add(self, slot: int, payload: Payload, size: int) -> None:
-        """Validate and store a worker's update of `size` values. The payload is empty if nothing has changed."""
-        update = EncodedVector(self.wire_dtype, size)
-        if payload and self.bucket.is_buffer:
-            validate_buffer_changes(from_bytes(payload, size))
-        elif payload:
-            self.norms[slot] = validated_norms(payload, self.wire_dtype, size, MAX_MAGNITUDE)
-        update.insert(0, size, payload)
-        self.updates[slot] = update
 
     def update_rms_by_worker_slot(self) -> dict[int, float]:
         """Return the root mean square of each contribution; 0 if it has no parameter values."""
@@ -119,7 +105,7 @@ class BucketSum:
 
 
 class RoundAccumulator:
-    """Accumulates the contributions to one round in which all workers select the same coordinates.
+    """Accumulates the contributions to one round.
 
     Args:
         replica: The server's replica. Only `commit` changes it and the residual.
@@ -137,6 +123,7 @@ class RoundAccumulator:
         residual_storage: Holds the residual on the selection after the round, for the closed buckets. It may be longer
             than the selection, and is None until it is needed.
         reopened: Whether the round was restarted with other members.
+        num_other_senders: Number of workers outside the round. A top-k aggregate has room for k values of each.
         straggler_buffers: Further weights and changes for the mean of the buffers, by bucket start and worker name.
     """
 
@@ -161,16 +148,17 @@ class RoundAccumulator:
         self.checksum = plan.checksum(seed, num_parameters, limits.sizes)
         self.buckets = plan.buckets(seed, num_parameters, replica.buffers.size, limits.sizes)
         self.residual_storage = reusable_array
+        self._aggregate_values = plan.make_vector(indexer_size(self.indexer))
         self.reopened = False
+        self.num_other_senders = 0
         self._momentum = momentum
         self._gain_controller = gain_controller
         self.straggler_buffers: Mapping[int, Mapping[str, tuple[float, Floats]]] = {}
         self._new_buffers: list[tuple[Bucket, Floats]] = []  # The closed buckets of buffers that have changed.
-        self._sums = [
-            BucketSum(bucket, WireDtype.FLOAT32 if bucket.is_buffer else plan.wire_dtype) for bucket in self.buckets
-        ]
+        self._sums = [BucketSum(bucket) for bucket in self.buckets]
         self._num_open = len(self._sums)
         self._num_received: Counter[int] = Counter()  # Buckets by slot.
+        self._num_entries: Counter[int] = Counter()  # Top-k values by slot.
         self._run_steps: dict[int, int] = {}  # The plausible part of `Contribution.run_steps`, by slot.
         self._replica = replica
         self.residual = residual
@@ -210,9 +198,9 @@ class RoundAccumulator:
         return self._num_received[slot] == len(self._sums)
 
     def has_sent_values(self, slot: int) -> bool:
-        """Return whether the complete contribution of `slot` has changes in more than half of the parameter buckets."""
+        """Return whether the complete contribution of `slot` has top-k values, or changes in most of the buckets."""
         crcs = [state.received[slot] for state in self._sums if not state.bucket.is_buffer]
-        return 2 * crcs.count(ALL_ZERO_BUCKET_CRC) < len(crcs)
+        return 2 * crcs.count(ALL_ZERO_BUCKET_CRC) < len(crcs) or self._num_entries[slot] > 0
 
     def fully_contributed_slots(self) -> set[int]:
         return set.intersection(*(set(state.received) for state in self._sums))
@@ -239,7 +227,7 @@ class RoundAccumulator:
     @property
     def aggregate_bytes(self) -> int:
         """Payload size of the averages that were computed so far."""
-        return sum(len(chunk.values) + len(chunk.indices) for chunk in self.aggregated_chunks())
+        return sum(len(chunk.values) for chunk in self.aggregated_chunks())
 
     def aggregated_chunks(self) -> list[AggregateChunk]:
         """Return the messages with all averages that this round has produced so far, for a worker that missed them."""
@@ -253,7 +241,7 @@ class RoundAccumulator:
         Raises:
             RoundMismatchError: If the message belongs to another round.
             SelectionMismatchError: If the worker selected other coordinates than the server.
-            MalformedMessageError: If the message's bucket or size is invalid, or it was resent with other bytes.
+            MalformedMessageError: If the bucket or its payload is invalid, or it was resent with other bytes.
             DivergedError: If a value is too large or not finite.
         """
         if message.round != self.plan.round:
@@ -265,12 +253,12 @@ class RoundAccumulator:
         state = self._sums[message.bucket]
         if message.update_steps:
             self._stepped_slots.add(slot)
-        crc = crc32(message.values, crc32(message.indices)) if message.values else ALL_ZERO_BUCKET_CRC
+        crc = crc32(message.values) if message.values else ALL_ZERO_BUCKET_CRC
         if state.received.get(slot, crc) != crc:
             raise MalformedMessageError(f"bucket {message.bucket} was resent with different bytes")
         if slot in state.received or state.result is not None:
             return False  # If the bucket was closed without this member, it sends the progress in a later round.
-        self._store(state, slot, message)
+        self._store(state, slot, message.values)
         state.received[slot] = crc
         self._num_received[slot] += 1
         if message.bucket == 0:
@@ -279,11 +267,24 @@ class RoundAccumulator:
             self._run_steps[slot] = min(message.run_steps, self._replica.steps + max_rise)
         return True
 
-    def _store(self, state: BucketSum, slot: int, message: Contribution) -> None:
-        """Validate and store the values of a message. Top-k rounds override this, because theirs have indices."""
-        if message.indices:
-            raise SelectionMismatchError(f"round {self.plan.round}: a bucket has indices, but the seed determines them")
-        state.add(slot, message.values, state.bucket.size)
+    def _store(self, state: BucketSum, slot: int, payload: Payload) -> None:
+        """Validate and store a worker's update of one bucket. The payload is empty if nothing has changed."""
+        bucket = state.bucket
+        update = self.plan.make_vector(bucket.size)
+        if payload and bucket.is_buffer:
+            changes = from_bytes(payload, bucket.size)
+            validate_buffer_changes(changes)
+            update = EncodedVector.from_float32(changes)
+        elif payload:
+            norms = update.receive_all(payload, MAX_MAGNITUDE)
+            if isinstance(update, SparseVector):
+                if (total := self._num_entries[slot] + update.num_entries) > self.plan.top_k:
+                    raise MalformedMessageError(
+                        f"round {self.plan.round} allows at most {self.plan.top_k} indices per worker, got {total}"
+                    )
+                self._num_entries[slot] = total
+            state.norms[slot] = norms
+        state.updates[slot] = update
 
     def aggregate_bucket(self, index: int) -> AggregateChunk:
         """Close a bucket, and return its aggregate, which is encoded once for all members."""
@@ -310,7 +311,7 @@ class RoundAccumulator:
             buffers[bucket.start : bucket.stop] = new_values
             if replica.mutable_buffer_size is not None:
                 replica.mutable_buffer_size = max(replica.mutable_buffer_size, bucket.stop)
-        digest = replica.next_digest(self.plan, self.indexer, values, buffers)
+        digest = replica.next_digest(values, buffers)
         replica.commit(
             term, self.plan, self.indexer, values, buffers, digest, self.contributor_bitmaps(), roster, self.members
         )
@@ -324,10 +325,7 @@ class RoundAccumulator:
         """Update the residual, and return the new values at `indexer`. Those of a range are computed in place."""
         size = indexer_size(self.indexer)
         values = self._replica.gather(self.indexer)
-        for bucket in self.parameter_buckets:
-            result = self._sums[bucket.index].result
-            assert result is not None
-            self.plan.wire_dtype.codec.decode_add(result.values, values[bucket.start : bucket.stop], 1.0)
+        self._aggregate_values.add_to(values)
         if self.residual is not None and self.residual_storage is not None:
             self.residual[self.indexer] = self.residual_storage[:size]
         return values
@@ -364,7 +362,8 @@ class RoundAccumulator:
         if len(progress) < 2:
             return
         model = self._replica.vector[selected]
-        found = find_rare_rows(list(progress.values()), self._rows.starts(selected), model, state.wire_dtype)
+        noise_dtype = WireDtype.FLOAT32 if self.plan.top_k else self.plan.wire_dtype  # Top-k spreads no noise.
+        found = find_rare_rows(list(progress.values()), self._rows.starts(selected), model, noise_dtype)
         by_slot = dict(zip(progress, found, strict=True))
         rare_rows = tuple(by_slot.get(slot, ()) for slot in state.included)
         if any(rare_rows):
@@ -375,19 +374,30 @@ class RoundAccumulator:
 
         The update is computed in `residual_storage`, where encoding leaves its quantization error until the commit.
         """
-        bucket, wire_dtype = state.bucket, state.wire_dtype
+        bucket, wire_dtype = state.bucket, self.plan.wire_dtype
         positions = slice(bucket.start, bucket.stop)
         self._mark_rare_rows(state)
         if self.residual is None:
             update = np.empty(bucket.size, np.float32)
-            self._aggregate(state, update)
-            return replace(empty, values=encode(update, wire_dtype))
-        if self.residual_storage is None or self.residual_storage.size != self.plan.count:
-            self.residual_storage = np.empty(self.plan.count, np.float32)
-        update = self.residual_storage[positions]
+        else:
+            if self.residual_storage is None or self.residual_storage.size != self.plan.count:
+                self.residual_storage = np.empty(self.plan.count, np.float32)
+            update = self.residual_storage[positions]
         self._aggregate(state, update)
-        update += self.residual[slice_indexer(self.indexer, positions)]
-        return replace(empty, values=encode_and_subtract(update, wire_dtype))
+        top_k = self._count_aggregate_entries(update) if self.plan.top_k else None
+        if self.residual is not None:
+            update += self.residual[slice_indexer(self.indexer, positions)]
+
+        payload = encode_payload(update, wire_dtype, top_k)
+        self._aggregate_values.insert(bucket.start, bucket.size, payload)
+        if self.residual is not None:
+            self._aggregate_values.add_to(update, -1.0, bucket.start)
+        return replace(empty, values=payload)
+
+    def _count_aggregate_entries(self, update: Floats) -> int:
+        """Return how many values the top-k aggregate of a bucket may have, given its update without the residual."""
+        # With fewer than all workers have sent, a worker would subtract progress that it does not get back.
+        return int(np.count_nonzero(update)) + self.num_other_senders * self.plan.top_k_within(update.size)
 
     def _close_buffers(self, state: BucketSum, empty: AggregateChunk) -> AggregateChunk:
         """Close a bucket of buffers, and return the message `empty` with its new values if any have changed."""

@@ -20,9 +20,8 @@ from loscar_core.protocol.transfer_sizes import MemoryLimits
 
 
 class _LoggedChunk(NamedTuple):
-    header: AggregateChunk  # Without `values` and `indices`, which are in the ring buffer.
+    header: AggregateChunk  # Without `values`, which are in the ring buffer.
     values_span: range
-    indices_span: range
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,7 +56,7 @@ class AggregateLog:
     def append(self, round_: int, chunks: Sequence[AggregateChunk]) -> None:
         """Store the aggregate of the round that was just committed, and drop the oldest rounds to make room."""
         capacity = len(self._ring)
-        num_bytes = sum(len(chunk.values) + len(chunk.indices) for chunk in chunks)
+        num_bytes = sum(len(chunk.values) for chunk in chunks)
         if not capacity or num_bytes > capacity:
             self._rounds.clear()  # Earlier rounds cannot be replayed without this one.
             return
@@ -65,8 +64,8 @@ class AggregateLog:
             self._rounds.popleft()
         logged = _LoggedRound(round_, self._num_written, num_bytes, [])
         for chunk in chunks:
-            header = replace(chunk, values=b"", indices=b"")
-            logged.chunks.append(_LoggedChunk(header, self._write(chunk.values), self._write(chunk.indices)))
+            header = replace(chunk, values=b"")
+            logged.chunks.append(_LoggedChunk(header, self._write(chunk.values)))
         self._rounds.append(logged)
 
     def num_bytes(self, after: int, until: int) -> int | None:
@@ -78,8 +77,8 @@ class AggregateLog:
         """Yield the messages of the rounds `after + 1` to `until`. They do not share memory with the log."""
         for logged in self._rounds:
             if after < logged.number <= until:
-                for header, values_span, indices_span in logged.chunks:
-                    yield replace(header, values=self._read(values_span), indices=self._read(indices_span))
+                for header, values_span in logged.chunks:
+                    yield replace(header, values=self._read(values_span))
 
     def _write(self, data: bytes | memoryview) -> range:
         """Append `data` to the ring buffer, and return its positions among all bytes written."""

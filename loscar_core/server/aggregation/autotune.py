@@ -1,4 +1,4 @@
-"""Tunes the density, the wire dtype and the frequency of rounds from measured round times.
+"""Tunes the density, the encoding and the frequency of rounds from measured round times.
 
 A sweep is a sequence of rounds that covers every parameter once.
 A round of b bytes takes f + s·b seconds, where f is a fixed latency (mostly the round trip) and s is the time per byte.
@@ -17,6 +17,7 @@ from collections import deque
 from collections.abc import Collection
 
 from loscar_core.compression.dtypes import WireDtype, payload_size
+from loscar_core.compression.sparse import estimate_payload_size
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.messages import WorkerReport
 from loscar_core.protocol.model_size_policy import MIN_SWEEP_LENGTH, PREFERRED_SWEEP_LENGTH_LARGE_MODEL, MemoryPolicy
@@ -24,6 +25,7 @@ from loscar_core.protocol.round_plan import MAX_COPY_FRACTION_PER_STEP, RoundPla
 from loscar_core.protocol.training_policy import TrainingPolicy
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import SelectionKind
+from loscar_core.server.aggregation.encodings import Encoding, choose_encoding, list_encodings
 from loscar_core.units import ceil_div
 
 TRANSFER_TIME_COST_WEIGHT = 1.0
@@ -38,26 +40,6 @@ MAX_SWEEP_LENGTH = 1024
 MAX_SWEEP_STEPS = 20.0
 """Longest sweep, in steps of the fastest worker, that the tuner accepts in order to reduce the sync overhead."""
 
-MAX_TRANSFER_STEPS_BY_DTYPE = (
-    (WireDtype.INT1, math.inf),
-    (WireDtype.INT2, 32.0),
-    (WireDtype.INT4, 2.0),
-    (WireDtype.INT8, 1.0),
-    (WireDtype.BFLOAT16, 1.0),
-    (WireDtype.FLOAT32, 1.0),
-)
-"""The wire dtypes, narrowest first, each with the longest acceptable time to send the whole model in it.
-
-Times are in steps of the fastest worker. Within one step, a wider dtype costs nothing. A small GPT learned as much with
-int2 as with int4 when the model took 1.7 steps in int4, and more when it took 5 or 12 steps.
-"""
-
-MAX_INT1_TRANSFER_STEPS = 120.0
-"""Longest time to send the whole model in int1, in steps of the fastest worker, for which the tuner chooses int1.
-
-The GPT learned more with int1 than with int2 when int1 took 35 steps, but less when it took 270. With different data on
-each worker, an MLP learned more with int2 when that took 30 steps.
-"""
 
 MIN_ROUND_INTERVAL_S = 0.05
 """Minimum time between the openings of two rounds. More frequent rounds only cost CPU time."""
@@ -253,17 +235,17 @@ class _RoundTimer:
 
 
 class AutoTuner:
-    """Chooses the density, the wire dtype and the pause of regular rounds, unless the configuration fixes them.
+    """Chooses the density, the encoding and the pause of regular rounds, unless the configuration fixes them.
 
     Args:
         last_plan: Plan of the last regular round of a resumed run, from which tuning starts.
 
     Attributes:
         count: Number of coordinates in a round.
-        wire_dtype: Wire dtype of a round.
+        encoding: Format of a round's messages.
         pause_s: Seconds from the opening of a round until the workers contribute.
         sweep_length: Number of rounds that cover the model once; 1 if the configuration fixes the density.
-        link_dtype: The widest dtype that the links allow. A long run's `wire_dtype` is narrower, to save traffic.
+        link_encoding: The largest encoding that the links allow. A long run's `encoding` is smaller, to save traffic.
         min_sweep_s: Duration that a sweep may take at no cost; 0 if the pause has not been tuned.
         has_long_pauses: Whether the pauses stretch a sweep beyond that, so that a leaving worker cannot wait for them.
         has_large_buckets: Whether rounds do without pipelining, to save messages.
@@ -279,36 +261,48 @@ class AutoTuner:
 
         # Only the settings that the user has left open are tuned.
         self._tunes_density = fixed_count is None
-        self._tunes_dtype = config.wire_dtype is None
+        self._encodings = list_encodings(config, self._memory_policy)
+        self._tunes_encoding = len(self._encodings) > 1
+        self._fixed_top_k = config.requested_num_coordinates(num_parameters)
         self._tunes_pause = config.sync_interval_s is None and not config.has_fixed_sync_schedule
         self._tunes_buckets = not config.has_fixed_sync_schedule  # Such a run's result must not depend on timing.
         self._training_policy = TrainingPolicy.for_run(config)
         self._timer = _RoundTimer(TUNING_INTERVAL_S if self._training_policy.tunes_early else FIRST_TUNING_DELAY_S)
-        sends_indices = config.selection is SelectionKind.TOPK  # They take more bytes than the values.
-        self._narrows_dtype = self._training_policy.stretches_sweeps and self._tunes_pause and not sends_indices
+        self._narrows_dtype = self._training_policy.stretches_sweeps and self._tunes_pause
         # Only the first shard learns that a worker is interrupted.
         self._max_grown_sweep_s = MAX_GROWN_SWEEP_S if config.shard.count == 1 else MAX_DRAINING_SWEEP_S
         self._has_reported = False
 
         # Choose the initial settings. A resumed run continues with those of its last round.
-        self.wire_dtype = config.wire_dtype or (WireDtype.INT4 if last_plan is None else last_plan.wire_dtype)
+        self.encoding = self.link_encoding = self._find_initial_encoding(last_plan)
         self.pause_s = 0.0 if config.has_fixed_sync_schedule else config.sync_interval_s or MIN_ROUND_INTERVAL_S
         self.sweep_length = 1
         self.min_sweep_s = 0.0
-        self.link_dtype = self.wire_dtype
         self.has_long_pauses = False
         self.has_large_buckets = last_plan is not None and last_plan.has_large_buckets
         self.count = num_parameters if fixed_count is None else fixed_count
         if self._tunes_density and last_plan is not None:
             self._set_sweep_length(num_parameters / last_plan.count)
         elif self._tunes_density:
-            initial_length = payload_size(self.wire_dtype, num_parameters) / INITIAL_ROUND_BYTES
+            initial_length = payload_size(self.encoding.wire_dtype, num_parameters) / INITIAL_ROUND_BYTES
             self._set_sweep_length(max(self._memory_policy.min_sweep_length, _nearest_power_of_two(initial_length)))
 
     @property
     def round_bytes(self) -> int:
         """Payload size of one contribution with the current settings."""
-        return payload_size(self.wire_dtype, self.count)
+        return estimate_payload_size(self.encoding.wire_dtype, self.count, self.top_k)
+
+    @property
+    def top_k(self) -> int:
+        """Most values in one contribution, or 0 if the messages are dense."""
+        tuned = self.encoding.top_k(self.count)
+        return tuned and min(self.count, self._fixed_top_k or tuned)
+
+    def _find_initial_encoding(self, last_plan: RoundPlan | None) -> Encoding:
+        """Return the allowed encoding whose size is closest to that of `last_plan`, or else to that of int4."""
+        count = self._num_parameters if last_plan is None else last_plan.count
+        size = payload_size(WireDtype.INT4, count) if last_plan is None else last_plan.contribution_bytes
+        return min(reversed(self._encodings), key=lambda encoding: abs(encoding.num_bytes(count) - size))
 
     def _set_sweep_length(self, length: float) -> None:
         self.sweep_length = max(1, min(self._num_parameters, round(length)))
@@ -321,7 +315,7 @@ class AutoTuner:
             duration_s: Seconds from the opening of the round to its commit, including the pause.
         """
         self._timer.start(now)
-        if plan.kind.is_regular and (plan.count, plan.wire_dtype) == (self.count, self.wire_dtype):
+        if plan.kind.is_regular and (plan.count, plan.contribution_bytes) == (self.count, self.round_bytes):
             self._timer.record(max(0.0, duration_s - self.pause_s))
             if self._tunes_pause and duration_s < MIN_ROUND_INTERVAL_S / HYSTERESIS_FACTOR:
                 # The links have become faster. Lengthen the pause now, because the next decision may be far away.
@@ -349,14 +343,13 @@ class AutoTuner:
             # The factor prevents oscillation: without pipelining, a transfer takes up to 1.6 times as long.
             limit_s = max(MIN_PIPELINED_TRANSFER_S * len(speeds), self.pause_s / 4)
             self.has_large_buckets = measured_s - fixed_s < (2 if self.has_large_buckets else 1) * limit_s
-        if not (self._tunes_density or self._tunes_dtype or self._tunes_pause):
+        if not (self._tunes_density or self._tunes_encoding or self._tunes_pause):
             return None
         per_byte_s = (measured_s - fixed_s) / measured_bytes
         step_s = min((speed.step_s for speed in speeds if speed.step_s is not None), default=None)
         steps = max((speed.steps for speed in speeds), default=0)
-        if self._tunes_dtype and step_s is not None:
-            self.link_dtype = self._avoid_rare_int1(self._choose_dtype(per_byte_s, step_s), per_byte_s, step_s)
-            self.wire_dtype = self._limit_dtype(steps)
+        if self._tunes_encoding and step_s is not None:
+            self._tune_encoding(per_byte_s, step_s, steps)
 
         self._tune_size_and_pause(speeds, per_byte_s=per_byte_s, fixed_s=fixed_s, step_s=step_s or 0.0, stride=stride)
 
@@ -366,6 +359,21 @@ class AutoTuner:
             return None
         self._has_reported = True
         return self._describe(measured_s, fixed_s, step_s)
+
+    def _tune_encoding(self, per_byte_s: float, step_s: float, steps: int) -> None:
+        """Choose the encoding that the links allow, and the one that suffices after `steps` steps of a worker."""
+        self.link_encoding = choose_encoding(
+            self._encodings,
+            self.link_encoding,
+            num_parameters=self._num_parameters,
+            per_byte_s=per_byte_s,
+            step_s=step_s,
+            margin=math.sqrt(HYSTERESIS_FACTOR),
+        )
+        dtypes = [self.link_encoding.wire_dtype]
+        if self._narrows_dtype and not self.link_encoding.top_k_ratio:
+            dtypes += [limit for first_step, limit in WIDEST_DTYPE_FROM_STEP.items() if steps >= first_step]
+        self.encoding = self.link_encoding._replace(wire_dtype=min(dtypes, key=lambda dtype: dtype.itemsize))
 
     def _tune_size_and_pause(
         self,
@@ -389,7 +397,8 @@ class AutoTuner:
         if self._training_policy.stretches_sweeps and step_s:
             grown = min(SWEEP_FRACTION_OF_STEPS * steps, SWEEP_STEPS_PER_ROOT * math.sqrt(steps), MAX_GROWN_SWEEP_STEPS)
             initial = MIN_SWEEP_STEPS_SPLIT_WORK * min(1.0, 2 / stride)
-            grown_s = min(grown * step_s, self._max_grown_sweep_s)
+            # Top-k needs several sweeps to send each weight once.
+            grown_s = min(grown * step_s, self._max_grown_sweep_s) / max(1, self.encoding.top_k_ratio)
             min_sweep_s = max(min_sweep_s, initial * step_s, min(grown_s, MAX_DRAINING_SWEEP_S))
 
         usual_sweep_s = max(min_sweep_s, MIN_SWEEP_LENGTH * MIN_ROUND_INTERVAL_S)
@@ -412,7 +421,7 @@ class AutoTuner:
             return False
         # As in any sweep, a coordinate should be in flight for at most a quarter of the time.
         margin = HYSTERESIS_FACTOR if self.sweep_length == SHORT_SWEEP_LENGTH else 1.0
-        round_s = fixed_s + per_byte_s * payload_size(self.wire_dtype, self._num_parameters) / SHORT_SWEEP_LENGTH
+        round_s = fixed_s + per_byte_s * self.encoding.num_bytes(self._num_parameters) / SHORT_SWEEP_LENGTH
         return MIN_SWEEP_LENGTH * round_s / margin <= sweep_s <= MAX_SHORT_SWEEP_S * margin
 
     def _min_interval_s(self, speeds: Collection[WorkerSpeedEstimator], step_s: float) -> float:
@@ -428,7 +437,7 @@ class AutoTuner:
         More rounds pay the fixed latency `fixed_s` more often, and fewer rounds keep each update in flight for
         longer.
         """
-        model_s = per_byte_s * payload_size(self.wire_dtype, self._num_parameters)
+        model_s = per_byte_s * self.encoding.num_bytes(self._num_parameters)
         length = math.sqrt(TRANSFER_TIME_COST_WEIGHT * model_s / fixed_s)
         if self._tunes_pause:
             # Smaller rounds save memory. Use them if the sweep has time to spare, or if their round trips cost little.
@@ -450,44 +459,15 @@ class AutoTuner:
         if pause_s == 0 or not previous_interval_s / margin < round_s + pause_s < previous_interval_s * margin:
             self.pause_s = pause_s
 
-    def _choose_dtype(self, per_byte_s: float, step_s: float) -> WireDtype:
-        """Return the widest dtype that is fast enough, but widen the current dtype by at most one step."""
-        dtypes = [dtype for dtype, _ in MAX_TRANSFER_STEPS_BY_DTYPE]
-        current, margin = dtypes.index(self.link_dtype), math.sqrt(HYSTERESIS_FACTOR)
-
-        def budget_used(index: int) -> float:
-            dtype, max_steps = MAX_TRANSFER_STEPS_BY_DTYPE[index]
-            return per_byte_s * payload_size(dtype, self._num_parameters) / (max_steps * step_s) if step_s else math.inf
-
-        if current > 0 and budget_used(current) > margin:
-            fast_enough = [index for index in range(1, current) if budget_used(index) <= margin]
-            return dtypes[max(fast_enough, default=0)]
-        if current < dtypes.index(self._training_policy.widest_tuned_dtype) and budget_used(current + 1) * margin < 1:
-            return dtypes[current + 1]
-        return self.link_dtype
-
-    def _limit_dtype(self, steps: int) -> WireDtype:
-        """Return `link_dtype`, or the narrower dtype that suffices after `steps` steps of the fastest worker."""
-        if not self._narrows_dtype:
-            return self.link_dtype
-        limits = [limit for first_step, limit in WIDEST_DTYPE_FROM_STEP.items() if steps >= first_step]
-        return min([self.link_dtype, *limits], key=lambda dtype: dtype.itemsize)
-
-    def _avoid_rare_int1(self, dtype: WireDtype, per_byte_s: float, step_s: float) -> WireDtype:
-        """Return int2 in place of int1 if averages would be so rare that int1 does harm, and otherwise `dtype`."""
-        margin = math.sqrt(HYSTERESIS_FACTOR)
-        max_steps = MAX_INT1_TRANSFER_STEPS * (margin if self.link_dtype is WireDtype.INT1 else 1 / margin)
-        is_rare = per_byte_s * payload_size(WireDtype.INT1, self._num_parameters) > max_steps * step_s
-        return WireDtype.INT2 if dtype is WireDtype.INT1 and is_rare else dtype
-
     def _describe(self, round_s: float, fixed_s: float, step_s: float | None) -> str:
         density = f"1/{self.sweep_length}" if self._tunes_density else f"{self.count / self._num_parameters:.3g}"
+        top_k = f", top {self.top_k / self.count:.0%} of that" if self.top_k else ""
         pause = f", pause {_format_seconds(self.pause_s)}" if self.pause_s else ""
         round_text, fixed_text = _format_seconds(round_s), _format_seconds(fixed_s)
         fixed = "all of it fixed latency" if fixed_text == round_text else f"fixed latency {fixed_text}"
         step = "" if step_s is None else f", step time {_format_seconds(step_s)}"
         return (
-            f"auto-tuning: density {density}, wire dtype {self.wire_dtype.value}{pause} "
+            f"auto-tuning: density {density}{top_k}, wire dtype {self.encoding.wire_dtype.value}{pause} "
             f"(round time {round_text}, {fixed}{step})"
         )
 

@@ -203,7 +203,7 @@ class DivergenceGuard:
         # An arriving site pulls the model toward its own data, the more so the higher its loss is.
         if worker.steps < first_chunk.total_steps or not worker.checked_steps:
             self._excuse_others(worker, first_chunk)
-        worker.latest = replace(first_chunk, values=b"", indices=b"")
+        worker.latest = replace(first_chunk, values=b"")
         if first_chunk.loss is not None and abs(first_chunk.loss) < ZERO_LOSS and self._factor < math.inf:
             self._factor = math.inf
             self.notices.append((name, f"the divergence guard is off, because the loss of worker {name} can be 0"))

@@ -70,7 +70,7 @@ class RoundPlanner:
             count = self._memory_policy.final_round_count
             if self._replica.position.round < NUM_SMALL_LONE_ROUNDS and self._replica.steps < MAX_SMALL_LONE_STEPS:
                 count = min(count, self._sizes.min_bucket_size)
-            config = replace(config, density=count / size, wire_dtype=WireDtype.FLOAT32)
+            config = replace(config, density=count / size, wire_dtype=WireDtype.FLOAT32, selection=SelectionKind.RANGE)
         if self.pace is not Pace.TUNED:
             self.tuner = AutoTuner(replace(config, sync_interval_s=LONE_WORKER_PAUSE_S), size, self._sizes)
         elif previous is not Pace.TUNED:
@@ -104,7 +104,7 @@ class RoundPlanner:
             self.tuner.pause_s = max(0.0, min(self.tuner.pause_s, remaining_s))
 
         # No error feedback follows a worker's last sweep, so that sweep gets as many bits as the link allows.
-        wire_dtype = self.tuner.link_dtype if stopping or draining else self.tuner.wire_dtype
+        wire_dtype = (self.tuner.link_encoding if stopping or draining else self.tuner.encoding).wire_dtype
         if stopping and self._policy.needs_every_update and has_deferred_update:
             # A deferred update holds many steps, and four bits would round its smaller values to zero for good.
             wire_dtype = max(wire_dtype, WireDtype.INT8, key=lambda dtype: dtype.itemsize)
@@ -112,7 +112,9 @@ class RoundPlanner:
         if pace is Pace.LONE_WORKER:
             config = replace(config, selection=SelectionKind.RANGE)  # Nothing is averaged, and ranges cover the model.
         plan = plan_round(config, size, self._sizes, round_, self.tuner.count, wire_dtype, stopping=stopping)
-        return replace(plan, has_large_buckets=self.tuner.has_large_buckets and plan.kind.is_regular)
+        if not plan.kind.is_regular:
+            return plan
+        return replace(plan, has_large_buckets=self.tuner.has_large_buckets, top_k=self.tuner.top_k)
 
     def pause_between_sweeps(self, plan: RoundPlan, *, is_within_sweep: bool, remaining_s: float) -> None:
         """Let the rounds of a lone worker's sweep follow each other at once, and pause only before the next sweep.

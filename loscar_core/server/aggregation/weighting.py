@@ -128,9 +128,8 @@ class ContributionWeighting:
             The weights of the contributions that the guard does not defer.
         """
         if not bucket.is_buffer:
-            selected = bucket.size * plan.count / self._num_parameters if plan.is_top_k else bucket.size
             updates = {name: size * self.work.stale_update_discount(name) for name, size in rms_by_worker.items()}
-            fraction = selected / self._num_parameters
+            fraction = bucket.size / self._num_parameters
             self.guard.check_updates(updates, len(workers), fraction, is_last=plan.kind.ends_training)
         verdict = self.guard.verdict
         suspects = {name for name in workers if verdict(name) is not Verdict.ACCEPT}
@@ -149,12 +148,23 @@ class ContributionWeighting:
             sharing = [name for name in trusted if name not in stragglers]
         num_working = sum(speeds[name] > 0 for name in trusted)
         leader = max(speeds, key=speeds.__getitem__, default="")
+        total_weight = max(1.0, sum(speeds[name] ** UPDATE_NORM_EXPONENT for name in sharing))
+        if plan.top_k and plan.kind.is_async and self._policy.scales_optimizer:
+            # The top-k updates of several stragglers share few coordinates, so their mean would be too short.
+            total_weight = max(min(total_weight, 2.0), math.sqrt(total_weight))
+        outer_step = self._plan_outer_step(
+            plan,
+            bucket,
+            rms_by_worker.keys() - suspects,
+            total_speed=sum(speeds.values()),
+            straggler_speed=sum(speeds.get(name, 0.0) for name in sorted(stragglers)),
+        )
         return BucketWeights(
             scales=tuple(0.0 if name in suspects else self._scale(name, leader) for name in rms_by_worker),
-            total_weight=max(1.0, sum(speeds[name] ** UPDATE_NORM_EXPONENT for name in sharing)),
+            total_weight=total_weight,
             speeds=tuple(speeds.get(name, 0.0) for name in rms_by_worker),
             min_weight=0.0 if plan.kind.is_async else 1 / max(1, num_working),
-            outer_step=self._plan_outer_step(plan, bucket, rms_by_worker.keys() - suspects, sum(speeds.values())),
+            outer_step=outer_step,
         )
 
     def _scale(self, name: str, leader: str) -> float:
@@ -167,7 +177,13 @@ class ContributionWeighting:
         return scale
 
     def _plan_outer_step(
-        self, plan: RoundPlan, bucket: Bucket, contributors: Collection[str], total_speed: float
+        self,
+        plan: RoundPlan,
+        bucket: Bucket,
+        contributors: Collection[str],
+        *,
+        total_speed: float,
+        straggler_speed: float,
     ) -> OuterStep | None:
         """Return the outer step for a bucket. Final rounds have none, because no training could correct its errors."""
         if not self._policy.has_outer_momentum or bucket.is_buffer or plan.kind is not RoundKind.TRAIN:
@@ -194,12 +210,15 @@ class ContributionWeighting:
         if not self._policy.scales_optimizer:
             return replace(outer_step, max_gain=outer_step.max_gain * min(num_workers, MAX_FLEET_GAIN)).at_level(level)
 
-        # The workers' learning rates have made up for a part of the omitted steps already.
+        # The workers' learning rates have made up for a part of the omitted steps already, and the
+        # stragglers' updates add to a steady update without passing through this step.
+        sync_share = math.sqrt(max(0.0, 1 - straggler_speed / num_workers))
         stride = min(self.work.fastest_stride(), num_workers, MAX_SCALED_WORKERS)
+        steady_gain = stride / self._policy.learning_rate_factor(num_workers, stride)
         outer_step = replace(
             outer_step,
             max_gain=outer_step.max_gain * math.sqrt(min(num_workers, MAX_SCALED_WORKERS)),
-            steady_gain=stride / self._policy.learning_rate_factor(num_workers, stride),
+            steady_gain=max(min(1.0, steady_gain), sync_share * steady_gain),
             momentum_rate=min(MAX_SPLIT_MOMENTUM_RATE, max(steps) / MIN_MOMENTUM_STEPS),
             noise_cosine=estimate_noise_cosine(num_workers, stride, max(steps)),
             # With error feedback, an update holds the rounding errors of two rounds.

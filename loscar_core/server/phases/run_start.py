@@ -112,14 +112,12 @@ class RunStart:
         self._log_density_mismatch(self._aggregator.replica.vector.size)
         for line in policy.describe_omissions():
             self._server.log(line)
-        if policy.warning is not None:
-            self._server.warn(policy.warning)
 
     def _log_density_mismatch(self, num_parameters: int) -> None:
         """Log the density of the rounds if it differs from the requested density by more than 2%."""
         config, count = self._server.config, self._aggregator.planner.tuner.count
         requested_count = config.requested_num_coordinates(num_parameters)
-        if requested_count is None or config.selection is SelectionKind.ALL:
+        if requested_count is None or config.selection in (SelectionKind.ALL, SelectionKind.TOPK):
             return
         if abs(count - requested_count) > requested_count / 50:
             kind = resolve_selection(config, num_parameters, self._server.limits.sizes).value

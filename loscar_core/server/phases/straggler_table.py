@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 import numpy as np
 
 from loscar_core.protocol.messages import (
     Hello,
 )
+from loscar_core.protocol.term_history import Position
 from loscar_core.server import effects as fx
 from loscar_core.server.membership.member import Member, MemberState, OneTimeWarning
 from loscar_core.server.phases.base import ServerState
@@ -19,6 +22,7 @@ from loscar_core.server.rounds.straggler_aggregator import (
 )
 from loscar_core.server.rounds.sync_aggregator import SyncAggregator
 from loscar_core.server.run_clock import RunClock
+from loscar_core.split_work.link_record import ThinLink
 
 
 class StragglerTable:
@@ -59,11 +63,39 @@ class StragglerTable:
         storage = np.empty(num_parameters, np.float32) if fits_in_memory else limits.file_allocator(num_parameters)
         if storage is None:
             return False
-        aggregator = self._aggregators[member.incarnation] = StragglerAggregator(sync, member, now, storage)
+        thin_link, source = self._thin_link(member), sync.replica
+        if thin_link is not None and thin_link.has_initial_model:
+            if (
+                sync.store.initial is not None
+                and member.hello.vector_checksum == sync.initial_checksum
+                and not member.is_streaming
+            ):
+                source = replace(sync.store.initial.to_replica(), steps=sync.replica.steps)
+                source.position = Position(self._server.terms.current, 0)
+            else:  # The worker has trained since the verdict, and gets a snapshot.
+                thin_link = ThinLink()
+        storage[:] = source.vector
+        aggregator = StragglerAggregator(sync, member, now, source.copy(storage), thin_link)
+        self._aggregators[member.incarnation] = aggregator
         member.become_straggler(aggregator)
         member.stats.num_demotions += 1
         sync.disconnected.remove(member)
         return True
+
+    def _thin_link(self, member: Member) -> ThinLink | None:
+        record = self._server.split_run.links.get(member.incarnation)
+        return None if record is None else record.thin_link
+
+    def _must_leave_sync_rounds(self, member: Member) -> bool:
+        """Return whether a member has a thin link, and is in the synchronous rounds although others can run them."""
+        if self._thin_link(member) is None or member.straggler_aggregator is not None:
+            return False
+        return any(self._thin_link(other) is None for other in self._server.members.active())
+
+    def demote_on_join(self, member: Member) -> None:
+        """Give a worker with a thin link its asynchronous rounds before it is sent any model."""
+        if self._must_leave_sync_rounds(member) and not self._sync.ended:
+            self.demote(member)
 
     def try_resume(self, member: Member, hello: Hello) -> bool:
         """Resume a reconnected straggler's asynchronous rounds and return True, or discard them if that fails."""
@@ -79,10 +111,8 @@ class StragglerTable:
         """Switch a slow worker to asynchronous updates, or log once why that is impossible."""
         obstacle = self._sync.policy.reason_without_stragglers
         if obstacle is None and self.demote_to_straggler(member, self._server.now):
-            self._server.log(
-                f"worker {member.name} is a straggler (latency {member.stats.recent_latency_s:.2g} s); "
-                "switching it to asynchronous updates"
-            )
+            cause = "slow connection" if self._thin_link(member) else f"latency {member.stats.recent_latency_s:.2g} s"
+            self._server.log(f"worker {member.name} is a straggler ({cause}); switching it to asynchronous updates")
         elif member.should_warn_once(OneTimeWarning.DELAYS_ROUNDS):
             obstacle = obstacle or "the server has no disk space for a copy of its model (TMPDIR selects the disk)"
             self._server.log(
@@ -97,7 +127,8 @@ class StragglerTable:
 
     def serve(self, straggler: StragglerAggregator) -> None:
         """Apply and answer what a straggler has sent, if the synchronous round can accept it now."""
-        if straggler.open_round is None or not self._sync.accepts_async_updates:
+        # An inclusion table cannot record an update before the first round.
+        if straggler.open_round is None or not (self._sync.accepts_async_updates and self._sync.replica.position.round):
             return
         server, member = self._server, straggler.member
         accumulator = straggler.open_round
@@ -116,7 +147,8 @@ class StragglerTable:
             if straggler.ended:
                 self.completed.add(member.incarnation)
 
-        if server.ending.stop_reason is None and straggler.can_return_to_sync_rounds:
+        may_return = self._thin_link(member) is None if straggler.has_thin_link else straggler.can_return_to_sync_rounds
+        if server.ending.stop_reason is None and may_return:
             server.log(f"worker {member.name} is no longer a straggler; returning it to the synchronous rounds")
             self._promote(straggler)
 
@@ -135,6 +167,8 @@ class StragglerTable:
 
     def find_slow_member(self) -> Member | None:
         """Return the member that should leave the synchronous rounds after the latest commit, or None."""
+        if thin := next(filter(self._must_leave_sync_rounds, self._server.members.active()), None):
+            return thin
         is_urgent = self._sync.late_members or any(map(is_slowed_by_its_limit, self._server.members.active()))
         return find_straggler(self._sync) if is_urgent or self._sync.planner.tuner.is_due(self._server.now) else None
 
@@ -186,8 +220,14 @@ class StragglerTable:
             for aggregator in self.unfinished:
                 aggregator.end()
 
-    def end(self) -> None:
-        """End the rounds of all stragglers, which keep their local models."""
+    def end(self, *, delivers_model: bool) -> None:
+        """End the rounds of stragglers. With `delivers_model`, all but those on thin links get the final model."""
+        for straggler in self.connected:
+            if delivers_model and not straggler.keeps_own_model:
+                self._promote(straggler)
+        if delivers_model:  # Those that return later get the model too.
+            self._aggregators = {worker: each for worker, each in self._aggregators.items() if each.keeps_own_model}
+
         for straggler in self._aggregators.values():
             straggler.end()
         for straggler in self.connected:

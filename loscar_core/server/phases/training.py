@@ -140,6 +140,7 @@ class Training(PhaseHandler):
         self._ending.on_member_joined(member)
         self._unconfirmed.warn_about_abandoned_rounds(member.hello)
         hello = hello if self.stragglers.try_resume(member, hello) else member.hello
+        self.stragglers.demote_on_join(member)
         if member.hello.position.term > 0 and member.straggler_aggregator is None:
             # However long the worker was away, it has progress for which the final round must wait.
             self.aggregator.disconnected.add(member.incarnation, member.name, member.hello.position.round, self.now)
@@ -413,10 +414,7 @@ class Training(PhaseHandler):
         self.aggregator.end()
         self.clock.stop(self.now)
         self.server.emit(fx.RunFinished(reason))
-        if self._ending.has_final_round:
-            self.stragglers.promote_all()  # Stragglers also receive the final global model.
-        else:
-            self.stragglers.end()
+        self.stragglers.end(delivers_model=self._ending.has_final_round)
 
     def tick(self) -> None:
         self.stragglers.remove_expired(self.now)

@@ -262,7 +262,7 @@ class CatchUpSender:
         """
         if member.replication.transfer is None or member.straggler_aggregator is not None:
             return False
-        return self._aggregator.open_round is not None and not self._aggregator.open_round.plan.is_top_k
+        return self._aggregator.open_round is not None
 
     def broadcast_chunks(self, chunks: Sequence[AggregateChunk]) -> list[ServerEffect]:
         """Send new averages of the open round to the workers, except those that are paused or have stale blocks."""

@@ -17,6 +17,7 @@ from loscar_core.protocol.round_plan import (
 from loscar_core.protocol.training_policy import TrainingPolicy
 from loscar_core.selection.selectors import Indexer
 from loscar_core.server.config import ServerLimits
+from loscar_core.server.rounds.initial_model import InitialModel
 
 
 class GlobalModelStore:
@@ -30,6 +31,7 @@ class GlobalModelStore:
         residual: Progress that later rounds still have to deliver: the quantization errors of past aggregates and the
             stragglers' updates. None if the server has no such progress to keep.
         momentum: The momentum of the outer step, or None if the run has none.
+        initial: The run's initial model, or None if this server lacks it or no worker could use it.
     """
 
     def __init__(
@@ -46,6 +48,10 @@ class GlobalModelStore:
 
         # A new server starts without momentum, which only slows its first sweeps.
         self.momentum = self._allocate_vector() if TrainingPolicy.for_run(config).has_outer_momentum else None
+
+        self.initial: InitialModel | None = None
+        if replica.position.round == 0 and config.split_work and config.shard.count == 1:
+            self.initial = InitialModel(replica, self._allocate_vector(), limits.sizes.checkpoint_block_size)
 
     def add_to_residual(self, indexer: Indexer, update: Floats) -> None:
         """Add one float32 value to each given coordinate of the residual, and create the residual if necessary."""

@@ -10,6 +10,9 @@ Each contribution δ is processed as follows:
 
 Both sides thus receive each other's progress, and the quantization error of one aggregate is included in a later one.
 The worker handles an asynchronous round like any other round.
+
+A worker on a *thin link* is a straggler from the start, with top-k messages. The others thus keep dense rounds and the
+outer step. Since c' never has to equal c, it can begin as the run's initial model, and no snapshot crosses that link.
 """
 
 from __future__ import annotations
@@ -26,13 +29,21 @@ from loscar_core.compression.encoded_vector import EncodedVector
 from loscar_core.protocol.global_model_replica import Floats, GlobalModelReplica, slice_indexer
 from loscar_core.protocol.inclusion_table import InclusionEntry
 from loscar_core.protocol.messages import Hello, ServerMessage
-from loscar_core.protocol.round_plan import RoundKind, RoundPlan, covers_all_coordinates, make_regular_plan
-from loscar_core.selection.selectors import Indexer, SelectionKind, indexer_size
+from loscar_core.protocol.round_plan import (
+    RoundKind,
+    RoundPlan,
+    covers_all_coordinates,
+    make_end_of_run_plan,
+    make_regular_plan,
+)
+from loscar_core.selection.selectors import Indexer, SelectionKind, indexer_size, rounds_to_cover_model
 from loscar_core.server.aggregation.accumulator import ALL_ZERO_BUCKET_CRC, BucketSum, RoundAccumulator
 from loscar_core.server.aggregation.aggregator import Aggregator
+from loscar_core.server.aggregation.encodings import TOP_K_ENCODINGS
 from loscar_core.server.aggregation.rare_rows import Progress
 from loscar_core.server.membership.member import Member
 from loscar_core.server.rounds.sync_aggregator import SyncAggregator
+from loscar_core.split_work.link_record import ThinLink
 
 STRAGGLER_LATENCY_RATIO = 3.0
 """Minimum ratio of a straggler's latency to the median latency."""
@@ -63,6 +74,9 @@ return.
 
 MAX_ASYNC_FINAL_ROUNDS = 8
 """Maximum number of rounds in which a straggler sends its remaining progress at the end of the run."""
+
+TOP_K_REPLY_FACTOR = 3
+"""A reply has this many times the values of a top-k update, for that update itself and for the others' progress."""
 
 MAX_REPLY_SHRINKAGE = 4
 """Assumed factor by which the previous reply to a straggler, a whole sweep ago, was longer than the current one."""
@@ -117,16 +131,36 @@ class StragglerAggregator(Aggregator):
     """Runs the asynchronous rounds of one straggler, and mirrors that worker's replica.
 
     Args:
-        member: The straggler. It holds the current global model or is about to receive it.
-        storage: Float32 array that receives the parameters of the copy.
+        member: The straggler. It holds `replica` or is about to receive it.
+        replica: A copy of the global model or of the initial model, which becomes the mirror.
+        thin_link: How the rounds begin if the straggler has a thin link, and otherwise None.
     """
 
-    def __init__(self, sync_aggregator: SyncAggregator, member: Member, now: float, storage: Floats) -> None:
-        storage[:] = sync_aggregator.replica.vector
-        super().__init__(sync_aggregator.replica.copy(storage), sync_aggregator.config, sync_aggregator.limits)
+    def __init__(
+        self,
+        sync_aggregator: SyncAggregator,
+        member: Member,
+        now: float,
+        replica: GlobalModelReplica,
+        thin_link: ThinLink | None = None,
+    ) -> None:
+        config = replace(sync_aggregator.config, selection=SelectionKind.TOPK) if thin_link else sync_aggregator.config
+        super().__init__(replica, config, sync_aggregator.limits)
         self._sync = sync_aggregator
         self.member = member
-        self._first_round = sync_aggregator.replica.position.round
+        self.has_thin_link = thin_link is not None
+        self._first_round = replica.position.round
+        self._catch_up_plan: RoundPlan | None = None
+        self._owes_commit = False
+        if thin_link is not None:
+            tuner = self.planner.tuner
+            tuner.encoding = tuner.link_encoding = TOP_K_ENCODINGS[0]
+            if thin_link.catch_up_dtype is not None:
+                count = self.memory_policy.final_round_count
+                last_round = self._first_round + rounds_to_cover_model(replica.vector.size, count)
+                self._catch_up_plan = RoundPlan(
+                    last_round, RoundKind.ASYNC, SelectionKind.RANGE, count, thin_link.catch_up_dtype
+                )
         self.async_applied = dict(sync_aggregator.async_applied)  # Its first commit message comes from this aggregator.
         self._open(now)
 
@@ -136,7 +170,18 @@ class StragglerAggregator(Aggregator):
         if member.slot != self.member.slot or self.replica.digest_at_position(reported.position) != reported.digest:
             return False
         self.member = member
+        self._owes_commit = False  # The worker's catch-up includes the last round.
         return True
+
+    @property
+    def keeps_own_model(self) -> bool:
+        """Whether the worker gets no final model. It can tell that only from a committed asynchronous round."""
+        return self.has_thin_link and self.replica.position.round > self._first_round
+
+    @property
+    def is_catching_up(self) -> bool:
+        """Whether the worker has yet to merge the dense rounds that bring its initial model up to date."""
+        return self._catch_up_plan is not None and self.member.stats.merged_round < self._catch_up_plan.round
 
     @property
     def can_return_to_sync_rounds(self) -> bool:
@@ -157,20 +202,32 @@ class StragglerAggregator(Aggregator):
     def _next_plan(self) -> RoundPlan:
         state, tuner, sync_round = self.replica, self.planner.tuner, self._sync.open_round
         round_, num_parameters = state.position.round + 1, state.vector.size
+        wire_dtype = tuner.encoding.wire_dtype
         if sync_round is None or sync_round.plan.kind is not RoundKind.FINAL:
-            return make_regular_plan(
-                self.config, num_parameters, self.limits.sizes, round_, RoundKind.ASYNC, tuner.count, tuner.wire_dtype
+            if self._catch_up_plan is not None and round_ <= self._catch_up_plan.round:
+                return replace(self._catch_up_plan, round=round_)
+            plan = make_regular_plan(
+                self.config, num_parameters, self.limits.sizes, round_, RoundKind.ASYNC, tuner.count, wire_dtype
             )
-        if (last := state.history.last(1)[-1].plan).kind is RoundKind.ASYNC_FINAL:
-            return replace(last, round=round_)
+            return replace(plan, top_k=tuner.top_k)
+        if self.open_round is not None and self.open_round.plan.kind is RoundKind.ASYNC_FINAL:
+            return replace(self.open_round.plan, round=round_)
+        if self.has_thin_link:  # A dense update could take longer than this worker has saved, and improves little.
+            count = max(self.memory_policy.final_round_count, math.ceil(num_parameters / MAX_ASYNC_FINAL_ROUNDS))
+            plan = RoundPlan(round_, RoundKind.ASYNC_FINAL, SelectionKind.RANGE, count, wire_dtype)
+            return replace(plan, top_k=tuner.encoding.top_k(count))
         count = max(tuner.count, math.ceil(num_parameters / MAX_ASYNC_FINAL_ROUNDS))
         # The synchronous rounds' dtype suits faster links. No later round can send the error of fewer than four bits.
-        wire_dtype = max(tuner.wire_dtype, WireDtype.INT4, key=lambda dtype: dtype.itemsize)
+        wire_dtype = max(wire_dtype, WireDtype.INT4, key=lambda dtype: dtype.itemsize)
         return RoundPlan(round_, RoundKind.ASYNC_FINAL, SelectionKind.RANGE, count, wire_dtype)
 
     def messages_announcing_open_round(self, elapsed_s: float) -> list[ServerMessage]:
         """Return the messages of the open round. The end is not announced until the synchronous rounds have ended."""
-        return [] if self.ended and not self._sync.ended else super().messages_announcing_open_round(elapsed_s)
+        if self.ended and not self._sync.ended:
+            return []
+        if self._owes_commit:
+            return [self.make_commit_message(make_end_of_run_plan(self.replica.position.round + 1), elapsed_s)]
+        return super().messages_announcing_open_round(elapsed_s)
 
     def aggregate_received_buckets(self, term: int, elapsed_s: float, now: float) -> list[ServerMessage]:
         """Close the buckets that the straggler has completed, and return the replies.
@@ -198,7 +255,8 @@ class StragglerAggregator(Aggregator):
         self.replica.inclusion.record_async(self.async_applied)
         last = [entry.plan for entry in self.replica.history.last(MAX_ASYNC_FINAL_ROUNDS)]
         if accumulator.plan.kind is RoundKind.ASYNC_FINAL and covers_all_coordinates(last, self.replica.vector.size):
-            self.end()  # The straggler gets the final global model when the run ends.
+            self.end()  # When the run ends, the straggler gets the final global model, or else this round's commit.
+            self._owes_commit = True
             return messages
         self.planner.tuner.on_commit(accumulator.plan, now - self.opened_s, now)
         if self.planner.tuner.is_due(now):
@@ -244,12 +302,17 @@ class _AsyncAccumulator(RoundAccumulator):
         np.add(sync.store.values_with_error_feedback(indexer), self.progress[span], out=out)
         out -= self._replica.vector[indexer]
 
+    def _count_aggregate_entries(self, update: Floats) -> int:
+        return TOP_K_REPLY_FACTOR * self.plan.top_k_within(update.size)
+
     def _average_buffers(self, state: BucketSum, known: Floats) -> Floats | None:
-        """Return the global model's buffers in one bucket, or None if they equal the straggler's values `known`."""
+        """Return the global model's buffers in one bucket, or None if the straggler keeps its values `known`."""
         assert state.weights is not None
         for slot, weight in zip(state.included, state.weights.buffer_weights, strict=True):
             if self._sync.is_final_round and weight and state.received[slot] != ALL_ZERO_BUCKET_CRC:
                 by_worker = self._sync.straggler_buffers.setdefault(state.bucket.start, {})
                 by_worker[self._name] = weight, state.updates[slot].decode()
+        if self.plan.top_k and not self.plan.carries_buffers(known.size):
+            return None
         global_buffers = self._sync.replica.buffers[state.bucket.start : state.bucket.stop]
         return None if global_buffers.tobytes() == known.tobytes() else global_buffers

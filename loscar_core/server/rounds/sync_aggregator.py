@@ -10,7 +10,6 @@ from collections import deque
 from collections.abc import Collection, Mapping
 from dataclasses import replace
 
-from loscar_core.compression.dtypes import payload_size
 from loscar_core.errors import RoundMismatchError
 from loscar_core.protocol.buckets import Bucket
 from loscar_core.protocol.config import Aggregation, RunConfig
@@ -28,7 +27,6 @@ from loscar_core.server.aggregation.aggregator import Aggregator
 from loscar_core.server.aggregation.divergence_guard import Verdict
 from loscar_core.server.aggregation.rare_rows import RowIndex
 from loscar_core.server.aggregation.round_planner import Pace
-from loscar_core.server.aggregation.topk_accumulator import TopKAccumulator
 from loscar_core.server.aggregation.update_rule import BucketWeights
 from loscar_core.server.aggregation.weighting import ContributionWeighting
 from loscar_core.server.config import ServerLimits
@@ -59,6 +57,7 @@ class SyncAggregator(Aggregator):
         late_members: Active members whose contribution to the last committed round was incomplete.
         weighting: Chooses the weights of all contributions, including those of stragglers.
         straggler_buffers: The stragglers' latest buffers, which the final round averages with the others.
+        top_k_senders: The names of the workers that have sent top-k messages, by slot.
         initial_checksum: Checksum of the run's initial model, or None if this server has begun with a later one.
     """
 
@@ -82,6 +81,7 @@ class SyncAggregator(Aggregator):
         self.store = GlobalModelStore(replica, config, limits, residual)
         self.straggler_buffers: dict[int, dict[str, tuple[float, Floats]]] = {}
         self.members = members
+        self.top_k_senders: dict[int, str] = {}
         self.weighting = ContributionWeighting(config, limits.divergence_factor, layout)
         self.rows = RowIndex(layout)
         is_from_worker = 0 < replica.position.round == residual_lost_round  # It may be in the middle of a sweep.
@@ -129,8 +129,7 @@ class SyncAggregator(Aggregator):
         active = self.members.active()
         self._track_suspended_participants(now)
         self.disconnected.on_round_opened(self.members.workers(), self.replica.position.round, now)
-        accumulator_cls = TopKAccumulator if plan.is_top_k else RoundAccumulator
-        accumulator = accumulator_cls(
+        accumulator = RoundAccumulator(
             plan,
             self.config.seed,
             self.replica,
@@ -144,6 +143,8 @@ class SyncAggregator(Aggregator):
             self.weighting.gain_controller,
         )
         accumulator.reopened = reopened
+        if plan.top_k:
+            accumulator.num_other_senders = len(self.workers_counted_in_mean()) - len(active)
         if plan.kind is RoundKind.FINAL:
             accumulator.straggler_buffers = self.straggler_buffers
         if not reopened:
@@ -152,7 +153,7 @@ class SyncAggregator(Aggregator):
         self.set_open_round(accumulator, now)
         first_opened_s = self.barrier.timing.first_opened_s if reopened and self.barrier is not None else now
         reference_bytes = min(self._recent_round_bytes, default=self.planner.tuner.round_bytes)
-        timing = RoundTiming(first_opened_s, self.pause_end_s, size_ratio=_round_bytes(plan) / reference_bytes)
+        timing = RoundTiming(first_opened_s, self.pause_end_s, size_ratio=plan.contribution_bytes / reference_bytes)
         self.barrier = RoundBarrier(
             accumulator, timing, self.limits, self.members, self.disconnected, self.is_idle, self.abandoned
         )
@@ -237,6 +238,8 @@ class SyncAggregator(Aggregator):
                 member.stats.record_latency(latency_s)
                 self._record_rate(member, accumulator.plan, latency_s)
             member.stats.rounds_contributed += 1
+            if accumulator.plan.top_k:
+                self.top_k_senders[member.slot] = member.name
         if self.barrier is not None:
             self.barrier.on_bucket_received(member, message.bucket, now)
         return True
@@ -253,7 +256,7 @@ class SyncAggregator(Aggregator):
     def _record_rate(self, member: Member, plan: RoundPlan, latency_s: float) -> None:
         # The first rounds of a lone worker are too small to show the rate that the model needs.
         if self.planner.pace is not Pace.LONE_WORKER or plan.count == self.memory_policy.final_round_count:
-            member.stats.round_rates.append(member.stats.estimate_rate(_round_bytes(plan), latency_s))
+            member.stats.round_rates.append(member.stats.estimate_rate(plan.contribution_bytes, latency_s))
 
     def _is_participant(self, member: Member) -> bool:
         """Return whether the worker takes part in the open round, which for a straggler is its asynchronous round."""
@@ -324,6 +327,8 @@ class SyncAggregator(Aggregator):
         assert accumulator is not None
         assert self.barrier is not None
         plan = accumulator.plan
+        if self.store.initial is not None:
+            self.store.initial.preserve(accumulator.indexer)
         accumulator.commit(term, self.members.slots.roster)
         self._consistency.on_commit(accumulator, is_frequent=self.planner.pace is Pace.TUNED)
         if (
@@ -343,7 +348,7 @@ class SyncAggregator(Aggregator):
             self._record_rate(member, plan, now - self.pause_end_s)
         if not accumulator.reopened:
             self.planner.tuner.on_commit(plan, now - self.opened_s, now)
-        self._recent_round_bytes.append(_round_bytes(plan))
+        self._recent_round_bytes.append(plan.contribution_bytes)
 
     def aggregator_for(self, member: Member) -> Aggregator:
         """Return the aggregator of the member's rounds, which is this one unless the member is a straggler."""
@@ -376,7 +381,3 @@ class SyncAggregator(Aggregator):
             self.open_round.residual = self.store.residual
         self.async_applied[incarnation] = entry
         self.replica.inclusion.record_async({incarnation: entry})
-
-
-def _round_bytes(plan: RoundPlan) -> int:
-    return payload_size(plan.wire_dtype, plan.count)

@@ -1,3 +1,3 @@
 """Generated from proto/loscar/v1/parameter_server.proto: `make proto`."""
 
-SHA256 = "94ae66db88a676507ca7fbd1e8643c2c7ffca062f2533a0ae120e7ec165a97a0"
+SHA256 = "96930cbd8b8eb403c8b5d743243df2e5bdc890a2a63defdb32d3909d348ebf4e"

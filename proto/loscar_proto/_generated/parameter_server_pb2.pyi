@@ -174,20 +174,22 @@ class TermStart(_message.Message):
     def __init__(self, term: _Optional[int] = ..., first_round: _Optional[int] = ...) -> None: ...
 
 class Plan(_message.Message):
-    __slots__ = ("round", "kind", "selection", "count", "wire_dtype", "has_large_buckets")
+    __slots__ = ("round", "kind", "selection", "count", "wire_dtype", "has_large_buckets", "top_k")
     ROUND_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
     SELECTION_FIELD_NUMBER: _ClassVar[int]
     COUNT_FIELD_NUMBER: _ClassVar[int]
     WIRE_DTYPE_FIELD_NUMBER: _ClassVar[int]
     HAS_LARGE_BUCKETS_FIELD_NUMBER: _ClassVar[int]
+    TOP_K_FIELD_NUMBER: _ClassVar[int]
     round: int
     kind: RoundKind
     selection: int
     count: int
     wire_dtype: str
     has_large_buckets: bool
-    def __init__(self, round: _Optional[int] = ..., kind: _Optional[_Union[RoundKind, str]] = ..., selection: _Optional[int] = ..., count: _Optional[int] = ..., wire_dtype: _Optional[str] = ..., has_large_buckets: bool = ...) -> None: ...
+    top_k: int
+    def __init__(self, round: _Optional[int] = ..., kind: _Optional[_Union[RoundKind, str]] = ..., selection: _Optional[int] = ..., count: _Optional[int] = ..., wire_dtype: _Optional[str] = ..., has_large_buckets: bool = ..., top_k: _Optional[int] = ...) -> None: ...
 
 class CommittedRound(_message.Message):
     __slots__ = ("position", "plan", "digest")
@@ -348,7 +350,7 @@ class PartialSnapshot(_message.Message):
     def __init__(self, position: _Optional[_Union[Position, _Mapping]] = ..., digest: _Optional[int] = ..., stale: _Optional[_Iterable[_Union[Block, _Mapping]]] = ...) -> None: ...
 
 class Contribution(_message.Message):
-    __slots__ = ("term", "round", "bucket", "values", "checksum", "local_steps", "overlap_steps", "indices", "count", "total_steps", "update_steps", "samples_per_step", "run_steps", "missed_steps", "loss", "num_edits", "has_unknown_momentum", "first_loss")
+    __slots__ = ("term", "round", "bucket", "values", "checksum", "local_steps", "overlap_steps", "total_steps", "update_steps", "samples_per_step", "run_steps", "missed_steps", "loss", "num_edits", "has_unknown_momentum", "first_loss")
     TERM_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     BUCKET_FIELD_NUMBER: _ClassVar[int]
@@ -356,8 +358,6 @@ class Contribution(_message.Message):
     CHECKSUM_FIELD_NUMBER: _ClassVar[int]
     LOCAL_STEPS_FIELD_NUMBER: _ClassVar[int]
     OVERLAP_STEPS_FIELD_NUMBER: _ClassVar[int]
-    INDICES_FIELD_NUMBER: _ClassVar[int]
-    COUNT_FIELD_NUMBER: _ClassVar[int]
     TOTAL_STEPS_FIELD_NUMBER: _ClassVar[int]
     UPDATE_STEPS_FIELD_NUMBER: _ClassVar[int]
     SAMPLES_PER_STEP_FIELD_NUMBER: _ClassVar[int]
@@ -374,8 +374,6 @@ class Contribution(_message.Message):
     checksum: int
     local_steps: int
     overlap_steps: int
-    indices: bytes
-    count: int
     total_steps: int
     update_steps: int
     samples_per_step: int
@@ -385,7 +383,7 @@ class Contribution(_message.Message):
     num_edits: int
     has_unknown_momentum: bool
     first_loss: float
-    def __init__(self, term: _Optional[int] = ..., round: _Optional[int] = ..., bucket: _Optional[int] = ..., values: _Optional[bytes] = ..., checksum: _Optional[int] = ..., local_steps: _Optional[int] = ..., overlap_steps: _Optional[int] = ..., indices: _Optional[bytes] = ..., count: _Optional[int] = ..., total_steps: _Optional[int] = ..., update_steps: _Optional[int] = ..., samples_per_step: _Optional[int] = ..., run_steps: _Optional[int] = ..., missed_steps: _Optional[int] = ..., loss: _Optional[float] = ..., num_edits: _Optional[int] = ..., has_unknown_momentum: bool = ..., first_loss: _Optional[float] = ...) -> None: ...
+    def __init__(self, term: _Optional[int] = ..., round: _Optional[int] = ..., bucket: _Optional[int] = ..., values: _Optional[bytes] = ..., checksum: _Optional[int] = ..., local_steps: _Optional[int] = ..., overlap_steps: _Optional[int] = ..., total_steps: _Optional[int] = ..., update_steps: _Optional[int] = ..., samples_per_step: _Optional[int] = ..., run_steps: _Optional[int] = ..., missed_steps: _Optional[int] = ..., loss: _Optional[float] = ..., num_edits: _Optional[int] = ..., has_unknown_momentum: bool = ..., first_loss: _Optional[float] = ...) -> None: ...
 
 class WorkerReport(_message.Message):
     __slots__ = ("steps", "loss", "idle_s", "elapsed_s", "sent", "included", "deferred", "bytes_up", "bytes_down", "rtt_s", "done", "overhead_s", "device", "batch_fingerprint", "step_offset", "work", "compute_s", "skip_s", "timeline")
@@ -768,20 +766,16 @@ class RosterChange(_message.Message):
     def __init__(self, slots: _Optional[_Iterable[_Union[SlotAssignment, _Mapping]]] = ...) -> None: ...
 
 class AggregateChunk(_message.Message):
-    __slots__ = ("round", "bucket", "values", "included", "indices", "count")
+    __slots__ = ("round", "bucket", "values", "included")
     ROUND_FIELD_NUMBER: _ClassVar[int]
     BUCKET_FIELD_NUMBER: _ClassVar[int]
     VALUES_FIELD_NUMBER: _ClassVar[int]
     INCLUDED_FIELD_NUMBER: _ClassVar[int]
-    INDICES_FIELD_NUMBER: _ClassVar[int]
-    COUNT_FIELD_NUMBER: _ClassVar[int]
     round: int
     bucket: int
     values: bytes
     included: bytes
-    indices: bytes
-    count: int
-    def __init__(self, round: _Optional[int] = ..., bucket: _Optional[int] = ..., values: _Optional[bytes] = ..., included: _Optional[bytes] = ..., indices: _Optional[bytes] = ..., count: _Optional[int] = ...) -> None: ...
+    def __init__(self, round: _Optional[int] = ..., bucket: _Optional[int] = ..., values: _Optional[bytes] = ..., included: _Optional[bytes] = ...) -> None: ...
 
 class Commit(_message.Message):
     __slots__ = ("round", "members", "digest", "plan", "elapsed_ms", "pause_ms", "async_applied", "steps")

@@ -122,6 +122,7 @@ def plan_to_pb(plan: RoundPlan, *, include_round: bool = True) -> pb.Plan:
         count=plan.count,
         wire_dtype=plan.wire_dtype.value,
         has_large_buckets=plan.has_large_buckets,
+        top_k=plan.top_k,
     )
 
 
@@ -138,6 +139,7 @@ def plan_from_pb(message: pb.Plan, round_: int | None = None) -> RoundPlan:
         check_at_most(message.count, "number of coordinates", MAX_NUM_PARAMETERS),
         wire_dtype,
         message.has_large_buckets,
+        check_at_most(message.top_k, "number of top-k values", message.count),
     )
 
 

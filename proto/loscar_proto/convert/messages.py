@@ -46,8 +46,6 @@ def encode_worker_message(message: m.WorkerMessage) -> bytes:
                 checksum=message.checksum,
                 local_steps=message.local_steps,
                 overlap_steps=message.overlap_steps,
-                indices=message.indices,
-                count=message.count,
                 total_steps=message.total_steps,
                 update_steps=message.update_steps,
                 samples_per_step=message.samples_per_step,
@@ -85,8 +83,6 @@ def _contribution_from_pb(message: pb.Contribution) -> m.Contribution:
         message.checksum,
         message.local_steps,
         message.overlap_steps,
-        message.indices,
-        message.count,
         message.total_steps,
         check_at_most(message.update_steps, "number of steps in an update"),
         check_at_most(message.samples_per_step, "number of samples per step"),
@@ -120,8 +116,6 @@ def encode_server_message(message: m.ServerMessage) -> bytes:
                 bucket=message.bucket,
                 values=bytes(message.values),
                 included=message.included,
-                indices=message.indices,
-                count=message.count,
             )
             return pb.ServerMessage(aggregate_chunk=chunk).SerializeToString()
         case m.Commit():
@@ -169,9 +163,7 @@ def _welcome_from_pb(message: pb.Welcome) -> m.Welcome:
 
 
 def _aggregate_chunk_from_pb(message: pb.AggregateChunk) -> m.AggregateChunk:
-    return m.AggregateChunk(
-        message.round, message.bucket, message.values, message.included, message.indices, message.count
-    )
+    return m.AggregateChunk(message.round, message.bucket, message.values, message.included)
 
 
 def _commit_from_pb(message: pb.Commit) -> m.Commit:

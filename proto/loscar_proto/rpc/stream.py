@@ -22,7 +22,7 @@ RECEIPTS_HEADER = "loscar-receipts", "1"
 
 
 MAX_ASSEMBLED_BYTES = 32 << 20
-"""Size limit of a message that arrives in fragments. The largest message is a bucket of a top-k round."""
+"""Size limit of a message that arrives in fragments."""
 
 _FRAME_TAG = encode_frame(pb.Frame())[:1]
 """First byte of a gRPC message that holds a `Frame`. Testing it avoids parsing large messages twice."""

@@ -15,7 +15,7 @@ from loscar_core.errors import ConfigError
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.training_policy import TrainingPolicy
 from loscar_core.server.effects import LogLine
-from loscar_core.worker.current_round import make_worker_round
+from loscar_core.worker.current_round import WorkerRound
 
 SIZE = 1000
 
@@ -36,7 +36,7 @@ def play_round(
     plan = machine.current_round.plan
     before = machine.replica.vector.copy()
     for peer, delta, count in zip((1, 2), deltas, steps, strict=True):
-        worker = make_worker_round(plan, machine.config.seed, SIZE, 0, machine.limits.sizes)
+        worker = WorkerRound(plan, machine.config.seed, SIZE, 0, machine.limits.sizes)
         values = delta[plan.indexer(machine.config.seed, SIZE)].astype(np.float32)
         for message in worker.contribute(values, np.empty(0, np.float32), term=machine.terms.current).messages:
             assert bool(message.indices) == plan.is_top_k

@@ -36,7 +36,7 @@ def make_model(dtype: torch.dtype = torch.float32) -> nn.Module:
 @pytest.mark.parametrize("scale", [0.0, 1e-36, 1.0, 1e28])
 def test_torch_decodes_the_same_bits_as_the_codec(dtype: WireDtype, count: int, scale: float) -> None:
     values = np.random.default_rng(count).standard_normal(count)
-    values[256:] **= 5  # Heavy tails, which int2 and int1 rotate.
+    values[256:] **= 5  # Heavy tails, which int2 rotate.
     payload = encode(np.float32(scale) * values.astype(np.float32), dtype)
     with torch.autocast("cpu"):
         decoded = decode_on_device(payload, dtype, count, torch.device("cpu"))

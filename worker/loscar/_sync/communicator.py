@@ -37,7 +37,7 @@ from loscar._torch.host_copy import HostCopy
 from loscar._torch.indexing import PreparedSelection
 from loscar_core.compression.dtypes import encode
 from loscar_core.compression.encoded_vector import EncodedVector
-from loscar_core.errors import NonFiniteError
+from loscar_core.errors import ConfigError, NonFiniteError
 from loscar_core.methods import MergeInput, Method
 from loscar_core.methods.base import Merge
 from loscar_core.methods.loscar_sgd import LoscarSgd, MergeKind
@@ -444,8 +444,7 @@ class Communicator:
             selection = self._prefetcher.prepare_selection(plan, announcement.indexer)
         else:
             selection = self._flat_model.select(announcement.indexer)
-        # The aggregate of a top-k round has different coordinates than the captured values.
-        self._selection_by_round = {} if plan.is_top_k else {plan.round: selection}
+        self._selection_by_round = {plan.round: selection}
         return PendingRound(announcement, selection)
 
     def _prepare_aggregate(self, result: AggregateUpdate, now: float) -> PreparedUpdate:
@@ -464,6 +463,10 @@ class Communicator:
         merge = self._compute_merge(result)
         if merge is None:
             return no_change
+        if result.plan.top_k and merge.keep != 1:
+            raise ConfigError(
+                f"--selection topk is not for method {self.method.name}, whose merge would discard unsent changes"
+            )
         values = self._flat_model.split_by_segment(selection, merge.values)
         return replace(no_change, selection=selection, values=values, keep=merge.keep, distance=merge.distance)
 
@@ -599,8 +602,7 @@ def _without_arrays(update: AggregateUpdate | CatchUpUpdate) -> ModelUpdate:
 
 def _backlog_size(prepared: PreparedUpdate) -> float:
     """Return the number of float32 values that take as much memory as a queued update."""
-    itemsize = sum(vector.dtype.itemsize for _, vector in prepared.encoded_terms) or 4
-    return prepared.selection.size * itemsize / 4
+    return sum(vector.nbytes for _, vector in prepared.encoded_terms) / 4 or prepared.selection.size
 
 
 def _is_sweep_aggregate(update: ModelUpdate) -> TypeGuard[AggregateUpdate]:

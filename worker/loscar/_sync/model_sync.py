@@ -75,6 +75,7 @@ class UnsentProgressTracker:
     def __init__(self, num_parameters: int, *, leave_when_drained: bool) -> None:
         self.leave_when_drained = leave_when_drained
         self._unsent = np.ones(num_parameters, np.bool_)
+        self._top_k_values_left = num_parameters
         self.in_flight: Indexer | None = None
 
     @property
@@ -84,7 +85,10 @@ class UnsentProgressTracker:
     def on_contribution_resolved(self, aggregate: AggregateUpdate | None) -> None:
         """Mark the parameters that were uploaded last as sent, if the round's average includes the complete upload."""
         if self.in_flight is not None and aggregate is not None and aggregate.fully_included:
-            self._unsent[self.in_flight if aggregate.covered_indexer is None else aggregate.covered_indexer] = False
+            # Top-k rounds leave changes behind, until they have had room for every parameter.
+            self._top_k_values_left -= aggregate.plan.top_k
+            if not aggregate.plan.top_k or self._top_k_values_left < 0:
+                self._unsent[self.in_flight] = False
         self.in_flight = None
 
     def mark_unsent(self, indexer: Indexer | None) -> None:

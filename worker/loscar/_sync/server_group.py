@@ -193,7 +193,8 @@ class ServerGroup:
         """Start the timers and sync schedules. Raises ConfigError if the worker's settings do not fit the run."""
         communicator = self.primary.communicator
         self.stats.start_training(lambda: communicator.status)
-        self._joined_at_start = communicator.status.position.round == 0
+        status = communicator.status  # A straggler that begins from the initial model counts only its own rounds.
+        self._joined_at_start = status.position.round == 0 and not (status.plan and status.plan.kind.is_async)
         for sync in self.model_syncs:
             if sync.communicator.deferred_initialization is not None:
                 sync.communicator.initialize_model(sync.communicator.deferred_initialization)

@@ -15,8 +15,8 @@ from torch import Tensor
 from loscar.devices import GPU_DEVICE_TYPES, copy_to_device
 from loscar_core.compression import packed_format
 from loscar_core.compression.dtypes import QUANTIZATION_BLOCK_SIZE, Payload, WireDtype, payload_size
-from loscar_core.compression.encoded_vector import EncodedVector
-from loscar_core.compression.packed import PackedCodec, RotatingCodec, is_rotated
+from loscar_core.compression.encoded_vector import EncodedVector, SparseVector
+from loscar_core.compression.packed import Int2Codec, PackedCodec, is_rotated
 from loscar_core.units import ceil_div
 
 
@@ -25,6 +25,10 @@ def add_encoded(out: Tensor, vector: EncodedVector, start: int, sign: float) -> 
     stop = start + out.numel()
     if out.is_cpu:
         vector.add_to(out.numpy(), sign, start)
+    elif out.device.type in GPU_DEVICE_TYPES and isinstance(vector, SparseVector):
+        for entries in vector.entries_within(start, stop):
+            indices, values = (copy_to_device(torch.tensor(array), out.device) for array in entries)
+            out.index_add_(0, indices, values, alpha=sign)
     elif out.device.type in GPU_DEVICE_TYPES:
         for chunk in vector.chunks_within(start, stop):
             first, last = max(start, chunk.start), min(stop, chunk.stop)
@@ -37,7 +41,7 @@ def add_encoded(out: Tensor, vector: EncodedVector, start: int, sign: float) -> 
 
 
 def decode_on_device(payload: Payload, dtype: WireDtype, count: int, device: torch.device) -> Tensor:
-    """Copy a valid payload of int8, int4, int2 or int1 to `device`, and return its `count` values there in float32."""
+    """Copy a valid payload of int8, int4 or int2 to `device`, and return its `count` values there in float32."""
     codec = dtype.codec
     group_size = codec.group_size if isinstance(codec, PackedCodec) else QUANTIZATION_BLOCK_SIZE
     num_groups = ceil_div(count, group_size)
@@ -53,10 +57,10 @@ def decode_on_device(payload: Payload, dtype: WireDtype, count: int, device: tor
     headers = data[: 2 * num_groups].view(torch.int16).view(num_groups, 1)
     table_rows = data[2 * num_groups :].int().view(num_groups, -1)
     if codec.table_offsets(host_headers).any():  # Computing the offsets again is cheaper than uploading them.
-        table_rows += 256 * (headers & packed_format.SPARSE) * (1 + (headers < 0))
+        table_rows += 256 * (headers & packed_format.SPARSE)
     levels = _levels_by_byte(codec, device).index_select(0, table_rows.view(-1)).view(num_groups, group_size)
     num_whole = count // group_size  # A short last group is never rotated.
-    if isinstance(codec, RotatingCodec):
+    if isinstance(codec, Int2Codec):
         if is_rotated(host_headers[:num_whole]).any():
             whole, flags = levels[:num_whole], headers[:num_whole]
             # The factors are exact even in TF32, and `out` keeps autocast from rounding the product to bfloat16.

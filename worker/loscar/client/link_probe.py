@@ -20,7 +20,7 @@ from loscar_proto.rpc.errors import from_rpc_error
 
 log = logging.getLogger("loscar.worker.server")
 
-MIN_PROBE_BYTES, PROBE_GROWTH_FACTOR = 16 << 10, 4
+MIN_PROBE_BYTES, PROBE_GROWTH_FACTOR = 4 << 10, 4
 MIN_TRANSFER_S = 0.3
 """Probes grow until one takes this much longer than a round trip, so that jitter hardly affects the result."""
 

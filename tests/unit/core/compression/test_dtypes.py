@@ -250,7 +250,7 @@ def test_int8_rejects_a_negative_scale_and_minus_128(payload: bytes) -> None:
         decode(payload, WireDtype.INT8, 2)
 
 
-# --- int4, int2 and int1
+# --- int4 and int2
 
 
 def test_int4_layout() -> None:

@@ -1,4 +1,4 @@
-"""Tests of int4, int2 and int1 on hard distributions, of the fused functions, and of the compiled kernels."""
+"""Tests of int4 and int2 on hard distributions, of the fused functions, and of the compiled kernels."""
 
 from __future__ import annotations
 
@@ -13,7 +13,6 @@ from loscar_core.compression.dtypes import (
     WireDtype,
     decode,
     encode,
-    encode_and_subtract,
     payload_norms,
     payload_size,
     validate_payload,
@@ -179,3 +178,10 @@ def test_kernels_give_the_same_bits_as_numpy(dtype: WireDtype, monkeypatch: pyte
 def test_server_and_worker_do_not_import_numba_before_they_need_it() -> None:
     script = "import sys, loscar.session, loscar_core.server.state_machine; sys.exit('numba' in sys.modules)"
     subprocess.run([sys.executable, "-c", script], check=True, timeout=100)
+
+
+def encode_and_subtract(values: np.ndarray, wire_dtype: WireDtype) -> bytes:
+    """Encode a contiguous 1-D float32 array like `encode`, and replace its values by their quantization errors."""
+    payload = bytes(encode(values, wire_dtype))
+    wire_dtype.codec.decode_add(payload, values, -1.0)
+    return payload

@@ -29,7 +29,7 @@ from loscar_core.protocol.messages import (
 from loscar_core.protocol.round_plan import HistoryEntry, RoundKind, RoundPlan
 from loscar_core.protocol.term_history import Position
 from loscar_core.selection.selectors import SelectionKind
-from loscar_core.worker.current_round import make_worker_round
+from loscar_core.worker.current_round import WorkerRound
 from loscar_core.worker.effects import AggregateUpdate, CatchUpUpdate
 from loscar_core.worker.state_machine import WorkerStateMachine
 
@@ -184,7 +184,7 @@ def test_all_zero_parameter_buckets_are_sent_without_values(dtype: WireDtype) ->
     plan = RoundPlan(1, RoundKind.TRAIN, SelectionKind.ALL, 9, dtype)
     delta, buffers = np.zeros(9, np.float32), np.zeros(2, np.float32)
     delta[3:6] = 1
-    current = make_worker_round(plan, 1, 9, 2, SMALL)
+    current = WorkerRound(plan, 1, 9, 2, SMALL)
     record = current.contribute(delta.copy(), buffers)
     assert [(m.bucket, bool(m.values)) for m in record.messages] == [(0, False), (1, True), (2, False), (3, True)]
     np.testing.assert_array_equal(record.sent != 0, delta != 0)

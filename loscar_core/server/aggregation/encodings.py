@@ -1,0 +1,97 @@
+"""The encodings among which the auto-tuner chooses, and the choice of the one that suits a link."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from loscar_core.compression.dtypes import WireDtype
+from loscar_core.compression.sparse import estimate_payload_size
+from loscar_core.protocol.config import RunConfig
+from loscar_core.protocol.model_size_policy import MemoryPolicy
+from loscar_core.protocol.round_plan import MAX_TOP_K_RATIO, MIN_TOP_K_RATIO
+from loscar_core.protocol.training_policy import TrainingPolicy
+from loscar_core.selection.selectors import SelectionKind
+from loscar_core.units import ceil_div
+
+
+class Encoding(NamedTuple):
+    """A format of a round's messages.
+
+    Attributes:
+        top_k_ratio: Number of coordinates for each value that a worker sends, or 0 for dense messages.
+        max_steps: Longest acceptable time for the whole model in this format, in steps of the fastest worker.
+        harmless_s: A time that is acceptable however short the steps are.
+    """
+
+    wire_dtype: WireDtype
+    top_k_ratio: int = 0
+    max_steps: float = math.inf
+    harmless_s: float = 0.0
+
+    def top_k(self, count: int) -> int:
+        """Return the value of `RoundPlan.top_k` for a round with `count` coordinates."""
+        return self.top_k_ratio and ceil_div(count, self.top_k_ratio)
+
+    def num_bytes(self, count: int) -> int:
+        """Return the payload size of a contribution to a round with `count` coordinates."""
+        return estimate_payload_size(self.wire_dtype, count, self.top_k(count))
+
+
+DENSE_ENCODINGS = (
+    Encoding(WireDtype.INT2, max_steps=32.0, harmless_s=2.0),
+    Encoding(WireDtype.INT4, max_steps=2.0),
+    Encoding(WireDtype.INT8, max_steps=1.0),
+    Encoding(WireDtype.BFLOAT16, max_steps=1.0),
+    Encoding(WireDtype.FLOAT32, max_steps=1.0),
+)
+"""Within one step, a wider dtype costs nothing. A small GPT learned as much with int2 as with int4 when the model took
+1.7 steps in int4, and more when it took 5 or 12 steps."""
+
+TOP_K_ENCODINGS = (
+    Encoding(WireDtype.INT2, MAX_TOP_K_RATIO),
+    Encoding(WireDtype.INT2, 2 * MIN_TOP_K_RATIO, max_steps=8.0, harmless_s=0.5),
+    Encoding(WireDtype.INT2, MIN_TOP_K_RATIO, max_steps=8.0, harmless_s=0.5),
+)
+
+
+def list_encodings(config: RunConfig, memory_policy: MemoryPolicy) -> list[Encoding]:
+    """Return the encodings that a run's options allow, smallest first."""
+    policy = TrainingPolicy.for_run(config)
+    if config.selection is SelectionKind.TOPK:
+        # A top-k value costs far more CPU time and memory than a dense one, so a very large model sends few.
+        is_fixed = config.density is not None or memory_policy.spills_to_disk
+        allowed = TOP_K_ENCODINGS[:1] if is_fixed else TOP_K_ENCODINGS
+        return [encoding._replace(wire_dtype=config.wire_dtype or encoding.wire_dtype) for encoding in allowed]
+    if config.wire_dtype is not None:
+        return [Encoding(config.wire_dtype)]
+    dense = [each for each in DENSE_ENCODINGS if each.wire_dtype.itemsize <= policy.widest_tuned_dtype.itemsize]
+    return [TOP_K_ENCODINGS[0], *dense] if policy.may_choose_top_k else dense
+
+
+def choose_encoding(
+    encodings: Sequence[Encoding],
+    current: Encoding,
+    *,
+    num_parameters: int,
+    per_byte_s: float,
+    step_s: float,
+    margin: float,
+) -> Encoding:
+    """Return the largest of `encodings` that is fast enough, but at most the next one after `current`.
+
+    Args:
+        per_byte_s: Seconds that a round takes for each byte of a contribution.
+        step_s: Seconds per step of the fastest worker.
+        margin: Factor by which a limit must be crossed before the choice changes.
+    """
+
+    def is_fast_enough(encoding: Encoding, tolerance: float) -> bool:
+        limit_s = max(encoding.harmless_s, encoding.max_steps * step_s)
+        return per_byte_s * encoding.num_bytes(num_parameters) < tolerance * limit_s
+
+    index = encodings.index(current)
+    if index + 1 < len(encodings) and is_fast_enough(encodings[index + 1], 1 / margin):
+        return encodings[index + 1]
+    return next((encoding for encoding in encodings[index:0:-1] if is_fast_enough(encoding, margin)), encodings[0])
