@@ -121,9 +121,9 @@ def select(kind: int, seed: int, round_: int, d: int, k: int) -> np.ndarray:
 
 # --- Wire dtypes: proto/SPEC.md ---
 
-GROUP_SIZE = {"int8": 512, "int4": 128, "int2": 256, "int1": 256}  # Number of values that have a common scale.
-LEVELS = {"int4": [0, *range(-7, 8)], "int2": [1, -1, 3, -3], "int1": [1, -1]}
-SPARSE_LEVELS = {"int2": [0, 1, 0, -1], "int1": [0, 1]}
+GROUP_SIZE = {"int8": 512, "int4": 128, "int2": 256}  # Number of values that have a common scale.
+LEVELS = {"int4": [0, *range(-7, 8)], "int2": [1, -1, 3, -3]}
+SPARSE_LEVELS = np.array([0, 1, 0, -1])
 SIGNS = 1 - 2.0 * np.unpackbits(np.frombuffer(hashlib.sha256(b"loscar").digest(), "u1"), bitorder="little")
 ROTATION = np.array([[(-1) ** (i & j).bit_count() for j in range(256)] for i in range(256)]) * SIGNS / 16
 
@@ -135,16 +135,15 @@ def quantize(group: np.ndarray, dtype: str) -> tuple[bytes, np.ndarray]:
         integers = np.rint(group / max(scale, 1e-30))
         return (scale.tobytes(), integers) if dtype == "int8" else (scale.tobytes()[2:], integers + 8)
     is_sparse = not group.all()
-    has_sign_bit = -group.min() > group.max() if is_sparse else group.size == 256
+    is_rotated = group.size == 256 and not is_sparse
     if is_sparse:
-        group = -group if has_sign_bit else group
-        codes = (group > group.max() / 4) + 3 * (group < -group.max() / 4) * (dtype == "int2")
+        codes = (np.abs(group) > np.abs(group).max() / 4) * np.where(group < 0, 3, 1)
     else:
-        group = ROTATION @ group if has_sign_bit else group
-        codes = (group < 0) + 2 * (np.abs(group) > 1.25 * np.abs(group).mean()) * (dtype == "int2")
-    levels = np.array((SPARSE_LEVELS if is_sparse else LEVELS)[dtype])[codes]
+        group = ROTATION @ group if is_rotated else group
+        codes = (group < 0) + 2 * (np.abs(group) > 1.25 * np.abs(group).mean())
+    levels = np.array(SPARSE_LEVELS if is_sparse else LEVELS[dtype])[codes]
     scale = int(np.float32(levels @ group / max(1, levels @ levels)).view("<u4")) >> 16 & 0x7FFE
-    return (scale | int(has_sign_bit) << 15 | is_sparse).to_bytes(2, "little"), codes
+    return (scale | int(is_rotated) << 15 | is_sparse).to_bytes(2, "little"), codes
 
 
 def encode(values: np.ndarray, dtype: str) -> bytes:
@@ -182,13 +181,41 @@ def decode(data: bytes, dtype: str, count: int) -> np.ndarray:
     packed = np.frombuffer(data, "u1", offset=2 * scales.size)
     codes = (packed[:, None] >> np.arange(0, 8, 8 // per_byte, "u1") & len(LEVELS[dtype]) - 1).reshape(-1)[:count]
     levels = np.array(LEVELS[dtype], np.float32)[codes]
-    if is_sparse.any():
-        signs = np.repeat(is_sparse * np.where(np.signbit(scales), -1, 1), size)[:count]
-        levels[signs != 0] = (signs * np.array(SPARSE_LEVELS[dtype])[codes])[signs != 0]
+    in_sparse_group = np.repeat(is_sparse > 0, size)[:count]
+    levels[in_sparse_group] = SPARSE_LEVELS[codes[in_sparse_group]]
     groups = levels[: count // size * size].reshape(-1, size)
     if (rotated := np.flatnonzero((np.signbit(scales) > is_sparse)[: len(groups)])).size:
         groups[rotated] = groups[rotated] @ ROTATION + 0.0  # Adding zero turns -0 into 0.
     return levels * np.repeat(np.abs(scales), size)[:count]
+
+
+def encode_top_k(values: np.ndarray, dtype: str) -> bytes:
+    """Encode the nonzero values of a bucket with their indices. In int2 and int4, all get the mean magnitude."""
+    indices = np.flatnonzero(values)
+    if not indices.size:
+        return b""
+    gaps, kept = (np.diff(indices, prepend=-1) - 1).astype("<u4"), values[indices]
+    body = gaps.view("u1").reshape(-1, 4).T[:3].tobytes()
+    if dtype in LEVELS:
+        body += bytes(kept.size) + np.packbits(kept < 0, bitorder="little").tobytes() + np.abs(kept).mean().tobytes()
+    else:
+        body += encode(kept, dtype)
+    deflate = zlib.compressobj(wbits=-zlib.MAX_WBITS)
+    return struct.pack("<I", kept.size) + deflate.compress(body) + deflate.flush()
+
+
+def decode_top_k(data: bytes, dtype: str, count: int) -> np.ndarray:
+    """Decode the index/value pairs of a bucket to `count` float32 values."""
+    values = np.full(count, -0.0, np.float32)  # Unlike 0.0, adding this leaves every bit of a weight unchanged.
+    if n := int.from_bytes(data[:4], "little"):
+        body = np.frombuffer(zlib.decompress(data[4:], -zlib.MAX_WBITS), "u1")
+        gaps, codes, signs, table = np.split(body, [3 * n, 4 * n, 4 * n + ceil_div(n, 8)])
+        indices = np.cumsum([1, 1 << 8, 1 << 16] @ gaps.reshape(3, n) + 1) - 1
+        if dtype in LEVELS:
+            values[indices] = table.view("<f4")[codes] * (1 - 2.0 * np.unpackbits(signs, count=n, bitorder="little"))
+        else:
+            values[indices] = decode(body[3 * n :].tobytes(), dtype, n)
+    return values
 
 
 def unpack(chunk: pb.SnapshotChunk) -> np.ndarray:
@@ -212,7 +239,7 @@ class Member:
         self.caught_up = self.finished = False
         self.steps = 0
         self.plan: pb.Plan | None = None
-        hello = pb.Hello(protocol_version=9, name=name, incarnation=self.incarnation, layout=LAYOUT)
+        hello = pb.Hello(protocol_version=10, name=name, incarnation=self.incarnation, layout=LAYOUT)
         hello.vector_checksum = zlib.crc32(x.tobytes())
         self.send(hello=hello)
 
@@ -285,7 +312,8 @@ class Member:
             self.outgoing.put(None)
             return
         self.indices = select(plan.selection, self.config.seed, plan.round, self.x.size, plan.count)
-        self.average = np.zeros(self.indices.size, np.float32)
+        self.encode, self.decode = (encode_top_k, decode_top_k) if plan.top_k else (encode, decode)
+        self.average = np.full(self.indices.size, -0.0, np.float32)
         self.included = np.zeros(self.indices.size, bool)
         self.sent = np.zeros(self.indices.size, np.float32)
         if self.caught_up:
@@ -299,13 +327,15 @@ class Member:
         # The server weights contributions by step count. Each coordinate is sent every size / count rounds.
         unsent_steps = min(self.steps, (self.config.local_steps or 10) * self.x.size // plan.count)
         self.sent = self.x[self.indices] - self.replica[self.indices]
+        if plan.top_k:
+            self.sent[np.argsort(-np.abs(self.sent))[plan.top_k :]] = 0
         words = 2, plan.selection, self.config.seed, plan.round, self.x.size, plan.count
         checksum = zlib.crc32(struct.pack("<IIQQQQ", *words))
         size = bucket_size(plan, self.sent.size)
         for bucket, start in enumerate(range(0, self.sent.size, size)):
-            values = encode(self.sent[start : start + size], plan.wire_dtype)
+            values = self.encode(self.sent[start : start + size], plan.wire_dtype)
             # Only the quantized value counts as sent. The error stays in x - replica.
-            self.sent[start : start + size] = decode(values, plan.wire_dtype, min(size, self.sent.size - start))
+            self.sent[start : start + size] = self.decode(values, plan.wire_dtype, min(size, self.sent.size - start))
             message = pb.Contribution(term=self.term, round=plan.round, bucket=bucket, values=values, checksum=checksum)
             if bucket == 0:
                 message.total_steps, message.update_steps = self.steps, unsent_steps
@@ -317,7 +347,7 @@ class Member:
         start = m.bucket * size
         if m.values:  # empty if the snapshot that is being received will cover this bucket
             count = min(size, self.sent.size - start)
-            self.average[start : start + count] = decode(m.values, self.plan.wire_dtype, count)
+            self.average[start : start + count] = self.decode(m.values, self.plan.wire_dtype, count)
         # The slot's bit refers to this worker only if the roster assigns it the slot.
         bits = np.unpackbits(np.frombuffer(m.included, np.uint8), bitorder="little")
         owns_slot = self.slot < len(self.roster) and self.roster[self.slot] == self.incarnation

@@ -30,11 +30,14 @@ DEFAULT_SCRIPTS = ["gpt", "finetune", "mixer", "ngram"]
 """These have at least 100,000 parameters. The budget of a smaller model would not even cover the heartbeats."""
 
 BITS, DOWNLOAD_FACTOR = 8, 3
-SWEPT_BITS = 4, 8, 16, 64, 256
+OVERHEAD_FACTOR = 1.25
+"""A run takes about this much longer than its share of the script, which must not raise its budget of bits."""
+
+SWEPT_BITS = 2, 8, 32, 128
 
 
 class Setup(NamedTuple):
-    """A fleet whose links can upload `bits` bits per parameter in a run without overhead."""
+    """A fleet whose links can upload `bits` bits per parameter in the whole run."""
 
     machines: int = 2
     bits: float = BITS
@@ -76,7 +79,7 @@ class Script:
     def measure(self, setup: Setup) -> dict[str, Any]:
         """Return the speedups of a fleet, and the mean bits per parameter that a link has carried in each direction."""
         sleep_s = self._arguments.seconds
-        run_s = sleep_s + self._compute_s / setup.machines
+        run_s = OVERHEAD_FACTOR * (sleep_s + self._compute_s / setup.machines)
         upload = setup.bits * self.num_parameters / run_s
         link = f"rtt=10ms,up={upload:.0f}bit,down={DOWNLOAD_FACTOR * upload:.0f}bit"
         fleet = Fleet("", speeds=(1,) * setup.machines, joins_at=setup.joins_at, link=link)

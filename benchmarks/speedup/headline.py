@@ -8,6 +8,7 @@ command to the exit of the last. The saved models are evaluated afterward, on te
     lora    SmolLM2-135M with LoRA under `Trainer`, at 20 Mbit/s and 50 ms: two equal machines, the second at half
             speed, and `torchrun` with DDP and the second machine at half speed. DDP runs only with the first seed.
     full    all weights of Pythia-14M under `Trainer`, at 100 Mbit/s and 50 ms: two equal machines.
+    thin    the same, but the second machine has 2 Mbit/s of upload and 8 Mbit/s of download.
     images  a ResNet in a plain loop that decodes and augments JPEG files, at 100 Mbit/s and 50 ms: two equal machines.
 
 Each run is paired with the script alone. If their CPU times per computed micro-batch differ by more than 3 %, and a
@@ -71,7 +72,10 @@ PHOTO_SIDE, IMAGE_STEPS_PER_STEP = 288, 7
 
 @dataclass(frozen=True)
 class Workload:
-    """A model and how it is trained. All setups use the same learning rate."""
+    """A model and how it is trained. All setups use the same learning rate.
+
+    Both machines have `link`, unless `first_link` describes that of the first machine.
+    """
 
     label: str
     model: str
@@ -79,6 +83,7 @@ class Workload:
     learning_rate: float
     batch_size: int
     link: str
+    first_link: str = ""
 
 
 @dataclass(frozen=True)
@@ -93,6 +98,15 @@ class Setup:
 WORKLOADS = {
     "lora": Workload("SmolLM2-135M, LoRA", "HuggingFaceTB/SmolLM2-135M", True, 7e-3, 1, "rtt=50ms,rate=20mbit"),
     "full": Workload("Pythia-14M, all weights", "EleutherAI/pythia-14m", False, 1e-4, 4, "rtt=50ms,rate=100mbit"),
+    "thin": Workload(
+        "Pythia-14M, all weights, 2 Mbit/s",
+        "EleutherAI/pythia-14m",
+        False,
+        1e-4,
+        4,
+        "rtt=50ms,up=2mbit,down=8mbit",
+        "lan",
+    ),
     "images": Workload("ResNet, JPEG files", "", False, 0.1, 64, "rtt=50ms,rate=100mbit"),
 }
 SETUPS = {
@@ -101,7 +115,13 @@ SETUPS = {
     "half": Setup("LOSCAR, second at half speed", "loscar", (1, 2)),
     "ddp": Setup("DDP, second at half speed", "ddp", (1, 2)),
 }
-TARGETS = {("lora", "equal"): 1.85, ("lora", "half"): 1.38, ("full", "equal"): 1.7, ("images", "equal"): 1.7}
+TARGETS = {
+    ("lora", "equal"): 1.85,
+    ("lora", "half"): 1.38,
+    ("full", "equal"): 1.7,
+    ("images", "equal"): 1.7,
+    ("thin", "equal"): 1.3,
+}
 
 TIME_PARTS = {
     "Start-up (s)": ".1f",
@@ -168,7 +188,7 @@ class Machines:
 
 def train(workload: Workload, setup: Setup, script: Sequence[str], directory: Path) -> Run:
     """Run the script, and return its times in seconds since the start. Exit with the log of a machine that fails."""
-    network = Network([LinkSpec.parse(workload.link)] * 2)
+    network = Network([LinkSpec.parse(workload.first_link or workload.link), LinkSpec.parse(workload.link)])
     with network.running(), contextlib.ExitStack() as cleanup:
         machines = Machines(network, directory, cleanup)
         for machine, slowdown in enumerate(setup.slowdowns):

@@ -123,6 +123,14 @@ class RoundPlan:
         """Return the part of `top_k` that corresponds to `size` of the round's coordinates, rounded up."""
         return ceil_div(self.top_k * size, self.count)
 
+    def count_drained(self, *, splits_work: bool) -> int:
+        """Return how many coordinates the round counts as sent for a worker that has taken its last step.
+
+        Top-k rounds must have had room for every parameter. A straggler that shares a script's work gives up its small
+        changes instead, because they would take longer than it has saved, and the others train on similar data.
+        """
+        return self.count if splits_work and self.kind.is_async else self.top_k or self.count
+
     def carries_buffers(self, num_values: int) -> bool:
         """Return whether the round includes so many changed buffers, which must cost less than the parameters."""
         # A buffer takes four bytes and a top-k value about one, so buffers get an eighth of a top-k round's bytes.

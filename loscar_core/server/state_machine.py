@@ -382,6 +382,7 @@ class ServerStateMachine(ServerState):
                 link_verdict.ensure_record(self, hello, Admission.WAITING)
                 raise LinkPendingError(f"worker {hello.name} has to measure its connection")
             case Accept() as decision:
+                link_verdict.restore_thin_link(self, decision.hello)
                 self._add_member(peer, decision, caller)
 
     def _add_member(self, peer: int, decision: Accept, caller: CallerIdentity) -> None:

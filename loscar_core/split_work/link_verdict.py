@@ -19,6 +19,7 @@ from typing import NamedTuple
 from loscar_core.compression.dtypes import WireDtype, payload_size
 from loscar_core.compression.sparse import estimate_payload_size
 from loscar_core.errors import LinkPendingError, SlowLinkError
+from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.messages import Hello, LeaveReason
 from loscar_core.protocol.model_size_policy import MemoryPolicy
 from loscar_core.protocol.training_policy import TrainingPolicy
@@ -105,10 +106,13 @@ class _Outlook(NamedTuple):
 # --- Before a worker joins ----------------------------------------------------------------------------------
 
 
+def _is_judged(config: RunConfig, hello: Hello) -> bool:
+    return config.split_work and hello.measures_link and config.main_worker not in ("", hello.name)
+
+
 def must_wait(server: ServerState, hello: Hello) -> bool:
     """Return whether a worker has to call `judge` before it may join."""
-    is_judged = server.config.split_work and hello.measures_link and server.config.main_worker not in ("", hello.name)
-    if not is_judged or harmless_rate(server) <= SLOWEST_RATE:
+    if not _is_judged(server.config, hello) or harmless_rate(server) <= SLOWEST_RATE:
         return False
     if (record := server.split_run.links.get(hello.incarnation)) is not None:
         return record.admission in (Admission.WAITING, Admission.DISMISSED)
@@ -254,7 +258,8 @@ def _review_slowed_link(server: ServerState, member: Member, record: LinkRecord)
     rate = member.stats.link_rate
     if _allows_averages(server, member, rate, MIN_AVERAGES_TO_STAY):
         return
-    if member.straggler_aggregator is None and TrainingPolicy.for_run(server.config).may_choose_top_k:
+    may_switch = member.straggler_aggregator is None and member.hello.measures_link  # Shards could disagree.
+    if may_switch and TrainingPolicy.for_run(server.config).may_choose_top_k:
         record.thin_link = ThinLink()  # The next commit makes the worker a straggler.
         if _allows_averages(server, member, rate, MIN_AVERAGES_TO_JOIN):
             record.speed = LinkSpeed(rate, rate, member.stats.speed.rtt_s)
@@ -300,12 +305,13 @@ def dismiss_drained(server: ServerState) -> None:
 
 def _allows_averages(server: ServerState, member: Member, rate: float, num_averages: int) -> bool:
     # The rate of a member's rounds includes the time for their replies.
-    estimate_s = _sparse_sweep_s if server.split_run.links[member.incarnation].thin_link else _sweep_s
+    is_thin = server.split_run.links[member.incarnation].thin_link is not None
+    estimate_s = _sparse_sweep_s if is_thin else _sweep_s
     sweep_s = estimate_s(server, LinkSpeed(rate, math.inf, member.stats.speed.rtt_s))
     if num_averages * sweep_s <= MIN_AVERAGES_TO_STAY * HARMLESS_S:
         return True
     outlook = _find_outlook(server, member.name)
-    return outlook is None or num_averages * sweep_s <= outlook.total_s
+    return outlook is None or num_averages * sweep_s <= (outlook.with_min_length() if is_thin else outlook).total_s
 
 
 # --- Records ------------------------------------------------------------------------------------------------
@@ -320,6 +326,18 @@ def ensure_record(server: ServerState, hello: Hello, admission: Admission) -> Li
     if len(server.split_run.links) > 2 * server.limits.max_workers:  # Every restart of a worker adds a record.
         del server.split_run.links[next(iter(server.split_run.links))]
     return record
+
+
+def restore_thin_link(server: ServerState, hello: Hello) -> None:
+    """Take over the verdict of a previous server, if a worker's last round shows that it has had a thin link."""
+    plan = hello.recent_rounds[-1].plan if hello.recent_rounds else None
+    was_thin = plan is not None and plan.kind.is_async and plan.top_k > 0
+    if (
+        was_thin
+        and _is_judged(hello.config or server.config, hello)
+        and hello.incarnation not in server.split_run.links
+    ):
+        ensure_record(server, hello, Admission.ADMITTED).thin_link = ThinLink()
 
 
 def _admit(server: ServerState, record: LinkRecord) -> None:

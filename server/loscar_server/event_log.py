@@ -152,4 +152,5 @@ def plan_to_fields(plan: RoundPlan) -> dict[str, Any]:
         "count": plan.count,
         "wire_dtype": plan.wire_dtype.value,
         "has_large_buckets": plan.has_large_buckets,
+        "top_k": plan.top_k,
     }

@@ -11,7 +11,7 @@ from doc_pages import ROOT
 from loscar._torch.flat_model import FlatModel
 from loscar.client.retry_policy import may_retry
 from loscar_core.compression.dtypes import WireDtype, decode, encode
-from loscar_core.compression.index_coding import decode_indices
+from loscar_core.compression.sparse import decode_sparse
 from loscar_core.errors import all_errors
 from loscar_core.protocol.config import run_id_from_name
 from loscar_core.protocol.global_model_replica import GlobalModelReplica, state_checksum
@@ -53,10 +53,11 @@ def test_parts() -> None:
         assert " ".join(str(part.size) for part in plan.buckets(1, int(dimension))) == parts
 
 
-def test_indices() -> None:
-    for coordinates, coded in table("Indices"):
-        indices = np.array(coordinates.split(), np.int64)
-        assert np.array_equal(decode_indices(bytes.fromhex(coded), indices.size, 1 << 22), indices)
+def test_top_k_payloads_decode_to_the_listed_pairs() -> None:
+    for name, positions, values, coded in table("Indices and values"):
+        entries = decode_sparse(bytes.fromhex(coded), WireDtype(name), 1 << 18)
+        assert entries.indices.tolist() == [int(position) for position in positions.split()]
+        assert entries.values.tolist() == [float(value) for value in values.split()]
 
 
 def test_names_and_checksums() -> None:
@@ -65,10 +66,6 @@ def test_names_and_checksums() -> None:
     (frozen,) = FlatModel(model).layout.frozen
     parameters, none = np.array([1, 2, 3, 4], np.float32), np.empty(0, np.float32)
     state = GlobalModelReplica.initial(parameters, none)
-    digests = []
-    for kind in (SelectionKind.RANDOM, SelectionKind.TOPK):
-        plan = RoundPlan(1, RoundKind.TRAIN, kind, 2, WireDtype.FLOAT32)
-        digests.append(state.next_digest(plan, np.array([1, 3]), np.array([2.5, 4.5], np.float32), None))
     assert [result for _, result in table("Names and checksums")] == [
         run_id_from_name("first-run").hex(),
         str(Shard(1, 2).derive_seed(42)),
@@ -77,7 +74,7 @@ def test_names_and_checksums() -> None:
         sign_token(bytes(range(32)), "anna", 1_800_000_000),
         f"{state.digest:08x}",
         f"{state_checksum(parameters, np.array([7], np.float32)):08x}",
-        *(f"{digest:08x}" for digest in digests),
+        f"{state.next_digest(np.array([2.5, 4.5], np.float32), None):08x}",
     ]
 
 

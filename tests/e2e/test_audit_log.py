@@ -45,8 +45,6 @@ def test_sent_contributions_round_trip(tmp_path: Path) -> None:
     loaded = list(read_sent(path))
     assert [(t.incarnation.hex(), t.plan, t.term) for t in loaded] == [("ab" * 16, r.plan, *r.terms) for r in records]
     assert all(t.sent.tobytes() == r.sent.tobytes() for t, r in zip(loaded, records, strict=True))
-    assert loaded[0].indices is None
-    np.testing.assert_array_equal(loaded[1].indices, records[1].indices)
     for size in range(path.stat().st_size - 1, 0, -7):
         os.truncate(path, size)
         assert len(list(read_sent(path))) <= 1

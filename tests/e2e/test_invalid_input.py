@@ -93,7 +93,7 @@ def run_failing(capsys: pytest.CaptureFixture[str]) -> RunFailing:
         ("--density much", "--density must be a number, got 'much'"),
         (
             "--wire-dtype float8",
-            "--wire-dtype must be one of float32, bfloat16, int8, int4, int2, int1, got 'float8'",
+            "--wire-dtype must be one of float32, bfloat16, int8, int4, int2, got 'float8'",
         ),
         ("--selection topk --method dppf", "--selection topk is not for method dppf"),
         ("--selection tail", "--selection must be one of"),

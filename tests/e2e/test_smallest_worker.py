@@ -17,8 +17,9 @@ from selections import select
 
 import loscar
 from loscar_core.compression.dtypes import WireDtype, decode, encode
+from loscar_core.compression.encoded_vector import SparseVector
+from loscar_core.compression.sparse import encode_payload
 from loscar_core.selection.selectors import SelectionKind
-from loscar_core.server.aggregation.autotune import MAX_TRANSFER_STEPS_BY_DTYPE
 
 SCRIPT = Path(__file__).resolve().parents[2] / "examples" / "smallest_worker.py"
 RUN = ["--run-name", "mixed", "--min-workers", "2", "--recovery-timeout", "2s"]
@@ -37,8 +38,11 @@ def official(address: str, model: torch.nn.Linear) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(120)
-def test_final_model_matches_the_official_worker_after_a_server_crash(processes: Processes) -> None:
-    server, model = processes.server(*RUN, "--rounds", "100000"), torch.nn.Linear(64, 1)
+@pytest.mark.parametrize("options", [(), ("--selection", "topk", "--wire-dtype", "int2")], ids=["dense", "top-k"])
+def test_final_model_matches_the_official_worker_after_a_server_crash(
+    processes: Processes, options: tuple[str, ...]
+) -> None:
+    server, model = processes.server(*RUN, *options, "--rounds", "100000"), torch.nn.Linear(64, 1)
     smallest = processes.python(str(SCRIPT), server.address, "smallest")
     with ThreadPoolExecutor(1) as pool:
         other = pool.submit(official, server.address, model)
@@ -69,7 +73,7 @@ def test_selection_matches_the_core(kind: SelectionKind) -> None:
             assert np.array_equal(actual, select(kind, 42, round_, d, k)), (d, k, round_)
 
 
-@pytest.mark.parametrize("kind", [kind for kind, _ in MAX_TRANSFER_STEPS_BY_DTYPE])
+@pytest.mark.parametrize("kind", WireDtype)
 def test_encoding_matches_the_core(kind: WireDtype) -> None:
     example = runpy.run_path(str(SCRIPT))
     for size in (1, 65, 512, 1301):
@@ -77,7 +81,7 @@ def test_encoding_matches_the_core(kind: WireDtype) -> None:
         actual, expected = example["encode"](values, kind.value), encode(values, kind)
         assert len(actual) == len(expected)
         assert np.array_equal(example["decode"](expected, kind.value, size), decode(expected, kind, size))
-        if kind in (WireDtype.INT2, WireDtype.INT1):  # The encoders choose different rotations and scales.
+        if kind is WireDtype.INT2:  # The encoders choose different rotations and scales.
             errors = [np.square(decode(payload, kind, size) - values).sum() for payload in (actual, expected)]
             assert errors[0] <= 1.2 * errors[1] + 1e-4
             assert example["decode"](actual, kind.value, size).tobytes() == decode(actual, kind, size).tobytes()
@@ -91,3 +95,15 @@ def test_unsupported_dtype_and_selection_are_reported() -> None:
         example["encode"](np.ones(3, np.float32), "float16")
     with pytest.raises(SystemExit, match="does not know selection 4"):
         example["select"](4, 42, 1, 9, 2)
+
+
+@pytest.mark.parametrize("dtype", WireDtype)
+def test_top_k_payloads_of_either_encoder_decode_equally_on_both_sides(dtype: WireDtype) -> None:
+    example, rng = runpy.run_path(str(SCRIPT)), np.random.default_rng(0)
+    values = rng.standard_normal(200_000, np.float32) * (rng.random(200_000) < 0.005)
+    values[1000:90_000] = 0
+    for payload in example["encode_top_k"](values, dtype.value), encode_payload(values, dtype, values.size):
+        vector = SparseVector(dtype, values.size)
+        vector.receive(0, values.size, payload)
+        assert np.array_equal(example["decode_top_k"](payload, dtype.value, values.size), vector.decode())
+        assert np.linalg.norm(vector.decode() - values) < 0.7 * np.linalg.norm(values)

@@ -20,7 +20,13 @@ def plan_from_fields(line: Mapping[str, Any]) -> RoundPlan:
     kind = RoundKind[line["kind"].upper()]
     selection = SelectionKind(line["selection"])
     return RoundPlan(
-        line["round"], kind, selection, line["count"], WireDtype(line["wire_dtype"]), line["has_large_buckets"]
+        line["round"],
+        kind,
+        selection,
+        line["count"],
+        WireDtype(line["wire_dtype"]),
+        line["has_large_buckets"],
+        line["top_k"],
     )
 
 

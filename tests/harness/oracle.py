@@ -50,10 +50,7 @@ class ObservedContribution(accounting.SentContribution):
             if bucket.is_buffer and message.values:
                 buffers[bucket.start : bucket.stop] = np.frombuffer(message.values, "<f4")
         (term,), incarnation = record.terms, engine.membership.incarnation
-        indices = record.indices.copy() if record.plan.is_top_k else None
-        return cls(
-            incarnation, record.plan, term, engine.replica.digest, record.sent.copy(), indices, incarnation, buffers
-        )
+        return cls(incarnation, record.plan, term, engine.replica.digest, record.sent.copy(), incarnation, buffers)
 
 
 @dataclass(eq=False)

@@ -32,6 +32,8 @@ from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.phases.base import ServerPhase
+from loscar_core.split_work.link_record import Admission, ThinLink
+from loscar_core.split_work.link_verdict import ensure_record
 from loscar_core.worker.replica import ReplicaStatus
 from loscar_core.worker.state_machine import WorkerStateMachine
 
@@ -59,6 +61,7 @@ class RandomSchedule:
         link_change: Probability that the speed of a link changes.
         backlog: Value of `max_backlog_rounds`.
         joiners: Number of additional workers that join during the run.
+        thin_links: Give these workers the initial model, and the verdict that they have thin links.
         stops: Request an early stop at some point, and again after a server crash.
         attackers: Number of additional workers that turn malicious at some point (see `_Schedule._misbehave`).
         worker_requests_stop: Run without a round limit until one worker requests the end.
@@ -89,6 +92,7 @@ class RandomSchedule:
     link_change: float = 0.0
     backlog: int = 8
     joiners: int = 0
+    thin_links: bool = False
     stops: bool = False
     attackers: int = 0
     worker_requests_stop: bool = False
@@ -239,7 +243,10 @@ class _Schedule:
                 self._reconnect(worker)
         if self.joiners and chance() < 0.003 and self._round() > 0:
             self.joiners -= 1
-            joiner = cluster.add_worker(f"j{self.joiners}", seed=self.joiners + 1)
+            joiner = cluster.add_worker(f"j{self.joiners}", seed=None if chaos.thin_links else self.joiners + 1)
+            if chaos.thin_links:
+                record = ensure_record(cluster.machine, joiner.engine.make_hello(), Admission.ADMITTED)
+                record.thin_link = ThinLink(True, self.random.choice([None, WireDtype.INT2]))
             self._reconnect(joiner)
         if chance() < chaos.crash and self.crashes < chaos.crashes and cluster.machine.phase is ServerPhase.RUNNING:
             worker = self.random.choice(cluster.workers)

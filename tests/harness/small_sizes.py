@@ -6,7 +6,6 @@ from loscar_core.protocol.transfer_sizes import MemoryLimits, TransferSizes
 
 SMALL = TransferSizes(
     max_bucket_size=3,
-    top_k_bucket_size=9,
     alignment=2,
     snapshot_chunk_size=7,
     min_snapshot_chunk_size=2,

@@ -161,7 +161,7 @@ def test_workers_and_server_keep_their_quantization_error(wire_dtype: WireDtype)
     assert np.abs(residual).max() > 0
 
 
-@pytest.mark.parametrize("wire_dtype", [WireDtype.INT4, WireDtype.INT1])
+@pytest.mark.parametrize("wire_dtype", [WireDtype.INT4, WireDtype.INT2])
 @pytest.mark.parametrize("policy", POLICY_SIZES)
 def test_server_feeds_back_its_quantization_error_under_every_memory_policy(policy: str, wire_dtype: WireDtype) -> None:
     settings = {"aggregation": Aggregation.MEAN, "density": 0.5, "wire_dtype": wire_dtype}

@@ -21,8 +21,8 @@ from loscar_core.protocol.config import FinalRound
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.server import effects as fx
 from loscar_core.server.rounds.sync_aggregator import SyncAggregator
-from loscar_core.worker import reconcile_contributions
-from loscar_core.worker.current_round import WorkerRound
+from loscar_core.worker import reconcile_contributions, state_machine
+from loscar_core.worker.effects import AggregateUpdate
 
 UPDATE_THEN_COMMIT = [fx.AsyncUpdateApplied, fx.RoundCommitted]
 MINORITIES = RandomSchedule(
@@ -125,12 +125,11 @@ def drop_residual(patch: pytest.MonkeyPatch) -> None:
 
 def resend_included_progress(patch: pytest.MonkeyPatch) -> None:
     """Make workers keep progress that was included in round 7, so that they send it again."""
-    included_values = WorkerRound.included_values
-    patch.setattr(
-        WorkerRound,
-        "included_values",
-        lambda self, *args: None if self.plan.round == 7 else included_values(self, *args),
-    )
+
+    def forget_sent(**fields: Any) -> Any:
+        return AggregateUpdate(**fields | ({"sent": None} if fields["plan"].round == 7 else {}))
+
+    patch.setattr(state_machine, "AggregateUpdate", forget_sent)
 
 
 def skip_add_back(patch: pytest.MonkeyPatch) -> None:

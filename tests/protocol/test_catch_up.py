@@ -434,7 +434,7 @@ def test_catch_up_completes_over_short_streams_while_rounds_continue(selection: 
     memory = MemoryLimits(aggregate_log_fraction=2)
     sizes = replace(SMALL, snapshot_chunk_size=2, max_snapshot_growth=1, max_bucket_size=12, memory=memory)
     config = RunConfig(seed=5, density=0.05, selection=selection, wire_dtype=WireDtype.FLOAT32)
-    run = Cluster(2, config, num_parameters=80, sizes=replace(sizes, top_k_bucket_size=20))
+    run = Cluster(2, config, num_parameters=80, sizes=sizes)
     run.connect_all()
     regular, absent = run.workers
     run.run(until=lambda: absent.merged_round >= 2)

@@ -14,12 +14,11 @@ from doc_pages import ROOT
 
 from loscar_core import PROTOCOL_VERSION
 from loscar_core.compression.dtypes import WireDtype, decode, encode
-from loscar_core.compression.index_coding import encode_indices
+from loscar_core.compression.sparse import encode_payload
 from loscar_core.protocol.config import Aggregation, RunConfig
 from loscar_core.protocol.messages import Goodbye
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.selection.selectors import SelectionKind, as_indices
-from loscar_core.worker.current_round import top_k
 from loscar_proto._generated import parameter_server_pb2 as pb
 
 RECORDED = {
@@ -118,20 +117,18 @@ def selections() -> list[int]:
         for round_, dimension, count in ((1, 20, 6), (7, 4813, 2407), (9, 300_010, 100_000)):
             plan = RoundPlan(round_, RoundKind.TRAIN, kind, count, WireDtype.INT8)
             results += [plan.checksum(42, dimension), *(bucket.stop for bucket in plan.buckets(42, dimension))]
-            if not plan.is_top_k:
-                results.append(zlib.crc32(as_indices(plan.indexer(42, dimension)).astype("<i8")))
-    return [*results, *top_k(np.array([1, -3, 2, 3, 0], np.float32), 2).tolist()]
+            results.append(zlib.crc32(as_indices(plan.indexer(42, dimension)).astype("<i8")))
+    return results
 
 
 def current_checksums() -> dict[str, str]:
     integers = (np.arange(1300) * 37 % 255 - 127).astype(np.float32)
     payloads = {kind: bytes(encode(integers, kind)) for kind in WireDtype}
     values = [payload + decode(payload, kind, integers.size).tobytes() for kind, payload in payloads.items()]
-    indices = np.cumsum(np.arange(900) % 40 + 1)
     samples = {
         "messages": pb.DESCRIPTOR.serialized_pb,
         "values": b"".join(values),
-        "indices": zlib.decompress(encode_indices(indices, 1 << 22), -zlib.MAX_WBITS),  # Compressors differ.
+        "indices": zlib.decompress(encode_payload(integers, WireDtype.INT2, 900)[4:], -zlib.MAX_WBITS),
         "selections": repr(selections()).encode(),
         "conversation": "".join(map(conversation, (SelectionKind.SWEEP, SelectionKind.TOPK))).encode(),
     }

@@ -12,6 +12,7 @@ from torch import Tensor, nn
 
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.protocol.config import Aggregation, OuterStepMode
+from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.aggregation.accumulator import BucketSum
 from loscar_core.server.rounds.straggler_aggregator import _AsyncAccumulator
 from loscar_lab.tasks.base import ArrayDataset, Task
@@ -67,7 +68,7 @@ RARE_ROW_CASES: dict[str, tuple[dict[str, Any], dict[str, Any]]] = {
     "default": ({}, {}),
     "weight decay": ({"weight_decay": 0.01}, {}),
     "int2": ({}, {"config": {"wire_dtype": WireDtype.INT2}}),
-    "int1": ({}, {"config": {"wire_dtype": WireDtype.INT1}}),
+    "topk": ({}, {"config": {"selection": SelectionKind.TOPK}}),
     "weight decay and int2": ({"weight_decay": 0.01}, {"config": {"wire_dtype": WireDtype.INT2}}),
     "long rows": ({"width": 600, "weight_decay": 0.01}, {"config": {"wire_dtype": WireDtype.INT2}}),
     "expert": ({"interleaved": False, "weight_decay": 0.01}, {"config": {"wire_dtype": WireDtype.INT2}}),
@@ -83,10 +84,9 @@ MAX_RATIO_WITH_NOISE = {
     "weight decay and int2": 1.45,
     "long rows": 1.2,
     "straggler and int2": 1.45,
-    "int1": 1.2,
     "straggler": 1.15,
 }
-"""On interleaved rows, the error of int2 can hide a slow worker, and the outer step amplifies that of int1."""
+"""On interleaved rows, the error of int2 can hide a slow worker."""
 
 
 @pytest.mark.extended

@@ -18,6 +18,7 @@ SCHEDULES = {
     "default settings": DEFAULTS,
     "split work": replace(DEFAULTS, script_steps=60, cut=0.0, joiners=1),
     "split work with cuts and crashes": replace(DEFAULTS, script_steps=60, crash=0.001, joiners=1),
+    "thin links": replace(DEFAULTS, script_steps=100, workers=(1, 2), crash=0.0005, joiners=2, thin_links=True),
     "quiet": RandomSchedule(),
     "cuts": RandomSchedule(cut=0.006),
     "crashes": RandomSchedule(cut=0.003, crash=0.003),
@@ -29,7 +30,6 @@ SCHEDULES = {
     "int8": RandomSchedule(cut=0.004, crash=0.001, wire_dtype=WireDtype.INT8),
     "int4": RandomSchedule(cut=0.004, crash=0.001, wire_dtype=WireDtype.INT4),
     "int2": RandomSchedule(cut=0.004, crash=0.001, wire_dtype=WireDtype.INT2),
-    "int1": RandomSchedule(cut=0.004, crash=0.001, wire_dtype=WireDtype.INT1),
     "topk": RandomSchedule(
         cut=0.004, crash=0.001, deadlines=True, slow=True, joiners=1, selections=(SelectionKind.TOPK,)
     ),
@@ -52,16 +52,16 @@ def test_invariants_hold_in_random_schedules(name: str, seeds: range) -> None:
         SCHEDULES[name].run(seed)
 
 
-# The int2 schedules are skipped: a byte holds four or eight values, but a message holds only two values here.
+# The int2 schedules are skipped: a byte holds four values, but a message holds only two values here.
 @pytest.mark.slow
-@pytest.mark.parametrize("name", [name for name in SCHEDULES if name not in ("int2", "int1")])
+@pytest.mark.parametrize("name", [name for name in SCHEDULES if name != "int2"])
 def test_invariants_hold_with_many_buckets(name: str) -> None:
     for seed in range(100, 106):
         replace(SCHEDULES[name], sizes=SMALL).run(seed)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", [name for name in SCHEDULES if name not in ("int2", "int1")])
+@pytest.mark.parametrize("name", [name for name in SCHEDULES if name != "int2"])
 def test_invariants_hold_with_a_very_large_model(name: str) -> None:
     for seed in range(3):
         replace(SCHEDULES[name], sizes=replace(SMALL, memory=replace(SMALL.memory, very_large_model_size=1))).run(seed)

@@ -390,7 +390,6 @@ def test_straggler_replica_is_file_backed_if_the_model_is_too_large(tmp_path: Pa
 @pytest.mark.parametrize(
     ("settings", "reason"),
     [
-        ({"selection": SelectionKind.TOPK}, "top-k"),
         ({"method": "paper"}, "--method paper"),
         ({"overlap_steps": 1}, "fixed local or overlap steps"),
         ({"sizes": TransferSizes(memory=MemoryLimits(straggler_memory_size=39))}, "no disk space"),

@@ -123,7 +123,6 @@ class RoundAccumulator:
         residual_storage: Holds the residual on the selection after the round, for the closed buckets. It may be longer
             than the selection, and is None until it is needed.
         reopened: Whether the round was restarted with other members.
-        num_other_senders: Number of workers outside the round. A top-k aggregate has room for k values of each.
         straggler_buffers: Further weights and changes for the mean of the buffers, by bucket start and worker name.
     """
 
@@ -150,7 +149,6 @@ class RoundAccumulator:
         self.residual_storage = reusable_array
         self._aggregate_values = plan.make_vector(indexer_size(self.indexer))
         self.reopened = False
-        self.num_other_senders = 0
         self._momentum = momentum
         self._gain_controller = gain_controller
         self.straggler_buffers: Mapping[int, Mapping[str, tuple[float, Floats]]] = {}
@@ -384,7 +382,7 @@ class RoundAccumulator:
                 self.residual_storage = np.empty(self.plan.count, np.float32)
             update = self.residual_storage[positions]
         self._aggregate(state, update)
-        top_k = self._count_aggregate_entries(update) if self.plan.top_k else None
+        top_k = self._count_aggregate_entries(state, update) if self.plan.top_k else None
         if self.residual is not None:
             update += self.residual[slice_indexer(self.indexer, positions)]
 
@@ -394,10 +392,11 @@ class RoundAccumulator:
             self._aggregate_values.add_to(update, -1.0, bucket.start)
         return replace(empty, values=payload)
 
-    def _count_aggregate_entries(self, update: Floats) -> int:
+    def _count_aggregate_entries(self, state: BucketSum, update: Floats) -> int:
         """Return how many values the top-k aggregate of a bucket may have, given its update without the residual."""
-        # With fewer than all workers have sent, a worker would subtract progress that it does not get back.
-        return int(np.count_nonzero(update)) + self.num_other_senders * self.plan.top_k_within(update.size)
+        assert state.weights is not None
+        # If the aggregate omitted coordinates of a worker, that worker would subtract progress and not get it back.
+        return int(np.count_nonzero(update)) + state.weights.num_stragglers * self.plan.top_k_within(update.size)
 
     def _close_buffers(self, state: BucketSum, empty: AggregateChunk) -> AggregateChunk:
         """Close a bucket of buffers, and return the message `empty` with its new values if any have changed."""

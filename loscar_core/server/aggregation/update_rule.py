@@ -51,6 +51,7 @@ class BucketWeights:
         deferred_slots: The contributions that the bucket leaves out for now. They have no entry in the other tuples.
         rare_rows: For each update, the rare rows that it has trained, as half-open ranges of positions: start, stop,
             start and so on. Empty if the bucket has no rare rows.
+        num_stragglers: Number of workers whose updates come from the residual, and need room in a top-k aggregate.
     """
 
     scales: tuple[float, ...]
@@ -60,6 +61,7 @@ class BucketWeights:
     outer_step: OuterStep | None = None
     deferred_slots: tuple[int, ...] = ()
     rare_rows: tuple[tuple[int, ...], ...] = ()
+    num_stragglers: int = 0
 
     @property
     def buffer_weights(self) -> tuple[float, ...]:

@@ -136,7 +136,8 @@ class ContributionWeighting:
         rms_by_worker = {name: size for name, size in rms_by_worker.items() if verdict(name) is not Verdict.DEFER}
         trusted = [name for name in workers if name not in suspects]
         if self._aggregation is Aggregation.MEAN:
-            return BucketWeights(tuple(float(name not in suspects) for name in rms_by_worker), max(1, len(trusted)))
+            scales = tuple(float(name not in suspects) for name in rms_by_worker)
+            return BucketWeights(scales, max(1, len(trusted)), num_stragglers=len(stragglers))
 
         speeds = self._relative_speeds(trusted)
         for name, size in rms_by_worker.items():
@@ -165,6 +166,7 @@ class ContributionWeighting:
             speeds=tuple(speeds.get(name, 0.0) for name in rms_by_worker),
             min_weight=0.0 if plan.kind.is_async else 1 / max(1, num_working),
             outer_step=outer_step,
+            num_stragglers=len(stragglers),
         )
 
     def _scale(self, name: str, leader: str) -> float:

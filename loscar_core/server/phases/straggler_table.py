@@ -55,7 +55,7 @@ class StragglerTable:
     def aggregator_for(self, member: Member) -> StragglerAggregator | None:
         return None if member.straggler_aggregator is None else self._aggregators.get(member.incarnation)
 
-    def demote_to_straggler(self, member: Member, now: float) -> bool:
+    def demote_to_straggler(self, member: Member, now: float, *, is_joining: bool = False) -> bool:
         """Switch a slow worker to asynchronous rounds. Return False if there is no space for its copy of the model."""
         sync = self._sync
         num_parameters, limits = sync.replica.vector.size, sync.limits
@@ -65,14 +65,12 @@ class StragglerTable:
             return False
         thin_link, source = self._thin_link(member), sync.replica
         if thin_link is not None and thin_link.has_initial_model:
-            if (
-                sync.store.initial is not None
-                and member.hello.vector_checksum == sync.initial_checksum
-                and not member.is_streaming
-            ):
+            # The verdict describes the worker only at its first join. Later, it may have trained.
+            self._server.split_run.links[member.incarnation].thin_link = ThinLink()
+            if sync.store.initial is not None and is_joining and not member.hello.has_model_state:
                 source = replace(sync.store.initial.to_replica(), steps=sync.replica.steps)
                 source.position = Position(self._server.terms.current, 0)
-            else:  # The worker has trained since the verdict, and gets a snapshot.
+            else:
                 thin_link = ThinLink()
         storage[:] = source.vector
         aggregator = StragglerAggregator(sync, member, now, source.copy(storage), thin_link)
@@ -90,12 +88,15 @@ class StragglerTable:
         """Return whether a member has a thin link, and is in the synchronous rounds although others can run them."""
         if self._thin_link(member) is None or member.straggler_aggregator is not None:
             return False
-        return any(self._thin_link(other) is None for other in self._server.members.active())
+        return any(self._thin_link(other) is None for other in self._server.members.workers() if other.is_ready)
 
     def demote_on_join(self, member: Member) -> None:
         """Give a worker with a thin link its asynchronous rounds before it is sent any model."""
-        if self._must_leave_sync_rounds(member) and not self._sync.ended:
-            self.demote(member)
+        if self._sync.open_round is None or self._server.ending.stop_reason is not None:
+            return
+        # The open round may hold an update from the worker's previous stream, which would then count twice.
+        if self._must_leave_sync_rounds(member) and member.incarnation not in self._sync.open_round.slots.values():
+            self.demote(member, is_joining=True)
 
     def try_resume(self, member: Member, hello: Hello) -> bool:
         """Resume a reconnected straggler's asynchronous rounds and return True, or discard them if that fails."""
@@ -107,10 +108,10 @@ class StragglerTable:
         self._sync.disconnected.remove(member)
         return True
 
-    def demote(self, member: Member) -> None:
+    def demote(self, member: Member, *, is_joining: bool = False) -> None:
         """Switch a slow worker to asynchronous updates, or log once why that is impossible."""
         obstacle = self._sync.policy.reason_without_stragglers
-        if obstacle is None and self.demote_to_straggler(member, self._server.now):
+        if obstacle is None and self.demote_to_straggler(member, self._server.now, is_joining=is_joining):
             cause = "slow connection" if self._thin_link(member) else f"latency {member.stats.recent_latency_s:.2g} s"
             self._server.log(f"worker {member.name} is a straggler ({cause}); switching it to asynchronous updates")
         elif member.should_warn_once(OneTimeWarning.DELAYS_ROUNDS):
@@ -127,10 +128,11 @@ class StragglerTable:
 
     def serve(self, straggler: StragglerAggregator) -> None:
         """Apply and answer what a straggler has sent, if the synchronous round can accept it now."""
-        # An inclusion table cannot record an update before the first round.
-        if straggler.open_round is None or not (self._sync.accepts_async_updates and self._sync.replica.position.round):
-            return
         server, member = self._server, straggler.member
+        # A worker can tell that its update was applied only once a round has been committed, and the roster lists it.
+        is_known = self._sync.replica.position.round > 0 and member.incarnation in server.members.slots.roster
+        if straggler.open_round is None or not (is_known and self._sync.accepts_async_updates):
+            return
         accumulator = straggler.open_round
         previous_digest = straggler.replica.digest
         messages = straggler.aggregate_received_buckets(
@@ -154,8 +156,12 @@ class StragglerTable:
 
     def promotion_time(self, barrier: RoundBarrier) -> float | None:
         """Return when the stragglers are recalled to the synchronous rounds because those have no workers, or None."""
-        since_s = barrier.no_workers_since_s
-        return None if since_s is None or not self.connected else since_s + self._server.limits.worker_timeout_s
+        since_s, limits = barrier.no_workers_since_s, self._server.limits
+        if since_s is None or not self.connected:
+            return None
+        # A return costs a snapshot, which on a thin link takes much longer than a restart of the other workers.
+        are_thin = all(straggler.has_thin_link for straggler in self.connected)
+        return since_s + (limits.slot_ttl_s if are_thin else limits.worker_timeout_s)
 
     def _promote(self, straggler: StragglerAggregator) -> None:
         """Return a straggler to the synchronous rounds, and send it the global model."""
@@ -231,5 +237,5 @@ class StragglerTable:
         for straggler in self._aggregators.values():
             straggler.end()
         for straggler in self.connected:
-            for message in straggler.messages_announcing_open_round(self._clock.elapsed_s(self._server.now)):
+            for message in straggler.make_end_messages(self._clock.elapsed_s(self._server.now)):
                 self._server.send(straggler.member, message)

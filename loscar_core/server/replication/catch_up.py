@@ -79,6 +79,8 @@ class CatchUpSender:
             # A new worker with the initial model lacks only what the rounds have changed.
             has_rounds = state.position.round > 0
             has_initial_model = hello.vector_checksum == self._aggregator.initial_checksum
+            if member.straggler_aggregator is not None:  # Its rounds may have begun from that model.
+                return self.catch_up(member, now, is_usable=has_initial_model)
             is_usable = has_initial_model and not (has_rounds and hello.has_model_state)
             # A lone worker's open round holds many steps, without which the new worker should not begin.
             pending = (
@@ -143,7 +145,9 @@ class CatchUpSender:
             changed = [*self._changed_parameters(abandoned), Block(state.vector.size, self._num_values)]
             stale, num_replayed = self._plan(state, None, base_round, changed)
         else:  # Replay is optional for workers, so joining must not need it.
-            stale, num_replayed = self._plan(state, log if base_round else None, base_round, ())
+            stale, num_replayed = self._plan(
+                state, log if base_round or member.straggler_aggregator else None, base_round, ()
+            )
 
         num_recent = NUM_RECENT_ROUNDS
         lost_round = self._aggregator.residual_lost_round

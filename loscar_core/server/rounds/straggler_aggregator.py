@@ -167,16 +167,18 @@ class StragglerAggregator(Aggregator):
     def try_resume(self, member: Member, hello: Hello) -> bool:
         """Attach a reconnected worker and return True, if it has the same slot and its model state still matches."""
         reported = hello.partial_snapshot or hello
-        if member.slot != self.member.slot or self.replica.digest_at_position(reported.position) != reported.digest:
+        digest = self.replica.digest_at_position(reported.position)
+        if reported.position.round == self._first_round == 0:  # The history lacks the digest of an initial model.
+            digest = self._sync.initial_checksum
+        if member.slot != self.member.slot or digest != reported.digest:
             return False
         self.member = member
-        self._owes_commit = False  # The worker's catch-up includes the last round.
         return True
 
     @property
     def keeps_own_model(self) -> bool:
         """Whether the worker gets no final model. It can tell that only from a committed asynchronous round."""
-        return self.has_thin_link and self.replica.position.round > self._first_round
+        return self.has_thin_link and self.replica.position.round > self._first_round and not self.is_catching_up
 
     @property
     def is_catching_up(self) -> bool:
@@ -223,11 +225,15 @@ class StragglerAggregator(Aggregator):
 
     def messages_announcing_open_round(self, elapsed_s: float) -> list[ServerMessage]:
         """Return the messages of the open round. The end is not announced until the synchronous rounds have ended."""
-        if self.ended and not self._sync.ended:
-            return []
-        if self._owes_commit:
-            return [self.make_commit_message(make_end_of_run_plan(self.replica.position.round + 1), elapsed_s)]
-        return super().messages_announcing_open_round(elapsed_s)
+        return [] if self.ended and not self._sync.ended else super().messages_announcing_open_round(elapsed_s)
+
+    def make_end_messages(self, elapsed_s: float) -> list[ServerMessage]:
+        """Return the messages that announce the end of the run to a worker that keeps its own model."""
+        round_ = self.replica.position.round
+        # The last round has had no commit, unless a catch-up has brought the worker past it.
+        if self._owes_commit and self.member.replication.sent_round < round_:
+            return [self.make_commit_message(make_end_of_run_plan(round_ + 1), elapsed_s)]
+        return self.messages_announcing_open_round(elapsed_s)
 
     def aggregate_received_buckets(self, term: int, elapsed_s: float, now: float) -> list[ServerMessage]:
         """Close the buckets that the straggler has completed, and return the replies.
@@ -302,7 +308,7 @@ class _AsyncAccumulator(RoundAccumulator):
         np.add(sync.store.values_with_error_feedback(indexer), self.progress[span], out=out)
         out -= self._replica.vector[indexer]
 
-    def _count_aggregate_entries(self, update: Floats) -> int:
+    def _count_aggregate_entries(self, state: BucketSum, update: Floats) -> int:
         return TOP_K_REPLY_FACTOR * self.plan.top_k_within(update.size)
 
     def _average_buffers(self, state: BucketSum, known: Floats) -> Floats | None:

@@ -143,8 +143,6 @@ class SyncAggregator(Aggregator):
             self.weighting.gain_controller,
         )
         accumulator.reopened = reopened
-        if plan.top_k:
-            accumulator.num_other_senders = len(self.workers_counted_in_mean()) - len(active)
         if plan.kind is RoundKind.FINAL:
             accumulator.straggler_buffers = self.straggler_buffers
         if not reopened:
@@ -250,7 +248,8 @@ class SyncAggregator(Aggregator):
         is_straggler = member.straggler_aggregator is not None
         if not is_straggler:
             self._consistency.on_contribution(member.slot, message)
-        covered = plan.count / self.replica.vector.size if plan.kind.is_regular else 0.0
+        num_drained = plan.count_drained(splits_work=self.config.split_work)
+        covered = num_drained / self.replica.vector.size if plan.kind.is_regular else 0.0
         self.weighting.on_contribution(member.name, member.incarnation, message, covered, is_straggler=is_straggler)
 
     def _record_rate(self, member: Member, plan: RoundPlan, latency_s: float) -> None:

@@ -18,9 +18,9 @@ from dataclasses import dataclass, field
 import numpy as np
 from numpy.typing import NDArray
 
-from loscar_core.compression.dtypes import block_norms, decode, encode
+from loscar_core.compression.dtypes import WireDtype, block_norms
 from loscar_core.compression.encoded_vector import EncodedVector
-from loscar_core.protocol.buckets import Bucket
+from loscar_core.compression.sparse import encode_payload
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.protocol.transfer_sizes import TransferSizes
@@ -44,7 +44,6 @@ class SentContribution:
         term: Term of the server that the contribution was made for.
         base_digest: Digest of the state that the progress is measured from.
         sent: The update δ̂ as the server decodes it, float32.
-        indices: Ascending int64 coordinates for a top-k selection, otherwise None.
         owner: Key under which the progress is summed, or None to leave it out of the sums.
     """
 
@@ -53,7 +52,6 @@ class SentContribution:
     term: int
     base_digest: int
     sent: Floats
-    indices: Indices | None = None
     owner: Hashable = None
 
 
@@ -172,11 +170,7 @@ class Accountant:
 
     def indices_of(self, contribution: SentContribution) -> Indices:
         """Return the coordinates of a contribution."""
-        return (
-            as_indices(contribution.plan.indexer(self._seed, self._num_parameters))
-            if contribution.indices is None
-            else contribution.indices
-        )
+        return as_indices(contribution.plan.indexer(self._seed, self._num_parameters))
 
     def find(self, incarnation: bytes, plan: RoundPlan, term: int) -> list[SentContribution]:
         """Return a member's contributions to a round, oldest first.
@@ -216,7 +210,7 @@ class Accountant:
         for bucket, weights in zip(buckets, update.weights, strict=False):  # The last weights are those of the buffers.
             positions = slice(bucket.start, bucket.stop)
             sent = contribution.sent[positions]
-            norms = [block_norms(sent, update.plan.wire_dtype)]
+            norms = [_block_norms(sent, update.plan)]
             content.residual[indices[positions]] += aggregate(
                 weights, [EncodedVector.from_float32(sent)], bucket.size, norms
             )
@@ -242,24 +236,11 @@ class Accountant:
             if index >= len(buckets):
                 continue  # This bucket holds buffers.
             bucket = buckets[index]
-            bucket_values = [_bucket_values(contribution, bucket) for contribution in contributions]
             indices = selected[bucket.start : bucket.stop]
-            if plan.is_top_k:
-                indices = np.unique(
-                    np.concatenate(
-                        [
-                            changed[0],
-                            *(top_k_indices for top_k_indices, _ in bucket_values if top_k_indices is not None),
-                        ]
-                    )
-                )
-            updates = np.zeros((len(contributions), indices.size), np.float32)
-            for contribution, update, (top_k_indices, values) in zip(
-                contributions, updates, bucket_values, strict=True
-            ):
-                update[slice(None) if top_k_indices is None else np.searchsorted(indices, top_k_indices)] = values
-                content.add(content.in_model, contribution, indices if top_k_indices is None else top_k_indices, values)
-            norms = None if plan.is_top_k else [block_norms(update, plan.wire_dtype) for update in updates]
+            updates = [contribution.sent[bucket.start : bucket.stop] for contribution in contributions]
+            for contribution, update in zip(contributions, updates, strict=True):
+                content.add(content.in_model, contribution, indices, update)
+            norms = [_block_norms(update, plan) for update in updates]
             vectors = [EncodedVector.from_float32(update) for update in updates]
             mean = aggregate(committed.weights[index], vectors, indices.size, norms)
             if (outer_step := committed.weights[index].outer_step) is not None and indices.size:
@@ -267,8 +248,11 @@ class Accountant:
                 selected_momentum = momentum[indices]
                 outer_step.apply(mean, selected_momentum)
                 momentum[indices] = selected_momentum
+            top_k = int(np.count_nonzero(mean)) + committed.weights[index].num_stragglers * plan.top_k_within(mean.size)
             mean += content.residual[indices]
-            decoded = decode(encode(mean, plan.wire_dtype), plan.wire_dtype, mean.size)
+            encoded = plan.make_vector(mean.size)
+            encoded.insert(0, mean.size, encode_payload(mean, plan.wire_dtype, top_k if plan.top_k else None))
+            decoded = encoded.decode()
             content.vector[indices] += decoded
             content.residual[indices] = mean - decoded
             content.move_to_model(indices)
@@ -276,9 +260,6 @@ class Accountant:
         return np.concatenate(changed)
 
 
-def _bucket_values(contribution: SentContribution, bucket: Bucket) -> tuple[Indices | None, Floats]:
-    """Return the top-k coordinates (or None) and the values of a contribution within a bucket."""
-    if contribution.indices is None:
-        return None, contribution.sent[bucket.start : bucket.stop]
-    start, stop = np.searchsorted(contribution.indices, (bucket.start, bucket.stop))
-    return contribution.indices[start:stop], contribution.sent[start:stop]
+def _block_norms(values: Floats, plan: RoundPlan) -> Floats:
+    """Return the norms with the server's precision, which for top-k is that of the packed dtypes."""
+    return block_norms(values, WireDtype.INT2 if plan.top_k else plan.wire_dtype)

@@ -187,7 +187,7 @@ def replay(accountant: Accountant, initial: Floats, rounds: Sequence[tuple[Event
             raise AccountingError(f"round {committed_round.plan.round} does not build on the state before it")
         indices = accountant.commit_round(content, committed_round)
         before = GlobalModelReplica(initial, no_buffers, digest=digest)
-        digest = before.next_digest(committed_round.plan, indices, content.vector[indices], None)
+        digest = before.next_digest(content.vector[indices], None)
         if digest != event["digest"]:
             raise AccountingError(f"round {committed_round.plan.round} cannot be computed from what was sent")
     return content

@@ -2,7 +2,7 @@
 
 The log sums the optimizer steps in float64 and writes each contribution to a file before it is sent. The files are:
 
-- `NAME.INCARNATION.PID.sent`: per contribution, a JSON line, δ̂ (float32) and, for top-k, the coordinates (int64).
+- `NAME.INCARNATION.PID.sent`: per contribution, a JSON line and δ̂ (float32).
 - `NAME.json`, written on exit: the position, the digest and the contributions that count.
 - `NAME.npz`, written on exit: the local model, the replica and the sum of the steps.
 
@@ -40,22 +40,19 @@ def read_sent(path: Path) -> Iterator[SentContribution]:
     incarnation = bytes.fromhex(path.name.split(".")[-3])
     while (start := data.find(b"\n", offset) + 1) > 0:
         line = json.loads(data[offset:start])
-        size, indices = line["size"], None
-        offset = start + 4 * size + (8 * size if line["chosen"] else 0)
+        size = line["size"]
+        offset = start + 4 * size
         if offset > len(data):
             return
-        if line["chosen"]:
-            indices = np.frombuffer(data, "<i8", size, start + 4 * size).astype(np.int64)
         sent = np.frombuffer(data, "<f4", size, start).astype(np.float32)
-        yield SentContribution(incarnation, plan_from_fields(line), line["term"], line["base"], sent, indices)
+        yield SentContribution(incarnation, plan_from_fields(line), line["term"], line["base"], sent)
 
 
 def write_sent(file: int, record: ContributionRecord, base: int) -> None:
     """Append a contribution to an open file. `base` is the digest of the state that its progress is measured from."""
-    (term,), is_top_k = record.terms, record.plan.is_top_k
-    line = {**plan_to_fields(record.plan), "term": term, "base": base, "size": record.sent.size, "chosen": is_top_k}
-    indices = record.indices.astype("<i8").tobytes() if is_top_k else b""
-    os.write(file, json.dumps(line).encode() + b"\n" + record.sent.astype("<f4", copy=False).tobytes() + indices)
+    (term,) = record.terms
+    line = {**plan_to_fields(record.plan), "term": term, "base": base, "size": record.sent.size}
+    os.write(file, json.dumps(line).encode() + b"\n" + record.sent.astype("<f4", copy=False).tobytes())
 
 
 class AuditLog:

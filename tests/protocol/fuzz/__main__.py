@@ -46,7 +46,7 @@ HANG_S = 20.0
 """An input that takes longer counts as a hang. Most take about a millisecond."""
 
 MAX_INPUT_BYTES = 8192
-UNINSTRUMENTED_MODULES = {"dtypes", "selectors", "permutation", "index_coding", "replica"}
+UNINSTRUMENTED_MODULES = {"dtypes", "selectors", "permutation", "sparse", "replica"}
 """Modules that are not instrumented, because atheris retains the result of every array comparison that it traces."""
 
 MAX_MEMORY_GROWTH = 1.05

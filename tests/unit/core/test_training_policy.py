@@ -39,7 +39,6 @@ def play_round(
         worker = WorkerRound(plan, machine.config.seed, SIZE, 0, machine.limits.sizes)
         values = delta[plan.indexer(machine.config.seed, SIZE)].astype(np.float32)
         for message in worker.contribute(values, np.empty(0, np.float32), term=machine.terms.current).messages:
-            assert bool(message.indices) == plan.is_top_k
             totals = {"total_steps": count * plan.round, "run_steps": stride * max(steps) * plan.round}
             server.send(peer, replace(message, **totals, update_steps=count, loss=1.0))
     for peer in (1, 2):
@@ -89,7 +88,7 @@ def test_steady_update_moves_the_model_as_far_as_on_one_machine(selection: str, 
     rate_factor = TrainingPolicy.for_run(server.machine.config).learning_rate_factor(num_workers=2, stride=stride)
     assert rate_factor * change.max() == pytest.approx(stride, rel=0.03)
     line = f"the outer step has momentum but no whitening because of --selection {selection}"
-    assert (line in [logged.text for logged in server.logged(LogLine)]) == (selection != "range")
+    assert (line in [logged.text for logged in server.logged(LogLine)]) == (selection in ("random", "sweep"))
 
 
 def test_outer_momentum_does_not_amplify_the_noise_of_workers_that_share_each_step() -> None:
@@ -105,12 +104,6 @@ def test_outer_momentum_does_not_amplify_the_noise_of_workers_that_share_each_st
         sent += deltas.mean(axis=0)
         moved += play_round(server, deltas, steps=(6, 6))
     assert 0.9 < np.linalg.norm(moved) / np.linalg.norm(sent) < 1.35
-
-
-@pytest.mark.parametrize("method", ["loscar", "paper"])
-def test_split_run_warns_if_nothing_makes_up_for_omitted_steps(method: str) -> None:
-    warnings = start_split_run(f"--method {method}").machine.accountant.account.warnings
-    assert any("only 1/n as far" in warning for warning in warnings) == (method == "paper")
 
 
 def test_load_test_rejects_a_method_that_needs_a_real_optimizer(capsys: pytest.CaptureFixture[str]) -> None:

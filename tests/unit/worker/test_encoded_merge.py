@@ -43,7 +43,7 @@ def test_torch_decodes_the_same_bits_as_the_codec(dtype: WireDtype, count: int, 
     assert decoded.numpy().tobytes() == decode(payload, dtype, count).tobytes()
 
 
-@pytest.mark.parametrize("dtype", [WireDtype.INT2, WireDtype.INT1])
+@pytest.mark.parametrize("dtype", [WireDtype.INT2])
 def test_torch_decodes_any_codes_of_rotated_groups_like_the_codec(dtype: WireDtype) -> None:
     """The flag of the short last group has no effect."""
     count, rng = 256 * 20 + 9, np.random.default_rng(0)

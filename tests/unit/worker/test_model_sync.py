@@ -37,6 +37,7 @@ from loscar_core.protocol.messages import StopRun, WorkerMessage
 from loscar_core.protocol.shard import Shard
 from loscar_core.protocol.transfer_sizes import MemoryLimits, TransferSizes
 from loscar_core.selection.selectors import SelectionKind
+from loscar_core.server.aggregation.encodings import Encoding
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.effects import CloseStream, SendToPeers
 from loscar_core.server.state_machine import ServerStateMachine
@@ -459,7 +460,7 @@ def test_a_worker_keeps_the_indices_of_one_sweep_only() -> None:
     tracemalloc.start()
     try:
         for length, wire_dtype in product((4, 8), WireDtype):
-            tuner.count, tuner.wire_dtype, last = size // length, wire_dtype, worker.primary.round + 2 * length
+            tuner.count, tuner.encoding, last = size // length, Encoding(wire_dtype), worker.primary.round + 2 * length
             while worker.primary.round < last:
                 bench.step(worker)
         kept = tracemalloc.get_traced_memory()[0]

@@ -72,7 +72,8 @@ class UnsentProgressTracker:
         in_flight: Coordinates of the upload that awaits its round's result, if any.
     """
 
-    def __init__(self, num_parameters: int, *, leave_when_drained: bool) -> None:
+    def __init__(self, num_parameters: int, *, leave_when_drained: bool, splits_work: bool) -> None:
+        self._splits_work = splits_work
         self.leave_when_drained = leave_when_drained
         self._unsent = np.ones(num_parameters, np.bool_)
         self._top_k_values_left = num_parameters
@@ -85,9 +86,9 @@ class UnsentProgressTracker:
     def on_contribution_resolved(self, aggregate: AggregateUpdate | None) -> None:
         """Mark the parameters that were uploaded last as sent, if the round's average includes the complete upload."""
         if self.in_flight is not None and aggregate is not None and aggregate.fully_included:
-            # Top-k rounds leave changes behind, until they have had room for every parameter.
-            self._top_k_values_left -= aggregate.plan.top_k
-            if not aggregate.plan.top_k or self._top_k_values_left < 0:
+            num_drained = aggregate.plan.count_drained(splits_work=self._splits_work)
+            self._top_k_values_left -= num_drained
+            if num_drained == aggregate.plan.count or self._top_k_values_left < 0:
                 self._unsent[self.in_flight] = False
         self.in_flight = None
 
@@ -189,8 +190,10 @@ class ModelSync:
         Do not pass `leave_when_drained` if the worker stays connected afterward, because rounds would wait for it.
         """
         self.stop_stepping()
+        config = self.communicator.status.config
+        assert config is not None
         self._drain = UnsentProgressTracker(
-            self._flat_model.layout.num_parameters, leave_when_drained=leave_when_drained
+            self._flat_model.layout.num_parameters, leave_when_drained=leave_when_drained, splits_work=config.split_work
         )
 
     def load_final_model(self) -> None:

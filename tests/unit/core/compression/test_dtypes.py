@@ -27,7 +27,7 @@ from loscar_core.errors import MalformedMessageError, NonFiniteError
 
 FLOAT32_MAX = float(np.finfo(np.float32).max)
 LOSSY = [dtype for dtype in WireDtype if dtype is not WireDtype.FLOAT32]
-PACKED = [WireDtype.INT4, WireDtype.INT2, WireDtype.INT1]
+PACKED = [WireDtype.INT4, WireDtype.INT2]
 finite = st.floats(width=32, allow_nan=False, allow_infinity=False)
 
 
@@ -52,7 +52,6 @@ def random_finite_bits(count: int, seed: int) -> NDArray[np.float32]:
 @pytest.mark.parametrize(
     ("dtype", "itemsize", "sizes"),
     [
-        (WireDtype.INT1, 0.125, [0, 3, 68, 71]),
         (WireDtype.INT2, 0.25, [0, 3, 132, 135]),
         (WireDtype.INT4, 0.5, [0, 3, 264, 267]),
         (WireDtype.FLOAT32, 4, [0, 4, 2048, 2052]),
@@ -148,8 +147,8 @@ def test_decode_rejects_wrong_payload_length(dtype: WireDtype, change: int) -> N
         (WireDtype.INT4, struct.pack("<HB", 0x7E13, 0x88)),  # 7 times this scale overflows
         (WireDtype.INT2, struct.pack("<HB", 0xFFC0, 0x00)),
         (WireDtype.INT2, struct.pack("<HB", 0x7C82, 0x00)),  # above the largest scale
-        (WireDtype.INT1, struct.pack("<HB", 0xFC82, 0x00)),
-        (WireDtype.INT1, struct.pack("<HB", 0x7F80, 0x00)),
+        (WireDtype.INT2, struct.pack("<HB", 0xFC82, 0x00)),
+        (WireDtype.INT2, struct.pack("<HB", 0x7F80, 0x00)),
         (WireDtype.INT8, struct.pack("<f2b", math.nan, 1, 2)),
         (WireDtype.INT8, struct.pack("<f2b", math.inf, 0, 0)),
         (WireDtype.INT8, struct.pack("<f2b", FLOAT32_MAX, 1, 1)),
@@ -272,13 +271,6 @@ def test_int2_layout() -> None:
     payload = encode(values, WireDtype.INT2)
     assert payload == struct.pack("<H", 0x4000) + bytes([0b00_11_01_00, 0b10])
     assert decode(payload, WireDtype.INT2, 5).tolist() == values.tolist()
-
-
-def test_int1_layout() -> None:
-    values = floats(2, -2, -2, 2, 2, 2, 2, 2, -2)
-    payload = encode(values, WireDtype.INT1)
-    assert payload == struct.pack("<H", 0x4000) + bytes([0b110, 0b1])
-    assert decode(payload, WireDtype.INT1, 9).tolist() == values.tolist()
 
 
 @pytest.mark.parametrize(("dtype", "max_error"), [(WireDtype.INT4, 0.0145), (WireDtype.INT2, 0.12)])

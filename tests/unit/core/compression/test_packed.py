@@ -19,10 +19,10 @@ from loscar_core.compression.dtypes import (
 )
 from loscar_core.errors import DivergedError, MalformedMessageError, NonFiniteError
 
-PACKED = [WireDtype.INT4, WireDtype.INT2, WireDtype.INT1]
-MAX_ERROR = {WireDtype.INT4: 0.06, WireDtype.INT2: 0.13, WireDtype.INT1: 0.4}
+PACKED = [WireDtype.INT4, WireDtype.INT2]
+MAX_ERROR = {WireDtype.INT4: 0.06, WireDtype.INT2: 0.13}
 """Squared error over squared norm. For normal values, two bits give 0.12, and signs 0.36."""
-MAX_SPARSE_ERROR = {**MAX_ERROR, WireDtype.INT2: 0.2, WireDtype.INT1: 0.6}
+MAX_SPARSE_ERROR = {**MAX_ERROR, WireDtype.INT2: 0.2}
 """The same among zeros, which take one of the levels. Three levels give 0.19 for normal values, and two give 0.6."""
 SIZE = 1 << 14
 
@@ -70,9 +70,9 @@ def test_nearly_equal_magnitudes_keep_their_size(dtype: WireDtype, size: int) ->
 
 
 @pytest.mark.parametrize("name", UPDATES)
-def test_int1_scale_minimizes_the_squared_error(name: str) -> None:
+def test_int2_scale_minimizes_the_squared_error(name: str) -> None:
     values = UPDATES[name]
-    decoded = round_trip(values, WireDtype.INT1)
+    decoded = round_trip(values, WireDtype.INT2)
     assert (decoded * values).sum() / np.square(decoded).sum() == pytest.approx(1, abs=0.01)
 
 
@@ -95,7 +95,7 @@ def test_residual_of_a_repeated_update_stays_bounded(dtype: WireDtype, name: str
     for _ in range(60):
         residual += update
         encode_and_subtract(residual, dtype)
-    # A codec that loses the fraction e of the norm leaves at most e / (1 - e) updates: 1.5 for normal values in int1.
+    # A codec that loses the fraction e of the norm leaves at most e / (1 - e) updates.
     # The residual is harder to encode than the update, because it collects what the codec represents badly.
     assert np.square(residual).sum() <= 10 * np.square(update).sum()
 
@@ -133,7 +133,7 @@ def test_invalid_payload_is_rejected(dtype: WireDtype) -> None:
             validate_payload(payload, dtype, 1024)
 
 
-@pytest.mark.parametrize("dtype", [WireDtype.INT2, WireDtype.INT1])
+@pytest.mark.parametrize("dtype", [WireDtype.INT2])
 def test_largest_rotated_value_is_finite(dtype: WireDtype) -> None:
     payload = b"\x80\xfc" + b"\xff" * (payload_size(dtype, 256) - 2)
     assert np.isfinite(decode(payload, dtype, 256)).all()

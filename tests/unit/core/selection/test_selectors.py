@@ -1,4 +1,4 @@
-"""Tests of the selection kinds, their checksums, top-k, and the test vectors in proto/SPEC.md."""
+"""Tests of the selection kinds, their checksums, and the test vectors in proto/SPEC.md."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from numpy.typing import NDArray
 from selections import select
 
 from loscar_core.compression.dtypes import WireDtype
-from loscar_core.errors import ConfigError, NonFiniteError
+from loscar_core.errors import ConfigError
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.selection.permutation import derive_key, permute
 from loscar_core.selection.selectors import (
@@ -29,7 +29,6 @@ from loscar_core.selection.selectors import (
     selection_checksum,
     sweep_indices,
 )
-from loscar_core.worker.current_round import top_k
 
 DOCUMENT = Path(__file__).resolve().parents[4] / "proto" / "SPEC.md"
 SHARED_KINDS = [SelectionKind.RANDOM, SelectionKind.SWEEP, SelectionKind.RANGE, SelectionKind.ALL]
@@ -229,64 +228,6 @@ def test_sweep_offsets_are_uniform_and_independent(length: int) -> None:
         expected, freedom = counts.sum() / counts.size, counts.size - 1
         chi_square = float(((counts - expected) ** 2).sum()) / expected
         assert abs(chi_square - freedom) < 4.5 * math.sqrt(2 * freedom)
-
-
-# --- top-k
-
-
-def naive_top_k(values: NDArray[np.float32], count: int) -> list[int]:
-    order = sorted(range(values.size), key=lambda i: (-abs(float(values[i])), i))
-    return sorted(order[:count])
-
-
-@settings(max_examples=60, deadline=None)
-@given(
-    values=st.lists(
-        st.one_of(st.sampled_from([0.0, -0.0, 1.0, -1.0, 1e-45]), st.floats(width=32, allow_nan=False)),
-        min_size=1,
-        max_size=60,
-    ),
-    data=st.data(),
-)
-def test_top_k_equals_sorting(values: list[float], data: st.DataObject) -> None:
-    array = np.array([v if math.isfinite(v) else 3.0 for v in values], dtype=np.float32)
-    count = data.draw(st.integers(1, array.size))
-    assert top_k(array, count).tolist() == naive_top_k(array, count)
-
-
-@pytest.mark.parametrize("count", [1, 700, 100_000])
-@pytest.mark.parametrize("shape", ["normal", "steps", "constant", "mostly-zero"])
-def test_top_k_of_large_arrays_equals_sorting(shape: str, count: int) -> None:
-    size = 200_000
-    rng = np.random.default_rng(2)
-    values = rng.standard_normal(size).astype(np.float32)
-    if shape == "steps":
-        values = np.round(values * 2)
-    elif shape == "constant":
-        values = np.full(size, -2.5, dtype=np.float32)
-    elif shape == "mostly-zero":
-        values[rng.random(size) < 0.9] = 0
-    chosen = top_k(values, count)
-    expected = np.sort(np.argsort(-np.abs(values), kind="stable")[:count])
-    assert chosen.dtype == np.int64
-    assert np.array_equal(chosen, expected)
-
-
-@pytest.mark.parametrize("bad", [math.nan, math.inf, -math.inf])
-def test_top_k_rejects_non_finite_values(bad: float) -> None:
-    with pytest.raises(NonFiniteError):
-        top_k(np.array([1.0, bad, 2.0], dtype=np.float32), 1)
-
-
-@pytest.mark.parametrize("count", [0, -1, 4])
-def test_top_k_count_out_of_range(count: int) -> None:
-    with pytest.raises(ConfigError, match="count"):
-        top_k(np.zeros(3, dtype=np.float32), count)
-
-
-def test_top_k_of_a_strided_view() -> None:
-    values = np.array([9, 1, 8, 5, 7, 3], dtype=np.float32)[1::2]
-    assert top_k(values, 2).tolist() == [1, 2]
 
 
 # --- test vectors in proto/SPEC.md

@@ -74,7 +74,6 @@ def test_huge_contribution_is_rejected_on_arrival_and_leaves_no_trace(wire_dtype
 def test_digest_of_a_large_round_depends_on_the_last_bit_of_every_value(position: int) -> None:
     values = np.random.default_rng(0).standard_normal(70_000, np.float32)
     replica = GlobalModelReplica.initial(values.copy(), np.empty(0, np.float32))
-    plan = RoundPlan(1, RoundKind.TRAIN, SelectionKind.ALL, values.size, WireDtype.INT2)
-    digest = replica.next_digest(plan, slice(0, values.size), values, None)
+    digest = replica.next_digest(values, None)
     values.view(np.uint32)[position] ^= 1
-    assert replica.next_digest(plan, slice(0, values.size), values, None) != digest
+    assert replica.next_digest(values, None) != digest

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 import pytest
 from cluster import make_cluster
@@ -16,14 +16,15 @@ from loscar_core.protocol.messages import WorkerReport
 from loscar_core.protocol.model_size_policy import MemoryPolicy
 from loscar_core.protocol.round_plan import RoundKind, plan_round
 from loscar_core.protocol.transfer_sizes import TransferSizes
+from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.aggregation.autotune import (
     MAX_OVERHEAD_FRACTION,
     MAX_SWEEP_LENGTH,
-    MAX_TRANSFER_STEPS_BY_DTYPE,
     MIN_ROUND_INTERVAL_S,
     AutoTuner,
     WorkerSpeedEstimator,
 )
+from loscar_core.server.aggregation.encodings import Encoding
 
 HEARTBEAT_S = 2.0
 
@@ -67,9 +68,10 @@ class Link:
         while self.now < until:
             tuner = self.tuner
             plan = plan_round(
-                self.config, self.dimension, TransferSizes(), 1, tuner.count, tuner.wire_dtype, stopping=False
+                self.config, self.dimension, TransferSizes(), 1, tuner.count, tuner.encoding.wire_dtype, stopping=False
             )
-            duration_s = self.fixed_s + payload_size(plan.wire_dtype, plan.count) / self.rate
+            plan = replace(plan, top_k=tuner.top_k)
+            duration_s = self.fixed_s + plan.contribution_bytes / self.rate
             duration_s = tuner.pause_s + duration_s * (1 + self.noise * self._random.random())
             self.now += duration_s
             self.sent += 1
@@ -93,7 +95,7 @@ class Link:
     @property
     def sweep_s(self) -> float:
         """Time needed to send every coordinate once."""
-        size = payload_size(self.tuner.wire_dtype, self.tuner.count)
+        size = self.tuner.round_bytes
         return self.length * (self.tuner.pause_s + self.fixed_s + size / self.rate)
 
 
@@ -104,14 +106,14 @@ def _fields(report: WorkerReport) -> dict[str, object]:
 def test_moderate_link_gets_int4_and_a_sweep_of_four_rounds() -> None:
     link = Link()  # Sending the full model takes 200 ms in int4.
     link.run(60)
-    assert (link.length, link.tuner.wire_dtype) == (4, WireDtype.INT4)
+    assert (link.length, link.tuner.encoding.wire_dtype) == (4, WireDtype.INT4)
     assert link.sweep_s < 0.5
 
 
 def test_fast_link_gets_float32_and_a_sweep_time_near_the_step_time() -> None:
     link = Link(rate=1e9, fixed_s=0.002, rtt_s=0.001)
     link.run(60)
-    assert (link.length, link.tuner.wire_dtype) == (4, WireDtype.FLOAT32)
+    assert (link.length, link.tuner.encoding.wire_dtype) == (4, WireDtype.FLOAT32)
     assert 1.5 * link.step_s / 1.6 <= link.sweep_s <= 1.6 * 1.5 * link.step_s
     assert link.sweep_s >= link.length * MIN_ROUND_INTERVAL_S / 1.6
 
@@ -139,32 +141,33 @@ def test_very_large_model_gets_small_rounds_while_its_sweep_stays_short() -> Non
 def test_large_model_gets_rounds_so_large_that_round_trips_leave_the_link_mostly_busy() -> None:
     link = Link(dimension=124_000_000, rate=12.5e6, step_s=0.12)
     tuner = link.run(120)
-    assert (link.length, tuner.wire_dtype) == (8, WireDtype.INT2)
+    assert (link.length, tuner.encoding.wire_dtype) == (8, WireDtype.INT2)
     assert link.sweep_s < 1.2 * payload_size(WireDtype.INT2, link.dimension) / link.rate
 
 
-def test_slow_link_gets_int1_and_many_small_rounds() -> None:
-    link = Link(dimension=100_000_000, rate=2.5e6)  # 20 s in int4, 100 steps
-    link.run(300)
-    assert link.tuner.wire_dtype is WireDtype.INT1
-    assert 16 <= link.length <= 64
-    assert link.sweep_s < 1.25 * 10
+def test_link_gets_top_k_only_while_it_is_too_slow_for_dense_messages() -> None:
+    link = Link(dimension=100_000_000, rate=2.5e6)  # 10 s in int2, which is 50 steps.
+    assert link.run(300).top_k == pytest.approx(link.tuner.count / 32, abs=1)
+    assert link.sweep_s < 3
+    link.rate *= 10
+    assert link.run(300).top_k == 0
 
 
 def test_first_decision_on_a_slow_link_skips_int2() -> None:
     link = Link(dimension=100_000_000, rate=2.5e6)
     link.run(30)
-    assert "wire dtype int1" in link.log[0][1]
+    assert "top 3%" in link.log[0][1]
 
 
 def test_link_that_needs_a_few_steps_for_the_model_gets_int2() -> None:
     link = Link(dimension=10_000_000)  # 10 steps in int4, 5 steps in int2
-    assert link.run(120).wire_dtype is WireDtype.INT2
+    assert link.run(120).encoding.wire_dtype is WireDtype.INT2
 
 
-def test_link_that_needs_hundreds_of_steps_for_the_model_gets_int2() -> None:
-    link = Link(dimension=1_000_000_000)  # 270 steps in int1
-    assert link.run(600).wire_dtype is WireDtype.INT2
+@pytest.mark.parametrize("config", [RunConfig(selection=SelectionKind.RANGE), RunConfig(method="dppf")])
+def test_slow_link_stays_dense_if_an_option_rules_out_top_k(config: RunConfig) -> None:
+    tuner = Link(dimension=1_000_000_000, config=config).run(600)
+    assert (tuner.top_k, tuner.encoding.wire_dtype) == (0, WireDtype.INT2)
 
 
 def test_very_large_model_with_long_steps_gets_small_non_empty_rounds() -> None:
@@ -188,7 +191,6 @@ def test_tuner_converges_within_its_bounds(
         assert 1 <= tuner.count <= dimension
         min_length = min(dimension, MemoryPolicy.for_model(dimension).min_sweep_length)
         assert dimension / MAX_SWEEP_LENGTH - 1 <= tuner.count <= -(-dimension // min_length)
-        assert tuner.wire_dtype in [dtype for dtype, _ in MAX_TRANSFER_STEPS_BY_DTYPE]
         assert 0 <= tuner.pause_s <= max(MIN_ROUND_INTERVAL_S, 1.6 * 1.5 * step_s)
     assert not [text for at, text in link.log if at > link.now - 300]
 
@@ -196,13 +198,13 @@ def test_tuner_converges_within_its_bounds(
 def test_tuner_follows_a_tenfold_bandwidth_drop_and_recovery() -> None:
     link = Link(dimension=4_000_000, rate=10e6)
     link.run(60)
-    before, before_bytes = (link.length, link.tuner.wire_dtype), link.tuner.round_bytes
+    before, before_bytes = (link.length, link.tuner.encoding.wire_dtype), link.tuner.round_bytes
     link.rate /= 10
     link.run(30)
     assert link.tuner.round_bytes < 0.6 * before_bytes
     link.rate *= 10
     link.run(30)
-    assert (link.length, link.tuner.wire_dtype) == before
+    assert (link.length, link.tuner.encoding.wire_dtype) == before
 
 
 @pytest.mark.parametrize("seconds", range(60, 70))
@@ -251,11 +253,11 @@ def test_tuner_keeps_explicitly_configured_settings() -> None:
     fixed = RunConfig(density=0.25, wire_dtype=WireDtype.BFLOAT16, sync_interval_s=0.1)
     link = Link(config=fixed, rate=1e4)
     tuner = link.run(300)
-    assert (tuner.count, tuner.wire_dtype, tuner.pause_s) == (250_000, WireDtype.BFLOAT16, 0.1)
+    assert (tuner.count, tuner.encoding.wire_dtype, tuner.pause_s) == (250_000, WireDtype.BFLOAT16, 0.1)
     assert link.log == []
     density_only = Link(config=RunConfig(density=0.25), rate=1e9)
     tuner = density_only.run(60)
-    assert (tuner.count, tuner.wire_dtype) == (250_000, WireDtype.FLOAT32)
+    assert (tuner.count, tuner.encoding.wire_dtype) == (250_000, WireDtype.FLOAT32)
 
 
 @pytest.mark.extended
@@ -271,7 +273,7 @@ def test_replicas_stay_equal_when_settings_change_between_rounds(seed: int) -> N
         if aggregator is None:
             return False
         aggregator.planner.tuner.count = rng.randint(1, run.layout.num_parameters)
-        aggregator.planner.tuner.wire_dtype = rng.choice(list(WireDtype))
+        aggregator.planner.tuner.encoding = Encoding(rng.choice(list(WireDtype)), top_k_ratio=rng.choice([0, 0, 4]))
         return aggregator.ended
 
     run.run(until=randomize_settings)
@@ -281,7 +283,7 @@ def test_replicas_stay_equal_when_settings_change_between_rounds(seed: int) -> N
 
 def test_tuner_on_a_new_server_resumes_from_the_last_plan() -> None:
     link = Link(dimension=100_000_000)
-    count, dtype = link.run(100).count, link.tuner.wire_dtype
+    count, dtype = link.run(100).count, link.tuner.encoding.wire_dtype
     last = plan_round(link.config, link.dimension, TransferSizes(), 7, count, dtype, stopping=False)
     assert last.kind is RoundKind.TRAIN
     resumed = AutoTuner(link.config, link.dimension, TransferSizes(), last)
@@ -292,7 +294,7 @@ def test_large_model_with_short_steps_on_a_cpu_bound_link_is_averaged_every_few_
     """A round costs 8 ms in the training thread, and about 10 ns per int2 value until its commit."""
     link = Link(dimension=124_000_000, fixed_s=0.002, rtt_s=0.001, rate=30e6, step_s=0.25, overhead_s=0.008)
     tuner = link.run(60)
-    assert tuner.wire_dtype.itemsize <= WireDtype.INT2.itemsize
+    assert tuner.encoding.wire_dtype.itemsize <= WireDtype.INT2.itemsize
     assert link.length == 32
     assert link.sweep_s < 8.5 * link.step_s
 
@@ -301,12 +303,12 @@ def test_split_run_averages_less_often_as_it_advances_and_with_at_most_eight_bit
     link = Link(rate=1e9, config=RunConfig(split_work=True))
     link.run(15)
     assert 2.5 < link.sweep_s / link.step_s < 4.5
-    assert link.tuner.wire_dtype is WireDtype.INT8
+    assert link.tuner.encoding.wire_dtype is WireDtype.INT8
     link.run(65)
     assert 9 < link.sweep_s / link.step_s < 15
     link.run(3000)
     assert 50 < link.sweep_s / link.step_s < 80
-    assert link.tuner.wire_dtype.value == "int2"
+    assert link.tuner.encoding.wire_dtype.value == "int2"
 
 
 def test_split_run_averages_after_fewer_updates_if_each_stands_for_many_steps() -> None:

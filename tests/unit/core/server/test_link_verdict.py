@@ -9,7 +9,8 @@ import pytest
 from scripted_server import ScriptedServer, incarnation
 
 from loscar_core.errors import LinkPendingError, SlowLinkError
-from loscar_core.protocol.messages import Heartbeat, WorkerReport
+from loscar_core.protocol.messages import CatchUp, Commit, Heartbeat, OpenRound, WorkerReport
+from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.effects import LogLine
 from loscar_core.server.phases.base import ServerPhase
 from loscar_core.split_work.link_record import LinkSpeed
@@ -23,8 +24,10 @@ FAST, SLOW = 1e7, 1000.0
 
 
 class Run(ScriptedServer):
-    def __init__(self, total_steps: int, **limits: Any) -> None:
-        super().__init__(num_parameters=NUM_PARAMETERS, config={"split_work": True, "local_steps": None}, limits=limits)
+    def __init__(self, total_steps: int, selection: SelectionKind | None = SelectionKind.RANGE, **limits: Any) -> None:
+        """With the default `selection`, all messages are dense."""
+        config = {"split_work": True, "local_steps": None, "selection": selection, "density": None, "wire_dtype": None}
+        super().__init__(num_parameters=NUM_PARAMETERS, config=config, limits=limits)
         self.total_steps = total_steps
 
     def report(self, peer: int, step: int, trained: range = range(0), *, has_ended: bool = False) -> None:
@@ -66,16 +69,16 @@ class Run(ScriptedServer):
         return sum("w2 gets" in line.text for line in self.logged(LogLine))
 
 
-def with_waiting_worker(total_steps: int, step: int = 10) -> Run:
-    run = Run(total_steps)
+def with_waiting_worker(total_steps: int, step: int = 10, **options: Any) -> Run:
+    run = Run(total_steps, **options)
     run.start(1, measures_link=True)
     run.report(1, step, range(step))
     run.knock()
     return run
 
 
-def with_member(total_steps: int = 40) -> Run:
-    run = Run(total_steps)
+def with_member(total_steps: int = 40, **options: Any) -> Run:
+    run = Run(total_steps, **options)
     run.hello(1)
     run.knock()
     assert run.ask(FAST).may_join
@@ -235,3 +238,46 @@ def test_early_measurement_admits_a_worker_at_once_but_never_condemns_its_link(r
 @pytest.mark.parametrize("rate", [0.0, -1.0, 5e-324, float("nan")])
 def test_impossible_rate_in_a_hello_counts_as_the_slowest(rate: float) -> None:
     assert CONVERTER.from_pb(LinkSpeed, CONVERTER.to_pb(LinkSpeed(FAST, rate, 0.05))).rate == 1
+
+
+# --- Thin links ---------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("total_steps", "step", "first_round"),
+    [(100, 5, "top-k"), (0, 5, "top-k"), (100, 10, "int2"), (1000, 750, "int4")],
+    ids=["early", "unknown length", "late", "too late for a download"],
+)
+def test_worker_on_a_thin_link_joins_without_a_snapshot(total_steps: int, step: int, first_round: str) -> None:
+    run = with_waiting_worker(total_steps, step, selection=None)
+    for _ in range(4):
+        run.contribute(1)
+    assert run.ask(SLOW, 3 * SLOW).may_join
+    run.hello(2, measures_link=True)
+    [catch_up], [opened] = run.received(2, CatchUp), run.received(2, OpenRound)
+    assert catch_up.is_empty
+    assert opened.plan.kind.is_async
+    assert ("top-k" if opened.plan.top_k else opened.plan.wire_dtype.value) == first_round
+    run.report(2, step)
+    assert run.is_excluded == (first_round != "top-k")
+
+
+def test_link_that_is_too_slow_even_for_top_k_is_refused() -> None:
+    assert "make the model worse" in with_waiting_worker(100, selection=None).ask(SLOW / 8).obstacle
+
+
+def test_member_whose_link_slows_down_keeps_its_work_with_top_k() -> None:
+    run = with_member(total_steps=100, selection=None)
+    run.play_rounds(9, count=4)
+    assert not run.is_excluded
+    assert run.received(2, Commit)[-1].plan.top_k
+
+
+def test_thin_link_gets_dense_rounds_once_a_run_of_unknown_length_has_proved_long() -> None:
+    run = with_waiting_worker(total_steps=0, step=5, selection=None)
+    run.ask(SLOW, 3 * SLOW)
+    run.hello(2, measures_link=True)
+    for first, step, is_thin in (5, 500, True), (500, 1500, False):
+        run.report(1, step, range(first, step))
+        run.report(2, step)
+        assert (run.machine.split_run.links[incarnation("w2")].thin_link is not None) == is_thin

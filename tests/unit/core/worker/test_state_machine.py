@@ -50,8 +50,6 @@ def test_worker_rejects_invalid_messages() -> None:
         engine.on_message(AggregateChunk(1, 0, bytes(4)))
     with pytest.raises(MalformedMessageError, match="values take"):
         engine.on_message(AggregateChunk(1, 0, b""))
-    with pytest.raises(MalformedMessageError, match="has indices"):
-        engine.on_message(AggregateChunk(1, 0, bytes(4), indices=b"\0\1"))
     plan = engine.plan
     assert plan is not None
     with pytest.raises(MalformedMessageError, match="before its aggregate was complete"):
