@@ -91,6 +91,7 @@ nav:
       - Launch over SSH: guides/hosts.md
       - Manage a run: guides/runs.md
       - Connect machines: guides/networking.md
+      - Train over a slow connection: guides/slow-links.md
       - Monitor a run: guides/monitoring.md
       - Use GPUs: guides/gpus.md
       - Train on different data: guides/split-data.md

@@ -407,7 +407,7 @@ class WorkerStateMachine:
 
     def _end_run(self) -> list[WorkerEffect]:
         self.array_pool.clear()
-        if self.run.require_config().final_round is FinalRound.NONE:
+        if self.run.require_config().final_round is not FinalRound.DENSE:
             return [RunEnded(None, None)]
         if ends_with_async_round(self.replica.history.last(1)):
             text = (

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import sys
 from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from benchmarks.learning import _runs, _scripts
 from benchmarks.speedup.never_slower import EVENTS, LINKS, SLEEPS, SLOWDOWNS, Fleet, Machine, draw_fleets, measure_all
 
 pytestmark = pytest.mark.timeout(400)
@@ -47,3 +49,17 @@ def test_trainer_evaluates_a_current_model_while_its_peer_sleeps(tmp_path: Path)
     assert run["computed"][1] > 0
     assert len(run["losses"]) == len(run["losses_alone"])
     assert all(later != earlier for earlier, later in pairwise(run["losses"]))
+
+
+@pytest.mark.slow
+def test_late_machine_on_a_thin_link_trains_with_top_k(tmp_path: Path) -> None:
+    script = [sys.executable, _scripts.__file__, "teacher+adam+step_decay", "", "0", "1", "1"]
+    fleet = _runs.Fleet("", joins_at=0.1, link="up=48kbit,down=144kbit")
+    result = _runs.train(script, fleet, [], tmp_path / "fleet", run_s=25.0)
+    alone_in_that_time = _runs.train([*script[:-1], str(result["share"])], None, [], tmp_path / "alone", run_s=0.0)
+    assert result["top_k_workers"] == ["machine1"]
+    assert result["micro_batches"]["never_trained"] == 0
+    assert result["share"] < 0.8
+    assert result["loss"] < alone_in_that_time["loss"]
+    assert "top-k index/value deltas" in (tmp_path / "fleet/0/log").read_text()
+    assert "keeps its own model" in (tmp_path / "fleet/1/log").read_text()

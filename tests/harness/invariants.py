@@ -162,6 +162,8 @@ class InvariantChecker:
             )  # None if the worker joined at the very end.
             if worker.joined_round and not all(worker.engine.membership.incarnation in end for end in ends):
                 continue  # The worker joined after the final rounds had begun.
+            if ends_with_async_round(worker.engine.replica.history.last(1)):
+                continue  # A worker on a thin link gives up its small changes.
             skipped = f"the final model lacks progress of worker {worker.name}: it has taken no steps"
             if any(isinstance(event, fx.LogLine) and event.text.startswith(skipped) for event in self.events):
                 continue  # An idle worker has no weight, and the server logged that.

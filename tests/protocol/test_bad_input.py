@@ -84,7 +84,6 @@ CONTRIBUTIONS: dict[str, tuple[dict[str, Any], type[LoscarError]]] = {
     "later term": ({"term": 2}, RoundMismatchError),
     "later round": ({"round": 2}, RoundMismatchError),
     "selection": ({"checksum": 1}, SelectionMismatchError),
-    "coordinates": ({"indices": b"\0\xff"}, SelectionMismatchError),
     "bucket": ({"bucket": 1}, MalformedMessageError),
     "too many": ({"values": bytes(36)}, MalformedMessageError),
     "too few": ({"values": bytes(28)}, MalformedMessageError),

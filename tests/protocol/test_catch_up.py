@@ -136,7 +136,7 @@ def test_snapshot_transfer_may_overtake_a_partly_aggregated_round(
     sizes = TransferSizes(
         max_bucket_size=16, min_bucket_size=16, alignment=16, snapshot_chunk_size=8, max_snapshot_growth=1
     )
-    config = {"selection": selection, "density": 1 / 4}
+    config = {"selection": selection, "density": 1 / 16 if selection is SelectionKind.TOPK else 1 / 4}
     server = ScriptedServer(num_parameters=256, buffer_size=3, config=config, sizes=sizes)
     regular, joiner = (
         WorkerStateMachine(name, incarnation(name), server.layout, server.vector.copy(), server.buffers, sizes=sizes)
@@ -426,7 +426,7 @@ def commit_rounds(run: Cluster, worker: SimWorker, count: int) -> None:
         pytest.param(SelectionKind.SWEEP, 14, id="replay"),
         pytest.param(SelectionKind.RANGE, 9, id="some blocks"),
         pytest.param(SelectionKind.SWEEP, 21, id="all blocks and replays"),
-        pytest.param(SelectionKind.TOPK, 2, id="top-k"),
+        pytest.param(SelectionKind.TOPK, 6, id="top-k"),
     ],
 )
 def test_catch_up_completes_over_short_streams_while_rounds_continue(selection: SelectionKind, missed: int) -> None:

@@ -22,11 +22,11 @@ from loscar_core.selection.selectors import SelectionKind, as_indices
 from loscar_proto._generated import parameter_server_pb2 as pb
 
 RECORDED = {
-    "messages": "f9093ef8",
-    "values": "70d078f6",
-    "indices": "d8863ca5",
-    "selections": "734574ae",
-    "conversation": "3c3013a1",
+    "messages": "f2565e93",
+    "values": "2993f6b9",
+    "indices": "50f284dc",
+    "selections": "8dae8e51",
+    "conversation": "ced5663b",
 }
 
 FAILURE_MESSAGE = """the protocol between workers and servers has changed: {}

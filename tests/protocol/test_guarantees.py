@@ -177,7 +177,7 @@ def disable_prefetch(patch: Patch) -> None:
 
 def disable_stragglers(patch: Patch) -> None:
     """Keep slow workers in the synchronous rounds."""
-    patch.setattr(StragglerTable, "demote_to_straggler", lambda *_: False)
+    patch.setattr(StragglerTable, "demote_to_straggler", lambda *_, **__: False)
 
 
 def disable_deadlines(patch: Patch) -> None:

@@ -139,10 +139,7 @@ def test_aggregate_log_returns_the_latest_rounds_that_fit() -> None:
     log = AggregateLog(50, MemoryLimits(), lambda _: None)
     kept: list[AggregateChunk] = []
     for round_ in range(1, 200):
-        chunks = [
-            AggregateChunk(round_, bucket, rng.bytes(rng.integers(48)), b"\x01", rng.bytes(rng.integers(16)))
-            for bucket in range(2)
-        ]
+        chunks = [AggregateChunk(round_, bucket, rng.bytes(rng.integers(64)), b"\x01") for bucket in range(2)]
         log.append(round_, chunks)
         kept += chunks
         while sum(len(chunk.values) for chunk in kept) > 100:

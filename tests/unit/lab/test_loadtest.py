@@ -143,15 +143,26 @@ def test_stage_whose_rounds_are_far_beyond_the_limit_is_given_up(loadtest: Start
 
 @pytest.mark.extended
 def test_shards_receive_top_k_indices_and_values(loadtest: Start) -> None:
-    flags = "--selection", "topk", "--wire-dtype", "float32", "--shards", "2", "--server-link", "rate=1gbit"
+    flags = (
+        "--selection",
+        "topk",
+        "--wire-dtype",
+        "float32",
+        "--density",
+        "0.02",
+        "--shards",
+        "2",
+        "--server-link",
+        "rate=1gbit",
+    )
     *_, stage = stages_of(loadtest(*flags, "--rounds", "10", "--json"))
-    assert (stage["workers"], stage["coordinates"], stage["errors"]["rejections"]) == (3, 2000, 0)
+    assert (stage["workers"], stage["coordinates"], stage["errors"]["rejections"]) == (3, 10_000, 0)
     bytes_down = stage["bytes_per_contribution"] * stage["bytes_out_per_s"] / stage["bytes_in_per_s"]
     assert bytes_down > 2 * stage["payload_bytes_per_contribution"], "an aggregate covers the indices of all workers"
 
 
 @pytest.mark.extended
-def test_paper_with_top_k_sends_exactly_k_values_in_several_buckets(loadtest: Start) -> None:
+def test_paper_with_top_k_sends_at_most_k_values_in_several_buckets(loadtest: Start) -> None:
     flags = "--method", "paper", "--selection", "topk", "--params", "4500001", "--density", "0.001"
     process = loadtest(*flags, "--workers", "2", "--json")
     (stage,) = stages_of(process)

@@ -111,6 +111,8 @@ def configs() -> st.SearchStrategy[RunConfig]:
             values.update(rounds=None, duration_s=None, max_steps=None)
         if values["steps"] or values["split_work"]:
             values.update(max_steps=None, drift_correction=False)
+        if values["selection"] is SelectionKind.TOPK:
+            del values["merge"]
         return RunConfig(**values)
 
     positive = st.floats(1e-6, 1e9)
@@ -177,7 +179,7 @@ def message(cls: type) -> st.SearchStrategy[Any]:
     """Return a strategy for valid instances of a message class or of a class that is nested in a message."""
     special: dict[str, st.SearchStrategy[Any]] = {}
     if cls is RoundPlan:
-        special = {"count": st.integers(0, 1 << 40)}
+        special = {"count": st.integers(9, 1 << 40), "top_k": st.integers(0, 9)}
     if cls is m.WorkerReport:
         special = {"idle_s": TIMES, "elapsed_s": TIMES, "rtt_s": st.none() | TIMES, "overhead_s": TIMES}
         special["device"] = LINES

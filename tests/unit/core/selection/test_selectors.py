@@ -274,7 +274,7 @@ def test_documented_selections() -> None:
 
 def test_documented_checksums() -> None:
     rows = table("Checksums")
-    assert {row[0] for row in rows} == {kind.value for kind in SelectionKind}
+    assert {row[0] for row in rows} == {kind.value for kind in SelectionKind if kind is not SelectionKind.TOPK}
     for kind, seed, round, dimension, count, checksum in rows:
         arguments = (int(seed, 0), int(round), int(dimension), int(count))
         assert selection_checksum(SelectionKind(kind), *arguments) == int(checksum, 16)

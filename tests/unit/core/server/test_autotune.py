@@ -287,7 +287,7 @@ def test_tuner_on_a_new_server_resumes_from_the_last_plan() -> None:
     last = plan_round(link.config, link.dimension, TransferSizes(), 7, count, dtype, stopping=False)
     assert last.kind is RoundKind.TRAIN
     resumed = AutoTuner(link.config, link.dimension, TransferSizes(), last)
-    assert (resumed.count, resumed.wire_dtype) == (count, dtype)
+    assert (resumed.count, resumed.encoding.wire_dtype) == (count, dtype)
 
 
 def test_large_model_with_short_steps_on_a_cpu_bound_link_is_averaged_every_few_steps() -> None:

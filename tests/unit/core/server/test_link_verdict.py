@@ -24,9 +24,9 @@ FAST, SLOW = 1e7, 1000.0
 
 
 class Run(ScriptedServer):
-    def __init__(self, total_steps: int, selection: SelectionKind | None = SelectionKind.RANGE, **limits: Any) -> None:
+    def __init__(self, total_steps: int, selection: SelectionKind | None = SelectionKind.ALL, **limits: Any) -> None:
         """With the default `selection`, all messages are dense."""
-        config = {"split_work": True, "local_steps": None, "selection": selection, "density": None, "wire_dtype": None}
+        config = {"split_work": True, "local_steps": None, "selection": selection}
         super().__init__(num_parameters=NUM_PARAMETERS, config=config, limits=limits)
         self.total_steps = total_steps
 
