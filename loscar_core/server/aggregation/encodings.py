@@ -60,9 +60,9 @@ def list_encodings(config: RunConfig, memory_policy: MemoryPolicy) -> list[Encod
     """Return the encodings that a run's options allow, smallest first."""
     policy = TrainingPolicy.for_run(config)
     if config.selection is SelectionKind.TOPK:
-        # A top-k value costs far more CPU time and memory than a dense one, so a very large model sends few.
+        # A top-k value costs far more CPU time and memory than a dense one, so a larger model sends fewer.
         is_fixed = config.density is not None or memory_policy.spills_to_disk
-        allowed = TOP_K_ENCODINGS[:1] if is_fixed else TOP_K_ENCODINGS
+        allowed = TOP_K_ENCODINGS[: 1 if is_fixed else 2 if memory_policy.works_in_ranges else None]
         return [encoding._replace(wire_dtype=config.wire_dtype or encoding.wire_dtype) for encoding in allowed]
     if config.wire_dtype is not None:
         return [Encoding(config.wire_dtype)]

@@ -150,9 +150,8 @@ class ContributionWeighting:
         num_working = sum(speeds[name] > 0 for name in trusted)
         leader = max(speeds, key=speeds.__getitem__, default="")
         total_weight = max(1.0, sum(speeds[name] ** UPDATE_NORM_EXPONENT for name in sharing))
-        if plan.top_k and plan.kind.is_async and self._policy.scales_optimizer:
-            # The top-k updates of several stragglers share few coordinates, so their mean would be too short.
-            total_weight = max(min(total_weight, 2.0), math.sqrt(total_weight))
+        if stragglers and self._policy.scales_optimizer:
+            total_weight = self._adapt_to_stragglers(plan, total_weight, speeds.values(), self.work.step_size(leader))
         outer_step = self._plan_outer_step(
             plan,
             bucket,
@@ -168,6 +167,21 @@ class ContributionWeighting:
             outer_step=outer_step,
             num_stragglers=len(stragglers),
         )
+
+    @staticmethod
+    def _adapt_to_stragglers(
+        plan: RoundPlan, total_weight: float, speeds: Collection[float], step_share: float
+    ) -> float:
+        """Return `BucketWeights.total_weight` for workers that split a script's work, if some are stragglers.
+
+        Workers that take steps in turn add up their progress. With gradient accumulation, the fastest computes only
+        `step_share` of each step, and their updates are estimates of the same progress, which must be averaged.
+        """
+        mean_weight = sum(speed**UPDATE_NORM_EXPONENT for speed in speeds)
+        if plan.top_k and plan.kind.is_async:
+            # The top-k updates of several stragglers share few coordinates, so their mean would be too short.
+            return min(total_weight, max(2.0, math.sqrt(total_weight / step_share)))
+        return max(total_weight, min(mean_weight, 1 / step_share))
 
     def _scale(self, name: str, leader: str) -> float:
         """Return the factor for a worker's update, given the worker that does the most work."""

@@ -9,7 +9,6 @@ import numpy as np
 from loscar_core.protocol.messages import (
     Hello,
 )
-from loscar_core.protocol.term_history import Position
 from loscar_core.server import effects as fx
 from loscar_core.server.membership.member import Member, MemberState, OneTimeWarning
 from loscar_core.server.phases.base import ServerState
@@ -69,7 +68,6 @@ class StragglerTable:
             self._server.split_run.links[member.incarnation].thin_link = ThinLink()
             if sync.store.initial is not None and is_joining and not member.hello.has_model_state:
                 source = replace(sync.store.initial.to_replica(), steps=sync.replica.steps)
-                source.position = Position(self._server.terms.current, 0)
             else:
                 thin_link = ThinLink()
         storage[:] = source.vector

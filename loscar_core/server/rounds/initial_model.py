@@ -18,21 +18,23 @@ class InitialModel:
     """
 
     def __init__(self, replica: GlobalModelReplica, storage: Floats, block_size: int) -> None:
-        self._live_vector = replica.vector
+        self._live = replica
         self._initial = replica.copy(storage)
         self._block_size = block_size
         self._is_copied = np.zeros(ceil_div(storage.size, block_size), np.bool_)
 
     def preserve(self, indexer: Indexer) -> None:
         """Copy the given coordinates unless that has been done. Call this before a round changes them."""
+        if self._live.position.round == 0:  # The term may change until the first round.
+            self._initial.position = self._live.position
         start, stop = coordinate_span(indexer)
         for index in range(start // self._block_size, ceil_div(stop, self._block_size)):
             if not self._is_copied[index]:
                 block = slice(index * self._block_size, (index + 1) * self._block_size)
-                self._initial.vector[block] = self._live_vector[block]
+                self._initial.vector[block] = self._live.vector[block]
                 self._is_copied[index] = True
 
     def to_replica(self) -> GlobalModelReplica:
         """Return the complete initial replica, which must not be changed."""
-        self.preserve(slice(0, self._live_vector.size))
+        self.preserve(slice(0, self._live.vector.size))
         return self._initial

@@ -217,7 +217,7 @@ class StragglerAggregator(Aggregator):
         if self.has_thin_link:  # A dense update could take longer than this worker has saved, and improves little.
             count = max(self.memory_policy.final_round_count, math.ceil(num_parameters / MAX_ASYNC_FINAL_ROUNDS))
             plan = RoundPlan(round_, RoundKind.ASYNC_FINAL, SelectionKind.RANGE, count, wire_dtype)
-            return replace(plan, top_k=tuner.encoding.top_k(count))
+            return replace(plan, top_k=TOP_K_ENCODINGS[0].top_k(count))
         count = max(tuner.count, math.ceil(num_parameters / MAX_ASYNC_FINAL_ROUNDS))
         # The synchronous rounds' dtype suits faster links. No later round can send the error of fewer than four bits.
         wire_dtype = max(wire_dtype, WireDtype.INT4, key=lambda dtype: dtype.itemsize)
