@@ -11,6 +11,7 @@ import contextlib
 import fcntl
 import heapq
 import os
+import random
 import select
 import shutil
 import signal
@@ -37,12 +38,14 @@ class LinkDirection:
     Args:
         rate: Bytes per second, or None for no limit.
         delay_s: One-way delay.
+        loss: Probability that a packet is dropped.
 
     Attributes:
         bytes: Number of bytes sent so far, including headers.
     """
 
-    def __init__(self, rate: float | None, delay_s: float) -> None:
+    def __init__(self, rate: float | None, delay_s: float, loss: float = 0.0) -> None:
+        self._loss = loss
         self.bytes = 0
         self._rate, self._delay_s, self._free_s = rate, delay_s, 0.0
 
@@ -53,7 +56,7 @@ class LinkDirection:
             return None
         self._free_s = begins + (size / self._rate if self._rate else 0.0)
         self.bytes += size
-        return self._free_s + self._delay_s
+        return None if random.random() < self._loss else self._free_s + self._delay_s
 
 
 class Network:
@@ -68,11 +71,11 @@ class Network:
         nearest_s = min(link.rtt_s for link in links)
         self.up = [
             LinkDirection(None, nearest_s / 4),
-            *(LinkDirection(link.up.rate_bytes_per_s, link.rtt_s / 4) for link in links),
+            *(LinkDirection(link.up.rate_bytes_per_s, link.rtt_s / 4, link.up.loss) for link in links),
         ]
         self.down = [
             LinkDirection(None, nearest_s / 4),
-            *(LinkDirection(link.down.rate_bytes_per_s, link.rtt_s / 4) for link in links),
+            *(LinkDirection(link.down.rate_bytes_per_s, link.rtt_s / 4, link.down.loss) for link in links),
         ]
         self._names = [f"race{os.getpid()}-{number}" for number in range(len(self.up))]
         self._tunnels: list[int] = []

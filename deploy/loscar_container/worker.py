@@ -203,6 +203,7 @@ class WorkerContainer:
         """Add the project's credentials to the addresses in LOSCAR_JOIN, and route them through emulated links."""
         args = self._settings.args
         link = self._container.link or os.environ.get("LOSCAR_LINK")
+        self._settings.withhold("link")  # Otherwise `loscar join` would add a second link.
         if args.server is not None:
             if link:
                 raise ConfigError("an emulated link needs the server in LOSCAR_JOIN, not on the command line")

@@ -1,4 +1,4 @@
-"""Formats the tables and draws the charts of `loscar compare` and `loscar loadtest`."""
+"""Formats the tables and draws the charts of `loscar compare`."""
 
 from __future__ import annotations
 

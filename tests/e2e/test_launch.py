@@ -19,6 +19,7 @@ from paths import ROOT
 from processes import Process, Processes, alive, descendants, wait_until
 from safetensors.torch import load_file
 
+from loscar_cli.run_dir.reader import read_statuses
 from loscar_core.errors import ConfigError, ConnectError, PortInUseError, ResourceError
 from loscar_server.checkpoint import read_checkpoint
 
@@ -508,3 +509,18 @@ def test_secret_arguments_reach_no_message_and_no_file(desktop: Machine) -> None
     for text in (first.err, second.err, files.decode(errors="replace")):
         assert "--hf_token" in text
         assert "s3cret" not in text
+
+
+@pytest.mark.slow
+def test_workers_train_behind_the_links_that_their_commands_emulate(processes: Processes, tmp_path: Path) -> None:
+    first, second = Machine(processes, tmp_path / "first"), Machine(processes, tmp_path / "second")
+    invalid = first.launch("--link", "loss=1")
+    assert invalid.wait(WAIT_S) == ConfigError.exit_code
+    assert "must be a percentage" in invalid.err
+
+    launch = first.launch("--link", "50ms", "--name", "near", "--min-workers", "2")
+    join = second.loscar("join", "--link", "200ms,loss=1%", "--name", "far", *shlex.split(join_line(launch))[2:])
+    assert (launch.wait(WAIT_S), join.wait(WAIT_S)) == (0, 0), launch.err + join.err
+    members = [member for status in read_statuses(first.directory / ".loscar/run-1") for member in status.members]
+    for name, rtt_s in ("near", 0.05), ("far", 0.2):
+        assert min(member.rtt_s for member in members if member.name == name and member.rtt_s) > 0.9 * rtt_s

@@ -52,7 +52,7 @@ COMMAND_GROUPS = {
         ),
         "join": Command(
             "add this machine to a run",
-            main_options=("--name", "--max-bandwidth", "--task"),
+            main_options=("--name", "--max-bandwidth", "--link", "--task"),
             examples=(
                 "loscar join loscar://... -- python train.py",
                 "loscar join loscar://... --task digits",
@@ -163,6 +163,7 @@ COMMAND_GROUPS = {
                 "--step-time",
                 "--link",
                 "--limit",
+                "--duration",
                 "--selection",
                 "--method",
                 "--shards",

@@ -110,6 +110,7 @@ def run(args: Namespace) -> int:
         log_level=args.log_level,
         environment={"LOSCAR_JOIN": servers, "LOSCAR_TOKEN": options.read_token(args) or ""},
         join=join,
+        link=worker.link,
         network=_read_network_options(args),
         exit_on_finish=args.exit_on_finish,
     )

@@ -55,6 +55,7 @@ _OWN_OPTIONS = frozenset(
     {
         "command",
         "name",
+        "link",
         "extra_buffers",
         "workers",
         "output",
@@ -76,7 +77,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     text = "let this host evaluate and save, and do not train here"
     parser.add_argument("--main-worker", metavar="HOST", help=text)
     options.add_training_command(parser)
-    options.add_dataclass_options(parser, WorkerOptions, "name")
+    options.add_dataclass_options(parser, WorkerOptions, "name", "link")
     options.add_extra_buffers_option(parser)
     options.add_dataclass_options(parser, ServerLimits, "min_workers")
     text = "start or resume this run (default: resume the last run if it is unfinished, else start the next)"
@@ -104,6 +105,8 @@ def run(args: Namespace) -> int:
         options.check_training_command(args.command)
     if args.hosts is None and not trains_here:
         raise ConfigError("--main-worker needs --hosts, and must name one of them")
+    if args.link and not trains_here:
+        raise ConfigError("--link applies to this machine's workers, but with --main-worker it has none")
     if args.no_split_work and args.steps is not None:
         raise ConfigError("--steps cannot be combined with --no-split-work: use --max-steps")
     if not args.no_split_work and args.max_steps is not None:
@@ -211,6 +214,7 @@ async def _launch(
         log_level=args.log_level,
         environment={"LOSCAR_JOIN": local_url, STATE_DIR_ENV_VAR: str(run_dir.absolute())},
         join={"extra_buffers": args.extra_buffers or []},
+        link=args.link,
     )
     fleet = None
     if plan is not None:

@@ -17,13 +17,14 @@ import subprocess
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import AsyncExitStack, ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from itertools import chain, count
 from pathlib import Path
 from typing import Any
 
 from loscar import startup
+from loscar_cli.launch.emulated_link import ADDRESS_FILE, start_link
 from loscar_cli.launch.gpus import VISIBLE_DEVICES, plan_worker_environments
 from loscar_cli.launch.processes import module_command
 from loscar_cli.launch.run_monitor import RunMonitor
@@ -66,6 +67,7 @@ class ScriptOptions:
         environment: Additional environment variables. LOSCAR_JOIN must be among them.
         join: Keyword arguments of `loscar.join`.
         network: Keyword arguments of `NetworkOptions`.
+        link: The link to emulate between each worker and the servers, or None.
         starts_only_first: Whether the other workers are left out, because the run has nothing to train anymore.
     """
 
@@ -78,6 +80,7 @@ class ScriptOptions:
     environment: Mapping[str, str]
     join: Mapping[str, Any] = field(default_factory=dict)
     network: Mapping[str, Any] = field(default_factory=dict)
+    link: str | None = None
     exit_on_finish: bool = False
     starts_only_first: bool = False
 
@@ -210,13 +213,10 @@ class ScriptWorkers:
             with suppress(OSError):
                 self._state_root.mkdir(parents=True, exist_ok=True)
                 self._pending_file.touch()
-        with warn_about_missing_hook(first.process.pid, first.joined_marker.exists) as lacks_hook:
-            directories = [worker.report_dir for worker in self._workers]
-            preparation = asyncio.create_task(monitor.prepare_link(directories))
-            try:
+        async with AsyncExitStack() as stack:
+            await self._prepare_links(stack, monitor)
+            with warn_about_missing_hook(first.process.pid, first.joined_marker.exists) as lacks_hook:
                 status = await self.wait()
-            finally:
-                preparation.cancel()
         if may_be_main and not (first.read_exit_status() and monitor.status.config["split_work"]):
             self._remove_finished_state()
 
@@ -233,6 +233,15 @@ class ScriptWorkers:
         record = script_report.FinalModelRecord.read(first.report_dir)
         _log_final_model(record, succeeded=status == 0 and self.stop_signal is None)
         return status
+
+    async def _prepare_links(self, stack: AsyncExitStack, monitor: RunMonitor) -> None:
+        """Start the emulated link of each worker, or else measure the real link while the scripts import."""
+        directories = [worker.report_dir for worker in self._workers]
+        if not self._options.link:
+            stack.callback(asyncio.create_task(monitor.prepare_link(directories)).cancel)
+            return
+        for directory in directories:
+            await start_link(stack, self._options.link, self._options.environment["LOSCAR_JOIN"], directory)
 
     def _remove_finished_state(self) -> None:
         """Delete what a restart of the main worker's script would have needed."""
@@ -271,6 +280,8 @@ class ScriptWorkers:
             "PYTHONPATH": os.pathsep.join([*startup.__path__, *filter(None, [os.environ.get("PYTHONPATH")])]),
             "GRPC_ENABLE_FORK_SUPPORT": "0",
         }
+        if options.link:
+            environment["LOSCAR_JOIN"] = f"@{report_dir / ADDRESS_FILE}"
         log_file = output = None
         if not has_terminal:
             options.log_dir.mkdir(parents=True, exist_ok=True)

@@ -11,6 +11,7 @@ import time
 from argparse import ArgumentParser, Namespace
 from dataclasses import dataclass
 from functools import partial
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -24,8 +25,10 @@ from loscar_core.options import iter_options
 from loscar_core.protocol.config import RunConfig
 from loscar_core.system.atomic_files import write_json
 from loscar_core.system.plugins import load_method
+from loscar_core.units import read_duration
 from loscar_lab.commands.simulate import simulation_plan
 from loscar_lab.comparison import BASELINE, RunResult, Trial, draw_comparison, format_comparison, make_row
+from loscar_lab.delay_sweep import draw_sweep, format_sweep
 from loscar_lab.emulated_machines import read_machines
 from loscar_lab.lr_search import LrSearch, initial_grid
 from loscar_lab.output import can_draw_charts
@@ -34,6 +37,7 @@ log = logging.getLogger("loscar")
 
 PRESETS: dict[str, dict[str, Any]] = {
     "overwrite": {"method": "paper", "merge": "overwrite"},
+    "blocking": {"method": "paper", "overlap_steps": "0"},
     "topk": {"method": "loscar", "selection": "topk"},
     "drift-correction": {"method": "loscar", "drift_correction": True},
 }
@@ -43,6 +47,14 @@ DEFAULT_METHODS = "loscar,topk,paper,overwrite,local-sgd,dppf,mixvr"
 
 DEFAULT_DURATION = "5s"
 """Length of a run. It is shorter than that of `loscar run`, because a comparison has about a hundred runs."""
+
+SWEEP_DEFAULTS = {
+    "method": "paper,overwrite,blocking",
+    "target_loss": "0.15",
+    "duration": "2m",
+    "sync_interval": "100ms",
+}
+"""The defaults with `--delays`. All methods train equally long between their rounds, and a run ends at the loss."""
 
 MAX_SEEDS = 1000
 
@@ -58,11 +70,13 @@ class _Comparison:
 
 def add_arguments(parser: ArgumentParser) -> None:
     text = (
-        "methods to compare: any --method of `loscar run`, overwrite (paper with --merge overwrite), or "
+        "methods to compare: any --method of `loscar run`, overwrite and blocking (variants of paper), or "
         f"topk and drift-correction (loscar with these options) (default: {DEFAULT_METHODS}, and "
         "drift-correction unless --partition is iid)"
     )
     parser.add_argument("--method", metavar="NAME[,…]", help=text)
+    text = "instead, compare delay-corrected, overwriting and blocking rounds at these round-trip times"
+    parser.add_argument("--delays", metavar="TIME[,…]", help=text)
     text = "learning rates to try for each method (default: the task's, doubled or halved while that helps)"
     parser.add_argument("--lr", metavar="RATE[,…]", help=text)
     parser.add_argument("--seeds", metavar="N", default="3", help="number of seeds, which count up from --seed")
@@ -78,6 +92,10 @@ def add_arguments(parser: ArgumentParser) -> None:
 def run(args: Namespace) -> int:
     require_torch()
 
+    if args.delays is not None:
+        for name, default in SWEEP_DEFAULTS.items():
+            if isinstance(getattr(args, name), options.DefaultOptionValue | None):
+                setattr(args, name, default)
     if args.rounds is None and args.duration is None and args.max_steps is None:
         args.duration = DEFAULT_DURATION
     output = args.output or RUNS_DIR / time.strftime("%Y%m%d-%H%M%S-compare")
@@ -90,6 +108,8 @@ def run(args: Namespace) -> int:
     first_seed = options.parse_int("--seed", args.seed)
     seeds = range(first_seed, first_seed + options.parse_int("--seeds", args.seeds, 1, MAX_SEEDS))
     grid = _read_grid(args)
+    if args.delays is not None:
+        return _sweep_delays(args, plans, grid, output, seeds)
 
     comparison = _compare(
         plans, grid, output, seeds=seeds, target=options.read_target_loss(args), may_extend=args.lr is None
@@ -208,6 +228,40 @@ def _compare(
 
     level = max(trial.lowest_loss for trial in trials if not trial.has_diverged) if target is None else target
     return _Comparison(level, [search.find_best(level) for search in searches.values()], searches)
+
+
+def _sweep_delays(args: Namespace, plans: dict[str, Namespace], grid: list[float], output: Path, seeds: range) -> int:
+    """Find each method's best rate and its time to the target loss at each delay, and report them."""
+    delays_s = sorted({read_duration("--delays", text) for text in args.delays.split(",")})
+    links = {delay_s: ";".join(f"{link},rtt={delay_s:f}s" for link in args.link.split(";")) for delay_s in delays_s}
+    for delay_s, link in links.items():
+        if any(abs(spec.rtt_s - delay_s) > 1e-6 for spec in read_machines(_replace(args, link=link)).links):
+            raise ConfigError("--delays sets the round-trip time, so --link must not set the delay of one direction")
+    level = options.read_target_loss(args)
+    assert level is not None
+
+    sweep: dict[str, dict[float, Trial]] = {name: {} for name in plans}
+    for delay_s, name in product(delays_s, plans):
+        log.info("simulating %s at a round trip of %g s", name, delay_s)
+        train = partial(_train, name, _replace(plans[name], link=links[delay_s]), seeds, output / f"rtt-{delay_s:g}s")
+        sweep[name][delay_s] = LrSearch(train, grid, may_extend=args.lr is None).find_best(level)
+
+    runs = [
+        {"method": name, "rtt_s": delay_s, **sweep[name][delay_s].summarize(level)}
+        for name, delay_s in product(plans, delays_s)
+    ]
+    result = {"compared_loss": level, "runs": runs}
+    write_json(output / "comparison.json", result)
+    if can_draw_charts():
+        title = (
+            f"{args.task}, {args.workers} simulated workers\nmean and range of {len(seeds)} seeds, at the best rates"
+        )
+        draw_sweep(sweep, level, title, output / "comparison.png")
+    if args.json:
+        print_json(result)
+    else:
+        print(format_sweep(sweep, level), f"\nMean time to a test loss of {level:g}. Results: {output}", sep="\n")
+    return 0
 
 
 def _train(name: str, plan: Namespace, seeds: range, output: Path, lr: float) -> Trial:

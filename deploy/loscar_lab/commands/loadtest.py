@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import os
+import signal
 import sys
 import time
 from argparse import ArgumentParser, Namespace
+from collections.abc import Sequence
 from dataclasses import asdict
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from loscar_cli import options
 from loscar_cli.commands import silence_grpc_log
@@ -17,12 +19,12 @@ from loscar_cli.strict_json import print_json
 from loscar_core.errors import ConfigError, LimitMissedError
 from loscar_core.options import iter_options
 from loscar_core.protocol.config import RunConfig
-from loscar_core.system.atomic_files import check_writable, explain_write_error, write_json
+from loscar_core.system.atomic_files import check_writable, explain_write_error, write_atomic, write_json
+from loscar_core.units import format_duration
 from loscar_lab.loadtest.options import LoadTestOptions
-from loscar_lab.output import can_draw_charts
 
 if TYPE_CHECKING:
-    from loscar_lab.loadtest.runner import LoadTest
+    from loscar_proto.rpc.auth import ClientSecurity
 
 SERVER_OPTIONS = tuple(
     name
@@ -39,7 +41,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     text = "test this unused server, or these shards separated by ; (default: start a server)"
     parser.add_argument("server", nargs="?", metavar="JOIN_URL", help=text)
     options.add_dataclass_options(parser, LoadTestOptions)
-    text = "directory for loadtest.json and loadtest.png (default: a new one under runs/)"
+    text = "directory for loadtest.json and report.html (default: a new one under runs/)"
     parser.add_argument("--output", metavar="DIR", type=Path, help=text)
     options.add_json_option(parser)
     group = parser.add_argument_group("server without JOIN_URL")
@@ -50,21 +52,24 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 def run(args: Namespace) -> int:
     silence_grpc_log()
-    from loscar_core.system import event_loops
     from loscar_core.system.memory import tune_malloc_for_training
     from loscar_core.system.plugins import load_method
     from loscar_core.system.sockets import raise_connection_limit
-    from loscar_lab.loadtest.runner import LoadTest, check_private_address
+    from loscar_lab.loadtest.runner import check_private_address
     from loscar_proto.rpc.address import parse_servers
     from loscar_proto.rpc.join_url import JoinUrl
 
     plan = LoadTestOptions(**options.read_dataclass_options(LoadTestOptions, args))
     if len(plan.links) < len(plan.link.split(";")):
         raise ConfigError(f"--link must name at most one link for each of the {len(plan.links)} workers")
+    if {"rounds", "duration"} <= options.explicit_options(LoadTestOptions, args).keys():
+        raise ConfigError("--rounds and --duration both set the length of a stage: give only one")
     if load_method(args.method).syncs_explicitly:
         raise ConfigError(f"--method {args.method} needs its own optimizer, which synthetic workers do not have")
     options.read_run_config(Namespace(**{name: getattr(args, name) for name in SERVER_OPTIONS}))
-    settings = {name: text for name, text in options.explicit_options(RunConfig, args).items() if name != "rounds"}
+    settings = {
+        name: text for name, text in options.explicit_options(RunConfig, args).items() if name in SERVER_OPTIONS
+    }
     servers = () if args.server is None else parse_servers(args.server)
     if servers and (settings or args.no_split_work or plan.shards > 1):
         flag = options.to_flag(min(settings, default="no_split_work" if args.no_split_work else "shards"))
@@ -77,37 +82,71 @@ def run(args: Namespace) -> int:
         output.parent.mkdir(parents=True, exist_ok=True)
     check_writable("--output", output, is_directory=True)
 
+    security = options.read_client_security(args)
     tune_malloc_for_training()
     raise_connection_limit()
-    test = LoadTest(plan, options.read_client_security(args))
     os.environ.pop("LOSCAR_TOKEN", None)  # A server that this test starts issues a join URL with its own token.
+    settings["split_work"] = not args.no_split_work
+    return _measure(plan, security, servers, settings, output, as_json=args.json)
+
+
+def _measure(
+    plan: LoadTestOptions,
+    security: ClientSecurity,
+    servers: Sequence[str],
+    settings: dict[str, Any],
+    output: Path,
+    *,
+    as_json: bool,
+) -> int:
+    """Run the test, and report each stage when it ends, so that an error or a signal loses no finished stage."""
+    import asyncio
+
+    from loscar_core.system import event_loops
+    from loscar_lab.loadtest.report import describe_result, find_capacity, format_rows, render_page
+    from loscar_lab.loadtest.runner import LoadTest
+
+    result: dict[str, Any] = {"options": asdict(plan) | {"server_link": str(plan.server_link)}}
+
+    def report_stage() -> None:
+        stages = test.stages
+        capacity = None if plan.limit_s is None else find_capacity(stages, plan.limit_s)
+        result.update(
+            server=test.server_settings, max_workers=capacity, stages=[*map(asdict, stages)], history=test.history
+        )
+        if not as_json:
+            print(format_rows(stages[-1], with_headings=len(stages) == 1), flush=True)
+        output.mkdir(exist_ok=True)
+        write_json(output / "loadtest.json", result)
+        write_atomic(
+            output / "report.html", render_page(stages, describe_result(stages, plan, test.server_settings), result)
+        )
+
+    async def run_until_terminated() -> None:
+        task = asyncio.create_task(test.run(servers, settings))
+        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
+        await task
+
+    test = LoadTest(plan, security, report_stage)
     try:
-        event_loops.run(test.run(servers, settings | {"split_work": not args.no_split_work}))
-    finally:  # The stages that precede an error or Ctrl+C are still worth reporting.
-        if test.stages:
-            _report(test, plan, output, as_json=args.json)
+        event_loops.run(run_until_terminated())
+    except asyncio.CancelledError:
+        return 128 + signal.SIGTERM
+    finally:
+        if test.stages and as_json:
+            print_json(result)
+        elif test.stages:
+            lines = describe_result(test.stages, plan, test.server_settings)
+            print("", *lines, f"Report: {output / 'report.html'}", sep="\n", flush=True)
         if servers and any(worker.run.welcome for worker in test.workers):
             print(SERVER_STATE_NOTE, file=sys.stderr)
-    if not test.stages[-1].meets(plan.limit_s):
-        raise LimitMissedError(f"the rounds miss the limit of {args.limit} with {test.stages[-1].workers} workers")
-    return 0
 
-
-def _report(test: LoadTest, plan: LoadTestOptions, output: Path, *, as_json: bool) -> None:
-    from loscar_lab.loadtest.report import draw_stages, find_capacity, format_stages
-
-    stages, server = test.stages, test.server_settings
-    result = {
-        "options": asdict(plan) | {"server_link": str(plan.server_link)},
-        "server": server,
-        "max_workers": None if plan.limit_s is None else find_capacity(stages, plan.limit_s),
-        "stages": [asdict(stage) for stage in stages],
-    }
-    if as_json:
-        print_json(result)
-    else:
-        print(format_stages(stages, plan, server), f"Results: {output}", sep="\n", flush=True)
-    output.mkdir(exist_ok=True)
-    write_json(output / "loadtest.json", result)
-    if can_draw_charts():
-        draw_stages(stages, plan, server, output / "loadtest.png")
+    last = test.stages[-1]
+    if last.meets(plan.limit_s):
+        return 0
+    error = LimitMissedError(
+        f"the rounds miss the limit of {format_duration(plan.limit_s or 0)} with {last.workers} workers"
+    )
+    if last.invalid_reason:
+        error.with_hint(f"this says nothing about the server, because {last.invalid_reason}")
+    raise error

@@ -9,8 +9,6 @@ from loscar_core.options import check_bounds, option
 from loscar_lab.netem.link_spec import LinkSpec
 
 MAX_WORKERS = 1024
-DEFAULT_ROUNDS = 30
-DEFAULT_STAGE_S = 60.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,13 +31,9 @@ class LoadTestOptions:
     sync_overhead_s: float | None = option(
         None, "training time that a worker loses per round (default: estimated for this CPU)", "TIME", minimum=0
     )
-    warm_up_s: float = option(10.0, "time for which the rounds must keep their size before a stage", "TIME", minimum=0)
-    rounds: int | None = option(
-        None,
-        f"rounds to measure in each stage (default: {DEFAULT_ROUNDS}, or those of {DEFAULT_STAGE_S:g} s if fewer)",
-        "N",
-        minimum=1,
-    )
+    warm_up_s: float = option(4.0, "time for which the rounds must keep their size before a stage", "TIME", minimum=0)
+    duration_s: float = option(7.0, "time for which each stage is measured", "TIME", exclusive_minimum=0)
+    rounds: int | None = option(None, "measure this many rounds in each stage, in place of --duration", "N", minimum=1)
     shards: int = option(1, "number of servers to start, each for a range of the model", "N", minimum=1, maximum=64)
 
     def __post_init__(self) -> None:
@@ -53,5 +47,9 @@ class LoadTestOptions:
     @property
     def links(self) -> list[LinkSpec]:
         """The link of each worker of the last stage. Raises ConfigError if one is invalid."""
-        specs = [LinkSpec.parse(text) for text in self.link.split(";")]
-        return [specs[index % len(specs)] for index in range(self.stages[-1])]
+        return [LinkSpec.parse(self.link_name(index)) for index in range(self.stages[-1])]
+
+    def link_name(self, worker_index: int) -> str:
+        """Return a worker's link as the user has written it."""
+        names = self.link.split(";")
+        return names[worker_index % len(names)].strip()

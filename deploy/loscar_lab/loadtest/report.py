@@ -1,24 +1,34 @@
-"""Presents the stages of a load test as a table with a verdict, and as a chart."""
+"""Presents the stages of a load test as a table with a verdict, and as an HTML page."""
 
 from __future__ import annotations
 
-import textwrap
 from collections.abc import Mapping, Sequence
-from pathlib import Path
 from typing import Any
 
+from loscar_cli.monitor.dashboard.assets import embed_assets, read_asset
 from loscar_cli.monitor.status_text import format_algorithm
 from loscar_cli.options import to_flag
 from loscar_core.protocol.config import RunConfig
 from loscar_core.server.status import config_to_dict
 from loscar_core.units import format_bytes, format_duration
 from loscar_lab.loadtest.options import LoadTestOptions
-from loscar_lab.loadtest.stage import Stage
+from loscar_lab.loadtest.stage import LinkResult, Stage
 from loscar_lab.netem.link_spec import LinkSpec
-from loscar_lab.output import format_table, open_chart
 
-TITLE_WIDTH = 110
-MIN_REPORTED_IDLE_FRACTION = 0.05
+COLUMN_WIDTHS = {
+    "workers": 7,
+    "round ms p50/p95/p99": 20,
+    "rounds/s": 8,
+    "upload": 8,
+    "dtype": 7,
+    "MB/s in/out": 11,
+    "server CPU": 10,
+    "memory": 7,
+    "idle": 4,
+    "errors": 6,
+    "bottleneck": 0,
+}
+"""The widths are fixed, because each row is printed before the later ones are known."""
 
 ADVICE = {
     "server": "Give the server a faster core of its own, or divide the model among shards.",
@@ -49,49 +59,64 @@ def describe_setup(stage: Stage, options: LoadTestOptions, server: Mapping[str, 
     ]
 
 
-def format_stages(stages: Sequence[Stage], options: LoadTestOptions, server: Mapping[str, Any]) -> str:
-    """Return the table of the stages, the setup with the settings of the `server`, and the verdict."""
-    limit_s = options.limit_s
-    rows = [
-        {
-            "workers": str(stage.workers),
-            "round ms p50/p95/p99": "/".join(f"{1e3 * seconds:.0f}" for seconds in stage.round_s.values()),
-            "rounds/s": f"{stage.rounds / stage.seconds:.2f}",
-            "upload": format_bytes(stage.bytes_per_contribution),
-            "dtype": "+".join(stage.wire_dtypes),
-            "MB/s in/out": f"{stage.bytes_in_per_s / 1e6:.2f}/{stage.bytes_out_per_s / 1e6:.2f}",
-            "server CPU": f"{stage.server_cpu:.0%}",
-            "memory": f"{stage.server_memory_bytes / 1e6:.0f} MB",
-            "errors": str(sum(stage.errors.values())),
-            "bottleneck": stage.bottleneck,
+def make_rows(stage: Stage) -> list[list[str]]:
+    """Return the cells of a stage's row, followed by a row for each kind of link if it has several."""
+
+    def describe(result: Stage | LinkResult) -> dict[str, str]:
+        percentiles = "/".join(f"{1e3 * seconds:.0f}" for seconds in result.round_s.values()) or "no round"
+        return {
+            "workers": str(result.workers),
+            "round ms p50/p95/p99": percentiles,
+            "idle": f"{result.idle_fraction:.0%}",
         }
-        for stage in stages
-    ]
-    last = stages[-1]
-    lines = [format_table(rows, ["bottleneck"]), "", *describe_setup(last, options, server)]
+
+    totals = {
+        "rounds/s": f"{stage.rounds / stage.seconds:.2f}",
+        "upload": format_bytes(stage.bytes_per_contribution),
+        "dtype": "+".join(stage.wire_dtypes),
+        "MB/s in/out": f"{stage.bytes_in_per_s / 1e6:.2f}/{stage.bytes_out_per_s / 1e6:.2f}",
+        "server CPU": f"{stage.server_cpu:.0%}",
+        "memory": f"{stage.server_memory_bytes / 1e6:.0f} MB",
+        "errors": str(sum(stage.errors.values())),
+        "bottleneck": stage.bottleneck,
+    }
+    rows = [describe(stage) | totals]
+    if len(stage.links) > 1:
+        rows += [describe(result) | {"bottleneck": f"(only link {name})"} for name, result in stage.links.items()]
+    return [[row.get(heading, "") for heading in COLUMN_WIDTHS] for row in rows]
+
+
+def format_rows(stage: Stage, *, with_headings: bool) -> str:
+    """Return the lines of the table for one stage."""
+    rows = [list(COLUMN_WIDTHS), *make_rows(stage)] if with_headings else make_rows(stage)
+    return "\n".join("  ".join(map(str.rjust, row, COLUMN_WIDTHS.values())) for row in rows)
+
+
+def describe_result(stages: Sequence[Stage], options: LoadTestOptions, server: Mapping[str, Any]) -> list[str]:
+    """Return lines with the setup, including the settings of the `server`, and with the verdict."""
+    limit_s, last = options.limit_s, stages[-1]
+    lines = describe_setup(last, options, server)
     if limit_s is not None and (capacity := find_capacity(stages, limit_s)):
-        untried = "; more were not tried" if capacity == options.stages[-1] else ""
+        untried = "; more were not tried" if capacity == last.workers else ""
         lines.append(f"Up to {capacity} workers, 95% of the rounds take at most {format_duration(limit_s)}{untried}.")
-    parts = ", ".join(f"{name} {format_duration(seconds)}" for name, seconds in last.busy_s.items())
-    lines.append(f"With {last.workers} workers, the bottleneck is the {last.bottleneck}. {ADVICE[last.bottleneck]}")
-    lines.append(f"Time per round, partly in parallel: {parts}.")
-    if last.idle_fraction >= MIN_REPORTED_IDLE_FRACTION:
-        lines.append(f"The workers waited for micro-batches for {last.idle_fraction:.0%} of their time.")
+    lines += [
+        f"The stage with {each.workers} workers is invalid: {each.invalid_reason}."
+        for each in stages
+        if each.invalid_reason
+    ]
+    if last.invalid_reason:
+        lines.append(ADVICE["load generator"])
+    else:
+        parts = ", ".join(f"{name} {format_duration(seconds)}" for name, seconds in last.busy_s.items())
+        lines.append(f"With {last.workers} workers, the bottleneck is the {last.bottleneck}. {ADVICE[last.bottleneck]}")
+        lines.append(f"Time per round, partly in parallel: {parts}.")
     counts = {**last.errors, "stragglers": last.stragglers}
-    lines += [f"{kind.replace('_', ' ').capitalize()}: {count}." for kind, count in counts.items() if count]
-    return "\n".join(lines)
+    return lines + [f"{kind.replace('_', ' ').capitalize()}: {count}." for kind, count in counts.items() if count]
 
 
-def draw_stages(stages: Sequence[Stage], options: LoadTestOptions, server: Mapping[str, Any], path: Path) -> None:
-    """Save a chart of the round times and their parts as `path`, with the settings of the `server` in its title."""
-    workers = [str(stage.workers) for stage in stages]
-    title = "\n".join(textwrap.fill(line, TITLE_WIDTH) for line in describe_setup(stages[-1], options, server))
-    with open_chart(path, f"Load test\n{title}", num_panels=2) as (rounds, parts):
-        for name in stages[0].round_s:
-            rounds.plot(workers, [1e3 * stage.round_s[name] for stage in stages], "o-", label=name)
-        if options.limit_s is not None:
-            rounds.axhline(1e3 * options.limit_s, color="black", linestyle="--", label="limit for p95")
-        rounds.set(xlabel="workers", ylabel="round time (ms)", ylim=(0, None))
-        for name, color in zip(stages[0].busy_s, ("C3", "C4", "C7"), strict=True):
-            parts.plot(workers, [1e3 * stage.busy_s[name] for stage in stages], "s-", color=color, label=name)
-        parts.set(xlabel="workers", ylabel="time per round (ms)", ylim=(0, None))
+def render_page(stages: Sequence[Stage], lines: Sequence[str], result: Mapping[str, Any]) -> str:
+    """Return a self-contained HTML page with the verdict's `lines`, the table, and charts of the JSON `result`."""
+    rows = [row for stage in stages for row in make_rows(stage)]
+    return embed_assets(
+        read_asset("loadtest.html"), {**result, "lines": lines, "headings": [*COLUMN_WIDTHS], "rows": rows}
+    )

@@ -9,6 +9,7 @@ import logging
 import math
 import os
 import socket
+import statistics
 import tempfile
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -32,7 +33,8 @@ from loscar_core.server.aggregation.autotune import SLOW_TUNING_INTERVAL_ROUNDS
 from loscar_core.server.status import RunStatus
 from loscar_core.system.kernel_loader import start_loading_kernels
 from loscar_core.system.processes import read_usage
-from loscar_lab.loadtest.options import DEFAULT_ROUNDS, DEFAULT_STAGE_S, LoadTestOptions
+from loscar_core.units import format_duration
+from loscar_lab.loadtest.options import LoadTestOptions
 from loscar_lab.loadtest.stage import Counters, Stage, measure_stage
 from loscar_lab.loadtest.synthetic_worker import SCRIPT_NAME, SyntheticWorker
 from loscar_lab.netem.link_spec import LinkSpec
@@ -46,6 +48,8 @@ log = logging.getLogger("loscar")
 MATRIX_WIDTH = 768
 """Width of the synthetic weight matrices, as in BERT and GPT-2."""
 POLL_INTERVAL_S = 0.02
+PROGRESS_INTERVAL_S = 2.0
+MIN_MEASURED_ROUNDS = 3
 JOIN_INTERVAL_S = 0.01
 """Time between the starts of two workers. A server rejects more than 200 joins per second."""
 SERVER_TIMEOUT_S = 20.0
@@ -83,13 +87,21 @@ def _make_layout(num_parameters: int) -> Layout:
 class LoadTest:
     """One load test.
 
+    Args:
+        on_stage: Called whenever a stage has been added to `stages`.
+
     Attributes:
         stages: The results so far. They remain valid if `run` fails.
+        history: The points [seconds since the start, value] of each curve, by chart and by curve.
         server_settings: The run settings of the first server by option name, and `tls`.
         workers: One synthetic worker per server for each worker that has been added.
     """
 
-    def __init__(self, options: LoadTestOptions, security: ClientSecurity) -> None:
+    def __init__(self, options: LoadTestOptions, security: ClientSecurity, on_stage: Callable[[], None]) -> None:
+        self.history: dict[str, dict[str, list[tuple[float, float]]]] = {}
+        self._on_stage = on_stage
+        self._activity = "joining"
+        self._owns_servers = False
         self.stages: list[Stage] = []
         self.server_settings: dict[str, Any] = {}
         self.workers: list[SyntheticWorker] = []
@@ -120,6 +132,7 @@ class LoadTest:
             stack.push_async_callback(self._children.aclose)
 
             # Start the servers unless the user has named some, and check that none of them holds a real run.
+            self._owns_servers = not servers
             servers = servers or [await self._start_server(i, settings, directory) for i in range(self._options.shards)]
             for index, server in enumerate(servers):
                 self._clients.append(await stack.enter_async_context(AdminClient(server, self._security)))
@@ -132,8 +145,9 @@ class LoadTest:
             # Each stage keeps the workers of the previous stage and adds more.
             targets = await self._start_links(servers, directory)
             stack.push_async_callback(self._remove_workers)
+            stack.callback(asyncio.create_task(self._follow_progress()).cancel)
             for count in self._options.stages:
-                log.info("measuring with %d workers", count)
+                self._activity = "joining"
                 for index in range(len(self.workers) // len(servers), count):
                     self._add_worker(index, [addresses[index] for addresses in targets])
                     await asyncio.sleep(JOIN_INTERVAL_S)
@@ -142,6 +156,7 @@ class LoadTest:
                 except ConnectError as error:  # The server has answered before, so the usual hints would mislead.
                     missed = LimitMissedError(f"with {count} workers, the server stopped answering: {error}")
                     raise missed.with_hint(OVERLOAD_HINT) from None
+                self._on_stage()
                 if not self.stages[-1].meets(self._options.limit_s):
                     break
 
@@ -211,15 +226,38 @@ class LoadTest:
     async def _measure(self, count: int) -> Stage:
         await self._wait_for(lambda: sum(not worker.samples for worker in self.workers))
         if self._options.warm_up_s:
+            self._activity = "warming up"
             await self._warm_up()
+        self._activity = "measuring"
         start = await self._read_counters()
         rounds = self._options.rounds
-        await self._sample_rounds(rounds or DEFAULT_ROUNDS, max_s=math.inf if rounds else DEFAULT_STAGE_S)
+        min_s = 0.0 if rounds else self._options.duration_s
+        await self._sample_rounds(rounds or MIN_MEASURED_ROUNDS, min_s=min_s, max_s=math.inf)
         await self._wait_for(lambda: sum(not worker.samples for worker in self.workers))
         if not any(worker.samples for worker in self.workers):
             text = f"with {count} workers, no round was completed within {STALL_TIMEOUT_S:g} s"
             raise LimitMissedError(text).with_hint(OVERLOAD_HINT)
-        return measure_stage(self._options, self.workers, start, await self._read_counters())
+        end = await self._read_counters()
+        return measure_stage(self._options, self.workers, start, end, owns_servers=self._owns_servers)
+
+    async def _follow_progress(self) -> None:
+        """Log what the test is doing at regular intervals, and record the curves of the report."""
+        started_s = time.monotonic()
+        while True:
+            await asyncio.sleep(PROGRESS_INTERVAL_S)
+            elapsed_s, num_workers = time.monotonic() - started_s, len(self.workers) // len(self._clients)
+            rounds_s: dict[str, list[float]] = {}
+            for worker in self.workers:
+                if worker.latest_round_s is not None:
+                    rounds_s.setdefault(self._options.link_name(worker.index), []).append(worker.latest_round_s)
+            medians_s = {link: statistics.median(times_s) for link, times_s in rounds_s.items()}
+            for chart, values in ("rounds", medians_s), ("workers", {"workers": num_workers}):
+                for name, value in values.items():
+                    self.history.setdefault(chart, {}).setdefault(name, []).append((elapsed_s, value))
+
+            stage = f"stage {len(self.stages) + 1} of {len(self._options.stages)}"
+            latest = " / ".join(map(format_duration, medians_s.values())) or "none yet"
+            log.info("%s: %s with %d workers; latest round: %s", stage, self._activity, num_workers, latest)
 
     async def _warm_up(self) -> None:
         """Wait until the server has stopped changing the size of its rounds and its choice of stragglers."""
@@ -280,5 +318,5 @@ class LoadTest:
             "rejections": sum(sum(status.rejection_counts.values()) for status in statuses),
         }
         generators = [read_usage(pid) for pid in self._generator_pids]
-        idle_s = sum(worker.loop.idle_s for worker in self.workers)
+        idle_s = [worker.idle_s for worker in self.workers]
         return Counters(time.perf_counter(), statuses, generators, errors, idle_s)

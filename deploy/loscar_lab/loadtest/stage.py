@@ -18,15 +18,33 @@ from loscar_lab.netem.link_spec import LinkSpec
 
 PERCENTILES = (50, 95, 99)
 
+MAX_GENERATOR_CPU = 0.85
+"""Fraction of a core from which a process of the load generator delays its own workers."""
+
+MAX_CORE_WAIT_FRACTION = 0.2
+"""Fraction of the time for which a process of the test may wait for a core. More means that the host is overloaded."""
+
 
 class Counters(NamedTuple):
-    """The cumulative counters at one moment: of each server, of the generator's processes, and of all workers."""
+    """The cumulative counters at one moment: of each server, of the generator's processes, and of all workers.
+
+    `idle_s` has an entry for each synthetic worker.
+    """
 
     time_s: float
     servers: Sequence[RunStatus]
     generators: Sequence[ProcessUsage]
     errors: dict[str, int]
-    idle_s: float = 0.0
+    idle_s: Sequence[float]
+
+
+@dataclass(frozen=True, slots=True)
+class LinkResult:
+    """The measurements of the workers that have one kind of link. `round_s` is empty if they completed no round."""
+
+    workers: int
+    round_s: dict[str, float]
+    idle_fraction: float
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -55,6 +73,8 @@ class Stage:
     errors: dict[str, int]
     busy_s: dict[str, float]
     bottleneck: str
+    links: dict[str, LinkResult]
+    invalid_reason: str
 
     def meets(self, limit_s: float | None) -> bool:
         """Return whether the rounds were fast enough. Rounds that a worker misses have no time, so few may occur."""
@@ -63,17 +83,30 @@ class Stage:
 
 
 def measure_stage(
-    options: LoadTestOptions, workers: Sequence[SyntheticWorker], start: Counters, end: Counters
+    options: LoadTestOptions,
+    workers: Sequence[SyntheticWorker],
+    start: Counters,
+    end: Counters,
+    *,
+    owns_servers: bool = False,
 ) -> Stage:
-    """Summarize the time from `start` to `end`, in which at least one of the `workers` must have completed a round."""
+    """Summarize the time from `start` to `end`, in which at least one of the `workers` must have completed a round.
+
+    With `owns_servers`, the test has started the servers on its own host.
+    """
     seconds = end.time_s - start.time_s
     servers = list(zip(start.servers, end.servers, strict=True))
     generators = list(zip(start.generators, end.generators, strict=True))
     active = [worker for worker in workers if worker.samples]
     samples = [sample for worker in active for sample in worker.samples]
-    # Every worker gets the same weight. Otherwise stragglers, which complete few rounds, would hardly count.
-    max_samples = max(len(worker.samples) for worker in active)
-    times = np.array([np.resize([sample.seconds for sample in worker.samples], max_samples) for worker in active])
+    idle_fractions = np.minimum(1.0, np.subtract(end.idle_s, start.idle_s) / seconds)
+    by_link = {}
+    for name in dict.fromkeys(options.link_name(worker.index) for worker in workers):
+        positions = [i for i, worker in enumerate(workers) if options.link_name(worker.index) == name]
+        # The streams of a worker are adjacent, and only that to the first shard gets micro-batches.
+        first_shards = positions[:: len(servers)]
+        round_s = _find_percentiles([workers[i] for i in positions])
+        by_link[name] = LinkResult(len(first_shards), round_s, float(idle_fractions[first_shards].mean()))
 
     # A process that waits for a core, as under a container's CPU limit, delays a round as much as one that computes.
     period_s = seconds * len(active) / len(samples)
@@ -84,12 +117,17 @@ def measure_stage(
     links, num_workers = options.links, len(workers) // len(servers)
     emulated_s = max(_link_time_s(links[worker.index], worker.samples, len(servers)) for worker in active)
     emulated_s = max(emulated_s, _link_time_s(options.server_link, samples, num_workers))
+    mean_round_s = fmean(fmean(sample.seconds for sample in worker.samples) for worker in active)
     # The properties of a real link are unknown, so it accounts for the time in which neither side was busy.
-    busy_s["link"] = max(emulated_s, float(times.mean()) - sum(busy_s.values()))
+    busy_s["link"] = max(emulated_s, mean_round_s - sum(busy_s.values()))
 
     server_cpu_s = [after.cpu_s - before.cpu_s for before, after in servers]
     bytes_in = sum(after.bytes_in - before.bytes_in for before, after in servers)
     errors = {kind: count - start.errors[kind] for kind, count in end.errors.items()}
+    generator_cpu = max(after.cpu_s - before.cpu_s for before, after in generators) / seconds
+    invalid_reason = _explain_starvation(
+        generator_cpu, [*generators, *servers] if owns_servers else generators, seconds
+    )
     return Stage(
         method=end.servers[0].method,
         selection=end.servers[0].selection,
@@ -98,7 +136,7 @@ def measure_stage(
         stragglers=len({worker.index for worker in active if worker.samples[-1].plan.kind.is_async}),
         rounds=min(after.round - before.round for before, after in servers),
         seconds=seconds,
-        round_s={f"p{percentile}": float(np.percentile(times, percentile)) for percentile in PERCENTILES},
+        round_s=_find_percentiles(workers),
         coordinates=round(len(servers) * fmean(sample.plan.count for sample in samples)),
         wire_dtypes=dict(Counter(sample.plan.wire_dtype.value for sample in samples).most_common()),
         bytes_per_contribution=len(servers) * bytes_in / len(samples),
@@ -108,12 +146,32 @@ def measure_stage(
         server_cpu=max(server_cpu_s) / seconds,
         server_cpu_s_per_contribution=sum(server_cpu_s) / len(samples),
         server_memory_bytes=max(status.memory_bytes for status in end.servers),
-        generator_cpu=max(after.cpu_s - before.cpu_s for before, after in generators) / seconds,
-        idle_fraction=(end.idle_s - start.idle_s) / (num_workers * seconds),
+        generator_cpu=generator_cpu,
+        idle_fraction=float(idle_fractions[:: len(servers)].mean()),
         errors={**errors, "stalled_workers": len({worker.index for worker in workers if not worker.samples})},
         busy_s=busy_s,
-        bottleneck=max(busy_s, key=busy_s.__getitem__),
+        bottleneck="invalid" if invalid_reason else max(busy_s, key=busy_s.__getitem__),
+        links=by_link,
+        invalid_reason=invalid_reason,
     )
+
+
+def _find_percentiles(workers: Sequence[SyntheticWorker]) -> dict[str, float]:
+    """Return the `PERCENTILES` of the workers' round times in seconds, or nothing if they completed no round."""
+    # Every worker gets the same weight. Otherwise stragglers, which complete few rounds, would hardly count.
+    max_samples = max(len(worker.samples) for worker in workers)
+    times = [np.resize([sample.seconds for sample in each.samples], max_samples) for each in workers if each.samples]
+    return {f"p{percentile}": float(np.percentile(times, percentile)) for percentile in PERCENTILES if times}
+
+
+def _explain_starvation(generator_cpu: float, local_processes: Sequence[tuple[Any, Any]], seconds: float) -> str:
+    """Return why the test's own host has distorted the round times, or an empty string if it has not."""
+    if generator_cpu > MAX_GENERATOR_CPU:
+        return f"the load generator used {generator_cpu:.0%} of a core"
+    waiting = max(after.cpu_wait_s - before.cpu_wait_s for before, after in local_processes) / seconds
+    if waiting > MAX_CORE_WAIT_FRACTION:
+        return f"this host is overloaded, and the test waited for a core for {waiting:.0%} of the time"
+    return ""
 
 
 def _busy_fraction(processes: Sequence[tuple[Any, Any]], seconds: float) -> float:

@@ -64,6 +64,7 @@ class SyntheticWorker(WorkerStateMachine):
 
     Attributes:
         samples: The rounds to which the worker has contributed since the list was last cleared.
+        latest_round_s: Duration of the latest of all its rounds, or None before the first.
         num_missed: Number of rounds that were committed without the worker's complete contribution.
     """
 
@@ -83,6 +84,8 @@ class SyntheticWorker(WorkerStateMachine):
         self.loop = SyntheticLoop(self.connection, options.step_time_s, options.start_step)
         self.samples: list[RoundSample] = []
         self.num_missed = 0
+        self.latest_round_s: float | None = None
+        self._blocked_s = 0.0
         self.builder.unsent_steps.on_included(layout.num_parameters, options.start_step)
         self._options = options
         self._position = Position()
@@ -102,6 +105,11 @@ class SyntheticWorker(WorkerStateMachine):
         if not self._num_sent:
             return None
         return 0.0 if self._sent_s is None else time.perf_counter() - self._sent_s
+
+    @property
+    def idle_s(self) -> float:
+        """Seconds for which a real worker would have waited for micro-batches, or for rounds that it cannot overlap."""
+        return self.loop.idle_s + self._blocked_s
 
     async def train(self) -> None:
         """Take part in the run until the worker leaves or the run ends. Raises the connection's LoscarError."""
@@ -158,6 +166,9 @@ class SyntheticWorker(WorkerStateMachine):
         self._position = Position(self.progress.term, round_)
         if plan is not None and self._sent_s is not None and self._is_included:
             seconds = time.perf_counter() - self._sent_s
+            self.latest_round_s = seconds
+            if (overlap_steps := self.run.require_config().overlap_steps) is not None:
+                self._blocked_s += max(0.0, seconds - overlap_steps * self.loop.step_s)
             self.samples.append(RoundSample(plan, seconds, self._round_bytes_up, self._round_bytes_down))
         else:
             self.num_missed += 1

@@ -12,15 +12,25 @@ from loscar_lab.netem.link_spec import OneWayLinkSpec
 
 Window = tuple[float, float]
 
+PACKET_BYTES = 1448
+
+RETRANSMISSION_RTTS = 1.25
+"""Delay of a lost packet: a round trip until later packets reveal the loss, plus the reordering window (RFC 8985)."""
+
+MIN_TIMEOUT_S = 0.2
+"""If no later packet reveals a loss, Linux waits for at least this time more than a round trip."""
+
 
 class OneWayLinkModel:
     """The timing of one direction of a link. It takes the time as an argument, so it also works with a virtual clock.
 
     Args:
         outages: (start, end) of each outage, in seconds on the clock that is passed to `compute_arrival_time`.
+        rtt_s: Round-trip time of the whole link, which determines how soon a lost packet is sent again.
     """
 
-    def __init__(self, spec: OneWayLinkSpec, outages: Sequence[Window], rng: random.Random) -> None:
+    def __init__(self, spec: OneWayLinkSpec, outages: Sequence[Window], rng: random.Random, rtt_s: float = 0.0) -> None:
+        self._rtt_s = rtt_s
         self.spec = spec
         self._rng = rng
         self._outages = merge_ranges(outages)
@@ -39,14 +49,24 @@ class OneWayLinkModel:
         """
         start_s = max(now_s, self._free_at_s)
         rate = self.spec.rate_bytes_per_s
-        sent_s = self._transmission_end(start_s, num_bytes / rate if rate is not None else 0.0)
+        sent_s = self._transmission_end(start_s, num_bytes / (1 - self.spec.loss) / rate if rate is not None else 0.0)
         if num_bytes and rate is not None:
             self._free_at_s = sent_s
-        arrival_s = sent_s + self.spec.sample_delay_s(self._rng)
+        arrival_s = sent_s + self.spec.sample_delay_s(self._rng) + self._sample_retransmission_s(num_bytes)
         for begin_s, end_s in self._outages:
             if begin_s <= arrival_s < end_s:
                 return end_s
         return arrival_s
+
+    def _sample_retransmission_s(self, num_bytes: int) -> float:
+        """Draw the time by which lost packets delay a chunk. TCP delivers in order, so later chunks wait as well."""
+        if not self.spec.loss:
+            return 0.0
+        # The unluckiest of n packets is lost fewer than k times in a row with the probability (1 - loss^k)^n.
+        num_packets = max(1, math.ceil(num_bytes / PACKET_BYTES))
+        num_losses = int(math.log(max(1e-12, 1 - self._rng.random() ** (1 / num_packets)), self.spec.loss))
+        is_last_packet = num_bytes < PACKET_BYTES
+        return num_losses * (self._rtt_s + MIN_TIMEOUT_S if is_last_packet else RETRANSMISSION_RTTS * self._rtt_s)
 
     def _transmission_end(self, start_s: float, duration_s: float) -> float:
         """Return the end time of a transmission that starts at `start_s` and pauses during outages."""

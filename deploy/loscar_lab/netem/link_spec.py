@@ -28,6 +28,9 @@ _DISTRIBUTIONS: dict[str, tuple[Callable[[random.Random], float], float]] = {
     "pareto": (lambda rng: 2 * (rng.paretovariate(3) - 1), 20),
 }
 
+_MAX_LOSS = 0.2
+"""Beyond this, TCP mostly waits for ever longer timeouts, which an outage describes better."""
+
 _MAX_DELAY_S = 60.0
 _MAX_EVENT_TIME_S = 30 * 86_400.0
 
@@ -35,6 +38,13 @@ _MAX_EVENT_TIME_S = 30 * 86_400.0
 def _check_duration(label: str, value_s: float, max_s: float) -> None:
     if not 0 <= value_s <= max_s:
         raise ConfigError(f"link: {label} must be 0 s to {max_s:.0f} s, got {value_s:g} s (a bare number is seconds)")
+
+
+def _read_percentage(label: str, text: str) -> float:
+    # A bare number could be a fraction or a percentage, which differ by a factor of 100.
+    if not re.fullmatch(r"0|\d*\.?\d+(e-\d+)? ?%", text):
+        raise ConfigError(f"{label} must be a percentage such as 1% or 0.5%, got {text!r}")
+    return float(text.removesuffix("%")) / 100
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,6 +57,7 @@ class OneWayLinkSpec:
         rate_bytes_per_s: Bandwidth, or None if it is unlimited.
         distribution: Distribution of the offset: "uniform" within ±jitter, "normal" with the jitter as standard
             deviation, or "exponential" or the heavy-tailed "pareto" with the jitter as mean.
+        loss: Probability that a packet is lost and has to be sent again, from 0 to 0.2.
 
     Raises:
         ConfigError: If a value is out of range, or the distribution is unknown.
@@ -56,12 +67,15 @@ class OneWayLinkSpec:
     jitter_s: float = 0.0
     rate_bytes_per_s: float | None = None
     distribution: str = "uniform"
+    loss: float = 0.0
 
     def __post_init__(self) -> None:
         _check_duration("a delay", self.delay_s, _MAX_DELAY_S)
         _check_duration("a jitter", self.jitter_s, _MAX_DELAY_S)
         if self.rate_bytes_per_s is not None and not 1 <= self.rate_bytes_per_s <= 1e12:
             raise ConfigError(f"link: a rate must be 8bit to 8000gbit, got {self.rate_bytes_per_s:g} bytes per second")
+        if not 0 <= self.loss <= _MAX_LOSS:
+            raise ConfigError(f"link: loss must be 0% to {_MAX_LOSS:.0%}, got {100 * self.loss:g}%")
         if self.distribution not in _DISTRIBUTIONS:
             raise ConfigError(f"link: dist must be one of {', '.join(_DISTRIBUTIONS)}, got {self.distribution!r}")
 
@@ -137,6 +151,8 @@ class LinkSpec:
                 change = {"delay_s": read_duration(label, value) / 2}
             case "delay" | "jitter" as name:
                 change = {f"{name}_s": read_duration(label, value)}
+            case "loss":
+                change = {"loss": _read_percentage(label, value)}
             case "dist":
                 change = {"distribution": value.lower()}
             case "rate" | "" if key:
@@ -149,8 +165,8 @@ class LinkSpec:
             case _:
                 raise ConfigError(
                     f"link: unknown item {item!r}: use one of {', '.join(LINK_PRESETS)}, and after it or alone "
-                    "rtt=200ms, delay-up=10ms, jitter=20ms, dist=normal, rate=10mbit, up=1mbit, outage=5s@30s "
-                    "or reset@20s"
+                    "rtt=200ms, delay-up=10ms, jitter=20ms, dist=normal, rate=10mbit, up=1mbit, loss=1%, "
+                    "outage=5s@30s or reset@20s"
                 )
 
         return replace(self, **{side: replace(getattr(self, side), **change) for side in sides})
@@ -168,6 +184,7 @@ class LinkSpec:
             ("jitter", "jitter_s", write_duration),
             ("rate", "rate_bytes_per_s", lambda rate: "unlimited" if rate is None else write_rate(rate)),
             ("dist", "distribution", str),
+            ("loss", "loss", lambda loss: f"{100 * loss:.12g}%"),
         ):
             up_value, down_value, default = (getattr(direction, field) for direction in (up, down, OneWayLinkSpec()))
             if up_value != down_value:

@@ -26,11 +26,10 @@ from collections.abc import Sequence
 from functools import partial
 from itertools import groupby
 
-from loscar_lab.netem.link_model import OneWayLinkModel, OrderedChannel
+from loscar_lab.netem.link_model import PACKET_BYTES, OneWayLinkModel, OrderedChannel
 from loscar_lab.netem.link_spec import LinkSpec, OneWayLinkSpec
 from loscar_proto.rpc.address import format_address, make_listen_error
 
-_PACKET_BYTES = 1448
 _READ_BYTES = 128 << 10
 _MAX_CHUNK_BYTES = 16 << 10
 _TIMER_RESOLUTION_S = 0.001
@@ -48,15 +47,15 @@ async def _sleep_until(at_s: float) -> None:
 class OneWayLink:
     """The timing model, buffer limits and counters of one direction of a proxy, shared by all its connections."""
 
-    def __init__(self, spec: OneWayLinkSpec, rng: random.Random) -> None:
-        self.model = OneWayLinkModel(spec, (), rng)
+    def __init__(self, spec: OneWayLinkSpec, rng: random.Random, rtt_s: float) -> None:
+        self.model = OneWayLinkModel(spec, (), rng, rtt_s)
         rate = spec.rate_bytes_per_s
         if rate is None:  # With unlimited bandwidth, the limits only bound the memory use.
-            self.chunk_bytes = _MAX_CHUNK_BYTES if spec.jitter_s else _READ_BYTES
+            self.chunk_bytes = _MAX_CHUNK_BYTES if spec.jitter_s or spec.loss else _READ_BYTES
             in_flight = 32 << 20 if spec.max_delay_s else 0
             queue = 1 << 20
         else:
-            self.chunk_bytes = int(min(_MAX_CHUNK_BYTES, max(_PACKET_BYTES, 0.010 * rate)))
+            self.chunk_bytes = int(min(_MAX_CHUNK_BYTES, max(PACKET_BYTES, 0.010 * rate)))
             in_flight = math.ceil(rate * spec.max_delay_s)
             queue = max(64 << 10, math.ceil(0.050 * rate))
         self.limit_bytes = in_flight + queue
@@ -87,7 +86,7 @@ class _Stream:
         direction = self._direction
         await _sleep_until(self._opens_s)
         while True:
-            while (capacity := direction.limit_bytes - self._buffered_bytes) < _PACKET_BYTES:
+            while (capacity := direction.limit_bytes - self._buffered_bytes) < PACKET_BYTES:
                 self._has_capacity.clear()
                 await self._has_capacity.wait()
             data = await loop.sock_recv(self._source, min(capacity, _READ_BYTES))
@@ -121,13 +120,13 @@ class LinkProxy:
     """Emulates one link in front of `target_host:target_port`.
 
     The proxy runs in the event loop that calls `start()`, and the spec's outages and resets count from that call.
-    `seed` seeds the jitter of both directions.
+    `seed` seeds the jitter and the losses of both directions.
     """
 
     def __init__(self, target_host: str, target_port: int, spec: LinkSpec, *, seed: int = 0) -> None:
         self.spec = spec
-        self.up = OneWayLink(spec.up, random.Random(f"link/{seed}/up"))
-        self.down = OneWayLink(spec.down, random.Random(f"link/{seed}/down"))
+        self.up = OneWayLink(spec.up, random.Random(f"link/{seed}/up"), spec.rtt_s)
+        self.down = OneWayLink(spec.down, random.Random(f"link/{seed}/down"), spec.rtt_s)
         self.connections_total = 0
         """Number of connections accepted since the start."""
         self._target = target_host, target_port

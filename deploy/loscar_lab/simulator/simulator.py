@@ -148,8 +148,8 @@ class Simulation:
             # Each link has its own generator, so that its jitter does not depend on the other workers' traffic.
             rng = random.Random(f"{plan.config.seed} {index}")
             outages = [(start_s, start_s + duration_s) for start_s, duration_s in link.outages]
-            uplink = OrderedChannel(OneWayLinkModel(link.up, outages, rng))
-            downlink = OrderedChannel(OneWayLinkModel(link.down, outages, rng))
+            uplink = OrderedChannel(OneWayLinkModel(link.up, outages, rng, link.rtt_s))
+            downlink = OrderedChannel(OneWayLinkModel(link.down, outages, rng, link.rtt_s))
         else:
             uplink = OrderedChannel(predecessor.uplink.model, predecessor.uplink.bytes_sent)
             downlink = OrderedChannel(predecessor.downlink.model, predecessor.downlink.bytes_sent)

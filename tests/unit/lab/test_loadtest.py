@@ -24,7 +24,7 @@ from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.status import MemberStatus, RunStatus
 from loscar_core.system.processes import ProcessUsage
 from loscar_lab.loadtest.options import LoadTestOptions
-from loscar_lab.loadtest.report import format_stages
+from loscar_lab.loadtest.report import describe_result, format_rows
 from loscar_lab.loadtest.runner import check_private_address
 from loscar_lab.loadtest.stage import Counters, Stage, measure_stage
 from loscar_lab.loadtest.synthetic_worker import RoundSample
@@ -126,11 +126,12 @@ def test_rounds_without_a_new_step_are_empty(loadtest: Start) -> None:
 def test_missed_limit_shows_the_measurement_and_fails(loadtest: Start, tmp_path: Path) -> None:
     process = loadtest("--link", "none;100ms", "--limit", "50ms", "--density", "0.25")
     assert process.wait() == LimitMissedError.exit_code, process.err
-    _, row, blank, *_ = process.out.splitlines()
+    _, row, near, far, blank, *_ = process.out.splitlines()
     assert (row.split()[0], blank) == ("2", "")
     assert "Method: loscar, selection: range, merge: delay-corrected." in process.out
     assert "Server: split work, TLS, --density 0.25." in process.out
-    assert (tmp_path / "loadtest.png").read_bytes().startswith(b"\x89PNG")
+    assert (near.split()[-1], far.split()[-1]) == ("none)", "100ms)")
+    assert "(only link 100ms)" in (tmp_path / "report.html").read_text()
 
 
 @pytest.mark.slow
@@ -215,15 +216,15 @@ def test_server_of_many_workers_loads_numba_only_for_packed_values(
     assert ("numba" in server.err) == needs_numba
 
 
-def measure(server: RunStatus, generator_s: float, link: str = "none", num_stalled: int = 0) -> Stage:
+def measure(server: RunStatus, generator_s: float, link: str = "none", num_stalled: int = 0, **options: bool) -> Stage:
     """Return the result of ten rounds of one second and one megabyte each."""
     plan = RoundPlan(1, RoundKind.TRAIN, SelectionKind.RANGE, 1000, WireDtype.INT8)
     plans = 6 * [plan] + 4 * [replace(plan, wire_dtype=WireDtype.INT4)]
     workers: list[Any] = [SimpleNamespace(index=0, samples=[RoundSample(plan, 1.0, 10**6, 10**6) for plan in plans])]
     workers += num_stalled * [SimpleNamespace(index=1, samples=[])]
-    start = Counters(0.0, [RunStatus()], [ProcessUsage(0, 0, 0)], {"missed_rounds": 0})
-    end = Counters(10.0, [server], [ProcessUsage(generator_s, 0, 0)], {"missed_rounds": 0})
-    return measure_stage(LoadTestOptions(link=link), workers, start, end)
+    start = Counters(0.0, [RunStatus()], [ProcessUsage(0, 0, 0)], {"missed_rounds": 0}, [0.0] * len(workers))
+    end = Counters(10.0, [server], [ProcessUsage(generator_s, 0, 0)], {"missed_rounds": 0}, [0.0] * len(workers))
+    return measure_stage(LoadTestOptions(link=link), workers, start, end, **options)
 
 
 @pytest.mark.parametrize(
@@ -231,7 +232,7 @@ def measure(server: RunStatus, generator_s: float, link: str = "none", num_stall
     [
         (RunStatus(cpu_s=9), 3, "none", "server"),
         (RunStatus(cpu_s=1, cpu_wait_s=8), 2, "none", "server"),
-        (RunStatus(cpu_s=5), 9, "none", "load generator"),
+        (RunStatus(cpu_s=5), 8, "none", "load generator"),
         (RunStatus(cpu_s=1), 1, "none", "link"),
         (RunStatus(cpu_s=5), 5, "rate=9mbit", "link"),
     ],
@@ -244,7 +245,7 @@ def test_bottleneck_is_the_largest_part_of_a_round(
 
 def test_table_shows_the_measured_bytes_and_every_wire_dtype() -> None:
     stage = measure(RunStatus(round=10, bytes_in=2_790_000), 1)
-    table = format_stages([stage], LoadTestOptions(), {"split_work": True, "tls": True})
+    table = format_rows(stage, with_headings=True)
     assert table.splitlines()[1].split()[2:7] == ["1.00", "279.0", "kB", "int8+int4", "0.28/0.00"]
 
 
@@ -272,6 +273,10 @@ def test_stalled_workers_and_missed_rounds_miss_any_limit() -> None:
         ("--selection best", "--selection must be one of"),
         ("--density x", "--density"),
         ("--link rtt=fast", "rtt must be a duration"),
+        ("--duration 0", "--duration"),
+        ("--duration 5s --rounds 3", "give only one"),
+        ("--link loss=0.01", "must be a percentage"),
+        ("--link loss=100%", "loss must be 0% to 20%"),
         ("--rounds 0", "--rounds"),
         ("--output /dev/null/results", "--output"),
     ],
@@ -289,3 +294,37 @@ def test_only_private_addresses_are_allowed() -> None:
     for address in ("1.1.1.1:1", "[2606:4700::1111]:1"):
         with pytest.raises(ConfigError, match="a public address"):
             check_private_address(address)
+
+
+@pytest.mark.parametrize(
+    ("server", "generator_s", "reason"),
+    [(RunStatus(cpu_s=1, cpu_wait_s=8), 2, "this host is overloaded"), (RunStatus(cpu_s=10), 9, "generator used 90%")],
+)
+def test_starved_stage_is_invalid_and_does_not_blame_the_server(
+    server: RunStatus, generator_s: float, reason: str
+) -> None:
+    stage = measure(server, generator_s, owns_servers=True)
+    verdict = " ".join(describe_result([stage], LoadTestOptions(), {"split_work": True, "tls": True}))
+    assert reason in verdict
+    assert "bottleneck" not in verdict
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+def test_interrupted_test_keeps_its_finished_stages(loadtest: Start, tmp_path: Path, number: signal.Signals) -> None:
+    process = loadtest("--workers", "1,2", "--link", "none;10s")
+    wait_until(lambda: "stage 2 of 2" in process.err, "the progress shows the second stage")
+    assert len(process.out.splitlines()) == 2
+    process.signal(number)
+    assert process.wait() == 128 + number, process.err
+    assert "Report: " in process.out
+    assert len(json.loads((tmp_path / "loadtest.json").read_text())["stages"]) == 1
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("overlap_steps", ["0", "auto"])
+def test_only_blocking_rounds_leave_the_workers_idle(loadtest: Start, overlap_steps: str) -> None:
+    flags = "--workers", "2", "--link", "100ms,loss=2%", "--no-split-work", "--overlap-steps", overlap_steps, "--json"
+    (stage,) = stages_of(loadtest(*flags))
+    assert (stage["idle_fraction"] > 0) == (overlap_steps == "0")
+    assert not any(stage["errors"].values())

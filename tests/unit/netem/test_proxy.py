@@ -667,3 +667,12 @@ def test_link_command_exits_on_signal(number: signal.Signals) -> None:
                 assert process.wait(10) == 0
             finally:
                 process.kill()
+
+
+def test_lost_packets_delay_their_chunk_by_whole_retransmissions() -> None:
+    link = LinkSpec.parse("200ms,loss=2%")
+    assert LinkSpec.parse(str(link)) == link
+    model = OneWayLinkModel(link.up, (), random.Random(1), link.rtt_s)
+    delays_ms = [round(1e3 * model.compute_arrival_time(0.0, 10 * 1448)) for _ in range(20_000)]
+    assert delays_ms.count(100) / len(delays_ms) == pytest.approx(0.98**10, abs=0.01)
+    assert {100, 350, 600} <= set(delays_ms) <= {100, 350, 600, 850, 1100}
