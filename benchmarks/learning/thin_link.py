@@ -67,6 +67,7 @@ class Script:
         self._rate = quality.find_best_rate(lambda rate: self._train_alone(rate, 1.0, 0)["loss"])
         alone = [[self._train_alone(self._rate, length, seed) for seed in self._seeds] for length in quality.LENGTHS]
         self._curve = [statistics.fmean(run["loss"] for run in runs) for runs in alone]
+        self._steps = alone[0][0]["steps"]
         self._compute_s = alone[0][0]["seconds"]
 
     def _command(self, file: str, *values: float) -> list[str]:
@@ -83,11 +84,13 @@ class Script:
         upload = setup.bits * self.num_parameters / run_s
         link = f"rtt=10ms,up={upload:.0f}bit,down={DOWNLOAD_FACTOR * upload:.0f}bit"
         fleet = Fleet("", speeds=(1,) * setup.machines, joins_at=setup.joins_at, link=link)
+        # Without the script's length, a machine would wait long before it is allowed to send dense messages.
+        options = [] if setup.selection == "auto" else ["--selection", setup.selection, "--steps", str(self._steps)]
         runs = []
         for seed in self._seeds:
             directory = self._arguments.runs / "-".join(map(str, (self.name, "thin", *setup, sleep_s, seed)))
             command = self._command(_scripts.__file__, seed, self._rate, 1.0)
-            runs.append(train_once(command, fleet, ["--selection", setup.selection], directory, float(sleep_s)))
+            runs.append(train_once(command, fleet, options, directory, float(sleep_s)))
 
         means = {name: statistics.fmean(run[name] for run in runs) for name in ("loss", "share")}
         length = quality.equivalent_length(means["loss"], self._curve)

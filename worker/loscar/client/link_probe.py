@@ -94,6 +94,8 @@ class LinkProbe:
         rtt_s = min(await self._time_call(), await self._time_call())
         upload_rate = await measure_rate(lambda size: self._time_call(upload_bytes=size), rtt_s, sufficient_rate)
         download_rate = await measure_rate(lambda size: self._time_call(download_bytes=size), rtt_s, sufficient_rate)
+        if upload_rate < sufficient_rate:  # On a slow link, the first calls may have queued behind earlier traffic.
+            rtt_s = min(rtt_s, await self._time_call())
         return LinkSpeed(upload_rate, download_rate, rtt_s).limited_to(reply.max_rate)
 
     async def _time_call(self, upload_bytes: int = 0, download_bytes: int = 0) -> float:
