@@ -57,7 +57,7 @@ MAX_RATE_FACTOR = 64
 MAX_SHARE_EXCESS = 1.25
 
 DEFAULT_FLEETS = ["two", "four", "eight"]
-TARGETS = {"two": (1.95, 1.8), "four": (3.6, 3.0), "eight": (5.5, 3.5), "topk": (1.7, None)}
+TARGETS = {"two": (1.95, 1.8), "four": (3.6, 3.0), "eight": (5.5, 3.5), "topk": (1.9, None)}
 """The geometric mean of the speedups, and the worst speedup, that these fleets should reach."""
 
 

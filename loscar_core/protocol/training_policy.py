@@ -83,9 +83,9 @@ class TrainingPolicy:
         splits_work = config.split_work
         merge = config.merge.value if is_default or is_paper else method
 
-        leaves_encoding_open = config.selection in (None, SelectionKind.TOPK) and not (
-            config.density or config.wire_dtype
-        )
+        leaves_encoding_open = (config.selection, config.density, config.wire_dtype) == (None, None, None)
+        asks_for_top_k = config.selection is SelectionKind.TOPK and not config.has_fixed_sync_schedule
+        allows_top_k = leaves_encoding_open or asks_for_top_k
 
         limited_by = _find_setting_without_outer_step(config, method)
         has_outer_momentum = limited_by is None
@@ -111,7 +111,7 @@ class TrainingPolicy:
             reason_without_stragglers=_find_reason_without_stragglers(config, method),
             # With error feedback, more than eight bits do not improve the model, and their CPU time delays a script.
             widest_tuned_dtype=WireDtype.INT8 if splits_work else WireDtype.FLOAT32,
-            may_choose_top_k=is_default and merge == MergeKind.DELAY_CORRECTED.value and leaves_encoding_open,
+            may_choose_top_k=is_default and merge == MergeKind.DELAY_CORRECTED.value and allows_top_k,
             stretches_sweeps=splits_work,
             tunes_early=splits_work,
             spares_lone_worker=splits_work,

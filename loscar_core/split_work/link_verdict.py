@@ -23,7 +23,8 @@ from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.messages import Hello, LeaveReason
 from loscar_core.protocol.model_size_policy import MemoryPolicy
 from loscar_core.protocol.training_policy import TrainingPolicy
-from loscar_core.server.aggregation.encodings import TOP_K_ENCODINGS
+from loscar_core.selection.selectors import SelectionKind
+from loscar_core.server.aggregation.autotune import AutoTuner
 from loscar_core.server.effects import CloseStream
 from loscar_core.server.membership.member import Member
 from loscar_core.server.phases.base import ServerPhase, ServerState
@@ -58,7 +59,7 @@ MIN_TIMED_MICRO_BATCHES = 3
 """Number of micro-batches after its first step from which a loop reports its measured speed."""
 
 LINK_REMEDY = "Use a faster connection, a longer run, or fewer trainable parameters, as with LoRA"
-SERVER_REMEDY = "Run the server on the main worker's machine, as `loscar launch` does"
+SERVER_REMEDY = "Run the server on the main worker's machine, as `loscar launch` does without --link"
 LENGTH_REMEDY = "It joins once the run has lasted long enough. To decide now, start the run with --steps"
 
 
@@ -331,12 +332,10 @@ def ensure_record(server: ServerState, hello: Hello, admission: Admission) -> Li
 def restore_thin_link(server: ServerState, hello: Hello) -> None:
     """Take over the verdict of a previous server, if a worker's last round shows that it has had a thin link."""
     plan = hello.recent_rounds[-1].plan if hello.recent_rounds else None
-    was_thin = plan is not None and plan.kind.is_async and plan.top_k > 0
-    if (
-        was_thin
-        and _is_judged(hello.config or server.config, hello)
-        and hello.incarnation not in server.split_run.links
-    ):
+    config = hello.config or server.config
+    # If the user has asked for top-k, every straggler has such rounds.
+    was_thin = plan is not None and plan.kind.is_async and plan.top_k > 0 and config.selection is None
+    if was_thin and _is_judged(config, hello) and hello.incarnation not in server.split_run.links:
         ensure_record(server, hello, Admission.ADMITTED).thin_link = ThinLink()
 
 
@@ -385,9 +384,12 @@ def _sweep_s(server: ServerState, speed: LinkSpeed) -> float:
 def _sparse_sweep_s(server: ServerState, speed: LinkSpeed) -> float:
     """Return the seconds in which the smallest top-k messages cover the whole model once."""
     assert server.layout is not None
-    size, encoding = server.layout.num_parameters, TOP_K_ENCODINGS[0]
-    reply_bytes = estimate_payload_size(encoding.wire_dtype, size, TOP_K_REPLY_FACTOR * encoding.top_k(size))
-    transfer_s = max(encoding.num_bytes(size) / speed.upload_rate, reply_bytes / speed.download_rate)
+    size = server.layout.num_parameters
+    tuner = AutoTuner(replace(server.config, selection=SelectionKind.TOPK), size, server.limits.sizes)
+    tuner.use_smallest_encoding()
+    reply_top_k = min(tuner.count, TOP_K_REPLY_FACTOR * tuner.top_k)
+    reply_bytes = estimate_payload_size(tuner.encoding.wire_dtype, tuner.count, reply_top_k)
+    transfer_s = max(tuner.round_bytes / speed.upload_rate, reply_bytes / speed.download_rate) * size / tuner.count
     return transfer_s + MemoryPolicy.for_model(size, server.limits.sizes).min_sweep_length * speed.rtt_s
 
 

@@ -143,7 +143,8 @@ def test_more_workers_than_samples() -> None:
 
 def test_both_merges_and_every_selection_run() -> None:
     for selection in (SelectionKind.RANDOM, SelectionKind.ALL, SelectionKind.TOPK):
-        assert Simulation(_plan(selection=selection, merge=MergeKind.OVERWRITE)).run().status.round == 7
+        merge = MergeKind.DELAY_CORRECTED if selection is SelectionKind.TOPK else MergeKind.OVERWRITE
+        assert Simulation(_plan(selection=selection, merge=merge)).run().status.round == 7
 
 
 def test_invalid_plans_are_rejected() -> None:

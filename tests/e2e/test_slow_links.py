@@ -33,7 +33,7 @@ def test_every_seed_draws_all_links_speeds_and_events() -> None:
 
 @pytest.mark.slow
 def test_machine_with_a_slow_uplink_leaves_the_training_as_it_is_alone(tmp_path: Path) -> None:
-    run, output = train(tmp_path, Machine(1, "up=100kbit,down=20mbit"), uses_trainer=False)
+    run, output = train(tmp_path, Machine(1, "up=12kbit,down=20mbit"), uses_trainer=False)
     assert run["losses"] == pytest.approx(run["losses_alone"], rel=1e-3)
     assert run["computed"][1] == 1  # A plain loop joins after its first batch.
     assert (run["exit_codes"][0], run["never_trained"], run["verdict_changes"]) == (0, 0, 1)

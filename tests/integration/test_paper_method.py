@@ -1,4 +1,4 @@
-"""Tests that a script keeps its own optimizer settings under `--method paper`."""
+"""Tests that `--method paper` makes up for omitted steps like the default method."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from loscar_core.protocol.training_policy import TrainingPolicy
 
 
 @pytest.mark.usefixtures("no_earlier_optimizers")
-@pytest.mark.parametrize(("method", "factor"), [("loscar", 2), ("paper", 1)])
-def test_only_the_default_method_raises_the_rate_for_omitted_steps(
-    method: str, factor: float, processes: Processes, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("method", ["loscar", "paper"])
+def test_method_raises_the_rate_for_omitted_steps(
+    method: str, processes: Processes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(TrainingPolicy, "learning_rate_factor", lambda *_: 2)
     server = processes.server("--min-workers", "1", "--split-work", "--method", method)
@@ -26,4 +26,4 @@ def test_only_the_default_method_raises_the_rate_for_omitted_steps(
             before = model.bias.item()
             optimizer.step()
             change = before - model.bias.item()
-    assert change == pytest.approx(0.01 * factor, rel=0.01)
+    assert change == pytest.approx(0.02, rel=0.01)

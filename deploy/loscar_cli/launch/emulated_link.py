@@ -31,7 +31,7 @@ async def start_link(stack: AsyncExitStack, link: str, servers: str, directory: 
             hint = f"run `loscar link SPEC --to {server}`, and join the address that it prints"
             raise ConfigError(f"--link needs a join URL, got the address {server}").with_hint(hint)
         address, _ = await find_server(server)
-        program, settings = f"loscar_cli link {''.join(link.split())}", {"to": address, "json": True}
+        program, settings = f"loscar_cli link {''.join(link.split()) or 'none'}", {"to": address, "json": True}
         child = await start_child(stack, program, settings, directory / "link.log", read_stdout=True)
         address = (await child.read_announcement())["listening"]
         targets.append(f"{SCHEME}{address}/{server.fingerprint}.{server.token}")

@@ -51,11 +51,11 @@ DEFAULT_DURATION = "5s"
 SWEEP_DEFAULTS = {
     "method": "paper,overwrite,blocking",
     "target_loss": "0.15",
-    "duration": "2m",
     "sync_interval": "100ms",
 }
 """The defaults with `--delays`. All methods train equally long between their rounds, and a run ends at the loss."""
 
+MAX_SWEEP_DURATION = "2m"
 MAX_SEEDS = 1000
 
 
@@ -97,7 +97,7 @@ def run(args: Namespace) -> int:
             if isinstance(getattr(args, name), options.DefaultOptionValue | None):
                 setattr(args, name, default)
     if args.rounds is None and args.duration is None and args.max_steps is None:
-        args.duration = DEFAULT_DURATION
+        args.duration = DEFAULT_DURATION if args.delays is None else MAX_SWEEP_DURATION
     output = args.output or RUNS_DIR / time.strftime("%Y%m%d-%H%M%S-compare")
     if (output / "comparison.json").exists():
         raise ConfigError(f"--output {output} already contains a comparison: choose another directory")
@@ -115,9 +115,13 @@ def run(args: Namespace) -> int:
         plans, grid, output, seeds=seeds, target=options.read_target_loss(args), may_extend=args.lr is None
     )
     _report(comparison, seeds, args, output)
-    if diverged := [trial.method for trial in comparison.best if trial.has_diverged]:
-        raise DivergedError(f"training has diverged with {', '.join(diverged)}").with_hint("give lower rates with --lr")
+    _raise_if_diverged(comparison.best)
     return 0
+
+
+def _raise_if_diverged(best: list[Trial]) -> None:
+    if diverged := dict.fromkeys(trial.method for trial in best if trial.has_diverged):
+        raise DivergedError(f"training has diverged with {', '.join(diverged)}").with_hint("give lower rates with --lr")
 
 
 # --- Options ---
@@ -261,6 +265,7 @@ def _sweep_delays(args: Namespace, plans: dict[str, Namespace], grid: list[float
         print_json(result)
     else:
         print(format_sweep(sweep, level), f"\nMean time to a test loss of {level:g}. Results: {output}", sep="\n")
+    _raise_if_diverged([trial for trials in sweep.values() for trial in trials.values()])
     return 0
 
 

@@ -298,6 +298,10 @@ class AutoTuner:
         tuned = self.encoding.top_k(self.count)
         return tuned and min(self.count, self._fixed_top_k or tuned)
 
+    def use_smallest_encoding(self) -> None:
+        """Begin with the smallest messages, because the link is known to be slow."""
+        self.encoding = self.link_encoding = self._encodings[0]
+
     def _find_initial_encoding(self, last_plan: RoundPlan | None) -> Encoding:
         """Return the allowed encoding whose size is closest to that of `last_plan`, or else to that of int4."""
         count = self._num_parameters if last_plan is None else last_plan.count

@@ -153,8 +153,7 @@ class StragglerAggregator(Aggregator):
         self._catch_up_plan: RoundPlan | None = None
         self._owes_commit = False
         if thin_link is not None:
-            tuner = self.planner.tuner
-            tuner.encoding = tuner.link_encoding = TOP_K_ENCODINGS[0]
+            self.planner.tuner.use_smallest_encoding()
             if thin_link.catch_up_dtype is not None:
                 count = self.memory_policy.final_round_count
                 last_round = self._first_round + rounds_to_cover_model(replica.vector.size, count)

@@ -122,7 +122,7 @@ def test_every_method_trains_with_its_defaults(tmp_path: Path, capsys: pytest.Ca
     assert "All methods share one learning rate" in notes
     _, *rows = (line.split() for line in table.splitlines())
     losses = {name: float(loss) for name, _, loss, *_ in rows}
-    assert list(losses) == ["loscar", "paper", "overwrite", "local-sgd", "dppf", "mixvr", "alone"]
+    assert list(losses) == ["loscar", "topk", "paper", "overwrite", "local-sgd", "dppf", "mixvr", "alone"]
     assert max(losses.values()) < 1.2  # The untrained model has 2.3.
     assert losses["paper"] < losses["overwrite"]
     assert (tmp_path / "comparison.png").read_bytes().startswith(b"\x89PNG")
@@ -241,3 +241,12 @@ def test_interrupted_run_ends_the_comparison(
     monkeypatch.setattr(simulator, "execute", lambda *_: {"stopped": "interrupted"})
     assert main(["compare", *TINY, "--output", str(tmp_path)]) == 130
     assert f"interrupted during the run {tmp_path / 'loscar' / ONLY_RUN}" in capsys.readouterr().err
+
+
+@pytest.mark.extended
+def test_delay_sweep_shows_that_blocking_rounds_suffer_most(tmp_path: Path) -> None:
+    flags = "--delays 0,1s --method paper,blocking --workers 2 --seeds 1 --lr 0.4 --target-loss 0.6"
+    assert main(["compare", *flags.split(), "--output", str(tmp_path)]) == 0
+    runs = json.loads((tmp_path / "comparison.json").read_text())["runs"]
+    seconds = {(run["method"], run["rtt_s"]): run["seconds"] for run in runs}
+    assert seconds["blocking", 1] > seconds["paper", 1] > seconds["paper", 0]
