@@ -56,10 +56,10 @@ def test_late_machine_on_a_thin_link_trains_with_top_k(tmp_path: Path) -> None:
     script = [sys.executable, _scripts.__file__, "teacher+adam+step_decay", "", "0", "1", "1"]
     fleet = _runs.Fleet("", joins_at=0.1, link="up=48kbit,down=144kbit")
     result = _runs.train(script, fleet, [], tmp_path / "fleet", run_s=25.0)
-    alone_in_that_time = _runs.train([*script[:-1], str(result["share"])], None, [], tmp_path / "alone", run_s=0.0)
+    alone = _runs.train(script, None, [], tmp_path / "alone", run_s=0.0)
     assert result["top_k_workers"] == ["machine1"]
     assert result["micro_batches"]["never_trained"] == 0
     assert result["share"] < 0.8
-    assert result["loss"] < alone_in_that_time["loss"]
+    assert result["loss"] < 1.05 * alone["loss"]
     assert "top-k index/value deltas" in (tmp_path / "fleet/0/log").read_text()
     assert "keeps its own model" in (tmp_path / "fleet/1/log").read_text()
