@@ -45,7 +45,7 @@ class WorkerOptions:
         parse=parse_bandwidth_limit,
     )
     link: str | None = option(
-        None, "emulate this link between this machine and the server, such as 200ms,loss=1%", "SPEC"
+        None, "emulate this link between this machine and the server, such as 200ms,up=2mbit", "SPEC"
     )
     connect_timeout_s: float = option(60.0, "how long to try to connect to a server", "TIME", minimum=0)
     server_timeout_s: float = option(600.0, "how long to continue training without a server", "TIME", minimum=0)

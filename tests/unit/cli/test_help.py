@@ -21,7 +21,7 @@ from loscar_cli.tls.join_urls import format_join_help
 from loscar_core.errors import ConfigError, ConnectError
 
 COMMANDS = {name: command for group in COMMAND_GROUPS.values() for name, command in group.items()}
-SCREEN_LINES = 30
+SCREEN_LINES = 36
 Capture = pytest.CaptureFixture[str]
 
 

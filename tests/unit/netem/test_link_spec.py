@@ -139,7 +139,7 @@ def test_units_of_rate(text: str, rate_bytes_per_s: float) -> None:
         ("outage=5s@", "must be a duration such as 15ms (units: us, ms, s, m, h or d), got ''"),
         ("outage=5s@-3s", "a time must be 0 s to 2592000 s, got -3 s"),
         ("reset=20s", "reset@20s"),
-        ("loss=1%", "unknown item 'loss=1%'"),
+        ("loss=1", "must be a percentage"),
     ],
 )
 def test_invalid_spec_error_explains_syntax(text: str, expected: str) -> None:

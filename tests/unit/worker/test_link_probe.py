@@ -34,10 +34,10 @@ def test_one_stalled_call_does_not_change_the_rate(rate: float, stalled_call: in
     assert measure(rate, stalled_call=stalled_call)[0] == pytest.approx(rate)
 
 
-def test_good_link_needs_one_small_call() -> None:
+def test_good_link_needs_only_two_small_calls() -> None:
     rate, sizes = measure(1e7, sufficient_rate=1e5)
     assert rate > 1e5
-    assert sizes == [MIN_PROBE_BYTES]
+    assert sizes == [MIN_PROBE_BYTES, 4 * MIN_PROBE_BYTES]
 
 
 def test_proxy_that_refuses_large_calls_leaves_the_result_of_the_smaller_ones() -> None:

@@ -11,12 +11,12 @@
   byId("rows").append(...result.rows.map((row) => el("tr", {}, ...row.map((cell) => el("td", {}, cell)))));
 
   const addChart = (title, x, format, series) => {
-    const card = el("div", { class: "card" }, el("h2", {}, title));
+    const card = el("div", { class: "card" }, el("h2", {}, `${title} `, el("span", { class: "muted" }, `by ${x.name}`)));
     byId("charts").append(card);
     lines(card, { title, x, y: { format, startsAtZero: true }, series });
   };
   const time = { name: "time", format: formatSeconds };
-  const workers = { name: "workers", format: (count) => `${count} workers`, steps: [1, 2, 4, 8, 16, 32, 64, 128, 256] };
+  const workers = { name: "workers", format: formatNumber, steps: [1, 2, 4, 8, 16, 32, 64, 128, 256] };
   const percent = (fraction) => `${formatNumber(100 * fraction)}%`;
   const overTime = (curves = {}) => Object.entries(curves).map(([name, points]) => ({ name, points }));
   const byStage = (name, read) => ({ name, points: stages.map((stage) => [stage.workers, read(stage) ?? null]) });
