@@ -180,7 +180,7 @@ def _format_speedup(row: dict[str, Any]) -> str:
 
 def draw_comparison(trials: Sequence[Trial], level: float, title: str, path: Path) -> None:
     """Draw each trial's mean test loss over time, in a band from its best to its worst seed, and the loss `level`."""
-    with open_chart(path, title) as (axes,):
+    with open_chart(path, title) as axes:
         for trial in trials:
             label = f"{trial.method}, lr {trial.lr:g}"
             if trial.has_diverged:

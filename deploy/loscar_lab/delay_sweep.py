@@ -29,7 +29,7 @@ def format_sweep(sweep: Sweep, level: float) -> str:
 
 def draw_sweep(sweep: Sweep, level: float, title: str, path: Path) -> None:
     """Save a chart of the mean times to the loss `level`, with the range of the seeds as a band."""
-    with open_chart(path, title) as (axes,):
+    with open_chart(path, title) as axes:
         for index, (method, trials) in enumerate(sweep.items()):
             # A delay at which any seed misses the loss leaves a gap.
             seeds = [

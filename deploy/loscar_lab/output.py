@@ -33,16 +33,15 @@ def can_draw_charts() -> bool:
 
 
 @contextmanager
-def open_chart(path: Path, title: str, num_panels: int = 1) -> Iterator[list[Any]]:
-    """Yield Matplotlib axes that lie side by side, and then add their legends and save them as the image `path`."""
+def open_chart(path: Path, title: str) -> Iterator[Any]:
+    """Yield the Matplotlib axes of a new chart, and then add its legend and save it as the image `path`."""
     logging.getLogger("matplotlib").setLevel(logging.WARNING)
     from matplotlib.figure import Figure
 
-    figure = Figure(figsize=(4 + 3.5 * num_panels, 4.5), dpi=120, layout="constrained")
+    figure = Figure(figsize=(7.5, 4.5), dpi=120, layout="constrained")
     figure.suptitle(title)
-    figure.subplots(1, num_panels)
-    yield figure.axes
-    for axes in figure.axes:
-        axes.grid(alpha=0.3)
-        axes.legend()
+    axes = figure.subplots()
+    yield axes
+    axes.grid(alpha=0.3)
+    axes.legend()
     figure.savefig(path)

@@ -165,10 +165,6 @@ class RoundAccumulator:
         self._stepped_slots: set[int] = set()
 
     @property
-    def parameter_buckets(self) -> list[Bucket]:
-        return [bucket for bucket in self.buckets if not bucket.is_buffer]
-
-    @property
     def members(self) -> int:
         """Number of members that the round was opened for, at least 1."""
         return max(1, len(self.slots))
