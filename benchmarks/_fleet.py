@@ -6,10 +6,10 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
+from loscar_cli.link_spec import parse_links
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.messages import Leave, LeaveReason
 from loscar_core.server.effects import LogLine, ServerEffect
-from loscar_lab.netem.link_spec import parse_links
 from loscar_lab.simulator.simulator import Simulation, SimulationPlan
 from loscar_lab.tasks.base import Evaluation, Task
 from loscar_lab.tasks.partition import BatchIterator, partition

@@ -22,7 +22,7 @@ import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from loscar_lab.netem.link_spec import LinkSpec
+from loscar_cli.link_spec import LinkSpec
 
 DEVICE, NETNS_DIR = "eth0", Path("/etc/netns")
 MTU = 9000

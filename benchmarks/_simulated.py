@@ -20,13 +20,13 @@ import torch
 
 from benchmarks import _bench
 from loscar.simulation import FlatModel
+from loscar_cli.link_spec import LinkSpec
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.methods import apply_method_config, parse_method
 from loscar_core.methods.loscar_sgd import MergeKind
 from loscar_core.protocol.config import Aggregation, FinalRound, RunConfig
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits
-from loscar_lab.netem.link_spec import LinkSpec
 from loscar_lab.simulator.simulator import Simulation, SimulationPlan, SimulationResult
 from loscar_lab.tasks import Task, load_task
 

@@ -29,10 +29,10 @@ from torch import nn
 
 from benchmarks import _bench, _simulated
 from benchmarks.learning.quality import prepare_data
+from loscar_cli.link_spec import LinkSpec
 from loscar_core.compression.codecs import load_kernels
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.protocol.config import RunConfig
-from loscar_lab.netem.link_spec import LinkSpec
 from loscar_lab.simulator.evaluator import Evaluator
 from loscar_lab.simulator.simulator import Simulation, SimulationPlan
 from loscar_lab.simulator.worker_state import SimulatedWorker

@@ -19,7 +19,7 @@ from pathlib import Path
 
 from benchmarks import _bench
 from benchmarks._netns import Network
-from loscar_lab.netem.link_spec import LinkSpec
+from loscar_cli.link_spec import LinkSpec
 
 LINKS = "200ms", "200ms,loss=2%", "80ms,loss=1%", "100ms,rate=10mbit,loss=5%"
 SERVER_OPTIONS = "--json --log-level warning --min-workers 2 --density 0.25 --wire-dtype int2 --sync-interval 100ms"

@@ -45,7 +45,7 @@ from benchmarks._netns import Network
 from benchmarks.speedup import _system_worker
 from benchmarks.speedup._gpt import TEST_WINDOWS, new_model, next_token_loss, sample_windows, split, symbols
 from benchmarks.speedup._systems import SYSTEMS, NodeInfo
-from loscar_lab.netem.link_spec import LinkSpec
+from loscar_cli.link_spec import LinkSpec
 
 FLEETS = {"1, 1, 1, 0.5": (1, 1, 1, 2), "1, 0.25, 0.1, 0.1": (1, 4, 10, 10)}
 """The slowdowns of each fleet's machines, by their speeds."""

@@ -53,8 +53,8 @@ from transformers import AutoModelForCausalLM
 from benchmarks import _bench
 from benchmarks._netns import Network
 from benchmarks.speedup import _headline_script, _image_script
+from loscar_cli.link_spec import LinkSpec
 from loscar_core.system.kernel_loader import start_loading_kernels
-from loscar_lab.netem.link_spec import LinkSpec
 from loscar_lab.tasks import load_task
 from loscar_lab.tasks.charlm import CharLm
 from loscar_lab.tasks.download import download_missing

@@ -43,9 +43,9 @@ from tokenizers import ByteLevelBPETokenizer, Tokenizer
 from torch import Tensor, nn
 
 from benchmarks import _bench
+from loscar_cli.link_spec import LinkSpec, parse_links
 from loscar_core.methods import LoscarSgd
 from loscar_core.system.memory import tune_malloc_for_training
-from loscar_lab.netem.link_spec import LinkSpec, parse_links
 from loscar_lab.saved_model import load_model
 from loscar_lab.tasks import Task
 from loscar_lab.tasks.base import Batch, Evaluation

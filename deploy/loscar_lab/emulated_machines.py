@@ -6,10 +6,10 @@ from argparse import Namespace
 from dataclasses import dataclass, replace
 from typing import Any
 
+from loscar_cli.link_spec import LinkSpec, parse_links
 from loscar_cli.options import parse_float, parse_int, split_per_worker, to_flag
 from loscar_cli.worker_options import TaskOptions
 from loscar_core.errors import ConfigError
-from loscar_lab.netem.link_spec import LinkSpec, parse_links
 
 
 @dataclass(frozen=True, slots=True)

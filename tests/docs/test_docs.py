@@ -20,9 +20,9 @@ from processes import Processes
 
 from benchmarks import _bench, figures
 from loscar_cli import options
+from loscar_cli.link_spec import parse_links
 from loscar_cli.main import build_parser
 from loscar_core.errors import ConfigError
-from loscar_lab.netem.link_spec import parse_links
 
 
 def load(path: Path) -> ModuleType:

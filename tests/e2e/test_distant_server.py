@@ -7,7 +7,7 @@ import asyncio
 import pytest
 from processes import Processes
 
-from loscar_lab.netem.link_spec import LinkSpec
+from loscar_cli.link_spec import LinkSpec
 from loscar_lab.netem.proxy import LinkProxyGroup
 from loscar_proto.rpc.address import parse_address
 from loscar_proto.rpc.admin_client import AdminClient

@@ -13,12 +13,12 @@ import pytest
 from observed_simulation import ObservedSimulation, SimulatedMerge
 from safetensors.numpy import load_file
 
+from loscar_cli.link_spec import parse_links
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import ConfigError
 from loscar_core.methods.loscar_sgd import MergeKind
 from loscar_core.protocol.config import FinalRound, RunConfig
 from loscar_core.selection.selectors import SelectionKind
-from loscar_lab.netem.link_spec import parse_links
 from loscar_lab.simulator.cpu import CpuCosts
 from loscar_lab.simulator.result import WorkerChurn
 from loscar_lab.simulator.simulator import Simulation, SimulationPlan, SimulationResult, summarize

@@ -6,7 +6,7 @@ import time
 
 from typing_extensions import Self
 
-from loscar_lab.netem.link_spec import LinkSpec
+from loscar_cli.link_spec import LinkSpec
 from loscar_lab.netem.proxy import LinkProxy
 
 

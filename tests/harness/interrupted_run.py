@@ -9,11 +9,11 @@ from typing import Any
 
 from fleets import LINK
 
+from loscar_cli.link_spec import parse_links
 from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.config import RunConfig
 from loscar_core.server.effects import LogLine, ServerEffect
 from loscar_core.server.state_machine import ServerStateMachine
-from loscar_lab.netem.link_spec import parse_links
 from loscar_lab.simulator.simulator import RUN_ID, Simulation, SimulationPlan
 from loscar_lab.simulator.worker_state import SimulatedWorker
 from loscar_lab.tasks.base import Task

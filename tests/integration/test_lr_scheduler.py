@@ -20,11 +20,11 @@ import loscar
 from loscar._sync.communicator import make_status
 from loscar._sync.training_stats import TrainingStats
 from loscar._torch.flat_model import FlatModel
+from loscar_cli.link_spec import parse_links
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.round_plan import RoundKind
 from loscar_core.worker.state_machine import WorkerStateMachine
-from loscar_lab.netem.link_spec import parse_links
 from loscar_lab.simulator.result import WorkerChurn
 from loscar_lab.simulator.simulator import SimulationPlan
 from loscar_lab.tasks import load_task

@@ -22,6 +22,7 @@ import loscar
 from loscar._torch.flat_model import FlatModel
 from loscar.optim.mixvr import MixVR
 from loscar.simulation import SimulatedSync
+from loscar_cli.link_spec import LinkSpec
 from loscar_cli.run_dir.summary import CONTRIBUTION_COUNTS
 from loscar_core.errors import ConfigError
 from loscar_core.methods import apply_method_config, parse_method
@@ -29,7 +30,6 @@ from loscar_core.methods.mixvr import MixVr, MixVrSchedule
 from loscar_core.protocol.config import FinalRound, RunConfig
 from loscar_core.worker.effects import CatchUpUpdate, CorrectionUpdate
 from loscar_core.worker.state_machine import WorkerStateMachine
-from loscar_lab.netem.link_spec import LinkSpec
 from loscar_lab.simulator.result import SimulationPlan, WorkerChurn
 from loscar_lab.simulator.simulator import Simulation
 from loscar_lab.tasks import load_task

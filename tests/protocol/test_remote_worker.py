@@ -9,12 +9,12 @@ from cluster import Cluster
 from observed_simulation import ObservedSimulation, SimulatedMerge
 from proxy_task import PROXY_SIZE, ProxyTask
 
+from loscar_cli.link_spec import LinkSpec
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.protocol.config import RunConfig
 from loscar_core.server.config import ServerLimits
 from loscar_core.split_work.loop_reports import on_micro_batch_report
 from loscar_core.split_work.micro_batches import MicroBatchReport
-from loscar_lab.netem.link_spec import LinkSpec
 from loscar_lab.simulator.result import SimulationPlan
 from loscar_lab.simulator.worker_state import SimulatedWorker
 

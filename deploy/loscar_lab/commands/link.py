@@ -26,8 +26,8 @@ def run(args: Namespace) -> int:
     """Forward connections until SIGINT or SIGTERM, and then print how many bytes have passed."""
     import asyncio
 
+    from loscar_cli.link_spec import LinkSpec
     from loscar_core.system import event_loops
-    from loscar_lab.netem.link_spec import LinkSpec
     from loscar_lab.netem.proxy import LinkProxy
     from loscar_proto.rpc.address import format_address, parse_address
 

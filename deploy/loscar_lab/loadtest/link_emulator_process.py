@@ -6,8 +6,8 @@ import asyncio
 import json
 
 from loscar_cli.launch.processes import init_child_process
+from loscar_cli.link_spec import LinkSpec
 from loscar_core.system import event_loops
-from loscar_lab.netem.link_spec import LinkSpec
 from loscar_lab.netem.proxy import LinkProxy, LinkProxyGroup
 
 

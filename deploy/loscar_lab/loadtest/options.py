@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from loscar_cli.link_spec import LinkSpec
 from loscar_cli.options import parse_int
 from loscar_core.options import check_bounds, option
-from loscar_lab.netem.link_spec import LinkSpec
 
 MAX_WORKERS = 1024
 

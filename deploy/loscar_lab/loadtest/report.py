@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from loscar_cli.link_spec import LinkSpec
 from loscar_cli.monitor.dashboard.assets import embed_assets, read_asset
 from loscar_cli.monitor.status_text import format_algorithm
 from loscar_cli.options import to_flag
@@ -13,7 +14,6 @@ from loscar_core.server.status import config_to_dict
 from loscar_core.units import format_bytes, format_duration
 from loscar_lab.loadtest.options import LoadTestOptions
 from loscar_lab.loadtest.stage import LinkResult, Stage
-from loscar_lab.netem.link_spec import LinkSpec
 
 COLUMN_WIDTHS = {
     "workers": 7,

@@ -24,6 +24,7 @@ import numpy as np
 from loscar.client.connection import ConnectionOptions
 from loscar_cli.launch.local_server import make_launch_settings
 from loscar_cli.launch.processes import start_child
+from loscar_cli.link_spec import LinkSpec
 from loscar_core.errors import ConfigError, ConnectError, LimitMissedError, RunMismatchError
 from loscar_core.protocol.messages import LeaveReason
 from loscar_core.protocol.model_layout import Layout, TensorSpec
@@ -37,7 +38,6 @@ from loscar_core.units import format_duration
 from loscar_lab.loadtest.options import LoadTestOptions
 from loscar_lab.loadtest.stage import Counters, Stage, measure_stage
 from loscar_lab.loadtest.synthetic_worker import SCRIPT_NAME, SyntheticWorker
-from loscar_lab.netem.link_spec import LinkSpec
 from loscar_proto.rpc.address import format_address, parse_address
 from loscar_proto.rpc.admin_client import AdminClient
 from loscar_proto.rpc.auth import ClientSecurity

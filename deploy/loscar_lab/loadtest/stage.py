@@ -10,11 +10,11 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from loscar_cli.link_spec import LinkSpec
 from loscar_core.server.status import RunStatus
 from loscar_core.system.processes import ProcessUsage
 from loscar_lab.loadtest.options import LoadTestOptions
 from loscar_lab.loadtest.synthetic_worker import RoundSample, SyntheticWorker
-from loscar_lab.netem.link_spec import LinkSpec
 
 PERCENTILES = (50, 95, 99)
 

@@ -7,8 +7,8 @@ import random
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from loscar_cli.link_spec import OneWayLinkSpec
 from loscar_core.split_work.ranges import merge_ranges
-from loscar_lab.netem.link_spec import OneWayLinkSpec
 
 Window = tuple[float, float]
 

@@ -6,6 +6,7 @@ import math
 from dataclasses import asdict, dataclass, field, replace
 from typing import Any
 
+from loscar_cli.link_spec import LinkSpec
 from loscar_cli.run_dir.summary import build_summary
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.config import RunConfig
@@ -13,7 +14,6 @@ from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.model_layout import Layout
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.status import RunStatus
-from loscar_lab.netem.link_spec import LinkSpec
 from loscar_lab.simulator.cpu import DEFAULT_CPU_COSTS, CpuCosts
 from loscar_lab.simulator.evaluator import Evaluator
 from loscar_lab.tasks import Task

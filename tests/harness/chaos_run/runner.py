@@ -22,10 +22,10 @@ from chaos_run.faults import LEASE_S, Fault
 from chaos_run.options import ChaosOptions
 from loscar.client.retry_policy import MAX_BACKOFF_S
 from loscar_cli.launch.processes import ChildProcess, start_child
+from loscar_cli.link_spec import LinkSpec
 from loscar_cli.options import to_settings
 from loscar_core.errors import LoscarError, WorkerFailedError
 from loscar_core.server.status import RunStatus
-from loscar_lab.netem.link_spec import LinkSpec
 from loscar_proto.rpc.admin_client import AdminClient
 from loscar_proto.rpc.auth import ClientSecurity
 

@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from loscar_cli.link_spec import LinkSpec, OneWayLinkSpec, parse_links
 from loscar_core.errors import ConfigError
-from loscar_lab.netem.link_spec import LinkSpec, OneWayLinkSpec, parse_links
 
 DISTRIBUTIONS = ["uniform", "normal", "exponential", "pareto"]
 durations = st.floats(0, 60, allow_nan=False) | st.integers(0, 60_000).map(lambda ms: ms / 1000)
