@@ -176,9 +176,12 @@ class Oracle:
         return node
 
     def on_effects(self, machine: ServerStateMachine, effects: Sequence[fx.ServerEffect]) -> None:
-        """Process the effects of one server event, which may commit at most one round."""
+        """Process the effects of one server event."""
         if machine.replica is None:
             return
+        commits = [effect for effect in effects if isinstance(effect, fx.RoundCommitted)]
+        # The end of a run does not wait for workers without unsent progress, so one event can commit several rounds.
+        assert not any(any(map(any, commit.bitmaps)) for commit in commits[1:]), "nobody knew of this round"
         for effect in effects:
             match effect:
                 case fx.AsyncUpdateApplied(position, plan, weights, incarnation, base):
@@ -190,17 +193,19 @@ class Oracle:
                 case fx.RoundCommitted():
                     self._committed(machine, self.track(machine), effect)
         tracked = self.track(machine)
+        if commits:
+            assert (tracked.state.position, tracked.state.digest) == (tracked.node.position, tracked.node.digest)
+            assert tracked.state.vector.tobytes() == tracked.content.vector.tobytes(), f"c of {tracked.node.position}"
         if machine.residual is not None:
             assert machine.residual.tobytes() == tracked.content.residual.tobytes(), f"e after {tracked.node.position}"
 
     def _committed(self, machine: ServerStateMachine, tracked: TrackedServer, r: fx.RoundCommitted) -> None:
-        state, content, parent = tracked.state, tracked.content, tracked.node
-        assert state.position == r.position
+        state = replace(tracked.state, position=r.position, digest=r.digest)
+        content, parent = tracked.content, tracked.node
         assert r.position.round == parent.position.round + 1
         assert r.position.term >= parent.position.term
         contributors = tuple(tuple(r.roster[slot] or b"" for slot in decode_bitmap(bitmap)) for bitmap in r.bitmaps)
         self._accountant.commit_round(content, CommittedRound(r.plan, machine.terms.current, r.weights, contributors))
-        assert state.vector.tobytes() == content.vector.tobytes(), f"c of {r.position}"
         for bucket, members, weights in zip(r.plan.buckets(*self._bucket_args), contributors, r.weights, strict=True):
             if bucket.is_buffer:
                 span = slice(bucket.start, bucket.stop)

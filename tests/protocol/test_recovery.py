@@ -16,9 +16,7 @@ from loscar_core.selection.selectors import SelectionKind
 DEATHS = {
     "default settings": replace(DEFAULTS, kill=0.001, crash=0.0005, saves=0.003),
     "split work": replace(DEFAULTS, script_steps=60, kill=0.002, saves=0.002),
-    "thin links": replace(
-        DEFAULTS, script_steps=60, events=150_000, kill=0.001, saves=0.002, joiners=1, thin_links=True
-    ),
+    "thin links": replace(DEFAULTS, script_steps=60, kill=0.001, saves=0.002, joiners=1, thin_links=True),
     "kills": RandomSchedule(cut=0.004, kill=0.0012, kills=6),
     "kills after rounds that few have heard of": MINORITY_COMMITS,
     "kills and crashes": RandomSchedule(cut=0.003, kill=0.001, crash=0.001, kills=4),

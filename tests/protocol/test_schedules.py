@@ -18,9 +18,7 @@ SCHEDULES = {
     "default settings": DEFAULTS,
     "split work": replace(DEFAULTS, script_steps=60, cut=0.0, joiners=1),
     "split work with cuts and crashes": replace(DEFAULTS, script_steps=60, crash=0.001, joiners=1),
-    "thin links": replace(
-        DEFAULTS, script_steps=60, events=150_000, workers=(1, 2), crash=0.0005, joiners=2, thin_links=True
-    ),
+    "thin links": replace(DEFAULTS, script_steps=60, workers=(1, 2), crash=0.0005, joiners=2, thin_links=True),
     "quiet": RandomSchedule(),
     "cuts": RandomSchedule(cut=0.006),
     "crashes": RandomSchedule(cut=0.003, crash=0.003),
