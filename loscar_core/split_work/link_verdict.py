@@ -260,12 +260,12 @@ def _review_slowed_link(server: ServerState, member: Member, record: LinkRecord)
     if _allows_averages(server, member, rate, MIN_AVERAGES_TO_STAY):
         return
     may_switch = member.straggler_aggregator is None and member.hello.measures_link  # Shards could disagree.
-    if may_switch and TrainingPolicy.for_run(server.config).may_choose_top_k:
+    may_use_top_k = may_switch and TrainingPolicy.for_run(server.config).may_choose_top_k
+    if may_use_top_k and _allows_averages(server, member, rate, MIN_AVERAGES_TO_JOIN, with_top_k=True):
         record.thin_link = ThinLink()  # The next commit makes the worker a straggler.
-        if _allows_averages(server, member, rate, MIN_AVERAGES_TO_JOIN):
-            record.speed = LinkSpeed(rate, rate, member.stats.speed.rtt_s)
-            return
-        record.thin_link = None
+        record.speed = LinkSpeed(rate, rate, member.stats.speed.rtt_s)
+        return
+
     record.admission = Admission.DRAINING
     text = (
         f"worker {member.name} gets no more work, because it could make the model worse: its updates arrive at "
@@ -304,9 +304,12 @@ def dismiss_drained(server: ServerState) -> None:
             server.remove(member, LeaveReason.REJECTED, str(error), exits=True)
 
 
-def _allows_averages(server: ServerState, member: Member, rate: float, num_averages: int) -> bool:
+def _allows_averages(
+    server: ServerState, member: Member, rate: float, num_averages: int, *, with_top_k: bool = False
+) -> bool:
+    """Return whether the run has time for this many averages, in the member's present encoding or `with_top_k`."""
     # The rate of a member's rounds includes the time for their replies.
-    is_thin = server.split_run.links[member.incarnation].thin_link is not None
+    is_thin = with_top_k or server.split_run.links[member.incarnation].thin_link is not None
     estimate_s = _sparse_sweep_s if is_thin else _sweep_s
     sweep_s = estimate_s(server, LinkSpeed(rate, math.inf, member.stats.speed.rtt_s))
     if num_averages * sweep_s <= MIN_AVERAGES_TO_STAY * HARMLESS_S:

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import random
+from dataclasses import replace
 from typing import Any
 
 import pytest
 from scripted_server import ScriptedServer, incarnation
 
+from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import LinkPendingError, SlowLinkError
 from loscar_core.protocol.messages import CatchUp, Commit, Heartbeat, OpenRound, WorkerReport
+from loscar_core.protocol.round_plan import HistoryEntry, RoundKind, RoundPlan
+from loscar_core.protocol.term_history import Position
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.effects import LogLine
 from loscar_core.server.phases.base import ServerPhase
@@ -281,3 +285,35 @@ def test_thin_link_gets_dense_rounds_once_a_run_of_unknown_length_has_proved_lon
         run.report(1, step, range(first, step))
         run.report(2, step)
         assert (run.machine.split_run.links[incarnation("w2")].thin_link is not None) == is_thin
+
+
+def test_thin_link_resumes_its_first_round_without_a_snapshot_after_a_reconnection() -> None:
+    run = with_waiting_worker(100, 5, selection=None)
+    for _ in range(4):
+        run.contribute(1)
+    run.ask(SLOW, 3 * SLOW)
+    run.hello(2, measures_link=True)
+    straggler = run.member(2).straggler_aggregator
+    assert straggler is not None
+
+    run.drop(2)
+    replica = straggler.replica
+    run.hello(3, "w2", measures_link=True, run_id=run.machine.run_id, position=replica.position, digest=replica.digest)
+    [catch_up] = run.received(3, CatchUp)
+    assert catch_up.is_empty
+    assert run.member(3).straggler_aggregator is straggler
+
+
+@pytest.mark.parametrize(
+    ("selection", "top_k", "is_thin"), [(None, 10, True), (None, 0, False), (SelectionKind.TOPK, 10, False)]
+)
+def test_restarted_server_recognizes_a_thin_link_by_its_last_round(
+    selection: SelectionKind | None, top_k: int, is_thin: bool
+) -> None:
+    run, position = Run(100, selection), Position(1, 5)
+    plan = RoundPlan(5, RoundKind.ASYNC, SelectionKind.RANGE, 1000, WireDtype.INT4, top_k=top_k)
+    state = {"position": position, "digest": 1, "recent_rounds": (HistoryEntry(position, plan, 1),)}
+    config = replace(run.machine.config, main_worker="w1")
+    run.hello(2, measures_link=True, run_id=run.machine.run_id, config=config, **state)
+    assert run.error(2) is None
+    assert any(record.thin_link for record in run.machine.split_run.links.values()) == is_thin
