@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import signal
 import sys
@@ -25,6 +26,8 @@ from loscar_lab.loadtest.options import LoadTestOptions
 
 if TYPE_CHECKING:
     from loscar_proto.rpc.auth import ClientSecurity
+
+log = logging.getLogger("loscar")
 
 SERVER_OPTIONS = tuple(
     name
@@ -102,13 +105,27 @@ def _measure(
     """Run the test, and report each stage when it ends, so that an error or a signal loses no finished stage."""
     import asyncio
 
+    from rich.live import Live
+    from rich.text import Text
+
+    from loscar_cli.monitor.display import make_console
     from loscar_core.system import event_loops
     from loscar_lab.loadtest.report import describe_result, find_capacity, format_rows, render_page
     from loscar_lab.loadtest.runner import LoadTest
 
     result: dict[str, Any] = {"options": asdict(plan) | {"server_link": str(plan.server_link)}}
+    # A terminal shows the progress in one line below the table. The table belongs to stdout, which may be a file.
+    progress = Live(console=make_console(sys.stderr), auto_refresh=False, transient=True, redirect_stdout=False)
+
+    def report_progress(line: str) -> None:
+        if progress.console.is_interactive:
+            progress.start()
+            progress.update(Text(line), refresh=True)
+        else:
+            log.info("%s", line)
 
     def report_stage() -> None:
+        progress.stop()
         stages = test.stages
         capacity = None if plan.limit_s is None else find_capacity(stages, plan.limit_s)
         result.update(
@@ -127,12 +144,13 @@ def _measure(
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
         await task
 
-    test = LoadTest(plan, security, report_stage)
+    test = LoadTest(plan, security, report_stage, report_progress)
     try:
         event_loops.run(run_until_terminated())
     except asyncio.CancelledError:
         return 128 + signal.SIGTERM
     finally:
+        progress.stop()
         if test.stages and as_json:
             print_json(result)
         elif test.stages:

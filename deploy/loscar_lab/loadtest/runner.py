@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import ipaddress
 import itertools
-import logging
 import math
 import os
 import socket
@@ -42,8 +41,6 @@ from loscar_proto.rpc.address import format_address, parse_address
 from loscar_proto.rpc.admin_client import AdminClient
 from loscar_proto.rpc.auth import ClientSecurity
 from loscar_proto.rpc.join_url import JoinUrl
-
-log = logging.getLogger("loscar")
 
 MATRIX_WIDTH = 768
 """Width of the synthetic weight matrices, as in BERT and GPT-2."""
@@ -89,6 +86,7 @@ class LoadTest:
 
     Args:
         on_stage: Called whenever a stage has been added to `stages`.
+        on_progress: Called at regular intervals with a line that says what the test is doing.
 
     Attributes:
         stages: The results so far. They remain valid if `run` fails.
@@ -97,9 +95,16 @@ class LoadTest:
         workers: One synthetic worker per server for each worker that has been added.
     """
 
-    def __init__(self, options: LoadTestOptions, security: ClientSecurity, on_stage: Callable[[], None]) -> None:
+    def __init__(
+        self,
+        options: LoadTestOptions,
+        security: ClientSecurity,
+        on_stage: Callable[[], None],
+        on_progress: Callable[[str], None],
+    ) -> None:
         self.history: dict[str, dict[str, list[tuple[float, float]]]] = {}
         self._on_stage = on_stage
+        self._on_progress = on_progress
         self._activity = "joining"
         self._owns_servers = False
         self.stages: list[Stage] = []
@@ -241,7 +246,7 @@ class LoadTest:
         return measure_stage(self._options, self.workers, start, end, owns_servers=self._owns_servers)
 
     async def _follow_progress(self) -> None:
-        """Log what the test is doing at regular intervals, and record the curves of the report."""
+        """Report what the test is doing at regular intervals, and record the curves of the report."""
         started_s = time.monotonic()
         while True:
             await asyncio.sleep(PROGRESS_INTERVAL_S)
@@ -257,7 +262,7 @@ class LoadTest:
 
             stage = f"stage {len(self.stages) + 1} of {len(self._options.stages)}"
             latest = " / ".join(map(format_duration, medians_s.values())) or "none yet"
-            log.info("%s: %s with %d workers; latest round: %s", stage, self._activity, num_workers, latest)
+            self._on_progress(f"{stage}: {self._activity} with {num_workers} workers; latest round: {latest}")
 
     async def _warm_up(self) -> None:
         """Wait until the server has stopped changing the size of its rounds and its choice of stragglers."""

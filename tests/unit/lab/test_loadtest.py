@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 from processes import Process, Processes, status_of, wait_until
+from pseudo_terminal import Terminal
 from torch import nn
 
 import loscar
@@ -328,3 +329,10 @@ def test_only_blocking_rounds_leave_the_workers_idle(loadtest: Start, overlap_st
     (stage,) = stages_of(loadtest(*flags))
     assert (stage["idle_fraction"] > 0) == (overlap_steps == "0")
     assert not any(stage["errors"].values())
+
+
+@pytest.mark.extended
+def test_terminal_shows_the_progress_in_one_line_below_the_table(tmp_path: Path) -> None:
+    flags = "--workers", "1,2", "--link", "none;10s", "--params", "40k", "--warm-up", "0", "--rounds", "2"
+    with Terminal("loadtest", *flags, "--output", str(tmp_path), columns=120, lines=24) as terminal:
+        terminal.read_until(r"bottleneck\s+1 .*\n\s*(stage 2 of 2[^\n]*){2}")
