@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
+from loscar_cli.link_spec import LinkSpec
 from loscar_core.errors import ConfigError
 from loscar_core.options import option
 from loscar_core.units import parse_bandwidth_limit
@@ -44,8 +45,11 @@ class WorkerOptions:
         "RATE",
         parse=parse_bandwidth_limit,
     )
-    link: str | None = option(
-        None, "emulate this link between this machine and the server, such as 200ms,up=2mbit", "SPEC"
+    link: LinkSpec | None = option(
+        None,
+        "emulate this link between this machine and the server, such as 200ms,up=2mbit",
+        "SPEC",
+        parse=LinkSpec.parse,
     )
     connect_timeout_s: float = option(60.0, "how long to try to connect to a server", "TIME", minimum=0)
     server_timeout_s: float = option(600.0, "how long to continue training without a server", "TIME", minimum=0)

@@ -517,6 +517,7 @@ def test_workers_train_behind_the_links_that_their_commands_emulate(processes: P
     invalid = first.launch("--link", "loss=1")
     assert invalid.wait(WAIT_S) == ConfigError.exit_code
     assert "must be a percentage" in invalid.err
+    assert not (first.directory / ".loscar").exists()
 
     launch = first.launch("--link", "50ms", "--name", "near", "--min-workers", "2")
     join = second.loscar("join", "--link", "200ms,loss=1%", "--name", "far", *shlex.split(join_line(launch))[2:])

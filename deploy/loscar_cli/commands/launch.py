@@ -113,6 +113,7 @@ def run(args: Namespace) -> int:
         raise ConfigError("--max-steps needs --no-split-work: otherwise the script decides how many steps it takes")
     for cls in (ServerOptions, ServerLimits, StreamLimits):  # Reject bad values before creating any files.
         options.read_dataclass_options(cls, args)
+    args.link = options.read_dataclass_options(WorkerOptions, args, "link")["link"]
     if options.read_run_config(args).drift_correction and not args.no_split_work:
         raise ConfigError("--drift-correction needs --no-split-work: otherwise all machines read the same data")
 

@@ -6,6 +6,7 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 
 from loscar_cli.launch.processes import start_child
+from loscar_cli.link_spec import LinkSpec
 from loscar_core.errors import ConfigError
 from loscar_proto.rpc.address import parse_servers
 from loscar_proto.rpc.channel import find_server
@@ -14,7 +15,7 @@ from loscar_proto.rpc.join_url import SCHEME, JoinUrl
 ADDRESS_FILE = "linked-servers"
 
 
-async def start_link(stack: AsyncExitStack, link: str, servers: str, directory: Path) -> None:
+async def start_link(stack: AsyncExitStack, link: LinkSpec, servers: str, directory: Path) -> None:
     """Start `loscar link` in front of each server, and write their addresses to `ADDRESS_FILE` in `directory`.
 
     Args:
@@ -23,7 +24,7 @@ async def start_link(stack: AsyncExitStack, link: str, servers: str, directory: 
         directory: A private directory, because the file holds the tokens of join URLs.
 
     Raises:
-        LoscarError: If `link` is invalid, or a server has no join URL or cannot be reached.
+        LoscarError: If a server has no join URL or cannot be reached.
     """
     targets = []
     for server in parse_servers(servers):
@@ -31,7 +32,7 @@ async def start_link(stack: AsyncExitStack, link: str, servers: str, directory: 
             hint = f"run `loscar link SPEC --to {server}`, and join the address that it prints"
             raise ConfigError(f"--link needs a join URL, got the address {server}").with_hint(hint)
         address, _ = await find_server(server)
-        program, settings = f"loscar_cli link {''.join(link.split()) or 'none'}", {"to": address, "json": True}
+        program, settings = f"loscar_cli link {link}", {"to": address, "json": True}
         child = await start_child(stack, program, settings, directory / "link.log", read_stdout=True)
         address = (await child.read_announcement())["listening"]
         targets.append(f"{SCHEME}{address}/{server.fingerprint}.{server.token}")

@@ -29,6 +29,7 @@ from loscar_cli.launch.gpus import VISIBLE_DEVICES, plan_worker_environments
 from loscar_cli.launch.processes import module_command
 from loscar_cli.launch.run_monitor import RunMonitor
 from loscar_cli.launch.script_environment import MISSING_HOOK_HINT, startup_settings, warn_about_missing_hook
+from loscar_cli.link_spec import LinkSpec
 from loscar_cli.log_format import announce, json_context
 from loscar_cli.options import to_arguments, to_settings
 from loscar_cli.worker_options import TASK_SCRIPT, TaskOptions
@@ -80,7 +81,7 @@ class ScriptOptions:
     environment: Mapping[str, str]
     join: Mapping[str, Any] = field(default_factory=dict)
     network: Mapping[str, Any] = field(default_factory=dict)
-    link: str | None = None
+    link: LinkSpec | None = None
     exit_on_finish: bool = False
     starts_only_first: bool = False
 
