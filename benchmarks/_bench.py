@@ -46,10 +46,10 @@ def parser(doc: str | None, seeds: str = "") -> argparse.ArgumentParser:
     return result
 
 
-def add_baseline_option(parser: argparse.ArgumentParser, *, required: bool = False) -> None:
+def add_baseline_option(parser: argparse.ArgumentParser) -> None:
     """Add `--baseline`, which names another build to compare with. The result file records that build's commit."""
     text = "interpreter of the environment in another checkout"
-    parser.add_argument("--baseline", metavar="PYTHON", type=os.path.abspath, required=required, help=text)
+    parser.add_argument("--baseline", metavar="PYTHON", type=os.path.abspath, help=text)
 
 
 def parse_seeds(arguments: argparse.Namespace) -> list[int]:
@@ -156,6 +156,8 @@ def finish(
     rows: Sequence[Sequence[object]],
     targets: Sequence[Target] = (),
     text: str = "",
+    *,
+    baseline_rows: Sequence[Sequence[object]] = (),
 ) -> int:
     """Write and print the result, and return the exit status: 0 if all targets are met, otherwise 1.
 
@@ -167,6 +169,7 @@ def finish(
         rows: Rows of the table.
         targets: Targets of the benchmark, if it has any.
         text: Additional text to print.
+        baseline_rows: The same table for the build that `--baseline` names. The documentation does not show it.
     """
     met = all(target.met for target in targets)
     record: dict[str, Any] = {
@@ -180,6 +183,8 @@ def finish(
     }
     if getattr(arguments, "baseline", None):
         record["baseline_commit"] = commit(Path(arguments.baseline).parent)
+        record["baseline_rows"] = [[str(cell) for cell in row] for row in baseline_rows]
+        text = f"The baseline:\n{table(headings, baseline_rows)}\n{text}"
     if not record["machine"]["commit"]:
         print("warning: the result records no commit, because Git finds no repository here", file=sys.stderr)
     path: Path = arguments.output or RESULTS / f"{name}.json"

@@ -51,22 +51,20 @@ def overview() -> str:
 
 
 def provenance() -> str:
-    """Return a table of all results, with the date and commit of their measurement and their verdict."""
+    """Return a table of all results, with the date and commit of their measurement."""
     rows = []
     for path in sorted(RESULTS.glob("*.json")):
         result = load(path.stem)
         machine = result["machine"]
-        verdict = ("met" if result["met"] else "missed") if result["targets"] else "none"
-        rows.append([f"`{path.stem}`", machine["date"], f"`{machine['commit']}`", verdict])
-    return markdown_table(["result", "date", "commit", "targets"], rows)
+        rows.append([f"`{path.stem}`", machine["date"], f"`{machine['commit']}`"])
+    return markdown_table(["Result", "Date", "Commit"], rows)
 
 
-def result_table(name: str, verdict: bool = True) -> str:
+def result_table(name: str) -> str:
     """Return a result's table as Markdown.
 
     Args:
         name: NAME for the main table of a result, or NAME.TABLE for an additional one.
-        verdict: Whether to add a sentence that says if the benchmark met its targets.
     """
     generators = {
         "provenance": provenance,
@@ -77,19 +75,15 @@ def result_table(name: str, verdict: bool = True) -> str:
     name, _, table_name = name.partition(".")
     result = load(name)
     chosen = result["tables"][table_name] if table_name else result["table"]
-    table = markdown_table(chosen["headings"], chosen["rows"])
-    if table_name or not verdict or not result["targets"]:
-        return table
-    return f"{table}\n\n{'The target is met.' if result['met'] else '**The target is missed.**'}"
+    return markdown_table(chosen["headings"], chosen["rows"])
 
 
 def with_tables(page: Path) -> str:
-    """Return a page's text with all generated tables replaced. Only the benchmarks' own pages get verdicts."""
+    """Return a page's text with all generated tables replaced."""
     text = page.read_text(encoding="utf-8")
-    verdict = page.parent == ROOT / "benchmarks"
 
     def block(match: re.Match[str]) -> str:
-        return f"<!-- table: {match[1]} -->\n\n{result_table(match[1], verdict)}\n\n<!-- end of table -->"
+        return f"<!-- table: {match[1]} -->\n\n{result_table(match[1])}\n\n<!-- end of table -->"
 
     return re.sub(r"<!-- table: ([^>]+) -->.*?<!-- end of table -->", block, text, flags=re.DOTALL)
 

@@ -12,7 +12,6 @@ import os
 import re
 import shutil
 import signal
-import subprocess
 import sys
 import time
 from collections.abc import Callable, Sequence
@@ -83,7 +82,7 @@ class Commands(ExitStack):
 
     def __init__(self, directory: Path) -> None:
         super().__init__()
-        self.processes: dict[str, ForkedCommand | subprocess.Popen[bytes]] = {}
+        self.processes: dict[str, ForkedCommand] = {}
         self._directory = directory.absolute()
         os.environ["PYTHONPATH"] = os.pathsep.join(map(str, (HARNESS / "start", _bench.ROOT)))
         self._deadline_s = time.monotonic() + TIMEOUT_S
@@ -93,13 +92,7 @@ class Commands(ExitStack):
         home.mkdir(parents=True)
         self.allow([name], 0)
         environment = os.environ | {"OMP_NUM_THREADS": "1", "PRELOAD": PRELOADED, "FAST_START": "launch join"}
-        if command[0] == sys.executable:
-            self.processes[name] = ForkedCommand(command[1:], home / "log", home / "log", home, environment)
-        else:  # Another checkout must not import this one's packages.
-            del environment["PYTHONPATH"]
-            log = self.enter_context((home / "log").open("w"))
-            self.processes[name] = subprocess.Popen(command, cwd=home, env=environment, stdout=log, stderr=log)
-        process = self.processes[name]
+        process = self.processes[name] = ForkedCommand(command[1:], home / "log", home / "log", home, environment)
         self.callback(process.wait)
         self.callback(process.send_signal, signal.SIGTERM)
 
@@ -156,7 +149,7 @@ def train(
     """Run a script on a fleet, or without LOSCAR. Return its loss, and the first machine's share of the batches.
 
     Args:
-        script: The script's command. Its interpreter also runs LOSCAR's commands.
+        script: The script's command.
         options: Further options for `loscar launch`.
         run_s: Duration of the run if all of the fleet's machines trained from the start, without overhead.
     """
@@ -166,7 +159,7 @@ def train(
         else:
             alone_s = run_s * sum(fleet.speeds)
             options = ["--listen", "127.0.0.1:0", "--dashboard", "127.0.0.1:0", *fleet.options, *options]
-            commands.start("0", _bench.loscar(["launch", *options, "--", *script, str(alone_s)], script[0]))
+            commands.start("0", _bench.loscar(["launch", *options, "--", *script, str(alone_s)]))
             match = commands.wait_until(lambda: re.search(r"loscar://([^/]+)/[^\s']+", commands.read("0/log")))
             url, server = match[0], match[1]
             for index, speed in enumerate(fleet.speeds[1:], start=1):
@@ -174,7 +167,7 @@ def train(
                 if fleet.link or fleet.rtt_ms:
                     address = commands.start_link(f"link{index}", fleet.link or fleet.describe_link(run_s), server)
                 join = ["join", url.replace(server, address), "--name", f"machine{index}"]
-                commands.start(str(index), _bench.loscar([*join, "--", *script, str(alone_s / speed)], script[0]))
+                commands.start(str(index), _bench.loscar([*join, "--", *script, str(alone_s / speed)]))
         machines = [name for name in commands.processes if name.isdigit()]
         commands.wait_for_progress(machines, 0)
         if fleet is not None and fleet.joins_at:

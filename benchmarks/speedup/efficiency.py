@@ -145,32 +145,23 @@ def main() -> int:
     parser.add_argument("--link", default="rtt=200ms", help="link of the joining machines")
     parser.add_argument("--seconds", type=float, default=41.0, help="ideal time of each run")
     arguments = parser.parse_args()
-    builds = {"this build": sys.executable} | ({"baseline": arguments.baseline} if arguments.baseline else {})
-
     fixed_s = measure_fixed_s()
-    rows, targets = [], []
+
+    def measure_row(python: str, fleet: Fleet) -> list[str]:
+        result = measure(python, fleet, arguments.link, arguments.seconds, fixed_s)
+        row = [str(fleet), f"{1000 * fleet.pass_s:g} ms", *(f"{value:.2f}" for value in result.values())]
+        print(*row, sep="  ", file=sys.stderr)
+        return row
+
+    headings = ["Speeds", "Fastest pass", "Time (s)", "Efficiency", "Speedup", *(f"{part} (s)" for part in PARTS)]
+    rows, baseline_rows, targets = [], [], []
     for name in arguments.fleets:
-        fleet = FLEETS[name]
-        for build, python in builds.items():
-            result = measure(python, fleet, arguments.link, arguments.seconds, fixed_s)
-            rows.append(
-                [str(fleet), f"{1000 * fleet.pass_s:g} ms", build, *(f"{value:.2f}" for value in result.values())]
-            )
-            print(*rows[-1], sep="  ", file=sys.stderr)
-            if build == "this build":
-                targets.append(
-                    _bench.Target(f"efficiency_{name}", round(float(result["Efficiency"]), 2), "at least", 0.9)
-                )
-    headings = [
-        "Speeds",
-        "Fastest pass",
-        "Build",
-        "Time (s)",
-        "Efficiency",
-        "Speedup",
-        *(f"{part} (s)" for part in PARTS),
-    ]
-    return _bench.finish("efficiency", arguments, {}, headings, rows, targets)
+        rows.append(measure_row(sys.executable, FLEETS[name]))
+        efficiency = float(rows[-1][headings.index("Efficiency")])
+        targets.append(_bench.Target(f"efficiency_{name}", efficiency, "at least", 0.9))
+        if arguments.baseline:
+            baseline_rows.append(measure_row(arguments.baseline, FLEETS[name]))
+    return _bench.finish("efficiency", arguments, {}, headings, rows, targets, baseline_rows=baseline_rows)
 
 
 if __name__ == "__main__":

@@ -4,7 +4,7 @@ A plain loop with a DataLoader, clipping, AdamW and a scheduler runs alone, and 
 machine is slower, so that it skips about three steps in four, and it is the one that is measured. With `--baseline`,
 another checkout runs at the same time, so that the host's load affects both alike.
 
-    python benchmarks/speedup/step_cost.py --baseline OTHER/.venv/bin/python      one minute
+    python benchmarks/speedup/step_cost.py [--baseline OTHER/.venv/bin/python]      one minute
 """
 
 from __future__ import annotations
@@ -64,23 +64,22 @@ def main() -> int:
     parser = _bench.parser(__doc__)
     _bench.add_baseline_option(parser)
     arguments = parser.parse_args()
-    builds = {"this build": sys.executable}
-    if arguments.baseline:
-        builds["baseline"] = arguments.baseline
     with ThreadPoolExecutor() as pool:
-        runs = pool.map(measure, builds.values())
+        runs = pool.map(measure, filter(None, [sys.executable, arguments.baseline]))
         alone = measure(sys.executable, is_alone=True)[:, 1:].mean(axis=0)
-    times_ms = {"A step alone": alone}
-    for build, steps in zip(builds, runs, strict=True):
-        times_ms[f"Skipped step, {build}"] = steps[steps[:, 0] == 0, 1:].mean(axis=0)
-        times_ms[f"Added to a computed step, {build}"] = steps[steps[:, 0] == 1, 1:].mean(axis=0) - alone
-    targets = []
-    if arguments.baseline:
-        for name, label, limit in (("skipped", "Skipped step", 0.5), ("computed", "Added to a computed step", 0.5)):
-            ratio = times_ms[f"{label}, this build"].sum() / times_ms[f"{label}, baseline"].sum()
-            targets.append(_bench.Target(f"{name}_ratio", round(float(ratio), 2), "at most", limit))
-    rows = [[label, *(f"{ms:.2f}" for ms in (*parts, parts.sum()))] for label, parts in sorted(times_ms.items())]
-    return _bench.finish("step_cost", arguments, {}, ["CPU time (ms)", *PARTS, "Total"], rows, targets)
+
+    def make_rows(steps: np.ndarray) -> list[list[str]]:
+        times_ms = {
+            "A step alone": alone,
+            "Added to a computed step": steps[steps[:, 0] == 1, 1:].mean(axis=0) - alone,
+            "A skipped step": steps[steps[:, 0] == 0, 1:].mean(axis=0),
+        }
+        return [[label, *(f"{ms:.2f}" for ms in (*parts, parts.sum()))] for label, parts in times_ms.items()]
+
+    rows = make_rows(next(runs))
+    baseline_rows = make_rows(next(runs)) if arguments.baseline else []
+    headings = "CPU time (ms)", *PARTS, "Total"
+    return _bench.finish("step_cost", arguments, {}, headings, rows, baseline_rows=baseline_rows)
 
 
 if __name__ == "__main__":

@@ -1,0 +1,39 @@
+"""Record the result of `loscar compare --delays`: the time to a loss for the paper's three kinds of round.
+
+Four simulated workers train the digit classifier. Each kind of round gets its best learning rate at each delay.
+
+    python benchmarks/papers/delay_sweep.py
+"""
+
+from __future__ import annotations
+
+import json
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+from benchmarks import _bench
+
+DELAYS = "0,250ms,500ms,1s,2s"
+METHODS = {"paper": "Delay-corrected", "overwrite": "Overwriting", "blocking": "Blocking"}
+
+
+def main() -> int:
+    arguments = _bench.parser(__doc__).parse_args()
+    chart = arguments.output.with_suffix(".png") if arguments.output else _bench.PLOT_DIR / "delay_sweep.png"
+    with tempfile.TemporaryDirectory() as directory:
+        flags = ["--delays", DELAYS, "--method", ",".join(METHODS), "--json", "--output", directory]
+        result = json.loads(subprocess.check_output(_bench.loscar(["compare", *flags])))
+        shutil.copyfile(Path(directory, "comparison.png"), chart)
+
+    rows: dict[float, list[str]] = {}
+    for run in result["runs"]:
+        cell = "not reached" if run["seconds"] is None else f"{run['seconds']:.1f} s (rate {run['lr']:g})"
+        rows.setdefault(run["rtt_s"], [f"{run['rtt_s']:g} s"]).append(cell)
+    return _bench.finish("delay_sweep", arguments, result, ["Round trip", *METHODS.values()], list(rows.values()))
+
+
+if __name__ == "__main__":
+    sys.exit(main())
