@@ -89,6 +89,7 @@ nav:
   - Guides:
       - Run your script: guides/split-work.md
       - Launch over SSH: guides/hosts.md
+      - Combine unequal machines: guides/unequal-machines.md
       - Manage a run: guides/runs.md
       - Connect machines: guides/networking.md
       - Train over a slow connection: guides/slow-links.md
@@ -107,6 +108,7 @@ nav:
       - LOSCAR, DiLoCo and other systems: concepts/comparison.md
       - Fault tolerance and security: concepts/fault-tolerance.md
       - Algorithm: concepts/algorithm.md
+  - Results: results.md
   - Troubleshooting: troubleshooting.md
   - Reference:
       - Python API: reference/api.md
@@ -127,6 +129,13 @@ nav:
           - loscar loadtest: reference/cli/loadtest.md
           - loscar evaluate: reference/cli/evaluate.md
           - loscar link: reference/cli/link.md
+      - Supported scripts: reference/scripts.md
+      - Supported libraries: reference/libraries.md
+      - Restarts: reference/restarts.md
+      - SSH hosts: reference/ssh-hosts.md
+      - Proxies and certificates: reference/proxies.md
+      - Summary and dashboard: reference/dashboard.md
+      - Load test results: reference/load-test.md
       - Environment variables: reference/environment.md
       - Exit codes: reference/exit-codes.md
       - Status fields: reference/status-fields.md
@@ -134,6 +143,8 @@ nav:
       - Output files: reference/output-files.md
       - Built-in tasks: reference/tasks.md
       - Network emulation: reference/network-emulation.md
+      - Protocol: reference/protocol.md
+      - gRPC service: reference/service.md
       - Glossary: reference/glossary.md
   - Development:
       - Architecture: development/architecture.md

@@ -57,6 +57,7 @@ def test_every_page_is_built_and_in_the_navigation(site: Path) -> None:
     listed = pages(load_config(str(ROOT / "mkdocs.yml")).nav)
     assert len(set(listed)) == len(listed), "a page is in two places"
     all_pages = {str(page.relative_to(DOCS)) for page in DOCS.rglob("*.md")}
+    all_pages |= {"results.md", "reference/protocol.md", "reference/service.md"}
     assert set(listed) == all_pages
     for page in all_pages:
         assert (site / page).with_suffix(".html").is_file(), page
@@ -81,6 +82,18 @@ def test_nothing_is_loaded_from_the_network(site: Path) -> None:
             assert not re.match(r"(?:https?:)?//", address), f"{style.name} loads {address}"
 
 
+def test_results_and_protocol_are_linked_as_pages(site: Path) -> None:
+    assert 'href="results.html#model-quality"' in (site / "speedup.html").read_text(encoding="utf-8")
+    assert 'href="service.html"><code>' in (site / "reference/protocol.html").read_text(encoding="utf-8")
+
+
+def test_every_formula_is_typeset(site: Path) -> None:
+    formulas = re.findall(r"<math.*?</math>", (site / "concepts/algorithm.html").read_text(encoding="utf-8"))
+    assert len(formulas) == (DOCS / "concepts/algorithm.md").read_text(encoding="utf-8").count("```math") > 10
+    # The converter keeps a command that it does not know as text.
+    assert [formula for formula in formulas if "\\" in formula] == []
+
+
 def test_links_that_leave_the_pages() -> None:
     spec = importlib.util.spec_from_file_location("mkdocs_hooks", DOCS / "mkdocs_hooks.py")
     assert spec is not None
@@ -88,11 +101,11 @@ def test_links_that_leave_the_pages() -> None:
     hooks = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(hooks)
     text = "[An\nexample](../examples/gpt.py#top), [`proto/x`](../proto/x), [a page](plan.md)\n\n    [code](../c)\n"
-    assert hooks.outward_links(text, "", None) == (
+    assert hooks.rewrite_links(text, "index.md", None) == (
         "An\nexample (`examples/gpt.py`), `proto/x`, [a page](plan.md)\n\n    [code](../c)\n"
     )
-    assert hooks.outward_links(text, "", "https://forge.example/loscar/") == (
+    assert hooks.rewrite_links(text, "index.md", "https://forge.example/loscar/") == (
         "[An\nexample](https://forge.example/loscar/blob/main/examples/gpt.py#top), "
         "[`proto/x`](https://forge.example/loscar/blob/main/proto/x), [a page](plan.md)\n\n    [code](../c)\n"
     )
-    assert hooks.outward_links("[up](../plan.md)", "deeper", None) == "[up](../plan.md)"
+    assert hooks.rewrite_links("[up](../plan.md)", "deeper/page.md", None) == "[up](../plan.md)"

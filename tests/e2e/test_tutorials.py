@@ -14,6 +14,7 @@ from processes import Process, Processes
 from safetensors.torch import load_file
 
 QUICKSTART = ROOT / "docs" / "quickstart.md"
+GUIDES = ROOT / "docs" / "guides"
 TUTORIAL = ROOT / "docs" / "tutorial-lora.md"
 TUTORIAL_SCRIPT = "examples/finetune_smollm.py"
 WAIT_S = 200.0
@@ -54,13 +55,18 @@ class TwoMachines:
         self.join_urls.append(re.findall(r"loscar://\S+", launch.err)[0])
         return launch
 
+    def join(self, command: str) -> Process:
+        """Join the latest run from the second machine."""
+        command = command.replace("JOIN_URL", self.join_urls[-1]).replace(" -- ", " --name old-pc -- ")
+        return self._processes.shell(command, self.directories[1])
+
     def start_both(self, launch_command: str, join_command: str) -> tuple[Process, Process]:
         """Run both commands, and return once both machines are training slowly."""
         self._slow.touch()
         launch = self.launch(launch_command)
         join_command = join_command.replace("JOIN_URL", self.join_urls[-1])
         assert join_command in launch.err, "the page shows another command than launch prints"
-        join = self._processes.shell(join_command.replace(" -- ", " --name old-pc -- "), self.directories[1])
+        join = self.join(join_command)
         launch.wait_for_output("old-pc joined", WAIT_S)
         return launch, join
 
@@ -94,8 +100,24 @@ def test_training_script_does_not_mention_loscar(page: Path) -> None:
     assert "loscar" not in python_blocks(page)[0].lower()
 
 
-def test_tutorial_shows_the_script_of_the_repository() -> None:
-    assert python_blocks(TUTORIAL)[0] == (ROOT / TUTORIAL_SCRIPT).read_text(encoding="utf-8")
+@pytest.mark.parametrize(
+    ("page", "script"), [(TUTORIAL, TUTORIAL_SCRIPT), (GUIDES / "split-work.md", "examples/train.py")]
+)
+def test_page_shows_the_script_of_the_repository(page: Path, script: str) -> None:
+    assert python_blocks(page)[0] == (ROOT / script).read_text(encoding="utf-8")
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(400)
+@pytest.mark.parametrize("page", ["split-work.md", "split-data.md"])
+def test_first_example_of_a_guide_learns_all_classes(machines: TwoMachines, page: str) -> None:
+    launch, join, *_ = loscar_commands(GUIDES / page)
+    machines.write(re.findall(r"\w+\.py", launch)[0], python_blocks(GUIDES / page)[0])
+    commands = machines.launch(launch), machines.join(join)
+    for command in commands:
+        assert command.wait(WAIT_S) == 0, command.err
+        assert re.search(r"old-pc +\d+% of the batches", command.err + command.out)
+        assert float(re.findall(r"accuracy.*: (\S+)%", command.out)[0]) > 80
 
 
 @pytest.mark.slow

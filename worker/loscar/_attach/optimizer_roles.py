@@ -101,7 +101,7 @@ def _partial_average_error(optimizer: Optimizer) -> LoscarError:
         f"optimizer ({type(optimizer).__name__}) after its first step"
     ).with_hint(
         "create all optimizers before the first step, also with --no-split-work. With Pyro, replace `SVI` by a "
-        "PyTorch optimizer (docs/guides/libraries.md#pyro)"
+        "PyTorch optimizer (docs/reference/libraries.md#pyro)"
     )
 
 
@@ -111,5 +111,5 @@ def new_parameters_error() -> LoscarError:
     ).with_hint(
         "give these layers to the optimizer from the start, unfrozen and with a learning rate of 0. Or load the "
         "run's final model, which has all steps so far, and launch the next stage as a new run "
-        "(docs/guides/split-work.md#unfreezing-layers)"
+        "(docs/reference/scripts.md#unfreezing-layers)"
     )

@@ -39,7 +39,7 @@ class AskingLoop(LoopAdapter):
 
     skip_note = (
         "This error occurred after `loscar.should_compute` had returned False. It may do so for a whole epoch, so the "
-        "script must not rely on what the loop's body leaves behind (docs/guides/split-work.md)."
+        "script must not rely on what the loop's body leaves behind (docs/reference/scripts.md)."
     )
     log_note = "means and totals that the script computes with its model cover only this machine's batches"
 

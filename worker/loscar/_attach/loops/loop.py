@@ -202,7 +202,7 @@ class Loop:
         if position.weight:
             load_stand_ins(inputs)
         elif position.num_skipped == 1 and self._splitter is not None:
-            log.info("%s (docs/guides/split-work.md#logged-numbers)", self._log_note)
+            log.info("%s (docs/reference/scripts.md#logged-numbers)", self._log_note)
 
         # Report the cost of skipping in a computed pass. A worker that repeats the forward passes may fall behind and
         # get no further batch, so it does not wait for one.

@@ -48,7 +48,7 @@ class _TrainerLoop(LoopAdapter):
 
     skip_note = (
         "This error occurred after a skipped micro-batch, for which LOSCAR has not called `training_step`. Callbacks "
-        "and hooks must not rely on what that method leaves behind (docs/guides/split-work.md)."
+        "and hooks must not rely on what that method leaves behind (docs/reference/scripts.md)."
     )
     log_note = (
         "the trainer logs means over this machine's batches, and omits the gradient norms and totals that would need "
