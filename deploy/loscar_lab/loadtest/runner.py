@@ -41,6 +41,7 @@ from loscar_proto.rpc.address import format_address, parse_address
 from loscar_proto.rpc.admin_client import AdminClient
 from loscar_proto.rpc.auth import ClientSecurity
 from loscar_proto.rpc.join_url import JoinUrl
+from loscar_server.admission import MAX_UNAUTHENTICATED_PER_HOST
 
 MATRIX_WIDTH = 768
 """Width of the synthetic weight matrices, as in BERT and GPT-2."""
@@ -152,11 +153,8 @@ class LoadTest:
             stack.push_async_callback(self._remove_workers)
             stack.callback(asyncio.create_task(self._follow_progress()).cancel)
             for count in self._options.stages:
-                self._activity = "joining"
-                for index in range(len(self.workers) // len(servers), count):
-                    self._add_worker(index, [addresses[index] for addresses in targets])
-                    await asyncio.sleep(JOIN_INTERVAL_S)
                 try:
+                    await self._add_workers(count, targets)
                     self.stages.append(await self._measure(count))
                 except ConnectError as error:  # The server has answered before, so the usual hints would mislead.
                     missed = LimitMissedError(f"with {count} workers, the server stopped answering: {error}")
@@ -213,6 +211,20 @@ class LoadTest:
                 targets[-1] = [JoinUrl(address, server.fingerprint, server.token) for address in targets[-1]]
         return targets
 
+    async def _add_workers(self, count: int, targets: Sequence[Sequence[str]]) -> None:
+        """Start workers until there are `count`. `targets` holds for each server the address that each worker uses."""
+
+        def count_excess_joins() -> int:
+            num_joining = len({worker.index for worker in self.workers if not worker.run.welcome})
+            return num_joining + 1 - MAX_UNAUTHENTICATED_PER_HOST
+
+        self._activity = "joining"
+        for index in range(len(self.workers) // len(targets), count):
+            # All workers connect from one host, so the server would take many slow handshakes at once for a flood.
+            await self._wait_for(count_excess_joins)
+            self._add_worker(index, [addresses[index] for addresses in targets])
+            await asyncio.sleep(JOIN_INTERVAL_S)
+
     def _add_worker(self, index: int, addresses: Sequence[str]) -> None:
         name = f"load-{index}" if index else self._main_worker
         for shard_index, address in enumerate(addresses):
@@ -243,7 +255,9 @@ class LoadTest:
             text = f"with {count} workers, no round was completed within {STALL_TIMEOUT_S:g} s"
             raise LimitMissedError(text).with_hint(OVERLOAD_HINT)
         end = await self._read_counters()
-        return measure_stage(self._options, self.workers, start, end, owns_servers=self._owns_servers)
+        return measure_stage(
+            self._options, self.workers, start, end, owns_servers=self._owns_servers, earlier=self.stages
+        )
 
     async def _follow_progress(self) -> None:
         """Report what the test is doing at regular intervals, and record the curves of the report."""

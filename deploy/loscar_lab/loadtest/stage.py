@@ -49,7 +49,7 @@ class LinkResult:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Stage:
-    """The measurements with one number of workers. docs/guides/load-testing.md defines the fields."""
+    """The measurements with one number of workers. docs/reference/load-test.md defines the fields."""
 
     method: str
     selection: str
@@ -89,10 +89,11 @@ def measure_stage(
     end: Counters,
     *,
     owns_servers: bool = False,
+    earlier: Sequence[Stage] = (),
 ) -> Stage:
     """Summarize the time from `start` to `end`, in which at least one of the `workers` must have completed a round.
 
-    With `owns_servers`, the test has started the servers on its own host.
+    With `owns_servers`, the test has started the servers on its own host. `earlier` are its stages with fewer workers.
     """
     seconds = end.time_s - start.time_s
     servers = list(zip(start.servers, end.servers, strict=True))
@@ -120,6 +121,11 @@ def measure_stage(
     mean_round_s = fmean(fmean(sample.seconds for sample in worker.samples) for worker in active)
     # The properties of a real link are unknown, so it accounts for the time in which neither side was busy.
     busy_s["link"] = max(emulated_s, mean_round_s - sum(busy_s.values()))
+    # Under load, both sides also work while messages travel, which hides the link's time. Earlier stages still show it.
+    payload_bytes = len(servers) * fmean(sample.bytes_up for sample in samples)
+    for stage in earlier:
+        size_ratio = payload_bytes / max(1.0, payload_bytes, stage.payload_bytes_per_contribution)
+        busy_s["link"] = max(busy_s["link"], min(mean_round_s, size_ratio * stage.busy_s["link"]))
 
     server_cpu_s = [after.cpu_s - before.cpu_s for before, after in servers]
     bytes_in = sum(after.bytes_in - before.bytes_in for before, after in servers)
@@ -140,7 +146,7 @@ def measure_stage(
         coordinates=round(len(servers) * fmean(sample.plan.count for sample in samples)),
         wire_dtypes=dict(Counter(sample.plan.wire_dtype.value for sample in samples).most_common()),
         bytes_per_contribution=len(servers) * bytes_in / len(samples),
-        payload_bytes_per_contribution=len(servers) * fmean(sample.bytes_up for sample in samples),
+        payload_bytes_per_contribution=payload_bytes,
         bytes_in_per_s=bytes_in / seconds,
         bytes_out_per_s=sum(after.bytes_out - before.bytes_out for before, after in servers) / seconds,
         server_cpu=max(server_cpu_s) / seconds,

@@ -217,7 +217,7 @@ def test_server_of_many_workers_loads_numba_only_for_packed_values(
     assert ("numba" in server.err) == needs_numba
 
 
-def measure(server: RunStatus, generator_s: float, link: str = "none", num_stalled: int = 0, **options: bool) -> Stage:
+def measure(server: RunStatus, generator_s: float, link: str = "none", num_stalled: int = 0, **options: Any) -> Stage:
     """Return the result of ten rounds of one second and one megabyte each."""
     plan = RoundPlan(1, RoundKind.TRAIN, SelectionKind.RANGE, 1000, WireDtype.INT8)
     plans = 6 * [plan] + 4 * [replace(plan, wire_dtype=WireDtype.INT4)]
@@ -336,3 +336,18 @@ def test_terminal_shows_the_progress_in_one_line_below_the_table(tmp_path: Path)
     flags = "--workers", "1,2", "--link", "none;10s", "--params", "40k", "--warm-up", "0", "--rounds", "2"
     with Terminal("loadtest", *flags, "--output", str(tmp_path), columns=120, lines=24) as terminal:
         terminal.read_until(r"bottleneck\s+1 .*\n\s*(stage 2 of 2[^\n]*){2}")
+
+
+def test_server_is_not_blamed_for_the_time_that_a_lossy_link_took_without_load() -> None:
+    unloaded = measure(RunStatus(cpu_s=1), 1, "200ms,loss=1%")
+    assert measure(RunStatus(cpu_s=5), 4, "200ms,loss=1%", earlier=[unloaded]).bottleneck == "link"
+    # Once the server has made its messages much smaller, the earlier time says little.
+    larger = replace(unloaded, payload_bytes_per_contribution=4e6)
+    assert measure(RunStatus(cpu_s=5), 4, "200ms,loss=1%", earlier=[larger]).bottleneck == "server"
+
+
+@pytest.mark.slow
+def test_many_slow_handshakes_do_not_trigger_the_servers_flood_protection(loadtest: Start) -> None:
+    process = loadtest("--workers", "32", "--link", "1s", "--step-time", "200ms", "--rounds", "1", "--json")
+    assert stages_of(process)[0]["workers"] == 32
+    assert "no server at" not in process.err
