@@ -83,11 +83,11 @@ def headline(result: Result) -> Figure:
         "alone": SINGLE_MACHINE | {"label": "One machine"},
         "ddp": STREAMING_DILOCO | {"label": "DDP, second at half speed"},
     }
-    curves = {run["setup"]: run["curve"] for run in result["runs"] if run["workload"] == "lora" and "curve" in run}
+    curves = {run["setup"]: run["curve"] for run in result["runs"] if "curve" in run}
     figure = _plots.new_figure(3.4)
     axes = figure.subplots()
-    for setup, style in styles.items():
-        plot_curve(axes, curves[setup], style, marker="o", label=f"{style['label']}: {curves[setup][-1][0]:.0f} s")
+    for setup, curve in curves.items():
+        plot_curve(axes, curve, styles[setup], marker="o", label=f"{styles[setup]['label']}: {curve[-1][0]:.0f} s")
     label_axes(axes, "SmolLM2-135M with LoRA, one CPU core per machine, 20 Mbit/s (first seed)")
     axes.set_xlabel("Wall-clock time, including start-up (s)")
     axes.set_ylabel("Validation loss (lower is better)")
@@ -188,7 +188,7 @@ def bandwidth(result: Result) -> Figure:
 
 
 CHARTS: dict[str, Callable[[Result], Figure]] = {
-    "headline": headline,
+    "headline_lora": headline,
     "race": race,
     "bandwidth": bandwidth,
     "claim_mixvr": claim_mixvr,

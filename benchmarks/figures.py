@@ -35,19 +35,16 @@ def markdown_table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> st
 
 
 def overview() -> str:
-    """Return a table of each script's throughput, speedup to an equal loss and loss change on two machines."""
-    labels = {
-        "lora equal": "SmolLM2-135M with LoRA",
-        "lora half": "The same, second machine at half speed",
-        "full equal": "Pythia-14M, all weights",
-        "images equal": "ResNet on JPEG files",
-    }
-    cases = {label: load("headline")["cases"][key] for key, label in labels.items()}
+    """Return a table of the speedups of two machines that are equal, unequal, or connected by a thin link."""
+    labels = {"lora equal": "Equal speeds", "lora half": "The second at half speed"}
+    cases = {label: load("headline_lora")["cases"][key] for key, label in labels.items()}
     rows = [
-        [label, f"{case['speedup']:.2f}×", f"{case['speedup_to_equal_loss']:.2f}×", f"{case['loss_change']:+.1%}"]
+        [label, "SmolLM2-135M with LoRA", f"{case['speedup']:.2f}×", f"{case['speedup_to_equal_loss']:.2f}×"]
         for label, case in cases.items()
     ]
-    return markdown_table(["Script", "Throughput", "To an equal loss", "Validation loss"], rows)
+    thin_speedup = f"{load('thin_link')['means']['two']:.2f}× without overhead"
+    rows.append(["The second on a thin link", "Mean of four small scripts", "not measured", thin_speedup])
+    return markdown_table(["Two machines", "Script", "Throughput", "Speedup to an equal loss"], rows)
 
 
 def provenance() -> str:

@@ -21,7 +21,7 @@ that loss is interpolated between the two lengths, and gives the speedup to an e
 Targets: speedups of 1.85 with LoRA, 1.38 with the second machine at half speed, 1.7 with all weights, and 1.7 with
 images. The benchmark needs Linux, root and two idle cores, and downloads the models, tiny Shakespeare and CIFAR-10.
 
-    sudo python benchmarks/speedup/headline.py      about 90 minutes
+    sudo python benchmarks/speedup/headline.py      about an hour
     sudo python benchmarks/speedup/headline.py --workload images --seeds 0 --steps 30 --output FILE      three minutes
 
 With only a few steps, the run ends before the slower machine has joined, and the benchmark fails.
@@ -380,7 +380,7 @@ def main() -> int:
     parser = _bench.parser(__doc__, seeds="0,1,2")
     parser.add_argument("--steps", type=int, default=80, help="optimizer steps of a run (default %(default)s)")
     parser.add_argument("--data-dir", metavar="DIR", type=Path, help="directory of the datasets")
-    parser.add_argument("--workload", choices=WORKLOADS, help="measure only this one, as the result headline_WORKLOAD")
+    parser.add_argument("--workload", choices=WORKLOADS, default="lora", help="what to train (default %(default)s)")
     parser.add_argument(
         "--setups", nargs="+", choices=list(SETUPS)[1:], default=list(SETUPS), help="measure only these"
     )
@@ -408,7 +408,7 @@ def main() -> int:
             return {"workload": workload, "setup": setup, "seed": seed, **run}
 
         for workload, setup, seed in (
-            job for job in jobs if arguments.workload in (None, job[0]) and job[1] in arguments.setups
+            job for job in jobs if job[0] == arguments.workload and job[1] in arguments.setups
         ):
             saved = arguments.runs / f"{workload}-{setup}-{seed}-{arguments.steps}.json"
             if not saved.exists():
@@ -441,7 +441,7 @@ def main() -> int:
         for case, target in TARGETS.items()
         if select(runs, *case)
     ]
-    name = f"headline_{arguments.workload}" if arguments.workload else "headline"
+    name = f"headline_{arguments.workload}"
     return _bench.finish(name, arguments, {"steps": arguments.steps, "runs": runs, **summary}, headings, rows, targets)
 
 

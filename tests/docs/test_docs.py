@@ -89,7 +89,7 @@ def test_each_recorded_result_names_a_commit_without_local_changes() -> None:
     commits = {
         path.stem: figures.load(path.stem)["machine"].get("commit", "") for path in _bench.RESULTS.glob("*.json")
     }
-    assert "headline" in commits
+    assert "headline_lora" in commits
     assert [name for name, commit in commits.items() if not re.fullmatch("[0-9a-f]{7,}", commit)] == []
 
 
