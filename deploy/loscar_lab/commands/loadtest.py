@@ -118,9 +118,9 @@ def _measure(
     progress = Live(console=make_console(sys.stderr), auto_refresh=False, transient=True, redirect_stdout=False)
 
     def report_progress(line: str) -> None:
-        if progress.console.is_interactive:
+        if progress.console.is_interactive and log.isEnabledFor(logging.INFO):
             progress.start()
-            progress.update(Text(line), refresh=True)
+            progress.update(Text(line, no_wrap=True, overflow="ellipsis"), refresh=True)
         else:
             log.info("%s", line)
 

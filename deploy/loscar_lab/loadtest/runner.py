@@ -40,6 +40,7 @@ from loscar_lab.loadtest.synthetic_worker import SCRIPT_NAME, SyntheticWorker
 from loscar_proto.rpc.address import format_address, parse_address
 from loscar_proto.rpc.admin_client import AdminClient
 from loscar_proto.rpc.auth import ClientSecurity
+from loscar_proto.rpc.channel import find_server
 from loscar_proto.rpc.join_url import JoinUrl
 from loscar_server.admission import MAX_UNAUTHENTICATED_PER_HOST
 
@@ -196,8 +197,10 @@ class LoadTest:
         links = self._options.links
         if {*links, self._options.server_link} == {LinkSpec()}:
             return [[server] * len(links) for server in servers]
+        # A join URL may list several addresses, of which this machine reaches only some.
+        addresses = [(await find_server(server))[0] if isinstance(server, JoinUrl) else server for server in servers]
         settings = {
-            "servers": [parse_address(server.split(",")[0], "server") for server in servers],
+            "servers": [parse_address(address, "server") for address in addresses],
             "links": [str(link) for link in links],
             "server_link": str(self._options.server_link),
         }

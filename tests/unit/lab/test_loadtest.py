@@ -351,3 +351,11 @@ def test_many_slow_handshakes_do_not_trigger_the_servers_flood_protection(loadte
     process = loadtest("--workers", "32", "--link", "1s", "--step-time", "200ms", "--rounds", "1", "--json")
     assert stages_of(process)[0]["workers"] == 32
     assert "no server at" not in process.err
+
+
+@pytest.mark.extended
+def test_links_lead_to_the_reachable_address_of_a_join_url(
+    loadtest: Start, processes: Processes, tmp_path: Path
+) -> None:
+    processes.server("--start-delay", "0s", "--advertise", "127.0.0.2,127.0.0.1", "--credentials-dir", str(tmp_path))
+    assert len(stages_of(loadtest(f"@{tmp_path}/join-url", "--json", "--link", "20ms"))) == 2
