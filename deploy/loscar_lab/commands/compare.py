@@ -6,9 +6,11 @@ A shared learning rate would favor the methods that amplify their updates, so ea
 from __future__ import annotations
 
 import logging
+import math
 import re
 import time
 from argparse import ArgumentParser, Namespace
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from itertools import product
@@ -30,7 +32,7 @@ from loscar_lab.commands.simulate import simulation_plan
 from loscar_lab.comparison import BASELINE, RunResult, Trial, draw_comparison, format_comparison, make_row
 from loscar_lab.delay_sweep import draw_sweep, format_sweep
 from loscar_lab.emulated_machines import read_machines
-from loscar_lab.lr_search import LrSearch, initial_grid
+from loscar_lab.lr_search import GRID_FACTOR, LrSearch, initial_grid
 from loscar_lab.output import can_draw_charts
 
 log = logging.getLogger("loscar")
@@ -247,8 +249,11 @@ def _sweep_delays(args: Namespace, plans: dict[str, Namespace], grid: list[float
     sweep: dict[str, dict[float, Trial]] = {name: {} for name in plans}
     for delay_s, name in product(delays_s, plans):
         log.info("simulating %s at a round trip of %g s", name, delay_s)
-        train = partial(_train, name, _replace(plans[name], link=links[delay_s]), seeds, output / f"rtt-{delay_s:g}s")
-        sweep[name][delay_s] = LrSearch(train, grid, may_extend=args.lr is None).find_best(level)
+        plan = _replace(plans[name], link=links[delay_s])
+        train = _make_pruning_trainer(name, plan, seeds, output / f"rtt-{delay_s:g}s", level)
+        best = sweep[name][delay_s] = LrSearch(train, grid, may_extend=args.lr is None).find_best(level)
+        if args.lr is None and best.seconds_to(level) is not None:
+            grid = [best.lr / GRID_FACTOR, best.lr]  # The next best rate is usually close, and low rates take long.
 
     runs = [
         {"method": name, "rtt_s": delay_s, **sweep[name][delay_s].summarize(level)}
@@ -267,6 +272,33 @@ def _sweep_delays(args: Namespace, plans: dict[str, Namespace], grid: list[float
         print(format_sweep(sweep, level), f"\nMean time to a test loss of {level:g}. Results: {output}", sep="\n")
     _raise_if_diverged([trial for trials in sweep.values() for trial in trials.values()])
     return 0
+
+
+def _make_pruning_trainer(
+    name: str, plan: Namespace, seeds: range, output: Path, level: float
+) -> Callable[[float], Trial]:
+    """Return a function like `_train` that gives a rate up once it cannot be the first to reach the loss `level`.
+
+    At too high a rate, a model may stop learning without diverging, and would then use the whole time of every seed.
+    """
+    best_total_s = math.inf
+
+    def train(lr: float) -> Trial:
+        nonlocal best_total_s
+        runs: list[RunResult] = []
+        limited = plan
+        # A method with a schedule, such as DPPF, would train differently in a shorter run.
+        if plan.duration is not None and not load_method(plan.method).requires_run_length:
+            limited = _replace(plan, duration=f"{min(read_duration('--duration', plan.duration), best_total_s):f}s")
+        for seed in seeds:
+            runs += _train(name, limited, range(seed, seed + 1), output, lr).runs
+            if runs[-1].seconds_to(level) is None:
+                return Trial(name, lr, runs)
+
+        best_total_s = min(best_total_s, sum(run.curve[-1].elapsed_s for run in runs))
+        return Trial(name, lr, runs)
+
+    return train
 
 
 def _train(name: str, plan: Namespace, seeds: range, output: Path, lr: float) -> Trial:

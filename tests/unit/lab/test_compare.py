@@ -13,7 +13,7 @@ from processes import Processes
 from safetensors.numpy import load_file
 
 from loscar_cli.main import build_parser, main
-from loscar_cli.run_dir.reader import LossPoint, read_summary
+from loscar_cli.run_dir.reader import LossPoint, read_loss_curve, read_summary
 from loscar_core.errors import DivergedError
 from loscar_core.methods import parse_method
 from loscar_lab.commands.compare import fastest_machine_options
@@ -250,3 +250,13 @@ def test_delay_sweep_shows_that_blocking_rounds_suffer_most(tmp_path: Path) -> N
     runs = json.loads((tmp_path / "comparison.json").read_text())["runs"]
     seconds = {(run["method"], run["rtt_s"]): run["seconds"] for run in runs}
     assert seconds["blocking", 1] > seconds["paper", 1] > seconds["paper", 0]
+
+
+@pytest.mark.extended
+def test_delay_sweep_gives_up_a_rate_at_which_the_model_stops_learning(tmp_path: Path) -> None:
+    flags = "--delays 250ms --method blocking --seeds 2 --lr 0.4,1.6 --target-loss 1"
+    assert main(["compare", *flags.split(), "--output", str(tmp_path)]) == 0
+    [best] = json.loads((tmp_path / "comparison.json").read_text())["runs"]
+    assert best["lr"] == 0.4
+    [abandoned] = tmp_path.glob("*/*/lr-1.6-*")
+    assert read_loss_curve(abandoned)[-1].elapsed_s < 4 * best["seconds"]
