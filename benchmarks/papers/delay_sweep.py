@@ -2,7 +2,7 @@
 
 Four simulated workers train the digit classifier. Each kind of round gets its best learning rate at each delay.
 
-    python benchmarks/papers/delay_sweep.py
+    python benchmarks/papers/delay_sweep.py      ten minutes
 """
 
 from __future__ import annotations
