@@ -31,7 +31,7 @@ class CpuCosts:
 
 
 DEFAULT_CPU_COSTS = CpuCosts(worker_ns=7.4, server_ns_per_contribution=5.3, outer_step_ns=7.0)
-"""Optimistic costs for int2. On two shared cores, benchmarks/server/cpu_cost.py measures two to three times as much."""
+"""Optimistic costs for int2. On two shared cores, benchmarks/server/cpu_cost.py measures several times as much."""
 
 
 class Processor:
