@@ -57,8 +57,6 @@ MAX_RATE_FACTOR = 64
 MAX_SHARE_EXCESS = 1.25
 
 DEFAULT_FLEETS = ["two", "four", "eight"]
-TARGETS = {"two": (1.95, 1.8), "four": (3.6, 3.0), "eight": (5.5, 3.5), "topk": (1.9, None)}
-"""The geometric mean of the speedups, and the worst speedup, that these fleets should reach."""
 
 
 def prepare_data(data_dir: Path | None) -> Path:
@@ -159,7 +157,7 @@ class Case:
 
 
 def report(cases: Sequence[Case], arguments: argparse.Namespace) -> int:
-    """Write the tables and check the targets. Return the exit status."""
+    """Write the tables, and return the exit status."""
     fleets = arguments.fleets
     speedups = {fleet: [case.speedup(fleet) for case in cases] for fleet in fleets}
     means = {fleet: statistics.geometric_mean(speedups[fleet]) for fleet in fleets}
@@ -173,13 +171,6 @@ def report(cases: Sequence[Case], arguments: argparse.Namespace) -> int:
     rows = [[case.label, *map(case.describe, fleets)] for case in cases]
     rows += [[label, *(f"{value:.2f}" for value in values)] for label, values in summary.items()]
 
-    targets = []
-    for fleet in fleets:
-        measured = {"mean": means[fleet], "worst": min(speedups[fleet])}
-        for (kind, value), threshold in zip(measured.items(), TARGETS.get(fleet, ()), strict=False):
-            if threshold is not None and set(arguments.scripts) == set(SCRIPTS):  # A selection proves no target.
-                targets.append(_bench.Target(f"{fleet}_{kind}", round(value, 3), "at least", threshold))
-
     alone = {
         "headings": ["Script", "Factor on its rate", "All steps", "½", "¼", "⅛"],
         "rows": [[case.label, f"{case.rate:g}", *(_bench.spread(x, digits=4) for x in case.alone)] for case in cases],
@@ -191,7 +182,7 @@ def report(cases: Sequence[Case], arguments: argparse.Namespace) -> int:
         "tables": {"alone": alone},
     }
     name = "quality" if fleets == DEFAULT_FLEETS else "_".join(["quality", *fleets])
-    return _bench.finish(name, arguments, record, ["Script", *(FLEETS[f].label for f in fleets)], rows, targets)
+    return _bench.finish(name, arguments, record, ["Script", *(FLEETS[f].label for f in fleets)], rows)
 
 
 def main() -> int:

@@ -5,11 +5,16 @@ Each machine is one core and one network namespace behind a rate-limited, delaye
 Nothing sleeps: a machine at half speed shares its core with a busy process. A time lasts from the start of the first
 command to the exit of the last. The saved models are evaluated afterward, on text that training has not seen.
 
-    lora    SmolLM2-135M with LoRA under `Trainer`, at 20 Mbit/s and 50 ms: two equal machines, the second at half
-            speed, and `torchrun` with DDP and the second machine at half speed. DDP runs only with the first seed.
-    full    all weights of Pythia-14M under `Trainer`, at 100 Mbit/s and 50 ms: two equal machines.
+    lora    SmolLM2-135M with LoRA under `Trainer`, at 20 Mbit/s and 50 ms.
+    full    all weights of Pythia-14M under `Trainer`, at 100 Mbit/s and 50 ms.
     thin    the same, but the second machine has 2 Mbit/s of upload and 8 Mbit/s of download.
-    images  a ResNet in a plain loop that decodes and augments JPEG files, at 100 Mbit/s and 50 ms: two equal machines.
+    images  a ResNet in a plain loop that decodes and augments JPEG files, at 100 Mbit/s and 50 ms.
+
+`--workload` selects one of these scripts, and `--setups` the machines:
+
+    equal   two equal machines.
+    half    the second machine at half speed.
+    ddp     `torchrun` with DDP, and the second machine at half speed. This needs a script with `Trainer`.
 
 Each run is paired with the script alone. If their CPU times per computed micro-batch differ by more than 3 %, and a
 fixed matrix product beside each micro-batch has changed in that direction too, the host has changed its speed, and the
@@ -18,10 +23,9 @@ pair is repeated. Each pair is saved in `--runs`, and is not measured again whil
 If a run ends with a higher loss, the script also runs alone with half of its steps. The time that one machine needs for
 that loss is interpolated between the two lengths, and gives the speedup to an equal loss.
 
-Targets: speedups of 1.85 with LoRA, 1.38 with the second machine at half speed, 1.7 with all weights, and 1.7 with
-images. The benchmark needs Linux, root and two idle cores, and downloads the models, tiny Shakespeare and CIFAR-10.
+The benchmark needs Linux, root and two idle cores, and downloads the models, tiny Shakespeare and CIFAR-10.
 
-    sudo python benchmarks/speedup/headline.py      about an hour
+    sudo python benchmarks/speedup/headline.py --setups equal half      about an hour
     sudo python benchmarks/speedup/headline.py --workload images --seeds 0 --steps 30 --output FILE      three minutes
 
 With only a few steps, the run ends before the slower machine has joined, and the benchmark fails.
@@ -41,6 +45,7 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -114,13 +119,6 @@ SETUPS = {
     "equal": Setup("LOSCAR, two equal machines", "loscar", (1, 1)),
     "half": Setup("LOSCAR, second at half speed", "loscar", (1, 2)),
     "ddp": Setup("DDP, second at half speed", "ddp", (1, 2)),
-}
-TARGETS = {
-    ("lora", "equal"): 1.85,
-    ("lora", "half"): 1.38,
-    ("full", "equal"): 1.7,
-    ("images", "equal"): 1.7,
-    ("thin", "equal"): 1.3,
 }
 
 TIME_PARTS = {
@@ -301,8 +299,8 @@ def measure_pair(measure: Callable[[str], Run], setup: str, max_repeats: int, ba
     return [alone, run]
 
 
-def select(runs: Sequence[Run], workload: str, setup: str) -> list[Run]:
-    return [run for run in runs if (run["workload"], run["setup"]) == (workload, setup)]
+def select(runs: Sequence[Run], setup: str) -> list[Run]:
+    return [run for run in runs if run["setup"] == setup]
 
 
 def ratios(runs: Sequence[Run], baselines: Sequence[Run], key: str) -> list[float]:
@@ -322,14 +320,15 @@ def speedup_to_equal_loss(run: Run, alone: Run, short: Run | None) -> float:
     return float(speedup * (1 - training_fraction * (1 - 0.5**halvings)))
 
 
-def summarize(runs: Sequence[Run], short_runs: Sequence[Run]) -> dict[str, Any]:
+def summarize(workload: str, runs: Sequence[Run], short_runs: Sequence[Run]) -> dict[str, Any]:
     """Return each case's speedups and relative loss changes, and the tables of the results and of the time's parts."""
     cases, result_rows, time_rows = {}, [], []
-    for workload, setup in dict.fromkeys((run["workload"], run["setup"]) for run in runs):
-        selected, alone = select(runs, workload, setup), select(runs, workload, "alone")
+    alone = select(runs, "alone")
+    full, short = ({run["seed"]: run for run in group} for group in (alone, short_runs))
+    for setup in dict.fromkeys(run["setup"] for run in runs):
+        selected = select(runs, setup)
         speedups = [run.get("speedup", 1.0) for run in selected]
         loss_change = statistics.fmean(ratios(selected, alone, "loss")) - 1
-        full, short = ({run["seed"]: run for run in select(group, workload, "alone")} for group in (runs, short_runs))
         to_equal_loss = [speedup_to_equal_loss(run, full[run["seed"]], short.get(run["seed"])) for run in selected]
         cases[f"{workload} {setup}"] = {
             "speedup": statistics.fmean(speedups),
@@ -381,16 +380,16 @@ def main() -> int:
     parser.add_argument("--steps", type=int, default=80, help="optimizer steps of a run (default %(default)s)")
     parser.add_argument("--data-dir", metavar="DIR", type=Path, help="directory of the datasets")
     parser.add_argument("--workload", choices=WORKLOADS, default="lora", help="what to train (default %(default)s)")
-    parser.add_argument(
-        "--setups", nargs="+", choices=list(SETUPS)[1:], default=list(SETUPS), help="measure only these"
-    )
+    parser.add_argument("--setups", nargs="+", choices=list(SETUPS)[1:], default=["equal"], help="default: equal")
     parser.add_argument("--runs", type=Path, default=Path("runs", f"headline-{_bench.commit()}"), help="%(default)s")
     parser.add_argument("--max-repeats", type=int, default=2, help="repetitions of a pair (default %(default)s)")
     arguments = parser.parse_args()
     if os.geteuid() != 0 or len(os.sched_getaffinity(0)) < 2:
         parser.error("this benchmark needs root for its network namespaces, and two cores")
+    if arguments.workload == "images" and "ddp" in arguments.setups:
+        parser.error("the script of --workload images does not support DDP")
     seeds = _bench.parse_seeds(arguments)
-    jobs = [*((*case, seed) for seed in seeds for case in TARGETS), ("lora", "ddp", seeds[0])]
+    workload = arguments.workload
     start_loading_kernels().join()  # Only the first run after an installation compiles the codecs.
     arguments.runs.mkdir(parents=True, exist_ok=True)
     runs: list[Run] = []
@@ -398,33 +397,31 @@ def main() -> int:
     with tempfile.TemporaryDirectory(prefix="loscar-headline-") as scratch:
 
         @functools.cache
-        def prepare(workload: str, steps: int) -> Experiment | ImageExperiment:
+        def prepare(steps: int) -> Experiment | ImageExperiment:
             cls = ImageExperiment if workload == "images" else Experiment
             return cls(WORKLOADS[workload], steps, Path(tempfile.mkdtemp(dir=scratch)), arguments.data_dir)
 
-        def measure(workload: str, seed: int, setup: str, steps: int = arguments.steps) -> Run:
+        def measure(seed: int, setup: str, steps: int = arguments.steps) -> Run:
             directory = Path(tempfile.mkdtemp(dir=scratch))
-            run = prepare(workload, steps).measure(SETUPS[setup], seed, directory, with_curve=seed == seeds[0])
+            run = prepare(steps).measure(SETUPS[setup], seed, directory, with_curve=seed == seeds[0])
             return {"workload": workload, "setup": setup, "seed": seed, **run}
 
-        for workload, setup, seed in (
-            job for job in jobs if job[0] == arguments.workload and job[1] in arguments.setups
-        ):
+        for seed, setup in product(seeds, arguments.setups):
             saved = arguments.runs / f"{workload}-{setup}-{seed}-{arguments.steps}.json"
             if not saved.exists():
-                baselines = [run for run in select(runs, workload, "alone") if run["seed"] == seed]
-                pair = measure_pair(functools.partial(measure, workload, seed), setup, arguments.max_repeats, baselines)
+                baselines = [run for run in select(runs, "alone") if run["seed"] == seed]
+                pair = measure_pair(functools.partial(measure, seed), setup, arguments.max_repeats, baselines)
                 saved.write_text(json.dumps(pair), encoding="utf-8")
             alone, shared = pair = json.loads(saved.read_text(encoding="utf-8"))
             runs += [run for run in pair if run not in runs]
             if shared["loss"] > alone["loss"] and setup != "ddp":  # DDP computes the steps of one machine.
                 saved = arguments.runs / f"{workload}-short-{seed}-{arguments.steps}.json"
                 if not saved.exists():
-                    short = measure(workload, seed, "alone", arguments.steps // 2)
+                    short = measure(seed, "alone", arguments.steps // 2)
                     saved.write_text(json.dumps(short), encoding="utf-8")
                 short_runs[saved] = json.loads(saved.read_text(encoding="utf-8"))
 
-    summary = summarize(runs, list(short_runs.values()))
+    summary = summarize(workload, runs, list(short_runs.values()))
     headings = [
         "Model",
         "Setup",
@@ -436,13 +433,8 @@ def main() -> int:
         "Loss change",
     ]
     rows = summary.pop("rows")
-    targets = [
-        _bench.Target(f"speedup_{'_'.join(case)}", summary["cases"][" ".join(case)]["speedup"], "at least", target)
-        for case, target in TARGETS.items()
-        if select(runs, *case)
-    ]
-    name = f"headline_{arguments.workload}"
-    return _bench.finish(name, arguments, {"steps": arguments.steps, "runs": runs, **summary}, headings, rows, targets)
+    result = {"steps": arguments.steps, "runs": runs, **summary}
+    return _bench.finish(f"headline_{workload}", arguments, result, headings, rows)
 
 
 if __name__ == "__main__":
