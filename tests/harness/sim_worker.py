@@ -21,7 +21,7 @@ from loscar._torch.flat_model import FlatModel
 from loscar.simulation import SimulatedSync
 from loscar_core.errors import LoscarError
 from loscar_core.protocol.global_model_replica import Floats
-from loscar_core.protocol.messages import ServerMessage, WorkerMessage
+from loscar_core.protocol.messages import Heartbeat, HeartbeatReply, ServerMessage, WorkerMessage
 from loscar_core.server.state_machine import ServerStateMachine
 from loscar_core.worker import effects as we
 from loscar_core.worker.contribution_log import ContributionRecord
@@ -207,8 +207,14 @@ class SimWorker:
         elif self.loop.has_ended and not self.session.stats.draining:
             self.session.start_drain(leave_when_drained=False)
             self.session.stats.draining = True
-        if self.loop is not None and self.loop.cursor.claim_early_report():
+        # As in a real worker, an early report waits for the reply to the last one, or both would pile up on the link.
+        if self.loop is not None and not self._awaits_reply and self.loop.cursor.claim_early_report():
             self.send_heartbeat()
+
+    @property
+    def _awaits_reply(self) -> bool:
+        in_flight = [] if self.stream is None else [*self.stream.up, *self.stream.down]
+        return any(isinstance(message, Heartbeat | HeartbeatReply) for message in in_flight)
 
     def send_heartbeat(self) -> None:
         heartbeat = self.session.make_heartbeat(0, rtt_s=0.1 / self.link)

@@ -16,6 +16,7 @@ from split_loop import PER_STEP
 
 from loscar_core.protocol.config import RunConfig
 from loscar_core.server.config import ServerLimits
+from loscar_core.server.membership.member import MemberState
 from loscar_core.split_work.micro_batches import TICKS_PER_STEP
 
 STEPS = 80
@@ -43,6 +44,11 @@ class Fleet(Cluster):
         self.main, *self.others = self.workers
         self.connect_all()
         self.drain()
+
+    @property
+    def saved_s(self) -> float:
+        """The time that the main worker would have needed for the micro-batches of the others."""
+        return COMPUTE_S * sum(len(worker.loop.trained) for worker in self.others if worker.loop)
 
     def add_worker(self, *args: Any, **kwargs: Any) -> SimWorker:
         worker = super().add_worker(*args, **kwargs)
@@ -103,8 +109,7 @@ def test_run_ends_with_the_main_loop_whatever_the_other_workers_do(seed: int) ->
     fleet.run_to_step(STEPS)
     loop_ended_s = fleet.now
     fleet.run_until(lambda: fleet.main.finished)
-    saved_s = COMPUTE_S * sum(len(worker.loop.trained) for worker in fleet.others if worker.loop)
-    assert fleet.now - loop_ended_s < MAX_END_S + saved_s / 2
+    assert fleet.now - loop_ended_s < MAX_END_S + fleet.saved_s / 2
     fleet.check_final_models()
 
 
@@ -136,6 +141,25 @@ def test_run_waits_for_the_loop_of_a_main_worker_that_evaluates() -> None:
     others_ended_s = fleet.now
     fleet.run_until(lambda: fleet.now > others_ended_s + 2 * MAX_END_S)
     assert fleet.machine.ending.stop_reason is None
+    fleet.check_final_models()
+
+
+@pytest.mark.extended
+def test_run_ends_although_a_worker_misses_the_rounds_after_its_last_step() -> None:
+    """The training rounds do not wait for such a worker, so only the final round can use up its deadline."""
+    fleet = Fleet(0)
+    stuck = fleet.others[0]
+    fleet.run_to_step(STEPS // 2)
+    fleet.main.speed = 0.0
+    fleet.run_until(lambda: stuck.session.stats.draining)
+    stuck.speed = 0.0
+    fleet.run_until(lambda: fleet.machine.members.names.by_name[stuck.name].state is MemberState.SUSPENDED)
+
+    fleet.main.speed = 1.0
+    fleet.run_to_step(STEPS)
+    deadline_s = fleet.now + MAX_END_S + fleet.saved_s / 2
+    fleet.run_until(lambda: fleet.main.finished or fleet.now > deadline_s)
+    assert fleet.main.finished
     fleet.check_final_models()
 
 

@@ -56,9 +56,11 @@ class RunEnding:
 
     def find_reason_to_end(self) -> str | None:
         """Return why the run can end now that a worker has taken its last step, or None if it has to continue."""
-        may_return = (
-            self._aggregator.disconnected.reconnect_deadlines(self._server.now).keys() - self._aggregator.abandoned
-        )
+        # A worker that has taken its last step may be missing the rounds. Only the final round waits for its update,
+        # because its deadline does not pass while training rounds go on without it.
+        done = {member.incarnation for member in self._server.members.workers() if member.stats.report.done}
+        absent = self._aggregator.disconnected.reconnect_deadlines(self._server.now).keys()
+        may_return = absent - done - self._aggregator.abandoned
         if self._server.phase is not ServerPhase.RUNNING or may_return or not self._server.members.by_peer:
             return None
 
