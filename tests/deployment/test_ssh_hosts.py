@@ -82,6 +82,7 @@ def test_laptop_drives_two_hosts_of_which_one_needs_a_tunnel(hosts: SshHosts) ->
 
     output = output_of(launch)
     assert launch.out == "saved on gpu1\n"
+    assert "into the project: out\n" in output
     assert "archive.bin (12.0 MB)" in output
     assert not (hosts.gpu1.workspace / "project/archive.bin").exists()
     python = "3.10" if PYTHON_310.exists() else "3"

@@ -120,4 +120,5 @@ def test_url_files_serve_other_machines_and_this_directory(processes: Processes,
     kill_tree(server.popen)
     status = processes.loscar("status", cwd=tmp_path)
     assert status.wait() == ConnectError.exit_code
-    assert "this address is from the file local-url" in status.err
+    assert "To continue a paused run" in status.err
+    assert "This address is from the file local-url" in status.err

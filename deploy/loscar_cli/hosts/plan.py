@@ -135,7 +135,7 @@ class FleetPlan:
             text = "these links lead out of the project, so the files behind them are copied in neither direction: %s"
             log.warning(text, ", ".join(links[:MAX_LISTED_OMISSIONS]))
         if self.main_host is not None:
-            announce(f"{self.main_host} is the main worker. This machine runs only the server.")
+            announce(f"{self.main_host} is the main worker, whose output appears here. Only the server runs locally.")
 
 
 def _read_machine_id() -> str:

@@ -7,6 +7,7 @@ import logging
 import os
 import sys
 import tempfile
+import textwrap
 import time
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
@@ -228,7 +229,8 @@ class RemoteHost:
             download = self._launch.run_dir.parent / "downloads" / self.name
             download.mkdir(parents=True, exist_ok=True)
             await session.download(str(workspace.project), map(Path, results), download, fetched.add)
-            announce(f"{self.name}: fetched {fetched} into the project")
+            names = ", ".join(sorted({Path(path).parts[0] for path in results}))
+            announce(f"{self.name}: fetched {fetched} into the project: {textwrap.shorten(names, MAX_PROGRESS_LENGTH)}")
 
             if conflicts := await asyncio.to_thread(adopt_results, download, results):
                 kept = download.replace(tempfile.mkdtemp(prefix=f"from-{self.name}-", dir=self._launch.run_dir.parent))
@@ -269,7 +271,7 @@ class RemoteHost:
 
     def _on_state(self, job: JobState) -> None:
         if job.phase == "preparing" and job.progress:
-            self._show_progress(f"installing: {job.progress.strip()[:MAX_PROGRESS_LENGTH]}")
+            self._show_progress(f"installing: {textwrap.shorten(job.progress, MAX_PROGRESS_LENGTH)}")
         if job.uses_tunnel and not self.job.uses_tunnel:
             announce(f"{self.name} reaches the server through a tunnel in its SSH connection")
         self.job = job

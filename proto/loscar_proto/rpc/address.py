@@ -157,8 +157,9 @@ def explain_unreachable(error: LoscarError, target: str) -> LoscarError:
     """Return `error`, with a hint on the kind of address if `target`, HOST:PORT or a `JoinUrl`, has not answered."""
     if isinstance(target, JoinUrl) and target.is_local and isinstance(error, ConnectError | JoinUrlError):
         return error.with_hint(
-            f"this address is from the file {JoinUrlIssuer.LOCAL_URL_FILE}, which works only on the server's machine "
-            "while the server runs. Start the server again, or pass the join URL or address of another run"
+            "the run is not being served on this machine. To continue a paused run, repeat its `loscar launch` or "
+            f"`loscar server` command. This address is from the file {JoinUrlIssuer.LOCAL_URL_FILE}; for a run on "
+            "another machine, pass its join URL"
         )
     if error.hint != ConnectError.hint:  # A more specific cause is known.
         return error

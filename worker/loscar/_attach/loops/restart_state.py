@@ -21,11 +21,9 @@ from loscar_core.split_work.micro_batches import behind_run_error
 log = logging.getLogger("loscar.worker")
 
 CATCHING_UP_WARNING = (
-    "catching up: the script skips forward from step %d with the run's latest model. Its own variables, such as a "
-    "moving average or a history, are not restored, so what it computes, logs and saves for the skipped steps is "
-    "wrong. Copies of its earlier files are kept. Leave out such code while `loscar.is_catching_up()`. To keep the "
-    "variables, save them with the model in a checkpoint of your own, and resume from that "
-    "(docs/reference/restarts.md)"
+    "catching up: the run's model is restored, and the script skips forward from step %d to where training continues. "
+    "Ignore what it logs and saves until then, or leave out such code while `loscar.is_catching_up()`. Copies of its "
+    "earlier files are kept. Its own variables, such as a moving average, start anew (docs/reference/restarts.md)"
 )
 
 MODEL_WRITERS = (torch, "save"), (safetensors.torch, "serialize_file")
