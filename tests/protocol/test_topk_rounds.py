@@ -97,6 +97,17 @@ def test_aggregate_is_the_mean_of_each_workers_largest_changes() -> None:
     assert np.array_equal(server.machine.replica.vector, server.vector + largest.sum(axis=0) / np.float32(3))
 
 
+def test_float32_aggregate_delivers_a_relatively_tiny_value_in_a_later_round() -> None:
+    server = start_server(1, 2, aggregation=Aggregation.MEAN, wire_dtype=WireDtype.FLOAT32)
+    unit = np.eye(D, dtype=np.float32)
+    for deltas in ((1e4 * unit[0], unit[1]), (unit[1], unit[1])):
+        for peer, delta in enumerate(deltas, start=1):
+            for message in contribution_messages(server, delta):
+                server.send(peer, message)
+    assert server.machine.replica is not None
+    assert server.machine.replica.vector[1] - server.vector[1] == pytest.approx(1.5)
+
+
 def test_worker_with_fewer_than_k_changes_sends_only_these() -> None:
     server = start_server(1)
     for message in contribution_messages(server, DELTA * (np.arange(D) >= 37)):

@@ -15,7 +15,7 @@ from loscar_core.protocol.round_plan import (
     covers_all_coordinates,
 )
 from loscar_core.protocol.training_policy import TrainingPolicy
-from loscar_core.selection.selectors import Indexer
+from loscar_core.selection.selectors import Indexer, SelectionKind
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.rounds.initial_model import InitialModel
 
@@ -41,8 +41,9 @@ class GlobalModelStore:
         self._limits = limits
         self._copies: list[list[tuple[Floats, Floats]]] = []  # The sources and targets of each copy in progress.
 
-        needs_residual = residual is not None or config.wire_dtype is not WireDtype.FLOAT32
-        self.residual = self._allocate_vector() if needs_residual else None
+        # Even in float32, a top-k message omits the values that are tiny beside its largest one.
+        is_lossy = config.wire_dtype is not WireDtype.FLOAT32 or config.selection is SelectionKind.TOPK
+        self.residual = self._allocate_vector() if is_lossy or residual is not None else None
         if self.residual is not None and residual is not None:
             self.residual[:] = residual
 
