@@ -20,7 +20,7 @@ COLUMN_WIDTHS = {
     "round ms p50/p95/p99": 20,
     "rounds/s": 8,
     "upload": 8,
-    "dtype": 7,
+    "dtype": 9,
     "MB/s in/out": 11,
     "server CPU": 10,
     "memory": 7,
