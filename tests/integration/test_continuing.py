@@ -281,9 +281,9 @@ def train_with_average(interrupt_at: int | None = None) -> tuple[torch.Tensor, l
 
 def test_loop_that_skips_forward_gets_one_message(address: str, caplog: pytest.LogCaptureFixture) -> None:
     run(address, interrupt_at=22)
-    assert "not restored" not in caplog.text
+    assert "start anew" not in caplog.text
     run(address, asks=False, patience=99)
-    [message] = (message for message in caplog.messages if "not restored" in message)
+    [message] = (message for message in caplog.messages if "start anew" in message)
     assert "loscar.is_catching_up()" in message
 
 
