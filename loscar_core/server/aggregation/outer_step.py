@@ -2,12 +2,12 @@
 
 A few singular directions dominate the update of a weight matrix. They are the steep ones, in which the workers already
 oscillate, while the many flat directions move too little. IsoLoCo (Horoi et al., arXiv 2607.03011) therefore gives all
-singular values of the averaged update the same size. This module applies that idea to blocks of rows. With the rows gᵢ
+singular values of the averaged update the same size. This module applies that idea to blocks of rows. With the rows Δⱼ
 of a block, scaled to unit length in U, it computes
 
     V = (U Uᵀ)^(-7/8) U            an exponent of -1/2 would make the singular values equal; this one trained better
-    cᵢ = cos(Uᵢ, Vᵢ)               1 for a row that is unrelated to the others
-    gᵢ ← min(b, 1/cᵢ⁴) ‖gᵢ‖ Vᵢ / ‖Vᵢ‖
+    cⱼ = cos(Uⱼ, Vⱼ)               1 for a row that is unrelated to the others
+    Wⱼ = min(b, 1/cⱼ⁴) ‖Δⱼ‖ Vⱼ / ‖Vⱼ‖
 
 A row grows only as far as it has turned away from the dominant directions, so an update whose spectrum is flat already
 hardly changes.
@@ -16,12 +16,12 @@ A dominant direction can also be steady progress, for which k workers need the s
 Progress persists over time, whereas oscillation cancels. The step therefore combines the whitened update W with a
 moving average m of the unchanged aggregates Δ, as far as Δ continues its direction. For each block of 512 values:
 
-    a = max(0, cos(Δ, m));   m ← (1 - r) m + r Δ;   M = m min(1, ‖Δ‖ / ‖m‖)
-    Δ ← W + c k a M                                 if the workers train at their own pace
+    A = max(0, cos(Δ, m));   m ← (1 - r) m + r Δ;   M = m min(1, ‖Δ‖ / ‖m‖)
+    Δ ← W + c k A M                                 if the workers train at their own pace
     Δ ← (1 - F) W + D G M                           if they split a script's work
-    F = min(1, a / a₁)⁴;   G = clip(c (a - a₀) / (1 - a₀), F, 1)
+    F = min(1, A / A₁)⁴;   G = clip(c (A - A₀) / (1 - A₀), F, 1)
 
-The cosine is about a₀ without any progress, and about a₁ for an update that stays the same.
+The cosine is about A₀ without any progress, and about A₁ for an update that stays the same.
 M follows a decaying learning rate. A script's author has tuned how far its model moves, so D is the factor with which a
 steady update, such as weight decay, moves it as far as on one machine. A value of M then counts only where Δ has the
 same sign (Liang et al., arXiv 2411.16085). A value of Δ that is zero always stays zero. The constants were chosen by
@@ -79,7 +79,7 @@ MIN_MOMENTUM_STEPS = 12
 """Their moving average covers at least this many steps. Over fewer, an optimizer's own momentum looks like progress."""
 
 UNKNOWN_MOMENTUM_COSINE = 0.4
-"""The lowest a₀ for an optimizer whose momentum the workers cannot shorten."""
+"""The lowest A₀ for an optimizer whose momentum the workers cannot shorten."""
 
 NUM_SQUARINGS = 11
 """Eigenvalues of U Uᵀ below MAX_BLOCK_ROWS / 2^NUM_SQUARINGS, which is 3% of their mean, all get about equal gains."""
@@ -117,8 +117,8 @@ class OuterStep:
         total_speed: Sum of the workers' speeds relative to the fastest (k).
         steady_gain: Factor for an update that stays the same (D), or None if the workers train at their own pace.
         momentum_rate: Weight of the aggregate in the moving average (r). With 0, the step only whitens.
-        noise_cosine: Cosine up to which an aggregate of split work shows no steady progress (a₀), in [0, 1).
-        steady_cosine: Cosine that an update which stays the same reaches despite quantization noise (a₁), in (0, 1].
+        noise_cosine: Cosine up to which an aggregate of split work shows no steady progress (A₀), in [0, 1).
+        steady_cosine: Cosine that an update which stays the same reaches despite quantization noise (A₁), in (0, 1].
         momentum_scale: Factor for the constant c, in (0, 1].
         num_steps: Number of steps by which the optimizers' momentum has decayed within the update.
     """
@@ -198,12 +198,12 @@ class OuterStep:
 
 
 def estimate_noise_cosine(num_workers: float, stride: float, steps: int) -> float:
-    """Return the cosine between consecutive aggregates that the outer momentum should ignore (a₀).
+    """Return the cosine between consecutive aggregates that the outer momentum should ignore (A₀).
 
     With gradient accumulation, several workers take the same step, so their optimizers keep the script's long momentum.
     That alone correlates the aggregates: at the best learning rates of fine-tunings, we measured a cosine of about
     1 / √(1 + steps). Further momentum then overshoots. Workers that take turns need that momentum for their omitted
-    steps, so their a₀ is about 0 once the stride has been measured.
+    steps, so their A₀ is about 0 once the stride has been measured.
 
     Args:
         num_workers: Sum of the workers' speeds relative to the fastest, at least 1.
