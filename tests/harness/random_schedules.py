@@ -220,9 +220,21 @@ class _Schedule:
         if not self.crashes:  # A crashed worker may not have reported its last micro-batches.
             # The count includes the steps that the server has dropped from late updates.
             max_dropped = PER_STEP * sum(self.cluster.machine.ending.dropped_steps.values())
+            max_dropped += self._count_micro_batches_without_last_update()
             assert counts.never_trained <= num_missing + max_dropped, (counts, num_missing, max_dropped)
         if not self.cluster.faults:
             assert sorted(trained) == list(range(total)), counts
+
+    def _count_micro_batches_without_last_update(self) -> int:
+        """Count the micro-batches of the workers that missed the end, all of which the final model may lack."""
+        complete = {
+            sent.incarnation
+            for node in self.cluster.check_server(self.cluster.machine).chain()
+            for sent in node.newly_included
+            if sent.plan.kind.ends_training
+        }
+        late = [worker for worker in self.cluster.workers if worker.engine.membership.incarnation not in complete]
+        return sum(len(worker.loop.trained) for worker in late if worker.loop)
 
     # --- fault injection ------------------------------------------------------------------------------------
 
