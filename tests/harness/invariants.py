@@ -164,9 +164,10 @@ class InvariantChecker:
                 continue  # The worker joined after the final rounds had begun.
             if ends_with_async_round(worker.engine.replica.history.last(1)):
                 continue  # A worker on a thin link gives up its small changes.
-            skipped = f"the final model lacks progress of worker {worker.name}: it has taken no steps"
+            lacks = f"the final model lacks progress of worker {worker.name}"
+            skipped = f"{lacks}: it has taken no steps", f"{lacks}: its script or its connection stood still at the end"
             if any(isinstance(event, fx.LogLine) and event.text.startswith(skipped) for event in self.events):
-                continue  # An idle worker has no weight, and the server logged that.
+                continue  # The worker was idle, or passed the deadline of split work, and the server logged that.
             if self.expect_all_progress and worker.finished and included is not None:
                 lost, largest = (
                     float(np.abs(values).max()) for values in (worker.progress - included, worker.progress)
