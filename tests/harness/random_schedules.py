@@ -12,6 +12,7 @@ run ("A stale server" in proto/SPEC.md).
 from __future__ import annotations
 
 import random
+from collections import Counter
 from dataclasses import dataclass, field, replace
 
 import numpy as np
@@ -227,14 +228,16 @@ class _Schedule:
 
     def _count_micro_batches_without_last_update(self) -> int:
         """Count the micro-batches of the workers that missed the end, all of which the final model may lack."""
-        complete = {
-            sent.incarnation
-            for node in self.cluster.check_server(self.cluster.machine).chain()
-            for sent in node.newly_included
-            if sent.plan.kind.ends_training
-        }
-        late = [worker for worker in self.cluster.workers if worker.engine.membership.incarnation not in complete]
-        return sum(len(worker.loop.trained) for worker in late if worker.loop)
+        num_delivered: Counter[bytes] = Counter()  # A large model ends with several rounds.
+        for node in self.cluster.check_server(self.cluster.machine).chain():
+            for sent in node.newly_included:
+                if sent.plan.kind.ends_training:
+                    num_delivered[sent.incarnation] += sent.plan.count
+        return sum(
+            len(worker.loop.trained)
+            for worker in self.cluster.workers
+            if worker.loop and num_delivered[worker.engine.membership.incarnation] < self.chaos.num_parameters
+        )
 
     # --- fault injection ------------------------------------------------------------------------------------
 

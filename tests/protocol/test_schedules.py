@@ -56,8 +56,10 @@ def test_invariants_hold_in_random_schedules(name: str, seeds: range) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in SCHEDULES if name != "int2"])
 def test_invariants_hold_with_many_buckets(name: str) -> None:
+    # Each round has more messages, and the end has six rounds, so the same run takes more events.
+    schedule = replace(SCHEDULES[name], sizes=SMALL, events=2 * SCHEDULES[name].events)
     for seed in range(100, 106):
-        replace(SCHEDULES[name], sizes=SMALL).run(seed)
+        schedule.run(seed)
 
 
 @pytest.mark.slow
