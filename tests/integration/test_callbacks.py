@@ -32,6 +32,7 @@ pytestmark = [
     pytest.mark.slow,
     pytest.mark.ci,
     pytest.mark.timeout(200),
+    pytest.mark.usefixtures("no_earlier_optimizers"),
     # These warnings come from the frameworks.
     pytest.mark.filterwarnings("ignore:.*does not have many workers"),
     pytest.mark.filterwarnings("ignore:.*LeafSpec:FutureWarning"),

@@ -51,6 +51,7 @@ def step_in_backward(model: nn.Module) -> Iterator[list[Optimizer]]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("reentrant", "attached"), [(False, True), (True, True), (True, False)])
+@pytest.mark.usefixtures("no_earlier_optimizers")
 def test_backward_pass_with_optimizer_steps_counts_once(processes: Processes, reentrant: bool, attached: bool) -> None:
     server = processes.server("--min-workers", "1", "--rounds", "5")
     model = Scaled(reentrant=reentrant)
@@ -69,6 +70,7 @@ def test_backward_pass_with_optimizer_steps_counts_once(processes: Processes, re
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("no_earlier_optimizers")
 def test_exit_on_finish_leaves_the_backward_pass_with_the_final_model(processes: Processes) -> None:
     server = processes.server("--min-workers", "1", "--rounds", "3")
     model = Scaled()
@@ -147,6 +149,7 @@ def test_frozen_backbone_belongs_to_the_model_if_the_training_calls_only_its_hea
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("no_earlier_optimizers")
 def test_tensor_outside_modules_receives_the_global_value(processes: Processes) -> None:
     server = processes.server("--min-workers", "1", "--duration", "1h")
     donor = nn.ModuleDict({"extra_tensors": nn.ParameterList([torch.full((2,), 7.0)])})
