@@ -35,6 +35,7 @@ PACKAGES = (
     "loscar",
     "loscar_cli",
     "loscar_lab",
+    "loscar_container",
 )
 DATA = (
     *(f"loscar_cli/monitor/dashboard/page.{kind}" for kind in ("html", "css", "js")),
