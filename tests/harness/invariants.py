@@ -172,13 +172,16 @@ class InvariantChecker:
                 lost, largest = (
                     float(np.abs(values).max()) for values in (worker.progress - included, worker.progress)
                 )
-                # A straggler sends its last updates in the dtype of its own link.
-                dtypes = {
-                    sent.plan.wire_dtype
+                last_plans = {
+                    sent.plan
                     for node in last.chain()
                     for sent in node.newly_included
                     if sent.incarnation == worker.engine.membership.incarnation and sent.plan.kind.ends_training
                 }
+                if any(plan.kind.is_async and plan.top_k for plan in last_plans):
+                    continue  # It has given up its small changes, and received the final model after a reconnection.
+                # A straggler sends its last updates in the dtype of its own link.
+                dtypes = {plan.wire_dtype for plan in last_plans}
                 rounded = largest / (13 if WireDtype.INT4 in dtypes else 100)
                 assert lost <= 0.3 + rounded, f"{worker.name}: {lost} of its progress is not in the final model"
 

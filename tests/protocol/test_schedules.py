@@ -52,6 +52,12 @@ def test_invariants_hold_in_random_schedules(name: str, seeds: range) -> None:
         SCHEDULES[name].run(seed)
 
 
+@pytest.mark.extended
+def test_straggler_that_is_recalled_during_its_catch_up_is_not_rejected() -> None:
+    cluster = SCHEDULES["thin links"].run(10_014)
+    assert any(event.get("detail") == "returning to the synchronous rounds" for event in cluster.log)
+
+
 # The int2 schedules are skipped: a byte holds four values, but a message holds only two values here.
 @pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in SCHEDULES if name != "int2"])

@@ -8,6 +8,7 @@ import numpy as np
 
 from loscar_core.protocol.messages import (
     Hello,
+    LeaveReason,
 )
 from loscar_core.server import effects as fx
 from loscar_core.server.membership.member import Member, MemberState, OneTimeWarning
@@ -121,7 +122,12 @@ class StragglerTable:
     def promote_all(self) -> None:
         """Return all connected stragglers to the synchronous rounds, and forget the disconnected stragglers."""
         for straggler in self.connected:
+            # Asynchronous rounds reuse the numbers of the run's rounds. A `Ready` that is still in flight could thus
+            # admit the worker to the open round, which would then receive its asynchronous update.
+            needs_new_stream = not straggler.member.replication.snapshot_acked
             self._promote(straggler)
+            if needs_new_stream:
+                self._server.dismiss(straggler.member, LeaveReason.STREAM_CLOSED, "returning to the synchronous rounds")
         self._aggregators.clear()
 
     def serve(self, straggler: StragglerAggregator) -> None:
