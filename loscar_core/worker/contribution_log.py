@@ -210,6 +210,7 @@ class ContributionLog:
         corrections = []
         # A straggler's rounds are numbered separately, so its entry may be ahead of `round_`.
         last_round = round_ if entry is None else max(round_, entry.round)
+        entry_term = None if entry is None else self._find_applying_term(entry)
 
         for record in self.all_records():
             if record.plan.kind.is_async and not record.async_applied:
@@ -226,7 +227,12 @@ class ContributionLog:
                 correction = self.revert_outcome(record)
             elif entry is None or entry.sort_key > record.sort_key:
                 # If a later contribution is included, the worker knew this record's outcome when it sent that one.
-                correction = self.record_outcome(record, record.outcomes.get(term, 0), term)
+                mask = record.outcomes.get(term, 0)
+                if record.plan.kind.is_async and record.terms == {entry_term}:
+                    # One server has applied both updates. A recovery from an older checkpoint of the same round may
+                    # have overwritten the outcome since, because asynchronous updates do not change the position.
+                    mask = (1 << len(record.buckets)) - 1
+                correction = self.record_outcome(record, mask, term)
             elif entry.sort_key == record.sort_key:
                 correction = self.record_outcome(record, entry.buckets if term in record.terms else 0, term)
             else:
@@ -235,6 +241,13 @@ class ContributionLog:
             if correction.subtract or correction.add_back:
                 corrections.append(correction)
         return corrections
+
+    def _find_applying_term(self, entry: InclusionEntry) -> int | None:
+        """Return the term of the server that applied the update which `entry` names, or None if that is ambiguous."""
+        key = bool(entry.async_round), entry.async_round or entry.round
+        candidates = [record for record in self.all_records() if (record.plan.kind.is_async, record.plan.round) == key]
+        terms = {term for record in candidates for term in record.terms}
+        return terms.pop() if len(terms) == 1 else None
 
     def clear(self) -> None:
         """Forget all records. The counters stay unchanged."""

@@ -48,6 +48,12 @@ def test_invariants_hold_when_servers_crash(name: str, seeds: range) -> None:
         DEATHS[name].run(seed)
 
 
+@pytest.mark.extended
+@pytest.mark.parametrize("seed", [10_005, 10_017])
+def test_updates_of_a_straggler_count_once_if_a_second_recovery_restores_those_that_the_first_lost(seed: int) -> None:
+    DEATHS["thin links"].run(seed)
+
+
 FAST_LARGE_MODEL_CASES = ["dense rounds", "stops"]
 
 
