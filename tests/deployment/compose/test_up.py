@@ -148,10 +148,12 @@ def test_same_command_resumes_after_ctrl_c_and_then_starts_the_next_run(host: Ho
     up.signal_group(signal.SIGINT)
     up.wait(DEADLINE_S)
     (host.project / "slow").unlink()
-    for run_name in ("run-1", "run-2"):
+    # Only the counts of the resumed run are estimates.
+    expected_counts = {"run-1": r"about \d+ trained", "run-2": r"\d+ trained, 0 repeated, 0 never trained"}
+    for run_name, counts in expected_counts.items():
         shutil.rmtree(host.project / "out")
         output = output_of(host.up(ONE_WORKER))
-        assert re.search(r"micro-batches: about \d+ trained$", output, re.MULTILINE)
+        assert re.search(rf"micro-batches: {counts}$", output, re.MULTILINE), output
         assert "Installing" not in output
         host.assert_script_has_saved_the_model(run_name)
 
