@@ -99,6 +99,19 @@ class Correction(NamedTuple):
     add_back: int
 
 
+class LostUpdate(NamedTuple):
+    """A straggler's update that was in the server's error-feedback residual when a recovery lost that residual.
+
+    Attributes:
+        mask: Bit mask of the buckets that the server had applied.
+        plans: The rounds between the update and the loss. They moved their coordinates into the global model.
+    """
+
+    record: ContributionRecord
+    mask: int
+    plans: tuple[RoundPlan, ...]
+
+
 @dataclass(slots=True)
 class ContributionLog:
     """A worker's recent contributions (model updates), kept until it is final whether the global model has them.
@@ -107,6 +120,7 @@ class ContributionLog:
         records: The current contribution to each round, by round.
         superseded: Contributions to rounds that were planned again after a recovery. They are kept because another
             recovery may return to a state that includes them.
+        lost: Updates whose lost part has been added back to the worker's progress. They are kept for the same reason.
         sent: Number of contributions that were taken. It always equals `included + deferred + outstanding`.
         included: Number of contributions of which the global model includes at least one bucket.
         deferred: Number of contributions that missed their round, so that a later round sends their changes.
@@ -114,6 +128,7 @@ class ContributionLog:
 
     records: dict[int, ContributionRecord] = field(default_factory=dict)
     superseded: list[ContributionRecord] = field(default_factory=list)
+    lost: list[LostUpdate] = field(default_factory=list)
     sent: int = 0
     included: int = 0
     deferred: int = 0
@@ -253,11 +268,13 @@ class ContributionLog:
         """Forget all records. The counters stay unchanged."""
         self.records.clear()
         self.superseded.clear()
+        self.lost.clear()
 
     def drop(self, record_ids: Container[int]) -> None:
         """Remove the records whose `id()` is in `record_ids`."""
         self.records = {round_: record for round_, record in self.records.items() if id(record) not in record_ids}
         self.superseded = [record for record in self.superseded if id(record) not in record_ids]
+        self.lost = [update for update in self.lost if id(update.record) not in record_ids]
 
     def prune_before(self, round_: int) -> None:
         """Remove the decided records of the rounds before `round_`, which no recovery can undo anymore."""
@@ -267,7 +284,8 @@ class ContributionLog:
             extra_rounds = NUM_RECENT_ROUNDS if record.plan.kind.is_async else 0
             return record.decided and record.sort_key[0] + extra_rounds < round_
 
-        self.drop({id(record) for record in self.all_records() if is_durable(record)})
+        records = [*self.all_records(), *(update.record for update in self.lost)]
+        self.drop({id(record) for record in records if is_durable(record)})
 
     def _count(self, mask: int, change: int) -> None:
         if mask:

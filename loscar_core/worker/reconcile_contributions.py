@@ -13,8 +13,8 @@ from __future__ import annotations
 import numpy as np
 
 from loscar_core.protocol.global_model_replica import Floats, selection_offsets_within
-from loscar_core.protocol.round_plan import RoundKind
-from loscar_core.worker.contribution_log import ContributionLog, ContributionRecord
+from loscar_core.protocol.round_plan import RoundKind, RoundPlan
+from loscar_core.worker.contribution_log import ContributionLog, ContributionRecord, LostUpdate
 from loscar_core.worker.effects import ContributionsResolved, CorrectionUpdate, ModelUpdate, ResetUpdate
 from loscar_core.worker.replica import WorkerReplica
 
@@ -37,6 +37,8 @@ def reconcile(
     Returns:
         Updates to apply in addition to the change of the global model itself.
     """
+    undone = _undo_restorations(contribution_log, replica, seed, residual_lost_round)
+
     # Determine which of this worker's contributions the downloaded model contains.
     in_flight = [record for record in contribution_log.all_records() if not record.decided]
     entry = replica.inclusion.entry_for(incarnation)
@@ -59,7 +61,7 @@ def reconcile(
             updates.append(CorrectionUpdate(record.indexer, sent))
 
     # After a correction, the contributions to the final rounds no longer match the local model.
-    restored = _restore_lost_residual(contribution_log, replica, seed, residual_lost_round)
+    restored = undone + _restore_lost_residual(contribution_log, replica, seed, residual_lost_round)
     if restored or any(correction.record.plan.kind is not RoundKind.FINAL for correction in corrections):
         contribution_log.mark_final_contributions_outdated()
     return [*updates, *restored]
@@ -85,34 +87,49 @@ def _restore_lost_residual(
 ) -> list[ModelUpdate]:
     """Return corrections that give a straggler back the updates that a crashed server had not applied completely.
 
-    The server held them in its error-feedback residual, which was lost after `residual_lost_round`. Their records
-    are dropped.
+    The server held them in its error-feedback residual, which was lost after `residual_lost_round`.
     """
-    affected = [
-        record
-        for record in contribution_log.all_records()
-        if record.subtracted_mask and record.plan.kind.is_async and record.async_applied <= residual_lost_round
-    ]
-    lost = [(record, _uncovered_values(record, replica, seed, residual_lost_round)) for record in affected]
-    for record in affected:
-        if record.async_applied == residual_lost_round:  # No round has covered any of it.
+    corrections: list[ModelUpdate] = []
+    for record in contribution_log.all_records():
+        if not (record.subtracted_mask and record.plan.kind.is_async) or record.async_applied > residual_lost_round:
+            continue
+        contribution_log.drop({id(record)})
+        plans = replica.history.plans_since(record.async_applied, residual_lost_round)
+        if plans is None:
+            continue  # So many rounds have passed that the update counts as fully covered.
+        contribution_log.lost.append(LostUpdate(record, record.subtracted_mask, plans))
+        if not plans:  # No round has covered any of it.
             contribution_log.record_outcome(record, 0)
-    contribution_log.drop({id(record) for record in affected})
-    return [CorrectionUpdate(record.indexer, sent) for record, sent in lost if sent is not None and sent.any()]
+        if (values := _uncovered_values(record, plans, replica, seed)).any():
+            corrections.append(CorrectionUpdate(record.indexer, values))
+    return corrections
+
+
+def _undo_restorations(
+    contribution_log: ContributionLog, replica: WorkerReplica, seed: int, residual_lost_round: int
+) -> list[ModelUpdate]:
+    """Return corrections that undo `_restore_lost_residual` for the losses that are not in the history of `replica`.
+
+    A second recovery can return to a checkpoint or to a later round of the server that held the residual. The affected
+    records return to the log, where they are reconciled like all others.
+    """
+    corrections: list[ModelUpdate] = []
+    for record, mask, plans in list(contribution_log.lost):
+        lost_round = record.async_applied + len(plans)
+        is_same_server = replica.term_history.term_of(lost_round + 1) in record.terms
+        server_continued = is_same_server and lost_round < replica.position.round
+        if server_continued or residual_lost_round < lost_round:
+            contribution_log.drop({id(record)})
+            contribution_log.superseded.append(record)
+            contribution_log.record_outcome(record, mask)
+            corrections.append(CorrectionUpdate(record.indexer, -_uncovered_values(record, plans, replica, seed)))
+    return corrections
 
 
 def _uncovered_values(
-    record: ContributionRecord, replica: WorkerReplica, seed: int, residual_lost_round: int
-) -> Floats | None:
-    """Return the values of an asynchronous update at coordinates that no round covered before the residual was lost.
-
-    Returns:
-        K float32 values, with 0 at the covered coordinates. None if the rounds are no longer in the history; so many
-        rounds have then passed that the update counts as fully covered.
-    """
-    plans = replica.history.plans_since(record.async_applied, residual_lost_round)
-    if plans is None:
-        return None
+    record: ContributionRecord, plans: tuple[RoundPlan, ...], replica: WorkerReplica, seed: int
+) -> Floats:
+    """Return the K float32 values of an asynchronous update, with 0 at the coordinates that `plans` select."""
     values = record.sent
     for plan in plans:
         covered = plan.indexer(seed, replica.vector.size)

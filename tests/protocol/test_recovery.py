@@ -49,7 +49,7 @@ def test_invariants_hold_when_servers_crash(name: str, seeds: range) -> None:
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("seed", [10_005, 10_017])
+@pytest.mark.parametrize("seed", [10_005, 10_017, 10_056])
 def test_updates_of_a_straggler_count_once_if_a_second_recovery_restores_those_that_the_first_lost(seed: int) -> None:
     DEATHS["thin links"].run(seed)
 
