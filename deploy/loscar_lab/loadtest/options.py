@@ -31,7 +31,7 @@ class LoadTestOptions:
     sync_overhead_s: float | None = option(
         None, "training time that a worker loses per round (default: estimated for this CPU)", "TIME", minimum=0
     )
-    warm_up_s: float = option(4.0, "time for which the rounds must keep their size before a stage", "TIME", minimum=0)
+    warm_up_s: float = option(4.0, "least time for which rounds must keep their size before a stage", "TIME", minimum=0)
     duration_s: float = option(7.0, "time for which each stage is measured", "TIME", exclusive_minimum=0)
     rounds: int | None = option(None, "measure this many rounds in each stage, in place of --duration", "N", minimum=1)
     shards: int = option(1, "number of servers to start, each for a range of the model", "N", minimum=1, maximum=64)

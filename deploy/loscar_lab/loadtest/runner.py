@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import ipaddress
-import itertools
-import math
 import os
 import socket
 import statistics
@@ -14,7 +12,6 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import replace
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -29,7 +26,7 @@ from loscar_core.protocol.messages import LeaveReason
 from loscar_core.protocol.model_layout import Layout, TensorSpec
 from loscar_core.protocol.model_size_policy import MemoryPolicy
 from loscar_core.protocol.shard import Shard
-from loscar_core.server.aggregation.autotune import SLOW_TUNING_INTERVAL_ROUNDS
+from loscar_core.server.aggregation.autotune import FIRST_TUNING_DELAY_S, SLOW_TUNING_INTERVAL_S, is_tuning_due
 from loscar_core.server.status import RunStatus
 from loscar_core.system.kernel_loader import start_loading_kernels
 from loscar_core.system.processes import read_usage
@@ -250,9 +247,9 @@ class LoadTest:
             await self._warm_up()
         self._activity = "measuring"
         start = await self._read_counters()
-        rounds = self._options.rounds
-        min_s = 0.0 if rounds else self._options.duration_s
-        await self._sample_rounds(rounds or MIN_MEASURED_ROUNDS, min_s=min_s, max_s=math.inf)
+        min_rounds = self._options.rounds or MIN_MEASURED_ROUNDS
+        min_s = 0.0 if self._options.rounds else self._options.duration_s
+        await self._sample_rounds(lambda num_rounds, elapsed_s: num_rounds >= min_rounds and elapsed_s >= min_s)
         await self._wait_for(lambda: sum(not worker.samples for worker in self.workers))
         if not any(worker.samples for worker in self.workers):
             text = f"with {count} workers, no round was completed within {STALL_TIMEOUT_S:g} s"
@@ -284,31 +281,44 @@ class LoadTest:
     async def _warm_up(self) -> None:
         """Wait until the server has stopped changing the size of its rounds and its choice of stragglers."""
         period_s = max(self._options.warm_up_s, MIN_WARM_UP_STEPS * self._options.step_time_s)
-        deadline_s = time.monotonic() + MAX_WARM_UPS * period_s
-        while (left_s := deadline_s - time.monotonic()) > 0:
-            await self._sample_rounds(SLOW_TUNING_INTERVAL_ROUNDS + 1, min_s=period_s, max_s=left_s)
+        if not self.stages:
+            period_s = max(period_s, FIRST_TUNING_DELAY_S)
+        deadline_s = time.monotonic() + MAX_WARM_UPS * max(period_s, SLOW_TUNING_INTERVAL_S)
+
+        def ends_period(num_rounds: int, elapsed_s: float) -> bool:
+            # Unchanged rounds prove nothing unless the server has had an occasion to change them.
+            return (elapsed_s >= period_s and is_tuning_due(num_rounds, elapsed_s)) or time.monotonic() > deadline_s
+
+        for _ in range(MAX_WARM_UPS):
+            await self._sample_rounds(ends_period)
+            if time.monotonic() > deadline_s:
+                return
+            await self._wait_for_round()  # A decision at the period's last commit shows only in the next round.
             plans = ({replace(sample.plan, round=1) for sample in worker.samples} for worker in self.workers)
             if all(len(distinct) <= 1 for distinct in plans):
                 return
 
-    async def _sample_rounds(self, num_rounds: int, *, min_s: float = 0.0, max_s: float) -> None:
-        """Replace the workers' samples by those of `num_rounds` rounds, or of `min_s` to `max_s` seconds.
+    async def _sample_rounds(self, is_enough: Callable[[int, float], bool]) -> None:
+        """Replace the workers' samples by those of the next rounds, until `is_enough(num_rounds, elapsed_s)` holds.
 
         The period ends with a commit, so that the rates refer to whole rounds.
         """
-
-        def count_missing(wanted: int) -> int:
-            return wanted - max(len(worker.samples) for worker in self.workers)
-
         for worker in self.workers:
             worker.samples.clear()
         started_s = time.monotonic()
-        for wanted in itertools.count(1):
-            await self._wait_for(partial(count_missing, wanted))
-            has_stalled = count_missing(wanted) > 0
-            elapsed_s = time.monotonic() - started_s
-            if has_stalled or elapsed_s >= (min_s if wanted >= num_rounds else max_s):
+        while await self._wait_for_round():
+            if is_enough(self._num_sampled_rounds, time.monotonic() - started_s):
                 return
+
+    @property
+    def _num_sampled_rounds(self) -> int:
+        return max(len(worker.samples) for worker in self.workers)
+
+    async def _wait_for_round(self) -> bool:
+        """Wait until the fastest worker has completed another round. Return False if the rounds have stalled."""
+        wanted = self._num_sampled_rounds + 1
+        await self._wait_for(lambda: wanted - self._num_sampled_rounds)
+        return self._num_sampled_rounds >= wanted
 
     async def _wait_for(self, count_remaining: Callable[[], int]) -> None:
         """Wait until a count has fallen to 0, or has stood still for `STALL_TIMEOUT_S`. Raise any worker's error."""

@@ -181,6 +181,13 @@ class WorkerSpeedEstimator:
             self._window_start = report
 
 
+def is_tuning_due(num_rounds: int, waited_s: float) -> bool:
+    """Return whether the tuner decides again after this many rounds and seconds since its previous decision."""
+    if waited_s >= TUNING_INTERVAL_S and num_rounds >= TUNING_INTERVAL_ROUNDS:
+        return True
+    return waited_s >= SLOW_TUNING_INTERVAL_S and num_rounds >= SLOW_TUNING_INTERVAL_ROUNDS
+
+
 class _RoundTimer:
     """Measures the duration of regular rounds, and schedules the auto-tuner's decisions."""
 
@@ -205,10 +212,7 @@ class _RoundTimer:
     def is_due(self, now: float) -> bool:
         if self._last_decision_s is None:
             return False
-        waited_s, rounds = now - self._last_decision_s, self._rounds_since_decision
-        if waited_s >= TUNING_INTERVAL_S and rounds >= TUNING_INTERVAL_ROUNDS:
-            return True
-        return waited_s >= SLOW_TUNING_INTERVAL_S and rounds >= SLOW_TUNING_INTERVAL_ROUNDS
+        return is_tuning_due(self._rounds_since_decision, now - self._last_decision_s)
 
     def on_decision(self, now: float) -> None:
         self._last_decision_s = now

@@ -102,6 +102,14 @@ def test_rounds_and_bytes_match_those_of_launch(case: Case) -> None:
     assert synthetic.bytes_out / ratio == pytest.approx(real.bytes_out, rel=0.25), (real, synthetic)
 
 
+@pytest.mark.slow
+def test_default_warm_up_waits_for_the_tuning_of_slow_rounds(processes: Processes, tmp_path: Path) -> None:
+    # A run begins with int4. At the synthetic workers' step count, the first decision selects a narrower dtype.
+    flags = "--workers", "2", "--params", "40k", "--link", "1s", "--json", "--output", str(tmp_path)
+    (stage,) = stages_of(processes.loscar("loadtest", *flags))
+    assert "int4" not in stage["wire_dtypes"]
+
+
 def test_server_that_splits_work_assigns_micro_batches_and_learns_the_overhead(
     loadtest: Start, processes: Processes
 ) -> None:
