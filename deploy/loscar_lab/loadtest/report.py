@@ -51,12 +51,15 @@ def describe_setup(stage: Stage, options: LoadTestOptions, server: Mapping[str, 
             settings.append(f"{to_flag(name)} {server[name]}")
     if options.server_link != LinkSpec():
         settings.append(f"link: {options.server_link}")
-    return [
+    lines = [
         format_algorithm(stage.method, stage.selection, stage.merge),
         f"Server: {', '.join(settings)}.",
         f"Workers: {options.num_parameters:,} parameters, steps of {format_duration(options.step_time_s)} "
         f"from step {options.start_step:,} on, link: {options.link}.",
     ]
+    if any(link.up.loss or link.down.loss for link in (*options.links, options.server_link)):
+        lines.append("Packet loss is emulated as for TCP with BBR. With CUBIC, the usual default, rounds take longer.")
+    return lines
 
 
 def make_rows(stage: Stage) -> list[list[str]]:

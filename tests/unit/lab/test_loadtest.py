@@ -352,6 +352,13 @@ def test_terminal_shows_the_progress_in_one_line_below_the_table(tmp_path: Path)
         terminal.read_until(r"bottleneck\s+1 .*\n\s*(stage 2 of 2[^\n]*){2}")
 
 
+@pytest.mark.parametrize(("link", "is_lossy"), [("200ms", False), ("none;200ms,loss-down=1%", True)])
+def test_verdict_names_the_congestion_control_only_for_lossy_links(link: str, is_lossy: bool) -> None:
+    stage = measure(RunStatus(cpu_s=1), 1, link)
+    verdict = describe_result([stage], LoadTestOptions(link=link), {"split_work": True, "tls": True})
+    assert ("BBR" in " ".join(verdict)) == is_lossy
+
+
 def test_server_is_not_blamed_for_the_time_that_a_lossy_link_took_without_load() -> None:
     unloaded = measure(RunStatus(cpu_s=1), 1, "200ms,loss=1%")
     assert measure(RunStatus(cpu_s=5), 4, "200ms,loss=1%", earlier=[unloaded]).bottleneck == "link"
