@@ -133,8 +133,11 @@ class StragglerTable:
     def serve(self, straggler: StragglerAggregator) -> None:
         """Apply and answer what a straggler has sent, if the synchronous round can accept it now."""
         server, member = self._server, straggler.member
-        # A worker can tell that its update was applied only once a round has been committed, and the roster lists it.
-        is_known = self._sync.replica.position.round > 0 and member.incarnation in server.members.slots.roster
+        # An update is identified by the round after which it is applied. If an earlier server had committed that round,
+        # the worker would take the update for lost with that server, and send it again. The roster must list it too.
+        position = self._sync.replica.position
+        has_committed = position.round > 0 and position.term == server.terms.current
+        is_known = has_committed and member.incarnation in server.members.slots.roster
         if straggler.open_round is None or not (is_known and self._sync.accepts_async_updates):
             return
         accumulator = straggler.open_round
@@ -147,7 +150,6 @@ class StragglerTable:
 
         # If the last bucket has arrived, the straggler has committed its round and opened another.
         if straggler.open_round is not accumulator:
-            position = self._sync.replica.position
             weights = tuple(accumulator.weights())
             server.emit(fx.AsyncUpdateApplied(position, accumulator.plan, weights, member.incarnation, previous_digest))
             if straggler.ended:

@@ -11,12 +11,13 @@ from scripted_server import ScriptedServer, incarnation
 
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import LinkPendingError, SlowLinkError
-from loscar_core.protocol.messages import CatchUp, Commit, Heartbeat, OpenRound, WorkerReport
+from loscar_core.protocol.messages import CatchUp, Commit, Contribution, Heartbeat, OpenRound, Ready, WorkerReport
 from loscar_core.protocol.round_plan import HistoryEntry, RoundKind, RoundPlan
 from loscar_core.protocol.term_history import Position
 from loscar_core.selection.selectors import SelectionKind
-from loscar_core.server.effects import LogLine
+from loscar_core.server.effects import AsyncUpdateApplied, LogLine
 from loscar_core.server.phases.base import ServerPhase
+from loscar_core.server.state_machine import ServerStateMachine
 from loscar_core.split_work.link_record import LinkSpeed
 from loscar_core.split_work.link_verdict import Verdict
 from loscar_core.split_work.micro_batches import TICKS_PER_STEP, MicroBatchReport
@@ -317,3 +318,36 @@ def test_restarted_server_recognizes_a_thin_link_by_its_last_round(
     run.hello(2, measures_link=True, run_id=run.machine.run_id, config=config, **state)
     assert run.error(2) is None
     assert any(record.thin_link for record in run.machine.split_run.links.values()) == is_thin
+
+
+def test_restarted_server_applies_no_asynchronous_update_before_its_first_commit() -> None:
+    first = with_waiting_worker(100, 5, selection=None)
+    first.contribute(1)
+    *_, saved = first.machine.iter_saved_state()
+    assert saved is not None
+    run = Run(100, selection=None, min_workers=1)
+    run.machine = ServerStateMachine(saved.config, run.machine.limits, saved.run_id, run.now, saved)
+    state = {"run_id": saved.run_id, "position": saved.replica.position, "digest": saved.replica.digest}
+    run.hello(1, **state)
+    run.ready(1)
+    run.report(1, 5, range(5))
+    run.knock()
+    run.ask(SLOW, 3 * SLOW)
+    run.hello(2, measures_link=True)
+
+    # The main worker's process is replaced, so the round opens again with a roster that lists the straggler.
+    run.drop(1)
+    run.hello(3, "w1", incarnation=incarnation("restarted"), **state)
+    run.ready(3)
+    assert incarnation("w2") in run.machine.members.slots.roster
+
+    straggler = run.member(2).straggler_aggregator
+    assert straggler is not None
+    assert straggler.open_round is not None
+    run.send(2, Ready(straggler.replica.position))
+    opened, term = straggler.open_round, run.machine.terms.current
+    for bucket in opened.buckets:
+        run.send(2, Contribution(term, opened.plan.round, bucket.index, b"", opened.checksum))
+    assert not run.logged(AsyncUpdateApplied)
+    run.contribute(3)
+    assert [event.position.term for event in run.logged(AsyncUpdateApplied)] == [term]
