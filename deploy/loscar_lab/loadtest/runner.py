@@ -26,7 +26,12 @@ from loscar_core.protocol.messages import LeaveReason
 from loscar_core.protocol.model_layout import Layout, TensorSpec
 from loscar_core.protocol.model_size_policy import MemoryPolicy
 from loscar_core.protocol.shard import Shard
-from loscar_core.server.aggregation.autotune import FIRST_TUNING_DELAY_S, SLOW_TUNING_INTERVAL_S, is_tuning_due
+from loscar_core.server.aggregation.autotune import (
+    FIRST_TUNING_DELAY_S,
+    SLOW_TUNING_INTERVAL_S,
+    TUNING_INTERVAL_S,
+    is_tuning_due,
+)
 from loscar_core.server.status import RunStatus
 from loscar_core.system.kernel_loader import start_loading_kernels
 from loscar_core.system.processes import read_usage
@@ -282,7 +287,7 @@ class LoadTest:
         """Wait until the server has stopped changing the size of its rounds and its choice of stragglers."""
         period_s = max(self._options.warm_up_s, MIN_WARM_UP_STEPS * self._options.step_time_s)
         if not self.stages:
-            period_s = max(period_s, FIRST_TUNING_DELAY_S)
+            await asyncio.sleep(FIRST_TUNING_DELAY_S - TUNING_INTERVAL_S)  # A run's first decision may be later.
         deadline_s = time.monotonic() + MAX_WARM_UPS * max(period_s, SLOW_TUNING_INTERVAL_S)
 
         def ends_period(num_rounds: int, elapsed_s: float) -> bool:
