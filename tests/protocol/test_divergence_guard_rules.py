@@ -121,6 +121,17 @@ def converged_site_is_kept(newcomer_loss: float = 5.0, steps_after_arrival: int 
     return not checker.is_quarantined("a")
 
 
+def fluctuation_is_accepted(usual_loss: float = 0.06, loss: float = 0.09) -> bool:
+    """Site b has learned its few classes, so the updates of site a suddenly look large. Both began at a loss of 2.3."""
+    checker = DivergenceGuard(3.0, is_idle=lambda _: False)
+    for number, (size, reported) in enumerate([(1.0, usual_loss)] * 40 + [(4.0, loss)] * 4, start=1):
+        chunk = Contribution(1, number, 0, b"", 0, total_steps=16 * number, update_steps=16, first_loss=2.3)
+        checker.on_contribution("a", b"a", replace(chunk, loss=reported))
+        checker.on_contribution("b", b"b", replace(chunk, loss=0.01))
+        checker.check_updates({"a": size, "b": 1.0}, 2, 1.0, is_last=False)
+    return not checker.notices and checker.verdict("a") is guard.Verdict.ACCEPT
+
+
 def ignore_field(**default: Any) -> Any:
     original = DivergenceGuard.on_contribution
     return lambda self, name, incarnation, chunk: original(self, name, incarnation, replace(chunk, **default))
@@ -145,6 +156,7 @@ RULES: dict[str, tuple[Callable[[], bool], object, str, object]] = {
     "peak size": (warm_restart_of_the_fastest_worker_is_accepted, guard, "MIN_FRACTION_OF_PEAK_SIZE", 0.0),
     "newcomer": (warm_up_of_a_newcomer_is_accepted, guard, "NEWCOMER_STEPS", 0),
     "arrival": (converged_site_is_kept, guard, "SETTLING_STEPS", 0),
+    "small loss": (fluctuation_is_accepted, guard, "SMALL_LOSS_FRACTION", 0.0),
     "edit": (intended_edit_is_accepted, DivergenceGuard, "on_contribution", ignore_field(num_edits=0)),
     "release": (
         common_rise_of_the_loss_is_accepted_in_the_end,
@@ -181,6 +193,11 @@ def test_harm_is_found_if_the_loss_is_negative(offset: float) -> None:
 def test_arrival_is_no_excuse_if_the_data_are_similar_or_it_was_long_ago() -> None:
     assert not converged_site_is_kept(newcomer_loss=0.012)
     assert not converged_site_is_kept(steps_after_arrival=320)
+
+
+@pytest.mark.parametrize(("usual_loss", "loss"), [(0.001, 0.01), (0.2, 0.3), (1.0, 1.2)])
+def test_rise_is_no_fluctuation_if_it_is_steep_or_the_loss_is_not_small(usual_loss: float, loss: float) -> None:
+    assert not fluctuation_is_accepted(usual_loss, loss)
 
 
 def test_newcomer_with_an_infinite_loss_does_not_disable_the_check_of_the_others() -> None:

@@ -34,6 +34,9 @@ TRIAL_STEPS = 2 * LOSS_WINDOW_STEPS
 LOSS_TOLERANCE = 0.1
 """Relative rise above the highest recent loss that is evidence of harm."""
 
+SMALL_LOSS_FRACTION, SMALL_LOSS_FACTOR = 0.1, 3.0
+"""Below this fraction of a worker's first loss, a loss may exceed its usual limit by this factor."""
+
 ZERO_LOSS = 1e-6
 """A loss that has been this close to zero does not measure quality. That of a policy gradient rises with a reward."""
 
@@ -350,4 +353,8 @@ def _is_harmful(worker: _Worker, peer: _Worker, size_ratio: float) -> bool:
         limit = max(limit, peer.loss_limit * math.sqrt(max(1.0, LOSS_WINDOW_STEPS / max(1, peer_steps))))
     if worker.steps < worker.excused_until:
         limit = max(limit, worker.excused_loss)
-    return not worker.latest.loss < limit
+
+    # A few hard samples dominate a loss near zero, so it fluctuates widely. A quarantine by mistake would make the
+    # model forget a site's data, and the site's loss would then never fall below the limit again.
+    small_loss = SMALL_LOSS_FRACTION * (worker.latest.first_loss or 0.0)
+    return not worker.latest.loss < max(limit, min(SMALL_LOSS_FACTOR * limit, small_loss))
