@@ -81,6 +81,10 @@ class EndDeadlines:
         due_s = worker.advanced_s + SLOW_PASS_FACTOR * scheduler.estimate_pass_s(worker) + grace_s
         if member.last_seen_s < due_s - grace_s / 2:
             due_s = member.last_seen_s + silent_s
+
+        # After an outage, a loop that has paused may hold much of the run's training, which is worth waiting for.
+        unsent_s = self._server.count_unsent_micro_batches(member) * scheduler.end.worker.report.compute_s
+        due_s = max(due_s, scheduler.end.known_s + MAX_SPENT_SAVINGS * unsent_s)
         return min(due_s, scheduler.end.known_s + budget_s)
 
     def _grace_s(self) -> float:

@@ -328,6 +328,27 @@ def test_hung_worker_delays_the_end_only_briefly_and_its_micro_batches_are_count
     assert build_status(server.machine, server.now).micro_batches == {"trained": 4, "never_trained": 4}
 
 
+@pytest.mark.parametrize(("sent_steps", "expected_wait_s"), [(40, 0), (0, 20)])
+def test_stalled_worker_gets_half_the_time_of_its_unsent_work(sent_steps: int, expected_wait_s: int) -> None:
+    """A worker has much to send if it has trained on while the server was down."""
+    server = ScriptedServer(config={"steps": 11}).start(1, 2)
+    loop = MicroBatchReport(
+        per_step=4, compute_s=1.0, num_timed=1, position=10 * TICKS_PER_STEP, trained=micro_batches(*range(40))
+    )
+    heartbeat = Heartbeat(0, 0, WorkerReport(steps=40), micro_batches=loop)
+    report(server, 1)
+    server.send(2, heartbeat)
+    server.send(2, server.contribution(1.0, total_steps=sent_steps, update_steps=sent_steps))
+    server.contribute(1)
+
+    end_s = server.now + 15
+    while server.machine.ending.stop_reason is None and server.now < end_s + 60:
+        server.now += 1
+        server.send(2, heartbeat)
+        report(server, 1, position=11 * TICKS_PER_STEP, has_ended=server.now >= end_s)
+    assert server.now - end_s == expected_wait_s
+
+
 def test_worker_that_is_still_skipping_forward_does_not_delay_the_end() -> None:
     server = start(1, 2)
     report(server, 2)
