@@ -218,7 +218,8 @@ def omit_async_updates_from_commit(patch: pytest.MonkeyPatch) -> LinkSchedule:
 
 def ignore_lost_residual(patch: pytest.MonkeyPatch) -> LinkSchedule:
     """Count straggler updates in a lost residual as included instead of returning them to their workers."""
-    patch.setattr(reconcile_contributions, "_uncovered_values", lambda *_: None)
+    original = reconcile_contributions._uncovered_values
+    patch.setattr(reconcile_contributions, "_uncovered_values", lambda *arguments: 0 * original(*arguments))
     return LinkSchedule(("a thin link", "the server dies"))
 
 
