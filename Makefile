@@ -127,7 +127,7 @@ test-extra: $(needs.$(NAME)) ## Run the suite NAME=..., or list the suites.
 	$(call check-name,$(SUITES))
 	$(suite.$(NAME))
 
-# Everything that an ordinary Linux machine can test; one to two hours. Without an engine, container tests are skipped.
+# Everything that an ordinary Linux machine can test. Without an engine, container tests are skipped.
 test-all: export LOSCAR_TEST_MINUTES ?= 90
 test-all: PYTEST += --hypothesis-profile=random
 test-all: test $(needs.slow) ## Run all tests, which takes hours.
