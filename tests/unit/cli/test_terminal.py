@@ -239,6 +239,7 @@ def test_watch_reports_worker_crash_and_end_of_run(processes: Processes) -> None
     plain = processes.loscar("status", server.address, "--watch")
     with Terminal("status", server.address, "--watch", "--verbose", columns=160, lines=50) as terminal:
         terminal.read_until(r"w0 +active .* \d+(\.\d+)? ms ")
+        plain.wait_for_output("w1 joined")  # The command polls, and reports only the workers that it has seen.
         workers[1].signal_group(signal.SIGKILL)
         terminal.read_until(r"w1 left: the connection broke")
         plain.wait_for_output("w1 left: the connection broke")

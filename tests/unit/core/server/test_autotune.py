@@ -7,7 +7,7 @@ from dataclasses import dataclass, field, replace
 
 import pytest
 from cluster import make_cluster
-from hypothesis import given, settings
+from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from loscar_core.compression.dtypes import WireDtype, payload_size
@@ -41,6 +41,8 @@ class Link:
         overhead_s: Time that the training thread spends on each contribution.
         overhead_fraction: Fraction of the training thread's time that is overhead at any sync interval.
         noise: Maximum random increase in the duration of a round, as a fraction.
+        has_exact_step_time: Whether reports exclude the time of the unfinished step. Otherwise the measured step time
+            can jump after many minutes, when a step first ends on the other side of a heartbeat.
     """
 
     dimension: int = 1_000_000
@@ -51,6 +53,7 @@ class Link:
     overhead_s: float = 0.0
     overhead_fraction: float = 0.0
     noise: float = 0.0
+    has_exact_step_time: bool = False
     stride: float = 1.0
     config: RunConfig = field(default_factory=RunConfig)
 
@@ -81,7 +84,8 @@ class Link:
                     self.sent * self.overhead_s + self._beat_s * self.overhead_fraction,
                 )
                 report = WorkerReport(steps, elapsed_s=self._beat_s, sent=self.sent, overhead_s=overhead_s)
-                self.speed.on_report(WorkerReport(**{**_fields(report), "rtt_s": self.rtt_s}))
+                idle_s = max(0.0, self._beat_s - steps * self.step_s) if self.has_exact_step_time else 0.0
+                self.speed.on_report(replace(report, rtt_s=self.rtt_s, idle_s=idle_s))
                 self._beat_s += HEARTBEAT_S
             tuner.on_commit(plan, duration_s, self.now)
             if tuner.is_due(self.now) and (text := tuner.autotune([self.speed], self.now, self.stride)) is not None:
@@ -97,10 +101,6 @@ class Link:
         """Time needed to send every coordinate once."""
         size = self.tuner.round_bytes
         return self.length * (self.tuner.pause_s + self.fixed_s + size / self.rate)
-
-
-def _fields(report: WorkerReport) -> dict[str, object]:
-    return {name: getattr(report, name) for name in WorkerReport.__dataclass_fields__}
 
 
 def test_moderate_link_gets_int4_and_a_sweep_of_four_rounds() -> None:
@@ -179,12 +179,13 @@ def test_very_large_model_with_long_steps_gets_small_non_empty_rounds() -> None:
 
 
 @given(st.floats(0.001, 0.5), st.floats(0.0, 1.0), st.floats(1e4, 1e10), st.floats(0.001, 20.0), st.integers(1, 10**9))
+@example(0.3125, 0.625, 1e4, 1.001, 63)
 @settings(max_examples=60, deadline=None)
 @pytest.mark.slow
 def test_tuner_converges_within_its_bounds(
     fixed_s: float, measured: float, rate: float, step_s: float, dimension: int
 ) -> None:
-    link = Link(dimension, fixed_s, measured * fixed_s, rate, step_s)
+    link = Link(dimension, fixed_s, measured * fixed_s, rate, step_s, has_exact_step_time=True)
     link.run(50)
     for _ in range(20):
         tuner = link.run(50)
