@@ -105,6 +105,7 @@ def test_summary_is_true_after_a_random_schedule_of_stops_and_joins(
     # A server cannot count the unsent batches of a worker that has died with it, or that this test has held for long.
     if has_lost_unobserved_worker or "stood still at the end" in first.process.err:
         assert num_absent <= num_reported or "trained samples is an estimate" in first.process.err, first.process.err
+        assert num_absent <= num_reported + STEPS // 5, first.process.err
     else:
         assert num_absent <= num_reported, first.process.err
     assert num_reported <= num_absent + STEPS // 5, first.process.err

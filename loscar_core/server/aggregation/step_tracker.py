@@ -48,6 +48,7 @@ class WorkerStepHistory:
     Attributes:
         history: (clock, total steps) at its contributions, oldest first.
         update_steps: Steps in its last contribution.
+        last_sent: (total steps, update steps) in its last contribution with values; None if there was none.
         max_steps: Highest step count in any of its contributions and heartbeats.
         stepped_at: Clock at which `max_steps` last grew.
         seen_at: Clock at its last contribution or heartbeat.
@@ -61,6 +62,7 @@ class WorkerStepHistory:
     incarnation: bytes
     history: list[tuple[float, int]] = field(default_factory=list)
     update_steps: int = 0
+    last_sent: tuple[int, int] | None = None
     max_steps: int = 0
     stepped_at: float = 0.0
     seen_at: float = 0.0

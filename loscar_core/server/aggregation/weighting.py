@@ -96,8 +96,10 @@ class ContributionWeighting:
         record.has_unknown_momentum = message.has_unknown_momentum
         record.record_position(message.total_steps, message.run_steps)
         # During a long step or an evaluation, a worker contributes without having read its model.
-        if (message.values or message.run_steps) and message.total_steps == record.max_steps:
-            record.sweeps_since_step += covered_fraction
+        if message.values or message.run_steps:
+            record.last_sent = message.total_steps, message.update_steps
+            if message.total_steps == record.max_steps:
+                record.sweeps_since_step += covered_fraction
 
     def on_step_size(self, name: str, size: float) -> None:
         """Record a number that is proportional to the samples in one step of the named worker."""

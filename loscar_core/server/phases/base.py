@@ -342,11 +342,12 @@ class ServerState:
         if aggregator is None or worker is None or aggregator.ended or self.is_quarantined(member):
             return 0
         record = aggregator.weighting.work.records.get(member.name)
-        if record is None or record.incarnation != member.incarnation:
+        if record is None or record.incarnation != member.incarnation or record.last_sent is None:
             return worker.num_trained
+        sent_steps, update_steps = record.last_sent
         # The coordinates that its latest contributions did not cover also lack earlier steps.
         uncovered = max(0.0, 1 - max(record.sweeps_since_step, 1 / aggregator.planner.tuner.sweep_length))
-        steps = max(0, member.stats.report.steps - record.total_steps) + int(record.update_steps * uncovered**2 / 2)
+        steps = max(0, member.stats.report.steps - sent_steps) + int(update_steps * uncovered**2 / 2)
         return round(member.stats.count_micro_batches(steps))
 
     def future_deadlines(self, *times: float) -> list[float]:

@@ -349,6 +349,23 @@ def test_stalled_worker_gets_half_the_time_of_its_unsent_work(sent_steps: int, e
     assert server.now - end_s == expected_wait_s
 
 
+@pytest.mark.parametrize("sent_steps", [0, 1])
+def test_contribution_without_values_does_not_count_steps_as_sent(sent_steps: int) -> None:
+    """A worker whose loop has paused contributes its step count, but cannot read its model."""
+    server = ScriptedServer(config={"steps": 11}).start(1, 2)
+    loop = MicroBatchReport(per_step=4, position=10 * TICKS_PER_STEP, trained=micro_batches(*range(40)))
+    report(server, 1)
+    server.send(2, Heartbeat(0, 0, WorkerReport(steps=40), micro_batches=loop))
+    if sent_steps:
+        server.send(2, server.contribution(1.0, total_steps=sent_steps, update_steps=sent_steps))
+        server.contribute(1)
+
+    server.send(2, server.contribution(values=b"", total_steps=40))
+    server.contribute(1)
+    _, paused = server.machine.members.workers()
+    assert server.machine.count_unsent_micro_batches(paused) == 40 - sent_steps
+
+
 def test_worker_that_is_still_skipping_forward_does_not_delay_the_end() -> None:
     server = start(1, 2)
     report(server, 2)
