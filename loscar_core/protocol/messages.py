@@ -220,6 +220,7 @@ class Contribution:
         num_edits: How often the worker's training loop has changed the weights on purpose, outside of its steps.
         has_unknown_momentum: Whether the worker cannot adapt an optimizer to the steps that it omits.
         first_loss: The first loss of the worker's process, or None if unknown.
+        is_leaving: Whether the worker takes no more steps, and no final round will collect a deferred update.
     """
 
     term: int
@@ -238,6 +239,7 @@ class Contribution:
     num_edits: int = 0
     has_unknown_momentum: bool = False
     first_loss: float | None = None
+    is_leaving: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -75,7 +75,7 @@ class ContributionBuilder:
         unsent_steps: Counts the optimizer steps that a contribution contains.
         run_steps: Places the worker's steps in the run's step count.
         bytes_up: Payload bytes of all contributions.
-        loss, first_loss, num_edits, has_unknown_momentum: The values of these fields in the next contribution.
+        loss, first_loss, num_edits, has_unknown_momentum, is_leaving: These fields of the next contribution.
         script_steps: In a run that splits work, the script's step count after each of the worker's own steps.
     """
 
@@ -89,6 +89,7 @@ class ContributionBuilder:
         self.first_loss: float | None = None
         self.num_edits = 0
         self.has_unknown_momentum = False
+        self.is_leaving = False
         self.script_steps: list[int] = []
 
     def build(
@@ -135,6 +136,7 @@ class ContributionBuilder:
             num_edits=self.num_edits,
             has_unknown_momentum=self.has_unknown_momentum,
             first_loss=self.first_loss,
+            is_leaving=self.is_leaving,
         )
         record.messages = (first, *record.messages[1:])
         self.bytes_up += sum(len(message.values) for message in record.messages)

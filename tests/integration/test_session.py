@@ -712,3 +712,24 @@ def test_layer_replaced_after_the_first_steps_is_refused_before_a_later_step_is_
         with pytest.raises(ModelChangedError, match="was replaced after joining"):
             wait_until(session.step, "a round is due")
         assert (session.steps, session.status.contributions["sent"]) == (40, sent)
+
+
+@pytest.mark.parametrize("final_round", ["dense", "none"])
+def test_large_last_update_is_sent_although_no_step_follows(processes: Processes, final_round: str) -> None:
+    """The divergence guard defers a large update until it has seen the losses of further steps."""
+    server = processes.server("--min-workers", "2", "--local-steps", "8", "--final-round", final_round)
+    trainers = {"careful": Trainer(lr=1e-5), "bold": Trainer()}
+
+    def train(name: str) -> None:
+        with join(server, trainers[name], name) as session:
+            for _ in range(4):
+                trainers[name].step(session)
+            stops_early = name == "bold" and final_round == "dense"
+            try:
+                assert session.drain(DEADLINE_S) if stops_early else session.finish(DEADLINE_S)
+            finally:
+                session.close()
+
+    with ThreadPoolExecutor() as pool:
+        list(pool.map(train, trainers))
+    assert np.abs(trainers["careful"].vector() - Trainer().vector()).max() > 0.01

@@ -229,7 +229,7 @@ class DivergenceGuard:
             rms_by_worker: Root mean square of each update by worker name; 0 if it has no values.
             num_workers: Number of workers that take part in the run.
             fraction: Fraction of the model that the bucket covers.
-            is_last: Whether no later round could take a deferred update.
+            is_last: Whether no later round could take a deferred update. This always applies to a leaving worker.
         """
         senders = {name: self._workers[name] for name in rms_by_worker if name in self._workers}
         for name, worker in senders.items():
@@ -243,7 +243,7 @@ class DivergenceGuard:
             peer = next((other for other in middle if other is not worker), worker)
             if peer.steps < min(NEWCOMER_STEPS, worker.steps / 2) and worker.peak_size:
                 peer = worker
-            self._renew_verdict(name, peer, is_alone=num_workers == 1, is_last=is_last)
+            self._renew_verdict(name, peer, is_alone=num_workers == 1, is_last=is_last or worker.latest.is_leaving)
         self._release_if_all_are_quarantined()
 
     def _renew_verdict(self, name: str, peer: _Worker, *, is_alone: bool, is_last: bool) -> None:

@@ -78,6 +78,12 @@ class WorkerStepHistory:
         """Step count in the last contribution."""
         return self.history[-1][1]
 
+    @property
+    def deferred_steps(self) -> int:
+        """Steps that the global model lacks if the divergence guard has not accepted the worker's last update."""
+        total_steps, update_steps = self.last_sent or (0, 0)
+        return update_steps + self.max_steps - total_steps
+
     def record_position(self, total_steps: int, run_steps: int) -> None:
         if run_steps and (not self.positions or total_steps > self.positions[-1][0]):
             self.positions.append((total_steps, run_steps))

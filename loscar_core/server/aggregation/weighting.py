@@ -82,6 +82,7 @@ class ContributionWeighting:
         if message.samples_per_step and self._policy.weighs_by_batch_size:
             self.on_step_size(name, message.samples_per_step)
         self.guard.on_contribution(name, incarnation, message)
+        was_deferred = self.guard.verdict(name) is Verdict.DEFER
         self.work.on_contribution(
             name,
             incarnation,
@@ -89,7 +90,7 @@ class ContributionWeighting:
             update_steps=message.update_steps,
             missed_steps=message.missed_steps,
             is_straggler=is_straggler,
-            was_deferred=self.guard.verdict(name) is Verdict.DEFER,
+            was_deferred=was_deferred,
         )
 
         record = self.work.records[name]
@@ -98,7 +99,7 @@ class ContributionWeighting:
         # During a long step or an evaluation, a worker contributes without having read its model.
         if message.values or message.run_steps:
             record.last_sent = message.total_steps, message.update_steps
-            if message.total_steps == record.max_steps:
+            if message.total_steps == record.max_steps and not was_deferred:
                 record.sweeps_since_step += covered_fraction
 
     def on_step_size(self, name: str, size: float) -> None:

@@ -27,6 +27,7 @@ from loscar_core.protocol.model_layout import Layout
 from loscar_core.protocol.round_plan import ends_with_async_round
 from loscar_core.server import effects as fx
 from loscar_core.server.accounting import Accountant
+from loscar_core.server.aggregation.divergence_guard import Verdict
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.membership.member import Member
 from loscar_core.server.membership.member_table import MemberTable
@@ -344,6 +345,8 @@ class ServerState:
         record = aggregator.weighting.work.records.get(member.name)
         if record is None or record.incarnation != member.incarnation or record.last_sent is None:
             return worker.num_trained
+        if aggregator.weighting.guard.verdict(member.name) is Verdict.DEFER:
+            return round(member.stats.count_micro_batches(record.deferred_steps))
         sent_steps, update_steps = record.last_sent
         # The coordinates that its latest contributions did not cover also lack earlier steps.
         uncovered = max(0.0, 1 - max(record.sweeps_since_step, 1 / aggregator.planner.tuner.sweep_length))

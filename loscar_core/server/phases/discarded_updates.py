@@ -51,8 +51,7 @@ def handle_faulty_workers(server: ServerState, aggregator: SyncAggregator) -> No
             _show_quarantine(server, by_name[name], text)
             record = aggregator.weighting.work.records.get(name)
             if record is not None:  # The steps of its trial are discarded too.
-                steps = record.update_steps + record.max_steps - record.total_steps
-                server.split_run.scheduler.ledger.drop(by_name[name].stats.count_micro_batches(steps))
+                server.split_run.scheduler.ledger.drop(by_name[name].stats.count_micro_batches(record.deferred_steps))
         if name in by_name:
             server.send(by_name[name], LogMessage(text, is_informational=not guard.is_quarantined(name)))
 

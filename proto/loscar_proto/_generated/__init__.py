@@ -1,3 +1,3 @@
 """Generated from proto/loscar/v1/parameter_server.proto: `make proto`."""
 
-SHA256 = "96930cbd8b8eb403c8b5d743243df2e5bdc890a2a63defdb32d3909d348ebf4e"
+SHA256 = "0d0fb056654e6d9531c42346e54e2da36d2056dbc14a300630a9be03fe88e612"

@@ -55,6 +55,7 @@ def encode_worker_message(message: m.WorkerMessage) -> bytes:
                 num_edits=message.num_edits,
                 has_unknown_momentum=message.has_unknown_momentum,
                 first_loss=message.first_loss,
+                is_leaving=message.is_leaving,
             )
             return pb.WorkerMessage(contribution=contribution).SerializeToString()
         case _:
@@ -92,6 +93,7 @@ def _contribution_from_pb(message: pb.Contribution) -> m.Contribution:
         message.num_edits,
         message.has_unknown_momentum,
         message.first_loss if message.HasField("first_loss") else None,
+        message.is_leaving,
     )
 
 

@@ -361,6 +361,7 @@ class Communicator:
         engine.builder.num_edits = self._stats.num_edits
         engine.builder.first_loss = self._stats.losses.first
         engine.builder.has_unknown_momentum = self._stats.has_unknown_momentum
+        engine.builder.is_leaving = self._stats.is_leaving
         engine.builder.script_steps = self._stats.script_steps
         return engine.make_contribution(
             captured.announcement,

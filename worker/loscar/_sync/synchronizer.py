@@ -105,6 +105,7 @@ class Synchronizer:
 
     def _wait_until_drained(self, should_leave: Callable[[], bool] = lambda: False) -> bool:
         """Take part in rounds until all local training has been sent. Return False after a timeout or an interrupt."""
+        self._servers.stats.is_leaving = True
         while True:
             with self._servers.stats.count_overhead():
                 _, versions = self._advance()

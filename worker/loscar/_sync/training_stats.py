@@ -105,6 +105,7 @@ class TrainingStats:
         overhead_s: Seconds that the training thread spent on synchronization, excluding waits.
         activity: Divides the training thread's time, for display.
         draining: Whether the worker has stopped training and waits for the end of the run.
+        is_leaving: Whether the worker has stopped training and sends its last steps without a final round.
         losses: The recent training losses.
         pass_weights: In a run that splits work, the factor for the loss of each pass of the last step; 0 if skipped.
         work: Measures the worker's share of the run. The default measures it by `clock`.
@@ -121,6 +122,7 @@ class TrainingStats:
         self.idle_s = 0.0
         self.overhead_s = 0.0
         self.draining = False
+        self.is_leaving = False
         self.losses = LossMeter()
         self.pass_weights: tuple[float, ...] = ()
         self.work = work or WorkMeter(lambda: clock() - self.idle_s - self.overhead_s)

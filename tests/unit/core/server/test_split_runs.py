@@ -366,6 +366,40 @@ def test_contribution_without_values_does_not_count_steps_as_sent(sent_steps: in
     assert server.machine.count_unsent_micro_batches(paused) == 40 - sent_steps
 
 
+def send_large_update() -> ScriptedServer:
+    """Return a server that has deferred the update in which worker 2 has sent all its 10 micro-batches."""
+    server = start(1, 2)
+    loop = MicroBatchReport(per_step=4, position=3 * TICKS_PER_STEP, trained=micro_batches(*range(10)))
+    report(server, 1)
+    server.send(2, Heartbeat(0, 0, WorkerReport(steps=10), micro_batches=loop))
+    for peer, value in ((1, 1.0), (2, 9.0)):
+        server.send(peer, server.contribution(value, total_steps=10, update_steps=10, loss=1.0, first_loss=1.0))
+    return server
+
+
+def test_deferred_update_of_a_worker_that_has_left_counts_as_missing() -> None:
+    server = send_large_update()
+    server.send(2, Leave(LeaveReason.LEFT))
+    assert not server.machine.split_run.scheduler.counts.trained
+
+
+def test_quarantine_counts_the_steps_of_the_trial_if_the_loss_arrives_without_values() -> None:
+    server = send_large_update()
+    server.send(2, server.contribution(values=b"", total_steps=10, loss=50.0))
+    server.contribute(1)
+    assert "worker w2 may be diverging" in log(server)
+    assert not server.machine.split_run.scheduler.counts.trained
+
+
+@pytest.mark.parametrize(("loss", "num_trained"), [(1.0, 10), (50.0, 0)])
+def test_trial_of_a_leaving_worker_ends_with_its_last_loss(loss: float, num_trained: int) -> None:
+    server = send_large_update()
+    server.send(2, server.contribution(9.0, total_steps=10, update_steps=10, loss=loss, is_leaving=True))
+    server.contribute(1)
+    server.send(2, Leave(LeaveReason.LEFT))
+    assert server.machine.split_run.scheduler.counts.trained == num_trained
+
+
 def test_worker_that_is_still_skipping_forward_does_not_delay_the_end() -> None:
     server = start(1, 2)
     report(server, 2)
