@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import re
 import shutil
@@ -110,7 +109,7 @@ def assert_one_model(run_dir: Path, projects: Sequence[Path]) -> None:
         torch.testing.assert_close(dict(torch.load(project / "out/model.pt")), final, rtol=0, atol=0)
 
 
-def assert_true_summary(output: str, run_dir: Path, projects: dict[str, Path]) -> None:
+def assert_true_summary(output: str, projects: dict[str, Path]) -> None:
     """Compare the printed summary with the batches whose gradients the scripts have computed, by worker."""
     computed = {name: (project / "out/batches").read_text().split() for name, project in projects.items()}
     counts = Counter(batch for batches in computed.values() for batch in batches)
@@ -119,9 +118,11 @@ def assert_true_summary(output: str, run_dir: Path, projects: dict[str, Path]) -
     stated = {label: int(count) for count, label in re.findall(r"(\d+) (trained|repeated|never trained)", account)}
     if "about" not in account:
         assert stated.pop("repeated") == counts.total() - len(counts)
-    # The server scales down the update of a worker that returns, and counts that share as missing too.
-    status = json.loads((run_dir / "metrics.jsonl").read_text().splitlines()[-1])
-    num_dropped = sum(map(int, re.findall(r"(\d+) of its steps arrived late", str(status["lost_progress"]))))
+    # The server scales down the update of a worker that returns, and counts that share as missing too. A restarted
+    # server's status names only the drops before its checkpoint, so the count comes from the warnings. The output can
+    # contain the same warning from several processes.
+    warnings = set(re.findall(r"dropping (\d+) of the (\d+ steps in a late update .*? meanwhile)", output))
+    num_dropped = sum(int(steps) for steps, _ in warnings)
     num_trained = len(counts) - num_dropped
     tolerance = int("about" in account)  # A restarted server rounds the counts that it takes over.
     assert {"never trained": 0} | stated == pytest.approx(
@@ -152,7 +153,7 @@ def test_guide_trains_on_two_engines_across_a_restart_of_the_servers(hosts: Host
     outputs = [output_of(worker) for worker in workers]
     wait_until((hub.home / HUB_STATE / "run-1/report.html").exists, "the server writes its report")
     assert_one_model(hub.home / HUB_STATE / "run-1", list(projects.values()))
-    assert_true_summary(outputs[0], hub.home / HUB_STATE / "run-1", projects)
+    assert_true_summary(outputs[0], projects)
     assert not hosts.network.leaked
     for host in (hub, gpu):
         assert token not in host.logs() + host.run("docker inspect $(docker ps -aq)")
@@ -176,7 +177,7 @@ def test_guide_trains_on_three_engines_across_outages(cut: str, hosts: Hosts, pr
     for project in projects.values():
         (project / "slow").unlink()
     for output in [output_of(process) for process in workers]:
-        assert_true_summary(output, hub.home / HUB_STATE / "run-1", projects)
+        assert_true_summary(output, projects)
     wait_until(lambda: "report are in deploy/demo/.loscar/run-1" in hub.logs(), "the server names its results")
     assert_one_model(hub.home / HUB_STATE / "run-1", list(projects.values()))
     assert not hosts.network.leaked
@@ -218,7 +219,7 @@ def test_swarm_trains_a_script_on_three_nodes_and_then_its_next_version(hosts: H
         wait_until(lambda: not any(node.running("worker") for node in nodes), "all workers end")
         projects = {"worker-1": project} | {node.name: downloaded_project(node) for node in nodes}
         assert_one_model(project / ".loscar" / run_name, list(projects.values()))
-        assert_true_summary(output, project / ".loscar" / run_name, projects)
+        assert_true_summary(output, projects)
         assert len(torch.load(project / "out/model.pt")["0.bias"]) == width
         shutil.rmtree(project / "out")
         script = project / "train.py"
