@@ -16,6 +16,7 @@ from pathlib import Path
 from uuid import uuid4
 
 from loscar_core.errors import ResourceError
+from loscar_core.system.file_search import find_modification_times
 from loscar_core.system.script_report import FIRST_START_FILE, OUTPUT_DIRS_FILE
 
 log = logging.getLogger("loscar")
@@ -67,17 +68,15 @@ def keep_earlier_files(project: Path, state_root: Path) -> Iterator[None]:
 
 def _find_written_files(project: Path, state_root: Path) -> Iterator[Path]:
     """Yield the files that have changed since the run's first start, in the project and beside the saved weights."""
-    for marker in state_root.glob(f"state-*/{FIRST_START_FILE}"):
-        started_at = marker.stat().st_mtime
+    for marker, started_at in find_modification_times(state_root, f"state-*/{FIRST_START_FILE}").items():
         directories = set(_walk_project(project, state_root))
         with suppress(FileNotFoundError):
             directories.update(map(Path, os.fsdecode(marker.with_name(OUTPUT_DIRS_FILE).read_bytes()).splitlines()))
 
         for directory in directories:
-            for path in directory.glob("*"):
-                with suppress(OSError):
-                    if path.is_file() and path.stat().st_mtime >= started_at and os.access(path, os.R_OK):
-                        yield path
+            for path, modified_at in find_modification_times(directory, "*", ".*").items():
+                if modified_at >= started_at and os.path.isfile(path) and os.access(path, os.R_OK):
+                    yield path
 
 
 def _walk_project(project: Path, state_root: Path) -> Iterator[Path]:
@@ -91,7 +90,7 @@ def _walk_project(project: Path, state_root: Path) -> Iterator[Path]:
         is_internal = directory.name in TOOL_DIRECTORIES or "pyvenv.cfg" in files or directory == state_root
         # The server and the `Trainer` of Transformers remember their checkpoints, and delete old ones on purpose.
         is_managed = "trainer_state.json" in files and directory.name.startswith("checkpoint-")
-        is_managed |= "latest.json" in files and any(directory.glob("state-*"))
+        is_managed |= "latest.json" in files and any(file.startswith("state-") for file in files)
         if directory != project and (is_repeated or is_internal or is_managed):
             subdirectories.clear()
         else:

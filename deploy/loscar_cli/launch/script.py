@@ -38,6 +38,7 @@ from loscar_core.system import script_report
 from loscar_core.system.atomic_files import check_writable, explain_write_error
 from loscar_core.system.claims import try_claim
 from loscar_core.system.earlier_files import keep_earlier_files
+from loscar_core.system.file_search import find_modification_times
 from loscar_core.system.files import lock_exclusively
 from loscar_core.system.log_rotation import rotate_if_large
 from loscar_core.system.processes import forward_signal, start_command, to_exit_status
@@ -246,7 +247,7 @@ class ScriptWorkers:
 
     def _remove_finished_state(self) -> None:
         """Delete what a restart of the main worker's script would have needed."""
-        for marker in self._state_root.glob(f"state-*/{script_report.OBSOLETE_STATE_FILE}"):
+        for marker in find_modification_times(self._state_root, f"state-*/{script_report.OBSOLETE_STATE_FILE}"):
             shutil.rmtree(marker.parent, ignore_errors=True)
         with suppress(OSError):
             self._pending_file.unlink()

@@ -56,3 +56,10 @@ def test_script_does_not_start_if_its_files_cannot_be_copied(tmp_path: Path, mon
     ):
         pass
     assert not list(tmp_path.glob("run/earlier-*"))
+
+
+def test_hidden_file_keeps_a_copy(tmp_path: Path) -> None:
+    hidden = (tmp_path / "out/log").rename(tmp_path / "out/.log")
+    with earlier_files.keep_earlier_files(tmp_path, tmp_path / "run"):
+        hidden.unlink()
+    assert [copy.read_text() for copy in tmp_path.glob("run/earlier-*/out/.log")] == ["old"]

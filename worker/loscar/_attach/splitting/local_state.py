@@ -28,6 +28,7 @@ from loscar._sync.worker import Worker
 from loscar._torch.private_api import pytree
 from loscar._torch.shadow_weights import is_schedule_free
 from loscar_core.system.atomic_files import open_atomic
+from loscar_core.system.file_search import find_modification_times
 from loscar_core.system.script_report import (
     FIRST_START_FILE,
     OBSOLETE_STATE_FILE,
@@ -58,11 +59,13 @@ def state_root() -> Path:
 
 def find_saved_position(optimizer: Optimizer) -> str | None:
     """Return what `LocalState.record_position` has recorded for the current weights, if the script has loaded them."""
-    if not any(state_root().glob("state-*/weights-*")):
+    if not find_modification_times(state_root(), "state-*/weights-*"):
         return None
-    files = state_root().glob(f"state-*/weights-{digest_weights(optimizer)}")
-    newest = max(files, key=os.path.getmtime, default=None)  # An earlier run may have had the same weights.
-    return None if newest is None else newest.read_text(encoding="ascii")
+    times = find_modification_times(state_root(), f"state-*/weights-{digest_weights(optimizer)}")
+    for path in sorted(times, key=times.__getitem__, reverse=True):  # An earlier run may have had the same weights.
+        with suppress(FileNotFoundError):
+            return path.read_text(encoding="ascii")
+    return None
 
 
 class _SavedState(NamedTuple):
