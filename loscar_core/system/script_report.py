@@ -24,11 +24,8 @@ SCRIPT_PENDING_FILE = "script-pending"
 OBSOLETE_STATE_FILE = "obsolete"
 """Marks the state of a finished run, which only a script that fails afterward needs."""
 
-FIRST_START_FILE = "first-start"
-"""A file beside the optimizers' states, whose modification time is that of the script's first start in the run."""
-
 OUTPUT_DIRS_FILE = "output-directories"
-"""A file beside it that lists the directories to which the script has saved weights, one in each line."""
+"""A file beside the optimizers' states that lists the directories to which the script has saved weights."""
 
 PARENT_LOCK_FILE, SERVER_READY_FILE = "parent.lock", "ready"
 """The process that has started the command locks one while it lives, and creates the other once the server answers."""

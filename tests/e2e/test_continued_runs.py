@@ -46,8 +46,9 @@ class Machine:
         self.process.wait_for_output("Dashboard:", WAIT_S)
         return str(re.findall(r"loscar://[^\s']+", self.process.err)[0])
 
-    def allow(self, step: int = STEPS) -> None:
-        (self.directory / "limit").write_text(str(step))
+    def allow(self, step: int | str = STEPS) -> None:
+        (self.directory / "new-limit").symlink_to(str(step))
+        (self.directory / "new-limit").replace(self.directory / "limit")
 
     def wait_at(self, step: int) -> None:
         def has_arrived() -> bool:
@@ -135,7 +136,7 @@ def test_crashed_main_trainer_returns_and_compares_the_final_model_with_its_earl
     second.allow(STEPS if has_run_finished else STEPS - 4)
     second.start("join", first.launch("--min-workers", "2"))
     first.wait_at(12)
-    (first.directory / "limit").write_text("no number, so the script fails")
+    first.allow("no number, so the script fails")
     if has_run_finished:
         assert first.process.wait(WAIT_S) != 0
     else:
@@ -205,7 +206,7 @@ def test_server_outlives_a_short_absence_of_its_last_worker(processes: Processes
         machine.allow(12)
     second.start("join", first.launch("--worker-timeout", "4s"))
     second.wait_at(12)
-    (first.directory / "limit").write_text("no number, so the script fails")
+    first.allow("no number, so the script fails")
     first.process.wait_for_output("the other workers continue", WAIT_S)
     os.killpg(second.process.pid, signal.SIGSTOP)
     try:

@@ -1,10 +1,12 @@
 """One training with validation, a best checkpoint and early stopping, as a plain loop and under both trainers.
 
-Usage: continued_script.py KIND [BEST_EPOCH]. The script writes `result.pt`. It waits at the step in the file `limit`.
+Usage: continued_script.py KIND [BEST_EPOCH]. The script writes `result.pt`. It waits at the step in the link `limit`.
 """
 
 from __future__ import annotations
 
+import math
+import os
 import sys
 import time
 from dataclasses import dataclass, field
@@ -20,6 +22,11 @@ import loscar
 
 EPOCHS, EPOCH_STEPS, PATIENCE = 12, 5, 3
 STEPS = EPOCHS * EPOCH_STEPS
+
+
+def read_limit() -> float:
+    """Return the step at which to wait. A file with that number would be an input, whose change begins a new run."""
+    return int(os.readlink("limit")) if os.path.islink("limit") else math.inf
 
 
 class Network(nn.Module):
@@ -72,7 +79,7 @@ class Script:
         self.steps = step + 1
         if step == self.interrupt_at:
             raise KeyboardInterrupt
-        while Path("limit").exists() and step >= int(Path("limit").read_text() or 0):
+        while step >= read_limit():
             Path(f"waiting-{step}").touch()
             time.sleep(0.02)
 

@@ -136,13 +136,13 @@ def run(args: Namespace) -> int:
     invocation = Invocation.describe(args.command, run_options)
     selected = history.claim(history.select(invocation, args.run_name))
     settings = _make_server_settings(args, selected.name, main_worker, history)
-    invocation = history.record(selected.name, invocation)
+    history.record(selected.name, invocation)
 
     # A new run that ends before it has produced anything is removed, so that mistakes leave no empty runs.
     run_dir = args.output / selected.name
     may_discard = selected.is_new
     try:
-        return event_loops.run(_launch(args, selected, settings, invocation, plan))
+        return event_loops.run(_launch(args, selected, settings, plan))
     except LoscarError as error:
         may_discard &= isinstance(error, ConfigError)  # After other errors, the user needs the server's log.
         raise
@@ -195,9 +195,7 @@ def _has_checkpoint(run_dir: Path) -> bool:
     return any(run_dir.glob("checkpoints/state-*"))
 
 
-async def _launch(
-    args: Namespace, selected: SelectedRun, settings: dict[str, Any], invocation: Invocation, plan: FleetPlan | None
-) -> int:
+async def _launch(args: Namespace, selected: SelectedRun, settings: dict[str, Any], plan: FleetPlan | None) -> int:
     """Run the server and the workers, and return the exit status of the training command."""
     from loscar_cli.launch.script import ScriptOptions, ScriptWorkers
     from loscar_cli.launch.supervisor import supervise
@@ -224,7 +222,7 @@ async def _launch(
         address = format_address(local_host(host), port)
         fleet = plan.make_fleet(run_dir, address, local, is_untrained=not _has_checkpoint(run_dir))
     workers = fleet or ScriptWorkers(script)
-    advise = partial(advise_restart, selected.name, invocation, is_named=args.run_name is not None)
+    advise = partial(advise_restart, run_dir, is_named=args.run_name is not None)
     seed = None if args.no_split_work else options.read_dataclass_options(RunConfig, args)["seed"]
 
     def on_ready(addresses: dict[str, str], status: RunStatus) -> None:

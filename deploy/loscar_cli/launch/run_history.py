@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import os
 import re
 import shlex
 import shutil
@@ -15,7 +16,7 @@ import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
-from itertools import count, pairwise
+from itertools import count
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -26,10 +27,11 @@ from loscar_core.redaction import redact_command
 from loscar_core.system.atomic_files import open_atomic, write_atomic
 from loscar_core.system.claims import try_claim
 from loscar_core.system.script_report import SCRIPT_PENDING_FILE
+from loscar_core.system.used_files import UsedFiles, format_names
 from loscar_proto.rpc.address import LAUNCH_DIR
 
 SOURCE_SUFFIXES = frozenset({".py", ".sh", ".yaml", ".yml", ".toml", ".json"})
-"""A change to such a file among the command's arguments begins a new run. Other files may be the script's output."""
+"""Within the text of a shell command, only such files count as inputs. The others may be redirected output."""
 
 VACANCY_FILE = "main-worker-vacant"
 """A run's directory has this file while `launch` only serves other machines. It ends when the file is deleted."""
@@ -37,36 +39,29 @@ VACANCY_FILE = "main-worker-vacant"
 INTERRUPTED_STATUSES = frozenset({0, 129, 130, 143})
 """Exit statuses of a script that has not failed: after its own exit, a closed terminal, Ctrl+C and SIGTERM."""
 
-HIDDEN_ARGUMENT = "a hidden argument"
-"""The key in `Invocation.checksums` for a command that contains secrets."""
-
 TAKEOVER_TIMEOUT_S, TAKEOVER_POLL_INTERVAL_S = 600.0, 0.1
 
 
 @dataclass(frozen=True)
 class Invocation:
-    """What a run trains.
+    """The command line of a run. `UsedFiles` has its files.
 
     Attributes:
         command: The training command, without its secrets.
         options: The options that a run keeps when it is resumed, as command-line arguments.
-        checksums: SHA-256 of the scripts and configuration files that the command names, by path.
+        command_checksum: SHA-256 of the complete command, because what looks like a secret may be a setting.
+        named_files: The existing files that the command names, which a shell or native code may read unobserved.
     """
 
     command: list[str]
     options: list[str]
-    checksums: dict[str, str]
+    command_checksum: str
+    named_files: list[str]
 
     @classmethod
     def describe(cls, command: Sequence[str], options: Mapping[str, Any]) -> Invocation:
-        checksums = {}
-        for path in _find_named_files(command):
-            with suppress(OSError):
-                checksums[path] = hashlib.sha256(Path(path).read_bytes()).hexdigest()
-        redacted = redact_command(command)
-        if redacted != list(command):  # What looks like a secret may be a setting, so a change must still be noticed.
-            checksums[HIDDEN_ARGUMENT] = hashlib.sha256(ascii(list(command)).encode()).hexdigest()
-        return cls(redacted, sorted(to_arguments(options)), checksums)
+        checksum = hashlib.sha256(ascii(list(command)).encode()).hexdigest()
+        return cls(redact_command(command), sorted(to_arguments(options)), checksum, _find_named_files(command))
 
     def find_change(self, earlier: Invocation) -> str | None:
         """Return how this invocation differs from an earlier one, or None if it does not."""
@@ -74,36 +69,40 @@ class Invocation:
             return f"it ran `{shlex.join(earlier.command)}`"
         if self.options != earlier.options:
             return f"it was launched with {' '.join(redact_command(earlier.options)) or 'other options'}"
-        changed = (path for path, checksum in earlier.checksums.items() if self.checksums.get(path) != checksum)
-        return next((f"{path} has changed" for path in changed), None)
+        return "a hidden argument has changed" if self.command_checksum != earlier.command_checksum else None
 
 
 def _find_named_files(command: Sequence[str]) -> list[str]:
-    """Return the paths in a command that look like scripts or configuration files, whether or not they exist."""
-    words = [*command, *" ".join(command).split()]  # The argument of `bash -c` names files too.
-    paths = [Path(word.rpartition("=")[2]) for word in dict.fromkeys(words)]
-    for module in (word.replace(".", "/") for option, word in pairwise(command) if option == "-m"):
-        paths += [Path(f"{module}.py"), Path(module, "__main__.py")]
-    return [str(path) for path in paths if path.suffix in SOURCE_SUFFIXES]
+    shell_words = (word for word in " ".join(command).split() if Path(word).suffix in SOURCE_SUFFIXES)
+    program = [word for word in command[:1] if word.startswith("./")]  # Any other program is an installed one.
+    paths = (word.rpartition("=")[2] for word in (*program, *command[1:], *shell_words))
+    return list(filter(os.path.isfile, dict.fromkeys(paths)))
 
 
-def advise_restart(name: str, started: Invocation, status: int, goal: str, *, is_named: bool) -> str:
-    """Return a sentence that says how to return to the run `name`, whose script has exited with `status`.
+def _open_used_files(run_dir: Path) -> UsedFiles:
+    return UsedFiles(Path.cwd(), run_dir.absolute())
+
+
+def _find_changed_files(run_dir: Path) -> str | None:
+    """Return a clause that names the changed inputs of a run, or None if there are none."""
+    names = list(_open_used_files(run_dir).find_changes())
+    return f"{format_names(names)} {'has' if len(names) == 1 else 'have'} changed" if names else None
+
+
+def advise_restart(run_dir: Path, status: int, goal: str, *, is_named: bool) -> str:
+    """Return a sentence that says how to return to a run whose script has exited with `status`.
 
     Args:
-        started: The invocation as it was when the script started.
         goal: The beginning of the sentence, such as "To continue it".
         is_named: Whether the command has `--run-name` already.
     """
     if status == ModelChangedError.exit_code:
         return "This script would fail again. Correct it, and start another run with a new --run-name."
-    command = "run the command again" if is_named else f"run the command with --run-name {name}"
+    command = "run the command again" if is_named else f"run the command with --run-name {run_dir.name}"
     if status not in INTERRUPTED_STATUSES:  # Without the name, the correction would begin a new run.
         return f"{goal}, first correct the cause of the error, and then {command}."
-    current = Invocation.describe(started.command, {}).checksums
-    for path, checksum in started.checksums.items():
-        if not is_named and path != HIDDEN_ARGUMENT and current.get(path) != checksum:
-            return f"{goal} although {path} has changed, {command}."
+    if not is_named and (change := _find_changed_files(run_dir)):
+        return f"{goal} although {change}, {command}."
     return f"{goal}, run the same command again."
 
 
@@ -156,17 +155,21 @@ class RunHistory:
                 raise ConfigError(f"run {name} has finished or was deleted").with_hint(
                     "choose another --run-name, or omit the option"
                 )
-            change = invocation.find_change(self._runs.get(name, invocation))
+            change = self._find_change(name, invocation)
             return SelectedRun(name, self._is_unused(name), change and f"Resuming {name} although {change}.")
         note = None
         latest = next(reversed(self._runs), None)
         if latest is not None and self._is_unfinished(latest):
-            change = invocation.find_change(self._runs[latest])
+            change = self._find_change(latest, invocation)
             if change is None:
                 return SelectedRun(latest, is_new=False)
             note = f"Not resuming {latest}, because {change}. To resume it anyway, pass --run-name {latest}."
         unused = filter(self._is_unused, (f"run-{number}" for number in count(1)))
         return SelectedRun(next(unused), is_new=True, note=note)
+
+    def _find_change(self, name: str, invocation: Invocation) -> str | None:
+        change = invocation.find_change(self._runs.get(name, invocation))
+        return change or _find_changed_files(self._directory / name)
 
     def _is_unused(self, name: str) -> bool:
         return name not in self._runs and not (self._directory / name).exists()
@@ -195,19 +198,22 @@ class RunHistory:
             self._is_claimed = try_claim(self._directory, "launch")
         return selected
 
-    def record(self, name: str, invocation: Invocation) -> Invocation:
-        """Make `name` the latest run, and return its invocation without the checksums of the script's output."""
-        # A command may name an output that looks like a configuration, as in `--log log.json`. A run cannot have
-        # depended on a file that did not exist when it began.
-        checksums = dict(invocation.checksums)
+    def record(self, name: str, invocation: Invocation) -> None:
+        """Make `name` the latest run, which continues with the current versions of its inputs."""
+        # A command may name its output, as in `> log.json`. A file that did not exist at its first start is no input.
+        named_files = invocation.named_files
         for earlier in self._runs.values():
             if earlier.command == invocation.command:  # Another command may read what this one has written.
-                checksums = {path: checksums[path] for path in checksums.keys() & earlier.checksums.keys()}
+                named_files = [path for path in named_files if path in earlier.named_files]
+
+        used_files = _open_used_files(self._directory / name)
+        used_files.accept_changes()
+        for path in named_files:
+            used_files.add_input(used_files.to_name(path))
 
         self._runs.pop(name, None)
-        self._runs[name] = replace(invocation, checksums=checksums)
+        self._runs[name] = replace(invocation, named_files=named_files)
         self._save()
-        return self._runs[name]
 
     def discard(self, name: str) -> None:
         """Remove a new run that no worker has joined."""

@@ -43,6 +43,7 @@ from loscar_core.system.files import lock_exclusively
 from loscar_core.system.log_rotation import rotate_if_large
 from loscar_core.system.processes import forward_signal, start_command, to_exit_status
 from loscar_core.system.signals import ShutdownSignalHandler
+from loscar_core.system.used_files import RECORD_FILE, UsedFiles
 from loscar_proto.rpc.address import LAUNCH_DIR
 
 log = logging.getLogger("loscar")
@@ -184,8 +185,8 @@ class ScriptWorkers:
             names = (name for name in names_in_order if monitor.try_claim_name(name, was_main=was_main))
 
         with ExitStack() as stack:
-            if is_first_command:
-                stack.enter_context(keep_earlier_files(Path.cwd(), self._state_root))
+            stack.callback(self._remove_unused_record)
+            stack.enter_context(keep_earlier_files(UsedFiles(Path.cwd(), self._state_root)))
             # The copying may take long, so Ctrl+C keeps its usual effect until here.
             stack.enter_context(ShutdownSignalHandler(lambda number, _: (on_signal or self.stop)(number)))
             for environment, name in zip(self._environments, names, strict=False):
@@ -253,6 +254,13 @@ class ScriptWorkers:
             self._pending_file.unlink()
             self._state_root.rmdir()
 
+    def _remove_unused_record(self) -> None:
+        """Delete the record of the script's files from the directory that all runs share, unless one is unfinished."""
+        if self._state_root == LAUNCH_DIR.absolute() and not find_modification_times(self._state_root, "state-*"):
+            with suppress(OSError):
+                (self._state_root / RECORD_FILE).unlink()
+                self._state_root.rmdir()
+
     def _start(
         self, options: ScriptOptions, name: str, variables: Mapping[str, str], seed: int | None, stack: ExitStack
     ) -> _Worker:
@@ -271,7 +279,12 @@ class ScriptWorkers:
             "gpus": variables.get(VISIBLE_DEVICES),
             "log_level": options.log_level,
             "log_context": json_context(),
-            "startup": {**startup_settings(), "seed": seed},
+            "startup": {
+                **startup_settings(),
+                "seed": seed,
+                "project": str(Path.cwd()),
+                "state_root": str(self._state_root),
+            },
         }
         environment = {
             **({} if seed is None else {"PYTHONHASHSEED": str(seed)}),  # The order of a set may order a vocabulary.

@@ -1,65 +1,149 @@
-"""Tests of the copies that `launch` and `join` keep of a restarted script's files."""
+"""Tests of the backups that `launch` and `join` keep of a restarted script's files."""
 
 from __future__ import annotations
 
 import os
 import shutil
 import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
 from loscar_core.errors import ResourceError
 from loscar_core.system import earlier_files
-from loscar_core.system.script_report import FIRST_START_FILE
+from loscar_core.system.earlier_files import STOP_MARKER, TRAINING_MARKER, record_training_start, restore_skipped_files
+from loscar_core.system.used_files import OUTPUT, FileWatcher, UsedFiles, watching
+
+EPOCH_FILES = "out/epoch-1.pt", "out/epoch-2.pt"
+TRAINED_AT = 2
+
+
+def write(name: str | Path, modified_at: int = TRAINED_AT) -> None:
+    Path(name).parent.mkdir(parents=True, exist_ok=True)
+    Path(name).write_text("old")
+    os.utime(name, (modified_at, modified_at))
 
 
 @pytest.fixture(autouse=True)
-def unfinished_run(tmp_path: Path) -> None:
-    for modified_at, name in enumerate(["data", f"run/state-1/{FIRST_START_FILE}", "out/log"]):
-        path = tmp_path / name
-        path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_text("old")
-        os.utime(path, (modified_at, modified_at))
+def record(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> UsedFiles:
+    """The record of a paused run. It knows only the `EPOCH_FILES` and `best.pt`, as if native code wrote the others."""
+    project = tmp_path / "project"
+    project.mkdir()
+    monkeypatch.chdir(project)
+    events = "data", f"run/state-1/{TRAINING_MARKER}1", "out/log", f"run/state-1/{STOP_MARKER}1", "download"
+    for modified_at, name in enumerate(events):
+        write(name, modified_at)
+    record = UsedFiles(project, project / "run")
+    for name in (*EPOCH_FILES, "best.pt"):
+        write(name)
+        record.add(name, OUTPUT)
+    return record
+
+
+@contextmanager
+def restarted_script(record: UsedFiles, state: str = "state-1") -> Iterator[None]:
+    with earlier_files.keep_earlier_files(record), watching(FileWatcher(record)):
+        (record.state_root / state).mkdir(exist_ok=True)
+        record_training_start(record.state_root / state)
+        yield
+
+
+def read_kept(name: str) -> list[str]:
+    return [copy.read_text() for copy in Path().glob(f"run/earlier-*/{name}")]
+
+
+def list_copied() -> list[str]:
+    """Return the names of the backups that take disk space."""
+    backups = (path for path in Path("run/earlier").rglob("[!.]*") if path.is_file())
+    return [path.name for path in backups if path.stat().st_nlink == 1]
 
 
 @pytest.mark.parametrize(
     ("command", "is_kept"),
     [("echo new > out/log", True), ("rm -r out", True), ("echo new >> out/log", False), ("rm data", False)],
 )
-def test_only_lost_files_of_the_run_keep_a_copy(command: str, is_kept: bool, tmp_path: Path) -> None:
-    with earlier_files.keep_earlier_files(tmp_path, tmp_path / "run"):
-        subprocess.run(["sh", "-c", command], cwd=tmp_path, check=True)
-    assert [(copies / "out/log").read_text() for copies in tmp_path.glob("run/earlier-*")] == ["old"] * is_kept
+def test_only_lost_files_of_the_run_keep_a_copy(command: str, is_kept: bool, record: UsedFiles) -> None:
+    with earlier_files.keep_earlier_files(record):
+        subprocess.run(["sh", "-c", command], check=True)
+    assert read_kept("out/log") == ["old"] * is_kept
+    assert len(list(Path().glob("run/earlier*"))) == is_kept
 
 
 @pytest.mark.parametrize("name", ["linked/best.npy", ".checkpoints/best.npy", ".best.npy", ".gitz/a", "weights/a"])
-def test_hidden_files_and_linked_directories_are_covered(name: str, tmp_path: Path) -> None:
-    project = tmp_path / "project"
-    (project / ".checkpoints").mkdir(parents=True)
-    (project / ".gitz").mkdir()
-    (project / ".cache").mkdir()
-    (project / "weights").symlink_to(".cache")
-    (project / "linked").symlink_to(tmp_path / "out")
-    (project / "cycle").symlink_to(tmp_path)
-    (project / name).write_text("old")
-    with earlier_files.keep_earlier_files(project, tmp_path / "run"):
-        (project / name).write_text("new")
-    assert [copy.read_text() for copy in tmp_path.glob(f"run/earlier-*/{name}")] == ["old"]
+def test_hidden_files_and_linked_directories_are_covered(name: str, record: UsedFiles, tmp_path: Path) -> None:
+    for directory in (Path(".cache"), tmp_path / "elsewhere"):
+        directory.mkdir()
+    Path("weights").symlink_to(".cache")
+    Path("linked").symlink_to(tmp_path / "elsewhere")
+    Path("cycle").symlink_to(tmp_path)
+    write(name)
+    with earlier_files.keep_earlier_files(record):
+        Path(name).write_text("new")
+    assert read_kept(name) == ["old"]
 
 
-def test_script_does_not_start_if_its_files_cannot_be_copied(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_script_does_not_start_if_its_files_cannot_be_copied(
+    record: UsedFiles, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(shutil, "copy2", lambda source, _: shutil.copyfile(source, "/dev/full"))
-    with (
-        pytest.raises(ResourceError, match=r"out/log.*No space"),
-        earlier_files.keep_earlier_files(tmp_path, tmp_path / "run"),
-    ):
+    with pytest.raises(ResourceError, match=r"out/log.*No space"), earlier_files.keep_earlier_files(record):
         pass
-    assert not list(tmp_path.glob("run/earlier-*"))
+    assert not list(Path().glob("run/earlier*"))
 
 
-def test_hidden_file_keeps_a_copy(tmp_path: Path) -> None:
-    hidden = (tmp_path / "out/log").rename(tmp_path / "out/.log")
-    with earlier_files.keep_earlier_files(tmp_path, tmp_path / "run"):
-        hidden.unlink()
-    assert [copy.read_text() for copy in tmp_path.glob("run/earlier-*/out/.log")] == ["old"]
+def test_neither_data_nor_known_outputs_are_copied(record: UsedFiles) -> None:
+    """The data were prepared before the first step, downloaded during the pause, or unpacked by another program."""
+    write("unpacked")
+    record.add_input("unpacked")
+    with earlier_files.keep_earlier_files(record):
+        assert list_copied() == ["log"]
+
+
+def test_numbered_files_are_true_again_once_the_script_has_caught_up(record: UsedFiles) -> None:
+    with restarted_script(record):
+        Path("out/epoch-1.pt").write_text("skipped")
+        Path("out/epoch-2.pt").unlink()
+        Path("best.pt").write_text("later model")
+        restore_skipped_files(record)
+        assert [Path(name).read_text() for name in EPOCH_FILES] == ["old", "old"]
+    assert Path("best.pt").read_text() == "later model"
+    assert (read_kept("best.pt"), read_kept("out/*")) == (["old"], [])
+
+
+def test_file_that_is_written_after_catching_up_stays(record: UsedFiles) -> None:
+    """After a power failure, the run trains the steps since its checkpoint again."""
+    with restarted_script(record):
+        restore_skipped_files(record)
+        os.utime(f"run/earlier/{earlier_files.CAUGHT_UP_MARKER}", (10, 10))  # The clock of files is coarse.
+        Path("out/epoch-2.pt").write_text("trained again")
+    assert Path("out/epoch-2.pt").read_text() == "trained again"
+    assert read_kept("out/epoch-2.pt") == ["old"]
+
+
+def test_open_file_is_not_replaced(record: UsedFiles) -> None:
+    with restarted_script(record), open("out/epoch-1.pt", "w") as log:
+        restore_skipped_files(record)
+        log.write("new")
+        log.flush()
+        assert Path("out/epoch-1.pt").read_text() == "new"
+
+
+def test_new_run_does_not_get_the_files_of_an_abandoned_one(record: UsedFiles) -> None:
+    with restarted_script(record, state="state-2"):
+        Path("out/epoch-1.pt").write_text("new")
+        restore_skipped_files(record)
+    assert Path("out/epoch-1.pt").read_text() == "new"
+
+
+def test_backups_of_a_killed_start_are_restored_and_deleted_by_the_next(record: UsedFiles) -> None:
+    with restarted_script(record):
+        Path("out/epoch-1.pt").write_text("skipped")
+        shutil.copytree("run/earlier", "left-behind")
+    Path("left-behind").rename("run/earlier")
+    Path("out/epoch-1.pt").write_text("skipped")
+
+    with earlier_files.keep_earlier_files(record):
+        assert Path("out/epoch-1.pt").read_text() == "old"
+    assert not list(Path().glob("run/earlier*"))

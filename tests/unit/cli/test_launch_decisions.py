@@ -32,7 +32,6 @@ def history(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> RunHistory:
     for name in ("train.py", "run.yaml"):
         Path(name).write_text("first")
     RunHistory(Path(".loscar")).record("run-1", Invocation.describe(COMMAND, {}))
-    Path(".loscar/run-1").mkdir()
     return RunHistory(Path(".loscar"))
 
 
@@ -73,9 +72,8 @@ def test_changed_training_starts_a_new_run_unless_the_old_one_is_named(
 )
 @pytest.mark.usefixtures("history")
 def test_same_command_is_advised_only_if_it_can_continue_the_run(status: int, edited: str, advice: str) -> None:
-    started = Invocation.describe([*COMMAND, "--token=abc"], {})
     Path(edited).write_text("second")
-    assert advice in advise_restart("run-1", started, status, "To continue it", is_named=False)
+    assert advice in advise_restart(Path(".loscar/run-1"), status, "To continue it", is_named=False)
 
 
 def test_changed_secret_is_noticed_but_not_named() -> None:
@@ -126,11 +124,30 @@ def test_process_that_starts_the_command_does_not_import_pytorch() -> None:
     subprocess.run([sys.executable, "-c", code], check=True)
 
 
-def test_edited_module_starts_a_new_run(history: RunHistory) -> None:
-    command = ["python", "-m", "train"]
-    history.record("run-1", Invocation.describe(command, {}))
+def test_accepted_change_does_not_prevent_the_next_continuation(history: RunHistory) -> None:
+    invocation = Invocation.describe(COMMAND, {})
     Path("train.py").write_text("second")
-    assert history.select(Invocation.describe(command, {}), None).is_new
+    Path("run.yaml").unlink()
+    assert "because train.py and run.yaml have changed" in str(history.select(invocation, None).note)
+    history.record("run-1", invocation)
+    assert history.select(invocation, None) == SelectedRun("run-1", is_new=False)
+
+
+@pytest.mark.parametrize(
+    ("command", "is_input"),
+    [
+        (["./used"], True),
+        (["python", "train.py", "--data=used"], True),
+        (["sh", "-c", "python train.py > used"], False),
+    ],
+)
+def test_file_that_only_the_command_names_counts_unless_it_is_redirected_output(
+    command: list[str], is_input: bool, history: RunHistory
+) -> None:
+    Path("used").write_text("first")
+    history.record("run-1", Invocation.describe(command, {}))
+    Path("used").write_text("second")
+    assert history.select(Invocation.describe(command, {}), None).is_new == is_input
 
 
 def test_join_url_has_the_address_of_the_lan_beside_that_of_a_vpn(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -18,7 +18,7 @@ from loscar._attach.attach import TRAINERS
 from loscar._attach.loops.end_detector import MODEL_READERS
 from loscar._torch.patch_table import PATCHES, TESTED_VERSIONS, Patch
 
-MAX_PATCHES = 40
+MAX_PATCHES = 41
 
 DATA_ATTRIBUTES = {
     "batch_loading": "_num_yielded _sampler_iter _tasks_outstanding",

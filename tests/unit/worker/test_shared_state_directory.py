@@ -12,8 +12,9 @@ import torch
 
 from loscar._attach.splitting.batch_fingerprint import digest_weights
 from loscar._attach.splitting.local_state import find_saved_position
-from loscar_core.system.earlier_files import keep_earlier_files
-from loscar_core.system.script_report import FIRST_START_FILE, STATE_DIR_ENV_VAR
+from loscar_core.system.earlier_files import keep_earlier_files, record_training_start
+from loscar_core.system.script_report import STATE_DIR_ENV_VAR
+from loscar_core.system.used_files import UsedFiles
 
 
 def delete_before_listing(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -43,8 +44,8 @@ def test_deleted_state_has_no_saved_position(deleted: str, tmp_path: Path, monke
 
 def test_script_starts_while_the_state_is_deleted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     (tmp_path / "run/state-1").mkdir(parents=True)
-    (tmp_path / "run/state-1" / FIRST_START_FILE).touch()
+    record_training_start(tmp_path / "run/state-1")
 
     delete_before_listing(tmp_path / "run", monkeypatch)
-    with keep_earlier_files(tmp_path, tmp_path / "run"):
+    with keep_earlier_files(UsedFiles(tmp_path, tmp_path / "run")):
         assert not (tmp_path / "run").exists()

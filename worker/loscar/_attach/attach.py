@@ -51,10 +51,12 @@ from loscar._torch.patch_table import warn_if_untested
 from loscar._torch.patches import Patches
 from loscar._torch.private_api import check_private_api
 from loscar._torch.shadow_weights import unwrap_optimizer
+from loscar._torch.weight_files import watch_weight_files
 from loscar.session import Session
 from loscar_core.errors import LoscarError
 from loscar_core.system.earlier_files import keep_earlier_files
 from loscar_core.system.script_report import ATTACH_ENV_VAR, no_optimizer_step_error
+from loscar_core.system.used_files import FileWatcher, UsedFiles, watching
 
 log = logging.getLogger("loscar.worker")
 
@@ -137,8 +139,11 @@ class AttachContext:
         if attached_blocks and attached_blocks[0]._spans_process and attached_blocks[0].session is None:
             attached_blocks[0].close()  # The script's own block takes its place.
         self._patches = Patches()
-        if ATTACH_ENV_VAR not in os.environ:  # Otherwise the supervisor has copied the files before the script started.
-            self._patches.enter_context(keep_earlier_files(Path.cwd(), state_root()))
+        if ATTACH_ENV_VAR not in os.environ:  # Otherwise all of this has begun before the script's first line.
+            record = UsedFiles(Path.cwd(), state_root(), is_shared=False)
+            self._patches.enter_context(keep_earlier_files(record))
+            self._patches.enter_context(watching(FileWatcher(record)))
+            watch_weight_files(self._patches)
         self._patches.before_step(self._before_step)
         watch_optimizers(self._patches)
         set_observing(self._record_call, observing=True)

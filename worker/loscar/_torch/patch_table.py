@@ -67,8 +67,9 @@ PATCHES = (
     ),
     Patch(f"{_LOADER}._next_index", "batch_loading", "Withholds the indices of other workers' batches."),
     Patch(f"{_LOADER}.__next__", "batch_loading", "Records each batch, or yields its stand-in."),
-    Patch("torch:save", "end_detector restart_state", "Ends the run before a save, or records its step."),
-    Patch("safetensors.torch:serialize_file", "end_detector restart_state", "Does the same for safetensors."),
+    Patch("torch:save", "end_detector restart_state weight_files", "Ends the run before a save, and records it."),
+    Patch("safetensors.torch:serialize_file", "end_detector restart_state weight_files", "Does the same."),
+    Patch("safetensors.torch:load_file", "weight_files", "Records an input that no audit event shows."),
     # Transformers
     Patch("transformers:Trainer.train", "attach", "Adds the callback, and finds the role before trackers open."),
     Patch("transformers:Trainer.training_step", "trainer_loops", "Skips the micro-batches of other workers."),

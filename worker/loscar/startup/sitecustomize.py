@@ -120,6 +120,15 @@ def _read_seed() -> int | None:
     return seed
 
 
+def _watch_files() -> None:
+    """Record the project's files that this process uses, from the script's first line on."""
+    settings = json.loads(os.environ["LOSCAR_ATTACH"])["startup"]
+    with suppress(ImportError, SyntaxError):  # A process without LOSCAR fails later, but only if it imports torch.
+        from loscar_core.system.used_files import FileWatcher, UsedFiles, start_watching
+
+        start_watching(FileWatcher(UsedFiles(Path(settings["project"]), Path(settings["state_root"]))))
+
+
 def _quote(word: str) -> str:
     """Quote a word for the user's shell. Windows' command prompt knows only double quotes."""
     if sys.platform == "win32":  # noqa: TID251 - This module cannot import LOSCAR.
@@ -140,6 +149,7 @@ if "LOSCAR_ATTACH" in os.environ and all(type(finder).__name__ != "TorchImportHo
     _seed = _read_seed()
     if _seed is not None:
         random.seed(_seed)
+    _watch_files()
     _hook = TorchImportHook(_seed)
     sys.meta_path.insert(0, _hook)
     # Only the main thread may install a signal handler, and another thread may be the first to import torch.

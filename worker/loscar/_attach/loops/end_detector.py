@@ -22,13 +22,13 @@ from torch import nn
 from torch.optim.lr_scheduler import LRScheduler
 
 from loscar._attach.loops.loop_end import TrainingLoops
-from loscar._attach.loops.restart_state import MODEL_WRITERS
 from loscar._attach.loops.script_history import ScriptHistory
 from loscar._attach.loops.step_position import StepPosition
 from loscar._attach.splitting.script_settings import scheduled_steps
 from loscar._attach.splitting.work_splitting import WorkSplitter
 from loscar._torch.frames import iter_frames
 from loscar._torch.patches import Patches
+from loscar._torch.weight_files import MODEL_WRITERS
 
 log = logging.getLogger("loscar.worker")
 

@@ -41,6 +41,8 @@ from loscar._torch.private_api import pytree
 from loscar._torch.script_clock import script_clock
 from loscar._torch.shadow_weights import unwrap_optimizer
 from loscar_core.errors import ConfigError
+from loscar_core.system import used_files
+from loscar_core.system.earlier_files import restore_skipped_files
 
 log = logging.getLogger("loscar.worker")
 
@@ -101,6 +103,7 @@ class Loop:
         self._log_note = log_note
         self._splitter: WorkSplitter | None = None
         self._restart: RestartState | None = None
+        self._has_to_restore_files = False
         self._applies_update = False
         self._num_steps_after_end = 0
         self._is_training_mode = True  # Of the model in the latest pass.
@@ -111,7 +114,7 @@ class Loop:
         has_begun = first_step + self._history.num_omitted_steps > 0  # Only some machines may have had overflows.
         script = describe_script(self._optimizer, self.schedulers, settings, has_begun=has_begun)
         self._splitter = WorkSplitter(self._worker, self._history.life, LoopSettings(first_step, script))
-        self._splitter.optimizers.local_state.record_first_start(self._history.started_at)
+        self._has_to_restore_files = True
         return self._splitter
 
     def start_splitting_plain_loop(self) -> WorkSplitter:
@@ -199,6 +202,7 @@ class Loop:
         splitter = self.splitter
         with script_clock.paused():
             position.count_pass(0.0 if splitter is None else splitter.begin_pass(batch))
+            self._restore_files()
         if position.weight:
             load_stand_ins(inputs)
         elif position.num_skipped == 1 and self._splitter is not None:
@@ -211,6 +215,12 @@ class Loop:
         if splitter is not None and is_timed and (position.weight or self.skipping_cost.forward):
             self.skipping_cost.report_once(splitter.timer)
         return position.weight
+
+    def _restore_files(self) -> None:
+        """Once the script has caught up, undo what its skipping has done to the files of its earlier starts."""
+        if self._has_to_restore_files and not self.is_behind and used_files.watcher is not None:
+            self._has_to_restore_files = False
+            restore_skipped_files(used_files.watcher.record)
 
     def _describe_batch(self, inputs: object, num_samples: int) -> MicroBatch:
         """Describe the next pass for the comparison with other machines, and forget the batch that was loaded."""
@@ -305,6 +315,7 @@ class Loop:
             log.warning("the run ended before this script, which skipped its last %d steps", self._num_steps_after_end)
 
         self._history.life.enter(Phase.ENDED)
+        self._restore_files()
         self._worker.step_counter.is_step_skipped = False
         self._patches.close()
 

@@ -7,8 +7,6 @@ import os
 from collections.abc import Callable
 from typing import Any
 
-import safetensors.torch
-import torch
 from torch.optim import Optimizer
 
 from loscar._attach.loops.step_position import StepPosition
@@ -16,18 +14,16 @@ from loscar._attach.model_discovery import has_stepped
 from loscar._attach.splitting.local_state import POSITION_KEY
 from loscar._attach.splitting.work_splitting import WorkSplitter, cannot_split_error
 from loscar._torch.patches import Patches
+from loscar._torch.weight_files import MODEL_WRITERS
 from loscar_core.split_work.micro_batches import behind_run_error
 
 log = logging.getLogger("loscar.worker")
 
 CATCHING_UP_WARNING = (
     "catching up: the run's model is restored, and the script skips forward from step %d to where training continues. "
-    "Ignore what it logs and saves until then, or leave out such code while `loscar.is_catching_up()`. Copies of its "
-    "earlier files are kept. Its own variables, such as a moving average, start anew (docs/reference/restarts.md)"
+    "Ignore what it logs and saves until then, or leave out such code while `loscar.is_catching_up()`. Its earlier "
+    "files are kept. Its own variables, such as a moving average, start anew (docs/reference/restarts.md)"
 )
-
-MODEL_WRITERS = (torch, "save"), (safetensors.torch, "serialize_file")
-"""The functions through which scripts write their weights. The second argument is the file."""
 
 
 def find_first_step(optimizer: Optimizer, start_id: str) -> int:

@@ -37,6 +37,7 @@ from loscar._attach.process.final_model import FinalModelWriter
 from loscar._attach.trainers.trackers import mute_future_trackers
 from loscar._join import intercept_joins, internal_join_options
 from loscar._torch.patches import Patches
+from loscar._torch.weight_files import watch_weight_files
 from loscar.client.early_link import EarlyLink
 from loscar.network_options import NetworkOptions
 from loscar.session import Session
@@ -89,6 +90,7 @@ class ScriptProcess:
         self._script_owns_session = False  # Whether the script has called `loscar.join`.
         self._json_formatter = self._configure_log()
         hide_existing_objects()
+        watch_weight_files(Patches())
         self._wait_for_server()
         record_role(is_main=not (self._report_dir / NOT_MAIN_FILE).exists())
         if not is_main_worker():

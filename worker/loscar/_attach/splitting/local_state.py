@@ -28,9 +28,9 @@ from loscar._sync.worker import Worker
 from loscar._torch.private_api import pytree
 from loscar._torch.shadow_weights import is_schedule_free
 from loscar_core.system.atomic_files import open_atomic
+from loscar_core.system.earlier_files import record_training_start
 from loscar_core.system.file_search import find_modification_times
 from loscar_core.system.script_report import (
-    FIRST_START_FILE,
     OBSOLETE_STATE_FILE,
     OUTPUT_DIRS_FILE,
     SCRIPT_PENDING_FILE,
@@ -131,6 +131,7 @@ class LocalState:
             with suppress(OSError):
                 self._directory.mkdir(parents=True, exist_ok=True)
                 marker.write_text("*\n", encoding="ascii")
+        record_training_start(self._directory)
 
     def _path(self, kind: str) -> Path:
         return self._directory / f"{kind}-{quote(self._worker.status.name, safe='')}.pt"
@@ -153,15 +154,6 @@ class LocalState:
         except Exception as error:
             log.warning("cannot load %s (%s), so that state starts afresh", path, type(error).__name__)
             return None
-
-    def record_first_start(self, started_at: float) -> None:
-        """Let the next start of the script protect the files that were written since the `time.time()` given."""
-        marker = self._directory / FIRST_START_FILE
-        with suppress(OSError):
-            marker.touch(exist_ok=False)
-            os.utime(marker, (started_at, started_at))
-            for abandoned in set(self._directory.parent.glob(f"state-*/{FIRST_START_FILE}")) - {marker}:
-                abandoned.unlink()
 
     def record_output(self, file: Any) -> None:
         """Let the next start protect the directory of a path or an open file, which may be outside of the project."""

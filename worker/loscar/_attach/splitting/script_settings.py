@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import inspect
+import os
 import re
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from hashlib import blake2b
+from itertools import islice
 from pathlib import Path
 
 import numpy as np
@@ -18,6 +19,7 @@ from torch.optim.lr_scheduler import CosineAnnealingLR, LambdaLR, LRScheduler, O
 
 from loscar_core.redaction import PLACEHOLDER, redact_command
 from loscar_core.split_work.micro_batches import MAX_REPORTED_SETTINGS, ScriptSetting
+from loscar_core.system import used_files
 
 MAX_VALUE_LENGTH = 100
 
@@ -42,7 +44,7 @@ def describe_script(
     settings += [
         _make_setting(name, value, is_argument=True) for name, value in _iter_arguments(redact_command(sys.argv[1:]))
     ]
-    settings += [_make_setting(name, value) for name, value in _iter_own_modules(script.parent)]
+    settings += [_make_setting(name, value) for name, value in islice(_iter_input_files(script), MAX_REPORTED_SETTINGS)]
     return tuple(settings[:MAX_REPORTED_SETTINGS])
 
 
@@ -50,21 +52,23 @@ def _make_setting(name: str, value: object, *, must_match: bool = False, is_argu
     return ScriptSetting(name[:MAX_VALUE_LENGTH], str(value)[:MAX_VALUE_LENGTH], must_match, is_argument)
 
 
-def _iter_own_modules(directory: Path) -> Iterator[tuple[str, object]]:
-    """Yield a checksum of each module that the script has imported from its own directory."""
-    with suppress(OSError):
-        own_names = {path.stem for path in directory.iterdir()}
-        for name in sorted(name for name in list(sys.modules) if name.partition(".")[0] in own_names):
-            path = directory / f"{name.replace('.', '/')}.py"
-            if path.exists():
-                yield f"module {name}", _describe_file(path)
+def _iter_input_files(script: Path) -> Iterator[tuple[str, object]]:
+    """Yield a checksum of each small input that the script has used so far, beginning with its modules."""
+    if (watcher := used_files.watcher) is None:
+        return
+    record = watcher.record
+    for name in sorted(watcher.read_names, key=lambda name: not name.endswith(".py")):
+        # A hidden file, such as .env, often has one machine's secrets.
+        is_private = Path(name).name.startswith(".")
+        if watcher.is_nearby(name) and not (is_private or record.is_output(name) or name == record.to_name(script)):
+            # A file outside of the project has another absolute path on each machine.
+            shared_name = Path(os.path.relpath(name, script.parent)).as_posix() if os.path.isabs(name) else name
+            yield f"file {shared_name}", _describe_file(record.project / name)
 
 
 def _describe_file(path: Path) -> str:
     with suppress(OSError):
-        # The first line of an installed command names the interpreter, and Git may change the line endings.
-        lines = [line for line in path.read_bytes().splitlines() if not line.startswith(b"#!")]
-        return f"{path.name} with checksum {blake2b(b' '.join(lines), digest_size=4).hexdigest()}"
+        return f"{path.name} with checksum {used_files.compute_checksum(path)[:8]}"
     return path.name
 
 

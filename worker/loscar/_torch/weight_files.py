@@ -1,0 +1,38 @@
+"""Adds the files of PyTorch and safetensors to the record of a script's files. Their native code hides them."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any
+
+import safetensors.torch
+import torch
+
+from loscar._torch.patches import Patches
+from loscar_core.system import used_files
+
+MODEL_WRITERS = (torch, "save"), (safetensors.torch, "serialize_file")
+"""The functions through which scripts write their weights. The second argument is the file."""
+
+
+def watch_weight_files(patches: Patches) -> None:
+    """Report saved and loaded weights to the process's `FileWatcher` until `patches` is closed."""
+    for owner, name in MODEL_WRITERS:
+        patches.replace(owner, name, _on_write)
+    patches.replace(safetensors.torch, "load_file", _on_read)
+
+
+def _on_write(write: Callable[..., Any], obj: object, f: Any, *args: Any, **kwargs: Any) -> Any:
+    is_path = isinstance(f, str | os.PathLike)
+    if used_files.watcher is not None:
+        with suppress(TypeError, AttributeError, ValueError):  # A buffer in memory has no name.
+            used_files.watcher.on_write(f if is_path else f.name, truncates=is_path, is_result=True)
+    return write(obj, f, *args, **kwargs)
+
+
+def _on_read(read: Callable[..., Any], filename: str | os.PathLike[str], *args: Any, **kwargs: Any) -> Any:
+    if used_files.watcher is not None:
+        used_files.watcher.on_read(filename)
+    return read(filename, *args, **kwargs)
