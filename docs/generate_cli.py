@@ -23,6 +23,7 @@ from loscar_cli.main import build_parser
 from loscar_core.errors import all_errors
 from loscar_core.server.status import (
     DepartureStatus,
+    HostStatus,
     MemberStatus,
     RejectionStatus,
     RunStatus,
@@ -203,6 +204,7 @@ def status_fields_page() -> str:
         (RunStatus, "Run"),
         (MemberStatus, "Entries of `members`"),
         (ShareStatus, "Entries of `shares`"),
+        (HostStatus, "Entries of `hosts`"),
         (DepartureStatus, "Entries of `departures`"),
         (RejectionStatus, "Entries of `rejections`"),
     ):

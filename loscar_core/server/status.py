@@ -188,6 +188,15 @@ class RejectionStatus:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class HostStatus:
+    """A host of `loscar launch --hosts`, as that command has last reported it."""
+
+    name: str = status_field("", "Name of the host, and of its first worker.")
+    state: str = status_field("", "One of installing, starting, training, finished, stopped, failed or never trained.")
+    reason: str = status_field("", "Why the host has failed or never trained; otherwise empty.")
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class RunStatus:
     """Status of a run, as seen by its server."""
 
@@ -277,6 +286,7 @@ class RunStatus:
     merge: str = status_field("", "Either delay-corrected or overwrite, or the name of a method with its own merge.")
     config: dict[str, Any] = status_field({}, "Settings of the run, by option name.")
     members: tuple[MemberStatus, ...] = status_field((), "Status of each worker, ordered by slot.")
+    hosts: tuple[HostStatus, ...] = status_field((), "The hosts of `loscar launch --hosts`; otherwise empty.")
     timelines: dict[str, bytes] = status_field(
         {}, "The latest encoded spans of up to 8 workers by name, in Base64. Empty except in metrics.jsonl."
     )

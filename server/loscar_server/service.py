@@ -34,7 +34,7 @@ from loscar_core.server import effects as fx
 from loscar_core.server.membership.member import CallerIdentity
 from loscar_core.server.phases.base import ServerPhase
 from loscar_core.server.state_machine import ServerStateMachine
-from loscar_core.server.status import RunStatus, build_status
+from loscar_core.server.status import HostStatus, RunStatus, build_status
 from loscar_core.split_work.link_record import LinkSpeed
 from loscar_core.split_work.link_verdict import harmless_rate
 from loscar_core.system.kernel_loader import start_loading_kernels
@@ -134,6 +134,7 @@ class ParameterService:
         self.machine = machine
         self.clock = UptimeClock()
         self.first_round = 0
+        self.hosts: tuple[HostStatus, ...] = ()
         self.finished = asyncio.Event()
         self.step_down_reason: str | None = None
         self.admission = AdmissionInterceptor(
@@ -375,7 +376,8 @@ class ParameterService:
             replace(member, route=routes.get(member.address, ""), bytes_transferred=transferred[member.name])
             for member in status.members
         )
-        return replace(status, members=members, warnings=status.warnings + (tunnels.warnings if tunnels else ()))
+        warnings = status.warnings + (tunnels.warnings if tunnels else ())
+        return replace(status, members=members, warnings=warnings, hosts=self.hosts)
 
     async def stop_run(self, data: bytes, context: Context) -> pb.StopReply:
         request = await self.admission.parse_request(pb.StopRequest, data, context)

@@ -14,6 +14,7 @@ _STATUS_TYPES = (
     RunStatus,
     status.MemberStatus,
     status.ShareStatus,
+    status.HostStatus,
     status.DepartureStatus,
     status.RejectionStatus,
 )

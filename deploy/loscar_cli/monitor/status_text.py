@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Iterable
 from dataclasses import fields
 from typing import Any
 
 from loscar_core.protocol.messages import LeaveReason
-from loscar_core.server.status import DepartureStatus, MemberStatus, RunStatus, ShareStatus, is_fraction
+from loscar_core.server.status import DepartureStatus, HostStatus, MemberStatus, RunStatus, ShareStatus, is_fraction
 from loscar_core.units import format_bytes, format_duration
 
 NO_VALUE = "–"
@@ -121,9 +122,13 @@ def format_summary(status: RunStatus) -> str:
     if status.top_k_workers and status.selection != "topk":
         names = ", ".join(status.top_k_workers[:MAX_LISTED_SHARES])
         algorithm += f"\nChosen for slow connections: top-k index/value deltas (selection topk) for {names}."
-    return "\n".join(
-        filter(None, [outcome, status.micro_batches_note, *format_gain(status), " ".join(losses), algorithm])
-    )
+    lines = [outcome, status.micro_batches_note, *format_host_problems(status.hosts), *format_gain(status)]
+    return "\n".join(filter(None, [*lines, " ".join(losses), algorithm]))
+
+
+def format_host_problems(hosts: Iterable[HostStatus]) -> list[str]:
+    """Return a line with the reason for each host that has failed or never trained."""
+    return [f"Host {host.name} {host.state}: {host.reason}" for host in hosts if host.reason]
 
 
 def format_gain(status: RunStatus) -> list[str]:
@@ -181,6 +186,9 @@ def format_estimate(seconds: float) -> str:
 
 
 def format_phase(status: RunStatus) -> str:
+    num_problems = len(format_host_problems(status.hosts))
+    if status.phase == "finished" and num_problems:
+        return f"finished, but {num_problems} of {len(status.hosts)} hosts failed or never trained"
     return f"{status.phase}: {status.stop_reason}" if status.stop_reason else status.phase
 
 
@@ -202,7 +210,10 @@ def format_headline(status: RunStatus) -> dict[str, str]:
     if status.speedup is not None:
         headline["throughput"] = f"{status.speedup:.2f}×"
     num_workers = len(status.shares or status.members)
-    return headline | {"workers": str(num_workers) if status.phase == "finished" else _format_worker_counts(status)}
+    headline["workers"] = str(num_workers) if status.phase == "finished" else _format_worker_counts(status)
+    if status.hosts:
+        headline["hosts"] = _count_states(host.state for host in status.hosts)
+    return headline
 
 
 def format_details(status: RunStatus) -> dict[str, str]:
@@ -252,8 +263,8 @@ def describe_departure(departure: DepartureStatus, when: str = "") -> str:
 
 
 def format_notes(status: RunStatus) -> list[str]:
-    """Return lines about warnings, absent workers and rejected calls."""
-    lines = [f"warning: {text}" for text in status.warnings]
+    """Return lines about warnings, failed hosts, absent workers and rejected calls."""
+    lines = [f"warning: {text}" for text in status.warnings] + format_host_problems(status.hosts)
     present = {member.name for member in status.members}
     last_departures = {departure.name: departure for departure in status.departures if departure.name not in present}
     lines += [describe_departure(last, f" {format_duration(last.ago_s)} ago") for last in last_departures.values()]
@@ -264,9 +275,12 @@ def format_notes(status: RunStatus) -> list[str]:
     return lines
 
 
+def _count_states(states: Iterable[str]) -> str:
+    return ", ".join(f"{count} {state}" for state, count in sorted(Counter(states).items())) or "none"
+
+
 def _format_worker_counts(status: RunStatus) -> str:
-    states = Counter(map(_format_state, status.members))
-    text = ", ".join(f"{count} {state}" for state, count in sorted(states.items())) or "none"
+    text = _count_states(map(_format_state, status.members))
     if status.elapsed_s < 0 and status.min_workers is not None:
         text += f"; training starts with {status.min_workers}"
     return text

@@ -1,6 +1,6 @@
 """Reads the files of a run directory. Only config.toml is required, because a run that ended early lacks others.
 
-All functions raise a ConfigError that names the file if it is malformed.
+Unless stated otherwise, all functions raise a ConfigError that names the file if it is malformed.
 """
 
 from __future__ import annotations
@@ -11,12 +11,17 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import msgspec
+
 from loscar_core.backports import tomllib
 from loscar_core.errors import ConfigError, DataMissingError, MalformedMessageError
-from loscar_core.server.status import RunStatus
+from loscar_core.server.status import HostStatus, RunStatus
 from loscar_proto.convert.status_json import from_json
 
 RUN_DIR_HINT = "pass a directory written by `loscar run` or by another command's --output"
+
+HOSTS_FILE = "hosts.json"
+"""`loscar launch --hosts` reports its hosts' states in this file, which the server copies into the run's status."""
 
 
 class LossPoint(NamedTuple):
@@ -52,6 +57,13 @@ def read_statuses(run_dir: Path) -> list[RunStatus]:
         return [from_json(line) for line in _complete_lines(path)]
     except MalformedMessageError as error:
         raise ConfigError(f"{path} cannot be read: {error}") from None
+
+
+def read_hosts(run_dir: Path) -> tuple[HostStatus, ...]:
+    """Return the hosts in `HOSTS_FILE`, or none if the file is missing or damaged, which must not end the server."""
+    with suppress(OSError, msgspec.DecodeError):
+        return msgspec.json.decode((run_dir / HOSTS_FILE).read_bytes(), type=tuple[HostStatus, ...])
+    return ()
 
 
 def read_loss_curve(run_dir: Path) -> list[LossPoint]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping, Sequence
+from dataclasses import asdict
 from typing import Any
 
 from loscar_cli.monitor.status_text import format_algorithm
@@ -83,6 +84,7 @@ def build_summary(
         "reconnects": sum(w["reconnects"] for w in workers),
         "stopped": status.stop_reason,
         "lost_progress": status.lost_progress,
+        "hosts": [asdict(host) for host in status.hosts],
         "method_options": {name: getattr(value, "value", value) for name, value in method.settings().items()},
         **_valley_width(distances),
     }

@@ -10,7 +10,7 @@ import os
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from itertools import islice
 from operator import itemgetter
 from typing import Any
@@ -149,6 +149,7 @@ class StatusHistory:
             "details": status_text.format_details(status),
             "gain": status_text.format_summary(status) if is_finished else "\n".join(status_text.format_gain(status)),
             "warnings": status.warnings,
+            "hosts": [asdict(host) for host in status.hosts],
             "columns": list(status_text.COLUMNS.values()),
             "num_summary_columns": status_text.NUM_SUMMARY_COLUMNS,
             "main_worker": status.main_worker,

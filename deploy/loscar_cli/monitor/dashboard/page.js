@@ -238,6 +238,7 @@
     showSummary();
     showTiles($("run-details"), state.reply.details);
     showWarnings();
+    showHosts();
     for (const part of document.querySelectorAll(".work")) part.hidden = !state.losses.size;
     showValidationLosses();
     showRoundTimes();
@@ -266,6 +267,17 @@
     const { warnings } = state.reply;
     $("warnings").hidden = !warnings.length;
     syncChildren($("warnings"), warnings, (text) => el("li", {}, `Warning: ${text}.`));
+  }
+
+  function showHosts() {
+    const { hosts } = state.reply;
+    $("hosts-card").hidden = !hosts.length;
+    const rows = syncChildren($("hosts"), hosts.map((host) => host.name), () => el("li", {}, el("b"), el("span"), el("span")));
+    for (const host of hosts) {
+      const cells = rows.get(host.name).children;
+      [workerLabel(host.name), host.state, host.reason].forEach((text, i) => setText(cells[i], text));
+      cells[1].className = host.reason ? "bad" : "";
+    }
   }
 
   const runFinished = () => state.reply !== null && state.reply.run.phase === "finished";
