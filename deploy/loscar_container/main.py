@@ -21,6 +21,7 @@ from loscar_container.settings import CommandSettings, parse_container_arguments
 from loscar_container.supervisor import MAX_CRASHES, STOPPED_STATUS, Supervisor, is_transient, record_crash
 from loscar_container.worker import WorkerContainer, find_download_directory
 from loscar_core.errors import ConfigError, LoscarError, ResourceError
+from loscar_core.system.script_report import FailureRecord
 
 log = logging.getLogger("loscar")
 
@@ -39,6 +40,7 @@ class EntryPoint:
         self._supervisor = supervisor
         self._name = os.environ.get("LOSCAR_NAME") or (find_worker_name() if role == "join" else "server")
         self._project: Project | None = None
+        self._failure: FailureRecord | None = None
         self._from_environment: frozenset[str] = frozenset()
 
     def run(self, arguments: Sequence[str]) -> int:
@@ -83,7 +85,10 @@ class EntryPoint:
             self._project.enter()
 
         if is_worker:
-            return WorkerContainer(self._supervisor, settings, self._options).run(self._project)
+            worker = WorkerContainer(self._supervisor, settings, self._options)
+            status = worker.run(self._project)
+            self._failure = worker.failure
+            return status
         if self._role == "server":
             return run_server(self._supervisor, settings, self._project, self._options)
         if self._project is None:
@@ -96,7 +101,8 @@ class EntryPoint:
         if status == 0 or not self._options.idle_after_failure:
             self.must_idle = status == 0 and self._options.idle_after_success
             return
-        may_recover = is_transient(status, is_server=self._role == "server")
+        exit_code = status if self._failure is None else self._failure.exit_code
+        may_recover = is_transient(exit_code, is_server=self._role == "server")
         if may_recover and self._project and record_crash(self._project.crashes_dir / self._name) < MAX_CRASHES:
             return
 

@@ -21,8 +21,8 @@ from loscar_cli.run_dir.writer import RunDirectory
 from loscar_container.project import Project, unpack, wait_for_file
 from loscar_container.settings import CommandSettings, read_training_command
 from loscar_container.supervisor import STOPPED_STATUS, Supervisor
-from loscar_core.errors import ConfigError, RunFinishedError, SlowLinkError
-from loscar_core.system.script_report import STATE_DIR_ENV_VAR
+from loscar_core.errors import ConfigError, SlowLinkError
+from loscar_core.system.script_report import STATE_DIR_ENV_VAR, FailureRecord
 from loscar_proto.rpc.address import parse_servers
 from loscar_proto.rpc.join_url import SCHEME, JoinUrl
 
@@ -61,6 +61,9 @@ class WorkerContainer:
     Args:
         container: The arguments that `parse_container_arguments` declares.
 
+    Attributes:
+        failure: Why `loscar join` has failed, or None. Its exit status may be the script's own.
+
     Raises:
         ConfigError: If LOSCAR_COMMAND is invalid.
     """
@@ -70,6 +73,7 @@ class WorkerContainer:
         self._settings = settings
         self._container = container
         self._python = sys.executable
+        self.failure: FailureRecord | None = None
         if not settings.args.command and (command := read_training_command()):
             self._settings = CommandSettings([*settings.arguments, "--", *command])
         main_worker = os.environ.get("LOSCAR_MAIN_WORKER")
@@ -103,7 +107,7 @@ class WorkerContainer:
         model = "model" if args.command else f"models/{args.name}"
         self._settings.set_defaults(save_model=project.run_dir / f"{model}.safetensors")
         status = self._join(project)
-        if status and not self._was_unneeded(status, project):
+        if status and not self._was_unneeded(project):
             return status
 
         # The training has ended. Show a built-in task's accuracy, and clean up.
@@ -120,13 +124,13 @@ class WorkerContainer:
             return RunDirectory.is_complete(project.run_dir)
         return self._placement is not Placement.SEPARATE and project.done_marker.exists()
 
-    def _was_unneeded(self, status: int, project: Project) -> bool:
+    def _was_unneeded(self, project: Project) -> bool:
         """Return whether a further worker was too slow or too late to take part, which is no failure."""
-        if self._placement is Placement.MAIN:
+        if self._placement is Placement.MAIN or self.failure is None or not self.failure.is_unneeded:
             return False
         # Under Kubernetes, the status of a finished run may also come from the previous run's server.
         is_run_over = self._placement is Placement.DOWNLOAD or RunDirectory.is_complete(project.run_dir)
-        return status == SlowLinkError.exit_code or (status == RunFinishedError.exit_code and is_run_over)
+        return is_run_over or self.failure.exit_code == SlowLinkError.exit_code
 
     def _prepare_files(self, project: Project) -> None:
         """Enter the script's working directory, and activate the environment with its requirements."""
@@ -174,7 +178,10 @@ class WorkerContainer:
     def _join(self, project: Project | None) -> int:
         self._select_hardware()
         self._connect(project)
-        status = self._run_loscar(*self._settings.arguments)
+        command, *arguments = self._settings.arguments
+        with tempfile.TemporaryDirectory() as failure_dir:
+            status = self._run_loscar(command, f"--failure-dir={failure_dir}", *arguments)
+            self.failure = FailureRecord.read(Path(failure_dir))
         # An orchestrator would take 0 as completion, and would not restart the worker after a reboot.
         return STOPPED_STATUS if status == 0 and self._supervisor.is_stopping else status
 

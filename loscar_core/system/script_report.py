@@ -9,7 +9,7 @@ from pathlib import Path
 
 from typing_extensions import Self
 
-from loscar_core.errors import ConfigError, LoscarError
+from loscar_core.errors import ConfigError, LoscarError, RunFinishedError, SlowLinkError
 from loscar_core.system.atomic_files import write_json
 
 ATTACH_ENV_VAR = "LOSCAR_ATTACH"
@@ -75,10 +75,21 @@ class _Record:
 
 @dataclass(frozen=True)
 class FailureRecord(_Record):
-    """The error or signal that has ended a script. An exit handler cannot set the exit code, so the parent does."""
+    """The error or signal that has ended a script. An exit handler cannot set the exit code, so the parent does.
+
+    Attributes:
+        exit_code: The code of an error of LOSCAR, or 128 plus the number of a signal. It is never the script's choice.
+        lacks_cause: Whether the script has failed by itself, so that only its output shows why.
+    """
 
     exit_code: int
     message: str
+    lacks_cause: bool = False
+
+    @property
+    def is_unneeded(self) -> bool:
+        """Whether the worker was only too late or too slow to take part in the run."""
+        return self.exit_code in (RunFinishedError.exit_code, SlowLinkError.exit_code)
 
 
 @dataclass(frozen=True)

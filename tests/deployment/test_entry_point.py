@@ -137,6 +137,15 @@ def test_other_worker_runs_in_a_copy(containers: Containers) -> None:
     assert worker.wait() == 128 + signal.SIGTERM
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("status", [19, 24])
+def test_script_that_exits_with_a_status_of_loscar_has_failed_for_good(status: int, containers: Containers) -> None:
+    containers.start("server", "server", COMMAND="sleep infinity")
+    containers.start("worker-1", "join", COMMAND="sleep infinity")
+    worker = containers.start("worker-2", "join", "--idle-after-failure", COMMAND=f"true; exit {status}")
+    worker.wait_for_output(f"worker-2 has failed with exit code {status}. A restart would not help")
+
+
 def test_project_is_downloaded_only_with_the_deployments_join_url(tmp_path: Path, processes: Processes) -> None:
     project = Project(tmp_path / "project", None)
     for directory in (project.run_dir, project.root / ".git", project.root / "-odd name\n/empty"):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from argparse import ArgumentParser, Namespace
+from argparse import SUPPRESS, ArgumentParser, Namespace
 from pathlib import Path
 from typing import Any
 
@@ -11,7 +11,7 @@ from loscar_cli.commands import silence_grpc_log
 from loscar_cli.extras import require_torch
 from loscar_cli.interrupts import exit_on_interrupt
 from loscar_cli.worker_options import TASK_SCRIPT, TaskOptions, WorkerOptions, parse_metadata
-from loscar_core.errors import ConfigError
+from loscar_core.errors import ConfigError, LoscarError
 from loscar_core.options import DEFAULT_SERVER
 
 SESSION_OPTIONS = ("slot", "local_steps", "sync_interval", "overlap_steps", "metadata")
@@ -30,6 +30,8 @@ def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("--run-name", metavar="NAME", help="join only the run with this name")
     text = "terminate COMMAND when the run finishes; for loops that never end by themselves"
     parser.add_argument("--exit-on-finish", action="store_true", help=text)
+    # A script may exit with any status, so a supervising process learns of LOSCAR's errors through this directory.
+    parser.add_argument("--failure-dir", type=Path, help=SUPPRESS)
     options.add_log_format_option(parser)
     group = parser.add_argument_group(f"arguments of `python -m {TASK_SCRIPT}`, which --task runs as COMMAND")
     options.add_dataclass_options(group, TaskOptions)
@@ -84,6 +86,7 @@ def run(args: Namespace) -> int:
         from loscar_cli.monitor.traffic_log import TrafficLog
         from loscar_core.protocol.config import run_id_from_name
         from loscar_core.system import event_loops
+        from loscar_core.system.script_report import FailureRecord
         from loscar_proto.rpc.address import LAUNCH_DIR, find_default_server, parse_servers
 
     command = _read_command(args)
@@ -113,6 +116,7 @@ def run(args: Namespace) -> int:
         link=worker.link,
         network=_read_network_options(args),
         exit_on_finish=args.exit_on_finish,
+        failure_dir=args.failure_dir,
     )
     workers = ScriptWorkers(script)
     shards = parse_servers(args.server)
@@ -125,4 +129,8 @@ def run(args: Namespace) -> int:
             with workers.started(int(config["seed"]) if config["split_work"] else None, monitor):
                 return await workers.train(monitor)
 
-    return event_loops.run(train())
+    try:
+        return event_loops.run(train())
+    except LoscarError as error:
+        workers.record_failure(FailureRecord(error.exit_code, str(error)))
+        raise

@@ -6,11 +6,13 @@ import asyncio
 import tempfile
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
 from loscar.client.early_link import prepare_link
 from loscar.client.retry_policy import RetryPolicy
+from loscar_cli.launch.worker_names import find_machine
 from loscar_cli.log_format import WarningLine, announce
 from loscar_cli.monitor.progress_log import ProgressLog
 from loscar_cli.monitor.status_text import format_summary
@@ -68,15 +70,15 @@ class RunMonitor:
             self._announce = announce
 
     def try_claim_name(self, name: str, *, was_main: bool = False) -> bool:
-        """Reserve a worker's name if it is free. The status lacks workers that another command is still starting.
+        """Reserve a machine's name if it is free. The status lacks workers that another command is still starting.
 
         Args:
             was_main: Whether a main worker has failed in this directory. The server may not have noticed that yet.
         """
-        taken = {member.name for member in self.status.members}
+        taken = {find_machine(member.name) for member in self.status.members}
         if was_main:
             taken.discard(self.status.main_worker)
-        taken.add(self.status.reserved_name)
+        taken |= {self.status.reserved_name, *(host.name for host in self.status.hosts)}
         return name not in taken and try_claim(Path(tempfile.gettempdir()), self._key + name)
 
     async def refresh(self) -> None:
@@ -107,7 +109,8 @@ class RunMonitor:
             await asyncio.wait_for(self.refresh(), FINAL_REFRESH_TIMEOUT_S if self.is_finished else None)
         if self.is_finished and not self._has_summarized:
             self._has_summarized = True
-            self._announce(*format_summary(self.status).splitlines())
+            # A host may still fail after the run's end, so the launcher adds the hosts' lines when it exits.
+            self._announce(*format_summary(replace(self.status, hosts=())).splitlines())
 
     async def poll(self) -> None:
         """Refresh the status until this task is cancelled."""

@@ -18,22 +18,24 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, ExitStack, contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import chain, count
 from pathlib import Path
 from typing import Any
 
 from loscar import startup
 from loscar_cli.launch.emulated_link import ADDRESS_FILE, start_link
+from loscar_cli.launch.failure_cause import append_cause, read_log_end
 from loscar_cli.launch.gpus import VISIBLE_DEVICES, plan_worker_environments
 from loscar_cli.launch.processes import module_command
 from loscar_cli.launch.run_monitor import RunMonitor
 from loscar_cli.launch.script_environment import MISSING_HOOK_HINT, startup_settings, warn_about_missing_hook
+from loscar_cli.launch.worker_names import name_worker
 from loscar_cli.link_spec import LinkSpec
 from loscar_cli.log_format import announce, json_context
 from loscar_cli.options import to_arguments, to_settings
 from loscar_cli.worker_options import TASK_SCRIPT, TaskOptions
-from loscar_core.errors import ConfigError, ResourceError, RunFinishedError, SlowLinkError
+from loscar_core.errors import ConfigError, ResourceError, WorkerFailedError
 from loscar_core.system import script_report
 from loscar_core.system.atomic_files import check_writable, explain_write_error
 from loscar_core.system.claims import try_claim
@@ -50,6 +52,7 @@ log = logging.getLogger("loscar")
 POLL_INTERVAL_S = 0.05
 LOG_ROTATION_INTERVAL_S = 1.0
 EARLY_FAILURE_STEPS = 10
+SIGNAL_STATUS_BASE = 128
 
 
 def task_command(options: TaskOptions) -> list[str]:
@@ -62,7 +65,7 @@ class ScriptOptions:
     """How this machine runs a training command.
 
     Attributes:
-        name: Name of the first worker, or None for the host's name. Further workers get a numbered name.
+        name: Name of the first worker, or None for the host's name. The second one is `NAME#2`.
         num_workers: Number of times that the command is started, or None for once per GPU.
         model_path: File for the final model, or None for a new file in the working directory.
         log_dir: Directory for the output of all workers but the first, which has the terminal.
@@ -71,6 +74,7 @@ class ScriptOptions:
         network: Keyword arguments of `NetworkOptions`.
         link: The link to emulate between each worker and the servers, or None.
         starts_only_first: Whether the other workers are left out, because the run has nothing to train anymore.
+        failure_dir: Directory that receives `ScriptWorkers.failure` for the parent process, or None.
     """
 
     command: Sequence[str]
@@ -85,6 +89,7 @@ class ScriptOptions:
     link: LinkSpec | None = None
     exit_on_finish: bool = False
     starts_only_first: bool = False
+    failure_dir: Path | None = None
 
 
 @dataclass
@@ -100,16 +105,26 @@ class _Worker:
     def joined_marker(self) -> Path:
         return self.report_dir / script_report.JOINED_FILE
 
-    def read_exit_status(self) -> int:
-        status = self.process.returncode
-        if status in (0, 1) and (failure := script_report.FailureRecord.read(self.report_dir)) is not None:
-            status = failure.exit_code
-        return to_exit_status(status)
+    def _read_error(self) -> script_report.FailureRecord | None:
+        """Return the error of LOSCAR that has ended the command, or None if the exit status is the command's own."""
+        return script_report.FailureRecord.read(self.report_dir) if self.process.returncode in (0, 1) else None
 
-    def describe_exit(self) -> str:
-        failure = script_report.FailureRecord.read(self.report_dir)
-        cause = "" if failure is None else f": {failure.message}"
-        return f"worker {self.name} exited with status {self.read_exit_status()}{cause}; see {self.log_file}"
+    def read_exit_status(self) -> int:
+        error = self._read_error()
+        return to_exit_status(self.process.returncode if error is None else error.exit_code)
+
+    def describe_failure(self) -> script_report.FailureRecord:
+        """Return why the command has exited with a status other than 0."""
+        status = self.read_exit_status()
+        event = f"worker {self.name} exited with status {status}"
+        if (error := self._read_error()) is not None:
+            return replace(error, message=f"{event}: {error.message}")
+        if status - SIGNAL_STATUS_BASE in signal.valid_signals():
+            return script_report.FailureRecord(status, event)
+        if self.log_file is None:
+            return script_report.FailureRecord(WorkerFailedError.exit_code, event, lacks_cause=True)
+        message = append_cause(event, read_log_end(self.log_file))
+        return script_report.FailureRecord(WorkerFailedError.exit_code, message)
 
 
 class ScriptWorkers:
@@ -121,6 +136,8 @@ class ScriptWorkers:
 
     Attributes:
         stop_signal: The first signal that asked the workers to stop, or None.
+        failure: Why the first worker that failed has ended, or None. Decisions must use this record and not an exit
+            status, because a script may choose a status that LOSCAR also uses.
 
     Raises:
         ConfigError: If the model file cannot be written, or the number of workers does not suit the GPUs.
@@ -128,6 +145,7 @@ class ScriptWorkers:
 
     def __init__(self, options: ScriptOptions, further: Sequence[ScriptOptions] = ()) -> None:
         self.stop_signal: signal.Signals | None = None
+        self.failure: script_report.FailureRecord | None = None
         self._options = options
         self._further = further
         self._model_path = _resolve_model_path(options.model_path)
@@ -175,20 +193,20 @@ class ScriptWorkers:
                 "`if loscar.is_main_worker()`, or give each worker its own path"
             )
 
-        # Name the workers `host`, `host-2` and so on, and leave out the names that the run already has.
-        base = self._options.name or socket.gethostname().partition(".")[0]
-        names_in_order = chain([base], (f"{base}-{number}" for number in count(2)))
-        names: Iterator[str] = names_in_order
+        # The run may have a machine with this host name already, so the first free one of `host`, `host-2`, … is used.
+        base = machine = self._options.name or socket.gethostname().partition(".")[0]
         if monitor is not None and not self._options.name:
             was_main = is_first_command and self._pending_file.exists()
-            names = (name for name in names_in_order if monitor.try_claim_name(name, was_main=was_main))
+            candidates = chain([base], (f"{base}-{number}" for number in count(2)))
+            machine = next(name for name in candidates if monitor.try_claim_name(name, was_main=was_main))
 
         with ExitStack() as stack:
             if is_first_command:
                 stack.enter_context(keep_earlier_files(Path.cwd(), self._state_root))
             # The copying may take long, so Ctrl+C keeps its usual effect until here.
             stack.enter_context(ShutdownSignalHandler(lambda number, _: (on_signal or self.stop)(number)))
-            for environment, name in zip(self._environments, names, strict=False):
+            for number, environment in enumerate(self._environments, start=1):
+                name = name_worker(machine, number)
                 self._workers.append(self._start(self._options, name, environment, seed and seed % 2**32, stack))
             for options in self._further:
                 self._workers.append(self._start(options, str(options.name), {}, seed, stack))
@@ -203,8 +221,8 @@ class ScriptWorkers:
         """
         # Tell the workers whose role is already known that they are not the main worker.
         monitor.own_names = [worker.name for worker in self._workers]
+        monitor.try_claim_name(self._workers[0].name)
         for worker in self._workers:
-            monitor.try_claim_name(worker.name)
             if monitor.status.config["split_work"] and monitor.status.main_worker not in ("", worker.name):
                 (worker.report_dir / script_report.NOT_MAIN_FILE).touch()
 
@@ -304,6 +322,13 @@ class ScriptWorkers:
             forward_signal(worker.process, number, receipt)
         self.stop_signal = self.stop_signal or number
 
+    def record_failure(self, failure: script_report.FailureRecord) -> None:
+        """Set `failure`, and pass it to the parent process. After a request to stop, no exit counts as a failure."""
+        if self.stop_signal is None and (self.failure is None or self.failure.is_unneeded):
+            self.failure = failure
+            if self._options.failure_dir is not None:
+                failure.write(self._options.failure_dir)
+
     async def close(self) -> None:
         """Do nothing, because the end of `started` terminates these workers."""
 
@@ -332,10 +357,13 @@ class ScriptWorkers:
         """Tell the user and the `running` workers about a worker's exit, and return its status, or 0 if harmless."""
         status = worker.read_exit_status()
         is_first = worker is self._workers[0]
-        if not is_first and status in (RunFinishedError.exit_code, SlowLinkError.exit_code):
-            return 0  # The run has not needed this copy.
-        if status and not is_first and self.stop_signal is None:
-            log.error("%s", worker.describe_exit())
+        if status:
+            failure = worker.describe_failure()
+            if failure.is_unneeded and not is_first:
+                return 0
+            if not is_first and self.stop_signal is None:
+                log.error("%s; see %s", failure.message, worker.log_file)
+            self.record_failure(failure)
 
         # If the run cannot start without this worker, the others would wait for it forever.
         is_needed = is_first or self._further

@@ -8,6 +8,7 @@ import signal
 import socket
 import subprocess
 import sys
+import uuid
 from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
@@ -17,10 +18,15 @@ from processes import wait_until
 
 from loscar_cli.launch.gpus import VISIBLE_DEVICES, plan_worker_environments
 from loscar_cli.launch.run_history import Invocation, RunHistory, SelectedRun, advise_restart
+from loscar_cli.launch.run_monitor import RunMonitor
 from loscar_cli.launch.script import ScriptOptions, ScriptWorkers
 from loscar_cli.tls import join_urls
-from loscar_core.errors import ConfigError, ModelChangedError
+from loscar_core.errors import ConfigError, ModelChangedError, SlowLinkError, WorkerFailedError
+from loscar_core.server.status import HostStatus, MemberStatus, RunStatus
 from loscar_core.system.log_rotation import MAX_FILE_BYTES
+from loscar_core.system.script_report import FailureRecord
+from loscar_proto.rpc.admin_client import AdminClient
+from loscar_proto.rpc.auth import ClientSecurity
 
 COMMAND = ["python", "train.py", "--config=run.yaml", "--out", "result.json"]
 
@@ -164,6 +170,46 @@ def test_large_log_of_a_worker_is_rotated(tmp_path: Path) -> None:
     with workers.started(seed=None):
         asyncio.run(supervise())
     assert (tmp_path / "worker-2.log").stat().st_size == 0
+
+
+def run_two_copies(directory: Path, second: str) -> tuple[int, FailureRecord | None]:
+    """Run a command of which only the second copy executes the code `second`, and return the status and the failure."""
+    code = (
+        "import json, os, pathlib, sys; from loscar_core.system.script_report import FailureRecord\n"
+        "settings = json.loads(os.environ['LOSCAR_ATTACH']); report_dir = pathlib.Path(settings['report_dir'])\n"
+        f"(report_dir / 'joined').touch()\nif settings['options']['name'] != 'box': {second}"
+    )
+    script = ScriptOptions(
+        command=[sys.executable, "-c", code],
+        name="box",
+        num_workers=2,
+        model_path=None,
+        log_dir=directory,
+        log_level="info",
+        environment={},
+    )
+    workers = ScriptWorkers(script)
+    with workers.started(seed=None):
+        return asyncio.run(workers.wait()), workers.failure
+
+
+@pytest.mark.parametrize("status", [7, 24, 255])
+def test_copy_that_exits_by_itself_has_failed_whatever_its_status(status: int, tmp_path: Path) -> None:
+    message = f"worker box#2 exited with status {status} after printing: no data"
+    failure = FailureRecord(WorkerFailedError.exit_code, message)
+    assert run_two_copies(tmp_path, f"print('no data'); sys.exit({status})") == (status, failure)
+
+
+def test_copy_that_the_run_has_not_needed_has_not_failed(tmp_path: Path) -> None:
+    dismissal = f"FailureRecord({SlowLinkError.exit_code}, 'too slow').write(report_dir); sys.exit(1)"
+    assert run_two_copies(tmp_path, dismissal) == (0, None)
+
+
+def test_join_takes_no_name_that_belongs_to_a_host_or_another_machine() -> None:
+    members, hosts = (MemberStatus(name="desktop#2"),), (HostStatus(name="box", state="installing"),)
+    status = RunStatus(run_id=uuid.uuid4().hex, members=members, hosts=hosts)
+    monitor = RunMonitor(AdminClient("127.0.0.1:1", ClientSecurity()), "127.0.0.1:1", ClientSecurity(), status)
+    assert [name for name in ("desktop", "box", "box-2") if monitor.try_claim_name(name)] == ["box-2"]
 
 
 def test_json_file_that_the_script_writes_does_not_begin_a_new_run(tmp_path: Path) -> None:
