@@ -27,4 +27,8 @@ if __name__ == "__main__":
     # If the job is killed, nothing else would end this command. The first argument is the file that the job locks.
     terminate_when_unlocked(Path(sys.argv[1]))
     os.environ["LOSCAR_JOIN"] = join_url
-    sys.exit(main(["join", *sys.argv[2:]]))
+    # The script's last lines explain its failure, so this command's own messages go to the file in the second argument.
+    # `main` replaces the stream by another one with the same descriptor, which must therefore stay open.
+    descriptor = os.open(sys.argv[2], os.O_WRONLY | os.O_APPEND)
+    sys.stderr = os.fdopen(descriptor, "w", buffering=1, encoding="utf-8", closefd=False)
+    sys.exit(main(["join", *sys.argv[3:]]))

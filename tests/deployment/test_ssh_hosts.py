@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import shutil
 import signal
@@ -42,10 +43,31 @@ def output_of(launch: Process, status: int = 0) -> str:
     return launch.out + launch.err
 
 
-def assert_final_model(hosts: SshHosts, run_name: str = "run-1") -> None:
+def assert_final_model(hosts: SshHosts, run_name: str = "run-1", output_dir: str = ".loscar") -> None:
     """Check that the laptop's project has the file of the main worker's script, with the server's final model."""
-    final = load_file(hosts.project / ".loscar" / run_name / "model.safetensors")
+    final = load_file(hosts.project / output_dir / run_name / "model.safetensors")
     torch.testing.assert_close(dict(torch.load(hosts.project / "out/model.pt")), final, rtol=0, atol=0)
+
+
+def edit_script(hosts: SshHosts, *, start: str = "", step: str = "pass", end: str = "") -> None:
+    """Add code to the script: before it imports PyTorch, after each optimizer step, and at its end."""
+    script = hosts.project / "train.py"
+    text = script.read_text().replace("import torch\n", f"{start}\nimport torch\n")
+    script.write_text(text.replace("zero_grad()\n", f"zero_grad()\n    {step}\n") + end)
+
+
+def describe_hosts(entries: list[dict[str, str]]) -> dict[str, str]:
+    return {host["name"]: ": ".join(filter(None, (host["state"], host["reason"]))) for host in entries}
+
+
+def read_summary_hosts(hosts: SshHosts) -> dict[str, str]:
+    return describe_hosts(json.loads((hosts.project / ".loscar/run-1/summary.json").read_text())["hosts"])
+
+
+def read_dashboard_hosts(hosts: SshHosts) -> dict[str, str]:
+    request = "import urllib.request as r; print(r.urlopen('http://127.0.0.1:8080/state.json').read().decode())"
+    state = subprocess.check_output(hosts.laptop.make_command(f'python -c "{request}"'))
+    return describe_hosts(json.loads(state)["hosts"])
 
 
 def wait_for_batches(host: Machine) -> None:
@@ -86,7 +108,9 @@ def test_laptop_drives_two_hosts_of_which_one_needs_a_tunnel(hosts: SshHosts) ->
     assert "archive.bin (12.0 MB)" in output
     assert not (hosts.gpu1.workspace / "project/archive.bin").exists()
     python = "3.10" if PYTHON_310.exists() else "3"
-    assert re.search(rf"^box +CPU, \d+ cores +{python}\.\S+ +2\.\S+ +\S+ +ready$", output, re.MULTILINE)
+    assert re.search(rf"^box +CPU, \d+ cores +{python}\.\S+ +2\.\S+ +\S+ +starting$", output, re.MULTILINE)
+    assert "box: training\n" in output
+    assert read_summary_hosts(hosts) == {"gpu1": "finished", "box": "finished"}
     assert sorted(re.findall(r"(\w+) +\d+% of the batches", output)) == ["box", "gpu1"]
     assert_final_model(hosts)
     assert not hosts.network.leaked
@@ -104,10 +128,12 @@ def test_second_launch_copies_only_changes_and_keeps_edited_results(hosts: SshHo
     script.write_text(script.read_text().replace("lr=0.01", "lr=0.02"))
     (hosts.project / "old.yaml").unlink()
     (hosts.box.workspace / "project/download").touch()
+    launch = hosts.launch(arguments)
+    launch.wait_for_output("Preparing box", WAIT_S)
     (hosts.project / "out/batches").write_text("my notes")
-    output = output_of(hosts.launch(arguments))
+    output = output_of(launch)
     assert "box: copied 1 file " in output
-    assert "installing" not in output
+    assert "installing:" not in output
     assert not (hosts.box.workspace / "project/old.yaml").exists()
     assert (hosts.box.workspace / "project/download").exists()
     assert_final_model(hosts, "run-2")
@@ -156,6 +182,118 @@ def test_each_failed_host_is_explained_and_the_others_train(hosts: SshHosts) -> 
     assert (ssh / "known_hosts").read_text() == known_hosts
     assert not hosts.gpu1.run_as_root("find /home /tmp/6m -name environment")
     wait_until_idle(hosts.laptop, hosts.gpu1, hosts.box)
+
+
+def test_launch_stops_if_every_host_fails_before_its_first_step(hosts: SshHosts) -> None:
+    (hosts.project / "slow").touch()
+    edit_script(hosts, start="if os.uname().nodename == 'box': sys.exit(24)\nos.environ['HF_TOKEN']")
+    before = "export HF_TOKEN=secret PYTHONPATH=$(echo *.whl)"
+    launch = hosts.launch(f"--hosts gpu1,box -- {COMMAND}", before=before)
+    assert "Finished" not in output_of(launch, WorkerFailedError.exit_code)
+    error = launch.err.splitlines()[-2]
+    assert "gpu1 exited with status 1: KeyError: 'HF_TOKEN'" in error
+    assert "box exited with status 24" in error
+    wait_until_idle(hosts.laptop, hosts.gpu1, hosts.box)
+
+
+def test_launch_fails_if_the_only_host_fails_after_a_run_without_it(hosts: SshHosts) -> None:
+    # The laptop trains while the host's script is starting, and that script fails once the run has finished.
+    waiting = "while not os.path.exists('fail'): time.sleep(0.1)"
+    edit_script(
+        hosts,
+        start=f"if os.uname().nodename == 'gpu1':\n    {waiting}\n    sys.exit('the data are missing')",
+        end="while not os.path.exists('end'): time.sleep(0.1)",
+    )
+    launch = hosts.launch(f"--hosts gpu1 -- {COMMAND}", before="export PYTHONPATH=$(echo *.whl)")
+    wait_until((hosts.project / "out/model.pt").exists, "the laptop has trained", WAIT_S)
+    (hosts.gpu1.workspace / "project/fail").touch()
+    launch.wait_for_output("the data are missing", WAIT_S)
+    (hosts.project / "end").touch()
+    assert "Report:" in output_of(launch, WorkerFailedError.exit_code)
+    assert "the data are missing" in launch.err.splitlines()[-2]
+
+
+def test_every_output_names_the_hosts_that_failed_or_never_trained(hosts: SshHosts) -> None:
+    (hosts.project / "hosts.toml").write_text(
+        '[hosts.closed]\nssh = "gpu1:2222"\n[hosts.gpu1]\nenv = {CRASH = 1}\n[hosts.gpu1-late]\nenv = {HANG = 1}\n'
+        "[hosts.box]\nworkers = 2\n"
+    )
+    (hosts.project / "slow").touch()
+    is_copy = "'box#2' in os.environ['LOSCAR_ATTACH']"
+    edit_script(
+        hosts,
+        start=f"if os.getenv('HANG'): time.sleep(1000)\nif {is_copy}: raise MemoryError('no room')",
+        step="if os.getenv('CRASH') and os.path.exists('crash'): sys.exit(4)",
+    )
+    launch = hosts.launch(f"--hosts hosts.toml -- {COMMAND}", before="export PYTHONPATH=$(echo *.whl)")
+    launch.wait_for_output("Dashboard:", WAIT_S)
+
+    def shows(**states: str) -> bool:
+        shown = read_dashboard_hosts(hosts)
+        return all(shown[name.replace("_", "-")].startswith(state) for name, state in states.items())
+
+    wait_until(lambda: shows(closed="failed", gpu1="training", gpu1_late="starting", box="failed"), "states", WAIT_S)
+    next(hosts.gpu1.home.glob(".cache/*/*-gpu1/project")).joinpath("crash").touch()
+    wait_until(lambda: shows(gpu1="failed"), "the dashboard shows the crash", WAIT_S)
+    for machine in (hosts.laptop, hosts.box):
+        next(machine.home.glob("**/slow")).unlink()
+
+    output = output_of(launch)
+    assert "sshd_config" not in output
+    report = (hosts.project / ".loscar/run-1/report.html").read_text()
+    assert "finished, but 4 of 4 hosts failed or never trained" in report
+    summary = read_summary_hosts(hosts)
+    for name, outcome in {
+        "closed": "failed: ssh: connect to host 10.79.0.2 port 2222: Connection refused",
+        "gpu1": "failed: worker gpu1 exited with status 4",
+        "gpu1-late": "never trained: it was still starting when the run finished",
+        "box": "failed: worker box#2 exited with status 1: MemoryError: no room",
+    }.items():
+        assert summary[name].startswith(outcome)
+        assert f"Host {name} {outcome}" in output.partition("Finished in")[2]
+        assert f"Host {name} {outcome}" in report
+
+
+def test_main_worker_that_fails_after_its_training_is_named_with_its_own_status(hosts: SshHosts) -> None:
+    edit_script(hosts, end="print('no plot'); sys.exit(17)")
+    output = output_of(hosts.launch(f"--hosts gpu1 --main-worker gpu1 -- {COMMAND}"), 17)
+    assert "Host gpu1 failed: worker gpu1 exited with status 17 after printing: no plot\n" in output
+    assert "would fail again" not in output
+    assert read_summary_hosts(hosts)["gpu1"].startswith("failed")
+
+
+def test_file_that_only_a_host_wrote_survives_the_next_launches(hosts: SshHosts) -> None:
+    edit_script(hosts, start="for name in ('out/site', 'site'): print(os.uname().nodename, file=open(name, 'w'))")
+    (hosts.project / "out").mkdir()
+    (hosts.project / "out/.keep").touch()
+    (hosts.project / ".gitignore").write_text("out/*\n!out/.keep\n")
+    before = "export PYTHONPATH=$(echo *.whl)"
+    output_of(hosts.launch(f"--hosts gpu1 --no-split-work --min-workers 2 -- {COMMAND}", before=before))
+
+    # The laptop's `out/site` is gone, and its `site` is about to be copied.
+    (hosts.project / "out").rename(hosts.laptop.home / "archive")
+    (hosts.project / "train.py").write_text("import time; time.sleep(1000)")
+    launch = hosts.launch(f"--hosts gpu1 --no-split-work -- {COMMAND}", before=before)
+    launch.wait_for_output("gpu1: copied", WAIT_S)
+    workspace = hosts.gpu1.workspace
+    assert not (workspace / "project/out").exists()
+    assert (workspace / "project/site").read_text() == "laptop\n"
+    assert [(workspace / "kept-1" / name).read_text() for name in ("out/site", "site")] == ["gpu1\n"] * 2
+    assert "kept-1" in launch.err
+
+
+def test_results_replace_old_files_and_no_key_leaves_an_output_directory_in_the_project(hosts: SshHosts) -> None:
+    (hosts.project / ".gitignore").write_text("out/\n")
+    (hosts.project / ".env.local").write_text("HF_TOKEN=secret")
+    (hosts.project / "out").mkdir()
+    (hosts.project / "out/model.pt").write_text("trained on the laptop")
+    for run_name in ("run-1", "run-2"):
+        output = output_of(hosts.launch(f"--hosts gpu1 --main-worker gpu1 --output . -- {COMMAND}"))
+        assert_final_model(hosts, run_name, output_dir=".")
+        assert "every host gets a copy of .env.local" in output
+    assert (hosts.project / "run-1/displaced-1/local/out/model.pt").read_text() == "trained on the laptop"
+    copied = {path.name for path in (hosts.gpu1.workspace / "project").glob("[!.]*")}
+    assert copied == {"out", "requirements.txt", "train.py", "widths-1-py3-none-any.whl"}
 
 
 def test_old_python_on_the_main_worker_fails_the_launch(hosts: SshHosts) -> None:
@@ -239,6 +377,6 @@ def test_host_without_pip_or_pytorch_gets_a_complete_environment(hosts: SshHosts
     subprocess.run(hosts.gpu1.make_command("python -m venv --without-pip bare"), check=True)
     table = '[hosts.gpu1]\npython = "~/bare/bin/python"\nenv = {PIP_FIND_LINKS = "/home/me/index"}'
     (hosts.project / "hosts.toml").write_text(table)
-    assert "installing" in output_of(hosts.launch(f"--hosts hosts.toml --main-worker gpu1 -- {COMMAND}"))
+    assert "installing:" in output_of(hosts.launch(f"--hosts hosts.toml --main-worker gpu1 -- {COMMAND}"))
     assert list(hosts.gpu1.workspace.glob("environment/lib/*/site-packages/torch"))
     assert_final_model(hosts)

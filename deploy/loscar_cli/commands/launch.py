@@ -18,7 +18,8 @@ from loscar_cli.extras import require_torch
 from loscar_cli.launch.local_server import LocalServer, find_free_port, make_launch_settings
 from loscar_cli.launch.run_history import Invocation, RunHistory, SelectedRun, advise_restart
 from loscar_cli.log_format import announce
-from loscar_cli.run_dir.writer import RunDirectory
+from loscar_cli.run_dir.reader import HOSTS_FILE
+from loscar_cli.run_dir.writer import DISPLACED_PREFIX, RunDirectory
 from loscar_cli.worker_options import WorkerOptions
 from loscar_core.errors import ConfigError, IncompleteRunError, LoscarError, PortInUseError
 from loscar_core.options import DEFAULT_SERVER
@@ -148,6 +149,7 @@ def run(args: Namespace) -> int:
         raise
     finally:
         has_model = _has_checkpoint(run_dir) or RunDirectory.is_complete(run_dir)
+        may_discard &= not any(run_dir.glob(f"{DISPLACED_PREFIX}-*"))  # These are the user's files.
         if may_discard and not has_model and not any(log.stat().st_size for log in run_dir.glob("logs/worker-*")):
             history.discard(selected.name)
 
@@ -218,6 +220,7 @@ async def _launch(
         link=args.link,
     )
     fleet = None
+    (run_dir / HOSTS_FILE).unlink(missing_ok=True)  # The status must not show the hosts of an earlier launch.
     if plan is not None:
         host, port = parse_address(settings["listen"], "--listen")
         local = None if plan.main_host else ScriptWorkers(script)
@@ -226,6 +229,10 @@ async def _launch(
     workers = fleet or ScriptWorkers(script)
     advise = partial(advise_restart, selected.name, invocation, is_named=args.run_name is not None)
     seed = None if args.no_split_work else options.read_dataclass_options(RunConfig, args)["seed"]
+
+    def advise_on_failure(status: int, goal: str) -> str:
+        # A script may have exited by itself with a status that LOSCAR also uses.
+        return advise(workers.failure.exit_code if status and workers.failure else status, goal)
 
     def on_ready(addresses: dict[str, str], status: RunStatus) -> None:
         if (run_seed := int(status.config["seed"])) != seed and seed is not None:
@@ -244,11 +251,13 @@ async def _launch(
         run_dir=run_dir,
         seed=seed,
         on_ready=on_ready,
-        advise=lambda status: [advise(status, "To train here again from another terminal")],
+        advise=lambda status: [advise_on_failure(status, "To train here again from another terminal")],
         reconnect_wait_s=RECONNECT_WAIT_S if selected.is_taken_over else 0.0,
     )
     if outcome.run is not None:
-        _announce_end(outcome.run, outcome.exit_status, run_dir, advise, has_hosts=fleet is not None)
+        _announce_end(outcome.run, outcome.exit_status, run_dir, advise_on_failure, has_hosts=fleet is not None)
+    if fleet is not None and fleet.error is not None:
+        raise fleet.error
     return outcome.exit_status
 
 

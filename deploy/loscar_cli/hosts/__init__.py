@@ -4,5 +4,6 @@
     Fleet -> RemoteHost -> SshSession  <-->  remote.agent -> remote.job -> loscar join
 
 The agent lasts as long as its SSH session. The job is detached from that session, so that training survives a lost
-connection, and it ends by itself when no agent has renewed its lease. The server knows nothing of all this.
+connection, and it ends by itself when no agent has renewed its lease. The server only shows the states that the
+fleet writes into the run's directory.
 """

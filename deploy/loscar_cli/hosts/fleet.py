@@ -8,12 +8,18 @@ import signal
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import asdict
 from importlib import metadata
 from typing import TYPE_CHECKING
 
 from loscar_cli.hosts.remote_host import HostPhase, RemoteHost, SharedLaunch
-from loscar_cli.log_format import announce
-from loscar_core.system.script_report import SCRIPT_PENDING_FILE
+from loscar_cli.log_format import WarningLine, announce
+from loscar_cli.monitor.status_text import format_host_problems
+from loscar_cli.run_dir.reader import HOSTS_FILE
+from loscar_core.errors import WorkerFailedError
+from loscar_core.server.status import HostStatus, RunStatus
+from loscar_core.system.atomic_files import BestEffortWrites, write_json
+from loscar_core.system.script_report import SCRIPT_PENDING_FILE, FailureRecord
 from loscar_core.system.signals import ShutdownSignalHandler
 from loscar_proto.rpc.address import is_loopback, parse_address
 from loscar_proto.rpc.join_url import JoinUrl
@@ -25,6 +31,7 @@ if TYPE_CHECKING:
 log = logging.getLogger("loscar")
 
 POLL_INTERVAL_S = 0.05
+STATUS_INTERVAL_S = 0.2
 
 MAX_PREPARATION_WAIT_S = 1200.0
 """This machine's script waits this long for the first host. A short script would otherwise end without the hosts."""
@@ -43,6 +50,10 @@ class Fleet:
 
     Args:
         main: The workers of this machine, or the one of `hosts` that is the main worker.
+
+    Attributes:
+        error: After `close`, the error with which the launch must end, because no host has survived until its first
+            step. It is None if the main worker's exit status already shows a failure.
     """
 
     def __init__(self, launch: SharedLaunch, hosts: Sequence[RemoteHost], main: ScriptWorkers | RemoteHost) -> None:
@@ -52,7 +63,18 @@ class Fleet:
         self._local = None if isinstance(main, RemoteHost) else main
         self._tasks: dict[RemoteHost, asyncio.Task[None]] = {}
         self._monitor: RunMonitor | None = None
+        self._watching: asyncio.Task[None] | None = None
+        self._published: list[HostStatus] = []
+        self._best_effort = BestEffortWrites(HOSTS_FILE)
+        self._has_shown_table = False
+        self._has_aborted = False
+        self._local_status: int | None = None
         self.stop_signal: signal.Signals | None = None
+        self.error: WorkerFailedError | None = None
+
+    @property
+    def failure(self) -> FailureRecord | None:
+        return self._main.failure
 
     @property
     def status_before_others(self) -> int | None:
@@ -69,7 +91,8 @@ class Fleet:
         with handler if self._local is None else self._local.started(seed, on_signal=self.stop):
             for host in self._hosts:
                 self._tasks[host] = asyncio.create_task(host.run(), name=host.name)
-                self._tasks[host].add_done_callback(self._on_host_done)
+                self._tasks[host].add_done_callback(lambda _: self._warn_if_start_is_blocked())
+            self._publish()
             yield
 
     def invite(self, join_url: str) -> None:
@@ -88,11 +111,52 @@ class Fleet:
     async def train(self, monitor: RunMonitor) -> int:
         """Show the hosts once they are prepared, and return the exit status of the main worker's command."""
         self._monitor = monitor
+        self._watching = asyncio.create_task(self._watch(monitor), name="hosts")
         self._warn_if_start_is_blocked()
         if isinstance(self._main, RemoteHost):
             return await self._follow_main_host(self._main, monitor)
         await self._wait_for_preparation()
-        return await self._main.train(monitor)
+        await self._stop_if_all_failed(monitor)
+        self._local_status = await self._main.train(monitor)
+        return self._local_status
+
+    async def _watch(self, monitor: RunMonitor) -> None:
+        while True:
+            self._publish()
+            await self._stop_if_all_failed(monitor)
+            await asyncio.sleep(STATUS_INTERVAL_S)
+
+    def _publish(self) -> None:
+        """Update the hosts' states, and pass the changes to the terminal, and through a file to the server."""
+        run = RunStatus() if self._monitor is None else self._monitor.status
+        for host, task in self._tasks.items():
+            previous = host.status.state
+            host.update_status(run, has_ended=task.done())
+            if self._has_shown_table and host.status.state in {"starting", "training"} - {previous}:
+                announce(f"{host.name}: {host.status.state}")
+
+        statuses = [host.status for host in self._hosts]
+        if statuses != self._published:
+            with self._best_effort:
+                self._launch.run_dir.mkdir(exist_ok=True)
+                write_json(self._launch.run_dir / HOSTS_FILE, [asdict(status) for status in statuses])
+                self._published = statuses
+
+    def _have_all_failed(self) -> bool:
+        """Return whether this machine is the main worker, and every host has failed before its first step."""
+        failed = [host for host, task in self._tasks.items() if task.done() and host.status.state == "failed"]
+        have_all_failed = bool(failed) and len(failed) == len(self._hosts)
+        return self._local is not None and have_all_failed and not any(host.has_trained for host in failed)
+
+    async def _stop_if_all_failed(self, monitor: RunMonitor) -> None:
+        """Pause the run if this machine would train alone. After the run's end, its script may save its results."""
+        if self._is_over() or monitor.is_finished or not self._have_all_failed():
+            return
+        await monitor.refresh()  # A host may have trained since the last status.
+        self._publish()
+        if self._have_all_failed() and not (self._is_over() or monitor.is_finished):
+            self._has_aborted = True
+            self.stop(signal.SIGTERM)
 
     async def _follow_main_host(self, main: RemoteHost, monitor: RunMonitor) -> int:
         # Until the script has ended and its files are here, the same command must return to this run.
@@ -121,13 +185,10 @@ class Fleet:
 
         await _wait_until(lambda: is_settled() or any(host.job.device for host in self._hosts), MAX_PREPARATION_WAIT_S)
         await _wait_until(is_settled, MAX_STRAGGLER_WAIT_S)
+        self._publish()
         if not self._is_over():
             announce(*format_table(self._hosts, self._main))
-
-    def _on_host_done(self, task: asyncio.Task[None]) -> None:
-        if not task.cancelled() and task.exception() is not None:
-            log.error("%s: the launcher has failed", task.get_name(), exc_info=task.exception())
-        self._warn_if_start_is_blocked()
+            self._has_shown_table = True
 
     def _warn_if_start_is_blocked(self) -> None:
         if self._monitor is None or self._is_over() or not any(task.done() for task in self._tasks.values()):
@@ -140,7 +201,7 @@ class Fleet:
             )
 
     async def close(self) -> None:
-        """End the hosts' jobs while the server still runs, and wait for the main worker's files."""
+        """End the hosts' jobs while the server still runs, wait for the main worker's files, and name failed hosts."""
 
         def are_done() -> bool:
             return all(task.done() for task in self._tasks.values())
@@ -162,6 +223,20 @@ class Fleet:
                     f"Waiting for {', '.join(busy)}. Ctrl+C skips this; the next launch fetches any missing files."
                 )
             await _wait_until(are_done)
+        self._conclude()
+
+    def _conclude(self) -> None:
+        """Publish the hosts' last states, and tell the user which hosts have failed or never trained."""
+        if self._watching is not None:
+            self._watching.cancel()
+        self._publish()
+        if self._have_all_failed() and (self._has_aborted or self._local_status == 0):
+            causes = "; ".join(f"{host.name}: {host.status.reason}" for host in self._hosts)
+            self.error = WorkerFailedError(f"every host has failed before its first step. {causes}").with_hint(
+                "correct the causes as advised above, or omit --hosts to train only on this machine"
+            )
+        else:
+            announce(*map(WarningLine, format_host_problems(host.status for host in self._hosts)))
 
     async def _let_hosts_finish(self, *, splits_work: bool) -> None:
         """After the end of the run, wait for the work on the hosts that is still of use, or for a signal."""
@@ -194,7 +269,7 @@ def format_table(hosts: Sequence[RemoteHost], main: object) -> list[str]:
     rows = [["host", "device", "Python", "PyTorch", "LOSCAR", "state"]]
     for host in hosts:
         version = metadata.version("loscar") if host.job.device else ""
-        state = f"{host.state}, main worker" if host is main else host.state
+        state = f"{host.status.state}, main worker" if host is main else host.status.state
         cells = host.name, host.job.device, host.python_version, host.job.torch_version, version, state
         rows.append([cell or "–" for cell in cells])
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]

@@ -7,6 +7,7 @@ import logging
 import os
 import re
 import shutil
+import time
 import uuid
 from argparse import Namespace
 from collections.abc import Sequence
@@ -17,11 +18,12 @@ from typing import TYPE_CHECKING
 from loscar_cli.extras import require_package
 from loscar_cli.hosts.config import GUIDE_HINT, read_fleet_config
 from loscar_cli.hosts.fleet import Fleet
-from loscar_cli.hosts.project_files import ProjectFiles
+from loscar_cli.hosts.project_files import ProjectFiles, list_launcher_files
 from loscar_cli.hosts.remote.workspace import JobSpec
 from loscar_cli.hosts.remote_host import RemoteHost, SharedLaunch
 from loscar_cli.hosts.wheels import WHEEL_PACKAGES, pack_wheel
 from loscar_cli.launch.requirements import read_requirements
+from loscar_cli.launch.worker_names import find_machine
 from loscar_cli.log_format import announce
 from loscar_cli.options import to_arguments
 from loscar_cli.run_dir.writer import RunDirectory
@@ -56,10 +58,11 @@ class FleetPlan:
 
     def __init__(self, args: Namespace, local_name: str) -> None:
         self._args = args
+        self._launched_ns = time.time_ns()
         self._config = read_fleet_config(args.hosts)
         self.main_host = None if args.main_worker is None else self._config.find_host(args.main_worker)
-        if self.main_host is None and local_name in self._config.hosts:
-            raise ConfigError(f"--hosts names {local_name}, which is also this machine's name").with_hint(
+        if self.main_host is None and (machine := find_machine(local_name)) in self._config.hosts:
+            raise ConfigError(f"--hosts names {machine}, which is also this machine's name").with_hint(
                 "this machine trains anyway, so remove it from the hosts, or give it another --name"
             )
         if self.main_host is not None and (args.workers or args.name):
@@ -67,8 +70,9 @@ class FleetPlan:
         _require_programs("git")
 
         # The hosts file may have one host's secrets, which the others must not get.
-        excluded = [args.output, Path(args.hosts)] if args.hosts.endswith(".toml") else [args.output]
-        self._files = ProjectFiles(self._config.include, excluded)
+        hosts_files = [Path(args.hosts)] if args.hosts.endswith(".toml") else []
+        self._private_paths = [*hosts_files, *list_launcher_files(args.output)]
+        self._files = ProjectFiles(self._config.include, [args.output, *self._private_paths])
         self._requirements = read_requirements(Path())
         self._command = translate_command(args.command)
 
@@ -87,7 +91,8 @@ class FleetPlan:
         launch = SharedLaunch(
             project_id=re.sub(r"[^A-Za-z0-9]", "_", Path.cwd().name) + f"-{origin.hexdigest()[:8]}",
             files=self._files.copied,
-            wheel_dir=run_dir.parent / "wheels",
+            protected=[run_dir, *self._private_paths],
+            wheel_dir=run_dir.parent / ".loscar-wheels",
             run_dir=run_dir,
             server=server,
             is_untrained=is_untrained,
@@ -115,6 +120,7 @@ class FleetPlan:
                 variables=self._config.list_variables(host),
                 join_arguments=[*to_arguments(options), "--", *self._command, *host.args],
                 run_dir=str(run_dir),
+                launched_ns=self._launched_ns,
                 is_main=name == self.main_host,
             )
             # A trained run is resumed only to give its model to the main worker's script.
@@ -131,6 +137,9 @@ class FleetPlan:
             if len(omissions) > MAX_LISTED_OMISSIONS:
                 omissions[MAX_LISTED_OMISSIONS:] = [f"{len(omissions) - MAX_LISTED_OMISSIONS} more"]
             announce(f"Left out, because Git ignores them: {', '.join(omissions)}. To copy them, {GUIDE_HINT}.")
+        if env_files := self._files.list_env_files():
+            text = "every host gets a copy of %s, which may hold secrets; to keep a file here, let Git ignore it"
+            log.warning(text, ", ".join(env_files))
         if links := self._files.list_outward_links():
             text = "these links lead out of the project, so the files behind them are copied in neither direction: %s"
             log.warning(text, ", ".join(links[:MAX_LISTED_OMISSIONS]))

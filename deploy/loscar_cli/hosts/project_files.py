@@ -9,6 +9,7 @@ from __future__ import annotations
 import filecmp
 import logging
 import os
+import re
 import shutil
 import subprocess
 import tempfile
@@ -17,7 +18,13 @@ from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 
-from loscar_cli.hosts.remote.workspace import FileStamp, is_tool_file, list_files
+from loscar_cli.hosts.remote.workspace import (
+    FileStamp,
+    is_same_version,
+    is_tool_file,
+    list_files,
+    read_stamp,
+)
 from loscar_core.errors import ConfigError
 from loscar_core.units import format_bytes
 
@@ -27,6 +34,8 @@ LARGE_BYTES = 10**7
 
 MAX_MEASURED_FILES = 2000
 """A directory with this many files counts as large. Measuring a whole dataset would delay every launch."""
+
+ENV_FILE_NAME = re.compile(r"\.envrc|\.env[._-].*|.*\.env")
 
 
 class ProjectFiles:
@@ -51,14 +60,14 @@ class ProjectFiles:
             )
         self.copied: set[Path] = set()
         self.ignored: set[Path] = set()
-        self._excluded = {Path(os.path.relpath(path.resolve())) for path in excluded}
+        self._excluded = set(map(_to_project_path, excluded))
         self._add_tree(Path())
 
         for path in (Path(os.path.relpath(text or ".")) for text in included):
             if ".." in path.parts or not path.exists():
                 raise ConfigError(f"`include` must name files or directories in the project, got '{path}'")
             self.ignored.discard(path)
-            pending = [path]
+            pending = [] if is_tool_file(path) and path.is_file() else [path]  # Not even `include` copies a key.
             while pending:
                 self.copied.update(pending)
                 pending = [child for parent in filter(_is_directory, pending) for child in self._list(parent)]
@@ -97,6 +106,10 @@ class ProjectFiles:
         links = sorted(filter(os.path.islink, self.copied))
         return [str(link) for link in links if not Path(os.path.realpath(link)).is_relative_to(Path.cwd())]
 
+    def list_env_files(self) -> list[str]:
+        """Return the copied files whose names, such as `.env` or `.env.local`, suggest that they hold secrets."""
+        return sorted(str(path) for path in self.copied if ENV_FILE_NAME.fullmatch(path.name))
+
     def describe_large_omissions(self) -> list[str]:
         """Return the name and the size of each large path that Git ignores."""
         descriptions = []
@@ -108,6 +121,10 @@ class ProjectFiles:
                 elif sum(sizes) >= LARGE_BYTES:
                     descriptions.append(f"{path} ({format_bytes(sum(sizes))})")
         return descriptions
+
+
+def _to_project_path(path: Path) -> Path:
+    return Path(os.path.relpath(path.resolve()))
 
 
 def _is_directory(path: Path) -> bool:
@@ -122,40 +139,67 @@ def _find_ignored(git: Sequence[str], root: Path, paths: Sequence[Path]) -> set[
     return {root / os.fsdecode(name) for name in result.stdout.split(b"\0")[:-1]}
 
 
-def adopt_results(download: Path, baseline: Mapping[str, FileStamp]) -> list[str]:
-    """Move the files in `download` into the project, and return those that stay because they would replace another.
+def list_launcher_files(output: Path) -> list[Path]:
+    """Return the history and the runs in the directory of `--output`, which may be the project itself."""
+    return [output / "launch.json", *(log.parents[1] for log in output.glob("*/logs/server.log"))]
 
-    A result replaces only the version of a file that the host itself had before its script started.
+
+def adopt_results(
+    download: Path, baseline: Mapping[str, FileStamp], launched_ns: int, backup_dir: Path, protected: Collection[Path]
+) -> dict[str, str]:
+    """Move the files in `download` into the project, as if the script had run here.
+
+    A result replaces a file unless the user has changed that file since the launch.
 
     Args:
-        baseline: The files that the host had then, by relative path.
+        baseline: The files that the host had before its script started, by relative path.
+        launched_ns: The Unix time of the launch, in nanoseconds.
+        backup_dir: Directory that receives the replaced files. It is created only if there are any.
+        protected: Files and directories that no result may change.
+
+    Returns:
+        The results that stay in `download`, each with the reason. Without any, that directory is removed.
     """
-    conflicts = []
-    for name in list_files(download):
+    protected = set(map(_to_project_path, protected))
+    conflicts = {}
+    for name in sorted(list_files(download)):
         source, target = download / name, Path(name)
         try:
-            _check_replaceable(source, target, baseline.get(name))
-            target.parent.mkdir(parents=True, exist_ok=True)
-            target.unlink(missing_ok=True)  # `move` would follow a symbolic link.
-            shutil.move(source, target)
-        except OSError:
-            conflicts.append(name)
+            _check_location(target, protected)
+            if os.path.lexists(target) and not _has_same_content(source, target):
+                _check_replaceable(target, baseline.get(name), launched_ns)
+                _move(target, backup_dir / name)
+            _move(source, target)
+        except OSError as error:
+            conflicts[name] = error.strerror or str(error)
 
     if not conflicts:
         shutil.rmtree(download)
-    return sorted(conflicts)
+    return conflicts
 
 
-def _check_replaceable(source: Path, target: Path, known: FileStamp | None) -> None:
-    """Raise FileExistsError unless `source` can take the place of `target` without the loss of the user's work."""
-    # A host must not write into a virtual environment, or wherever a symbolic link leads.
-    if target.parent.resolve() != Path.cwd() / target.parent or any(map(is_tool_file, target.parents[:-1])):
-        raise FileExistsError(target.parent)
-    if not os.path.lexists(target):
-        return
+def _check_location(target: Path, protected: Collection[Path]) -> None:
+    """Raise OSError if `target` is outside the project, in a virtual environment, or among the `protected` paths."""
+    path = _to_project_path(target.parent) / target.name
+    if ".." in path.parts:
+        raise OSError("a symbolic link on its path leads out of the project")
+    if any(is_tool_file(part) or part in protected for part in (path, *path.parents[:-1])):
+        raise OSError("a host may not write to this path")
 
-    # Some versions of rsync preserve only whole seconds.
-    stat = target.lstat()
-    is_unchanged = known is not None and (known[0], known[1] // 10**9) == (stat.st_size, stat.st_mtime_ns // 10**9)
-    if not (is_unchanged or filecmp.cmp(source, target, shallow=False)):
-        raise FileExistsError(target)
+
+def _has_same_content(source: Path, target: Path) -> bool:
+    return not (source.is_symlink() or target.is_symlink()) and filecmp.cmp(source, target, shallow=False)
+
+
+def _check_replaceable(target: Path, known: FileStamp | None, launched_ns: int) -> None:
+    """Raise OSError unless `target` is a file from before the launch, or the version `known` to the host's script."""
+    if _is_directory(target):
+        raise OSError("it is a directory here")
+    # Unlike the modification time, this time also changes if the user moves or copies an old file here.
+    if target.lstat().st_ctime_ns >= launched_ns and not is_same_version(read_stamp(target), known):
+        raise OSError("you have changed it since the launch")
+
+
+def _move(source: Path, target: Path) -> None:
+    target.parent.mkdir(parents=True, exist_ok=True)
+    shutil.move(source, target)

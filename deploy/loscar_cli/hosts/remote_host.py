@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
 import sys
-import tempfile
 import textwrap
 import time
 from collections.abc import Callable, Collection, Iterable
@@ -27,13 +25,19 @@ from loscar_cli.hosts.remote.workspace import (
     JobState,
     Workspace,
     describe_error,
+    find_unused_directory,
     is_full_disk,
     read_stamp,
 )
 from loscar_cli.hosts.ssh import SessionEndedError, SshSession, open_session
+from loscar_cli.launch.failure_cause import MAX_SEARCHED_BYTES, append_cause
+from loscar_cli.launch.worker_names import find_machine
 from loscar_cli.log_format import WarningLine, announce
-from loscar_core.errors import ConnectError, RunFinishedError, SlowLinkError, WorkerFailedError
+from loscar_cli.run_dir.writer import DISPLACED_PREFIX
+from loscar_core.errors import ConnectError, WorkerFailedError
+from loscar_core.server.status import HostStatus, RunStatus
 from loscar_core.system.log_rotation import rotate_if_large
+from loscar_core.system.script_report import FailureRecord
 from loscar_core.units import format_bytes
 
 log = logging.getLogger("loscar")
@@ -47,7 +51,8 @@ MAX_JOBS_PER_SESSION = 3
 """An outage also ends the session. If more jobs than this vanish within one, something else is killing them."""
 
 NUM_QUOTED_LINES = 5
-MAX_QUOTED_BYTES = 2000
+
+CONNECT_HINT = "set `AllowTcpForwarding yes` in its sshd_config, or name a reachable address with --advertise"
 
 
 @dataclass
@@ -57,6 +62,7 @@ class SharedLaunch:
     Attributes:
         project_id: Distinguishes this project's directory on a host from those of other projects and machines.
         files: The project's paths to copy.
+        protected: Paths of this machine that a host's results must not change.
         server: HOST:PORT at which this machine reaches the server.
         is_untrained: Whether the run has no checkpoint, so that no script needs the files of an earlier start.
         join_url: The server's addresses and the secret part of its join URL, once it listens.
@@ -65,6 +71,7 @@ class SharedLaunch:
 
     project_id: str
     files: Collection[Path]
+    protected: Collection[Path]
     wheel_dir: Path
     run_dir: Path
     server: str
@@ -89,6 +96,8 @@ class RemoteHost:
 
     Attributes:
         name: The name of its first worker in the run.
+        status: Its state for the user, which `update_status` sets.
+        has_trained: Whether one of its workers has trained during this launch.
         job: The latest state of its job.
         python_version: The version of its interpreter, or an empty string before the first session.
         outage: Why its SSH connection is down, or an empty string.
@@ -98,6 +107,8 @@ class RemoteHost:
     def __init__(self, name: str, config: HostConfig, spec: JobSpec, launch: SharedLaunch) -> None:
         self.name = name
         self.phase = HostPhase.CONNECTING
+        self.status = HostStatus(name=name, state="installing")
+        self.has_trained = False
         self.job = JobState()
         self.python_version = ""
         self.outage = ""
@@ -106,15 +117,17 @@ class RemoteHost:
         self._spec = spec
         self._launch = launch
         self._log_file = launch.run_dir / "logs" / f"worker-{name}.log"
-        self._offsets = [0, 0]  # Of the job's two outputs.
-        self._last_output = b""
+        self._offsets = [0, 0, 0]  # Of `Workspace.outputs`.
+        self._script_output = b""
+        self._failure_reason = ""
+        self._state_at_end = "installing"  # The last state before the run has ended.
         self._progress_due_s = 0.0
         self._backoff_s = MIN_BACKOFF_S
 
     @property
-    def state(self) -> str:
-        """A word for the table of the hosts."""
-        return self.job.phase if self.phase is HostPhase.RUNNING else self.phase.value
+    def failure(self) -> FailureRecord | None:
+        """The `ScriptWorkers.failure` of its `loscar join`."""
+        return None if self.job.failure is None else FailureRecord(**self.job.failure)
 
     @property
     def is_preparing(self) -> bool:
@@ -134,13 +147,44 @@ class RemoteHost:
                     self.phase = HostPhase.ENDED
                 except SessionEndedError as error:
                     await self._on_session_ended(error)
-            self._check_exit()
+            if self.job.error is not None:
+                raise HostError(*self.job.error)
         except (HostError, OSError) as error:
             self.phase = HostPhase.FAILED
             cause, remedy = describe_error(error)
-            first, *further = f"{self.name}: {cause}\n{remedy}".splitlines()
-            log.error("%s", first)
-            announce(*(WarningLine(f"  {line}") for line in further))
+            first, _, output = cause.partition("\n")
+            self._failure_reason = append_cause(first.removesuffix(":"), output)
+            self._report(first, [*output.splitlines(), remedy])
+        except Exception as error:
+            self.phase = HostPhase.FAILED
+            self._failure_reason = f"the launcher has failed: {error!r}"
+            log.exception("%s: the launcher has failed", self.name)
+
+    def update_status(self, run: RunStatus, *, has_ended: bool) -> None:
+        """Set `status` from the host's job and the server's view. `has_ended` is whether the method `run` has ended."""
+        is_member = any(find_machine(member.name) == self.name for member in run.members)
+        has_left = any(find_machine(departure.name) == self.name for departure in run.departures)
+        has_share = any(find_machine(share.name) == self.name for share in run.shares)
+        self.has_trained |= has_share and (is_member or has_left)  # A share may also be from an earlier launch.
+
+        state = "training" if self.has_trained else "starting"
+        if not self.job.device:
+            state = "installing"
+        if not (self._launch.is_stopping or run.phase == "finished"):
+            self._state_at_end = state
+
+        reason = self._failure_reason
+        if self.outage and not (reason or is_member):
+            reason = f"it is unreachable: {self.outage}"
+        if reason:
+            state = "failed"
+        elif has_ended and has_share:
+            state = "finished" if run.phase == "finished" else "stopped"
+        elif has_ended:
+            state = "never trained"
+            event = "the run finished" if run.phase == "finished" else "the launch ended"
+            reason = self.failure.message if self.failure else f"it was still {self._state_at_end} when {event}"
+        self.status = HostStatus(name=self.name, state=state, reason=reason)
 
     async def _on_session_ended(self, error: SessionEndedError) -> None:
         """Wait before the next attempt, or raise HostError if there should be none."""
@@ -175,9 +219,9 @@ class RemoteHost:
             self.phase = HostPhase.COPYING
             # A killed launcher has left results on the host, which the copy would replace.
             if facts["has_results"]:
-                await self._fetch_results(session, workspace)
+                await self._fetch_results(session, workspace, facts["last_launch"]["launched_ns"])
                 facts = await session.call("open", directory=directory, is_first=True)
-            await self._remove_outdated_files(session, facts)
+            await self._make_room(session, facts)
             await self._start_job(session)
             await self._copy_project(session, workspace, facts)
             self.phase = HostPhase.RUNNING
@@ -193,21 +237,25 @@ class RemoteHost:
                 raise HostError("its processes keep being killed", f"check its memory, and see {self._log_file}")
 
         if self._spec.is_main:
-            await self._fetch_results(session, workspace)
+            await self._fetch_results(session, workspace, self._spec.launched_ns)
         with suppress(HostError):  # The job's outcome is known, and does not depend on this cleanup.
             await session.call("remove_job")
-            await session.call("record_originals", stamps=_read_stamps(await session.call("list_new_files")))
+            namesakes = _read_stamps(await session.call("list_new_files"))
+            await session.call("record_originals", stamps=namesakes, are_copies=False)
 
     # --- Files ----------------------------------------------------------------------------------------------
 
-    async def _remove_outdated_files(self, session: SshSession, facts: dict[str, Any]) -> None:
+    async def _make_room(self, session: SshSession, facts: dict[str, Any]) -> None:
         launch = self._launch
         # The script of a new run must not find a module or a checkpoint that the user has deleted here, or an old
         # version of an ignored file. Files that only the host has ever had, such as its downloads, stay.
-        is_new_run = launch.is_untrained or facts["last_run"] != self._spec.run_dir
+        is_new_run = launch.is_untrained or facts["last_launch"]["run_dir"] != self._spec.run_dir
         changed = (path for path, stamp in facts["originals"].items() if read_stamp(Path(path)) != stamp)
-        if is_new_run and (outdated := [path for path in changed if Path(path) not in launch.files]):
-            await session.call("remove_files", paths=outdated)
+        outdated = [path for path in changed if Path(path) not in launch.files] if is_new_run else []
+        directories = [str(path) for path in launch.files if path.is_dir() and not path.is_symlink()]
+        files = _read_stamps(set(map(str, launch.files)).difference(directories))
+        if kept_dir := await session.call("make_room", outdated=outdated, files=files, directories=directories):
+            announce(f"{self.name}: files that only this host has were in the way, and are now in {kept_dir} there")
 
     async def _copy_project(self, session: SshSession, workspace: Workspace, facts: dict[str, Any]) -> None:
         launch = self._launch
@@ -221,30 +269,39 @@ class RemoteHost:
         if wheels != set(facts["wheels"]):
             await session.upload(launch.wheel_dir, map(Path, wheels), str(workspace.wheels), lambda _: None)
 
-    async def _fetch_results(self, session: SshSession, workspace: Workspace) -> None:
-        """Copy the files that the script has written into the project."""
+    async def _fetch_results(self, session: SshSession, workspace: Workspace, launched_ns: int) -> None:
+        """Copy the files that the script has written into the project. Its launch began at `launched_ns`."""
+        launch = self._launch
         if results := await session.call("list_results"):
             fetched = _Transfer(lambda text: self._show_progress(f"fetching its results, {text} so far"))
             self._progress_due_s = time.monotonic() + PROGRESS_INTERVAL_S
-            download = self._launch.run_dir.parent / "downloads" / self.name
+            download = launch.run_dir.parent / ".loscar-downloads" / self.name
             download.mkdir(parents=True, exist_ok=True)
             await session.download(str(workspace.project), map(Path, results), download, fetched.add)
             names = ", ".join(sorted({Path(path).parts[0] for path in results}))
             announce(f"{self.name}: fetched {fetched} into the project: {textwrap.shorten(names, MAX_PROGRESS_LENGTH)}")
 
-            if conflicts := await asyncio.to_thread(adopt_results, download, results):
-                kept = download.replace(tempfile.mkdtemp(prefix=f"from-{self.name}-", dir=self._launch.run_dir.parent))
-                text = "%s: %s was not replaced, because you have another version of it. The script's version is %s"
-                for path in conflicts:
-                    log.warning(text, self.name, path, os.path.relpath(kept / path))
-            await session.call("record_originals", stamps=_read_stamps(results.keys() - conflicts))
+            backup_dir = find_unused_directory(launch.run_dir, DISPLACED_PREFIX)
+            conflicts = await asyncio.to_thread(
+                adopt_results, download, results, launched_ns, backup_dir / "local", launch.protected
+            )
+            if backup_dir.exists():
+                announce(f"The earlier versions of the replaced files are in {backup_dir / 'local'}.")
+            if conflicts:
+                backup_dir.mkdir(parents=True, exist_ok=True)
+                kept_dir = download.replace(backup_dir / f"from-{self.name}")
+                for path, reason in conflicts.items():
+                    text = "%s: %s was not replaced (%s). The script's version is %s"
+                    log.warning(text, self.name, path, reason, kept_dir / path)
+            await session.call("record_originals", stamps=_read_stamps(results.keys() - conflicts), are_copies=True)
         await session.call("forget_results")
 
     # --- The job --------------------------------------------------------------------------------------------
 
     async def _start_job(self, session: SshSession) -> None:
-        await session.call("start_job", originals=_read_stamps(self._launch.files), **asdict(self._spec))
-        self._offsets = [0, 0]
+        await session.call("start_job", **asdict(self._spec))
+        self._offsets = [0, 0, 0]
+        self._failure_reason = ""
 
     async def _follow_job(self, session: SshSession, tunnel_port: int) -> None:
         """Start the job unless it runs already, and show its progress and output until it has ended."""
@@ -264,48 +321,58 @@ class RemoteHost:
 
             if any(reply["outputs"]):
                 self._on_output([text.encode("latin-1") for text in reply["outputs"]])
-            elif self.job.phase in ("ended", "lost"):
+                continue
+
+            # The output is complete, so it includes the cause of a failure. The host's other workers may train on.
+            if not self._failure_reason:
+                self._check_workers()
+            if self.job.phase in ("ended", "lost"):
                 return
-            else:
-                await asyncio.sleep(POLL_INTERVAL_S if has_route else START_POLL_INTERVAL_S)
+            await asyncio.sleep(POLL_INTERVAL_S if has_route else START_POLL_INTERVAL_S)
 
     def _on_state(self, job: JobState) -> None:
-        if job.phase == "preparing" and job.progress:
+        if job.phase == "installing" and job.progress:
             self._show_progress(f"installing: {textwrap.shorten(job.progress, MAX_PROGRESS_LENGTH)}")
         if job.uses_tunnel and not self.job.uses_tunnel:
             announce(f"{self.name} reaches the server through a tunnel in its SSH connection")
         self.job = job
 
     def _on_output(self, outputs: list[bytes]) -> None:
-        """Append the job's standard output and standard error to its log, and show those of the main worker."""
-        self._last_output = b"".join([self._last_output, *outputs])[-MAX_QUOTED_BYTES:]
+        """Append the new parts of `Workspace.outputs` to the host's log, and show those of the main worker."""
+        self._script_output = b"".join([self._script_output, *outputs[:2]])[-MAX_SEARCHED_BYTES:]
         with suppress(OSError), self._log_file.open("ab") as file:  # A full disk must not end the run.
             rotate_if_large(self._log_file)
             file.writelines(outputs)
 
-        for index, stream in enumerate((sys.stdout, sys.stderr)):
+        for index, stream in enumerate((sys.stdout, sys.stderr, sys.stderr)):
             self._offsets[index] += len(outputs[index])
             if self._spec.is_main:
                 with suppress(OSError):  # Neither must a closed terminal.
                     stream.buffer.write(outputs[index])
                     stream.flush()
 
-    def _check_exit(self) -> None:
-        """Raise HostError if the job has failed for a reason that the user has not seen yet."""
-        status = self.job.exit_status
-        if self.job.error is not None:
-            raise HostError(*self.job.error)
-        if self._launch.is_stopping or status in (0, RunFinishedError.exit_code, SlowLinkError.exit_code):
+    def _check_workers(self) -> None:
+        """If one of the host's workers has failed, record the reason and tell the user."""
+        job, failure = self.job, self.failure
+        has_exited = job.phase == "ended" and not (job.was_stopped or job.error)
+        if failure is None and has_exited and job.exit_status:  # It was killed, or has crashed.
+            message = f"`loscar join` exited with status {job.exit_status}"
+            failure = FailureRecord(WorkerFailedError.exit_code, message, lacks_cause=True)
+        if failure is None or failure.is_unneeded:
             return
-        if status == ConnectError.exit_code:
-            remedy = "set `AllowTcpForwarding yes` in its sshd_config, or name a reachable address with --advertise"
-            raise HostError("it reaches the server neither directly nor through SSH", remedy)
 
-        if not self._spec.is_main:
-            output = self._last_output.decode(errors="replace")
-            cause = [f"its worker has exited with status {status}:", *output.splitlines()[-NUM_QUOTED_LINES:]]
-            remedy = f"see {self._log_file}. A host has only the packages in requirements.txt, and no ignored files"
-            raise HostError("\n".join(cause), FULL_DISK_HINT if is_full_disk(output) else remedy)
+        output = self._script_output.decode(errors="replace")
+        self._failure_reason = append_cause(failure.message, output) if failure.lacks_cause else failure.message
+        if failure.exit_code == ConnectError.exit_code:
+            self._report("it reaches the server neither directly nor through SSH", [CONNECT_HINT])
+        elif not self._spec.is_main:  # The user has seen the main worker's output.
+            remedy = f"see {self._log_file}. A host has only the project's requirements, and no ignored files"
+            quoted = output.splitlines()[-NUM_QUOTED_LINES:]
+            self._report(failure.message, [*quoted, FULL_DISK_HINT if is_full_disk(output) else remedy])
+
+    def _report(self, cause: str, details: Iterable[str]) -> None:
+        log.error("%s: %s", self.name, cause)
+        announce(*(WarningLine(f"  {line}") for line in details))
 
     def _show_progress(self, text: str) -> None:
         if time.monotonic() >= self._progress_due_s:

@@ -21,6 +21,10 @@ from loscar_core.system.log_rotation import append_to_series
 from loscar_proto.convert.status_json import to_json
 
 RUNS_DIR = Path("runs")
+
+DISPLACED_PREFIX = "displaced"
+"""Numbered directories with this name keep the files that a host's results have replaced, or could not replace."""
+
 # "server" may be a join URL, which contains a secret.
 OPTIONS_EXCLUDED_FROM_CONFIG = {
     "handler",

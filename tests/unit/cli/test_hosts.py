@@ -4,21 +4,27 @@ from __future__ import annotations
 
 import json
 import os
+import shutil
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import pytest
 from paths import ROOT
+from processes import wait_until
 
 from loscar_cli.hosts import ssh
 from loscar_cli.hosts.plan import TESTED_TORCH_VERSION
 from loscar_cli.hosts.project_files import ProjectFiles, adopt_results
+from loscar_cli.hosts.remote.agent import Agent
 from loscar_cli.hosts.remote.installation import choose_torch_build, list_gpus
 from loscar_cli.hosts.remote.workspace import list_files
+from loscar_cli.launch.failure_cause import append_cause
 from loscar_cli.launch.requirements import read_requirements
 from loscar_cli.main import build_parser
 from loscar_cli.monitor.status_text import format_summary
+from loscar_cli.tls.join_urls import issue_server_join_url, load_join_url_issuer
 from loscar_core.errors import ConfigError
 from loscar_core.server.status import RunStatus, ShareStatus
 
@@ -47,6 +53,7 @@ def list_copied(*included: str) -> set[str]:
         ("--hosts=-v", "", "expected [USER@]HOST[:PORT]"),
         ("--hosts=a,me@a", "", "names a twice"),
         ("--hosts=a --name=a", "", "also this machine's name"),
+        ("--hosts=a --name=a#2", "", "also this machine's name"),
         ("--hosts=a,b --main-worker=c", "", "one of the hosts (a, b), got 'c'"),
         ("--hosts=a --main-worker=a --workers=2", "", "does not train with --main-worker"),
         ("--main-worker=a", "", "needs --hosts"),
@@ -87,19 +94,104 @@ def test_home_directory_is_never_copied(monkeypatch: pytest.MonkeyPatch) -> None
         list_copied()
 
 
-def test_result_replaces_only_the_version_that_the_host_had(tmp_path: Path) -> None:
-    write("unchanged edited", "old")
-    baseline = list_files(Path())
-    write("edited ignored env/pyvenv.cfg", "my own")
+@pytest.mark.parametrize("directory", [".", "other-runs", "a/b"])
+def test_key_and_join_urls_of_any_server_are_never_copied(directory: str) -> None:
+    write("train.py")
+    Path(directory).mkdir(parents=True, exist_ok=True)
+    issuer = load_join_url_issuer(Path(directory), make=True)
+    issue_server_join_url(issuer, "127.0.0.1:1", None)
+    assert list_copied() == list_copied(directory, str(issuer.identity_path)) == {"train.py"}
+
+
+def test_copied_files_with_variables_are_named() -> None:
+    write(".gitignore", ".env.ignored\n")
+    write(".env .env.local .envrc conf/prod.env .env.ignored env.py .environment.yaml")
+    assert ProjectFiles([], []).list_env_files() == [".env", ".env.local", ".envrc", "conf/prod.env"]
+
+
+def read_launch_time() -> int:
+    """Return a time after all changes so far, by the file system's clock, which is coarser than the process's."""
+    now_ns = time.time_ns()
+    marker = Path("../clock")
+    wait_until(lambda: marker.touch() or marker.stat().st_ctime_ns > now_ns, "the file system's clock advances")
+    return marker.stat().st_ctime_ns
+
+
+def test_result_replaces_a_file_unless_the_user_has_changed_it_since_the_launch(tmp_path: Path) -> None:
+    write("untouched out/ignored edited elsewhere", "old")
     write("equal", "result")
-    Path("link").symlink_to(tmp_path)
-    for name in ("unchanged", "edited", "ignored", "equal", "out/new", "link/outside", "env/a.py", ".git/config"):
+    launched_ns = read_launch_time()
+    write("edited created", "my own")
+    Path("elsewhere").rename("moved")
+    write("fetched", "old")
+    baseline = {"fetched": list_files(Path())["fetched"]}
+    replaced, changed = {"untouched", "out/ignored", "fetched"}, {"edited", "created", "moved"}
+    for name in (*replaced, *changed, "equal", "new/file"):
         write(f"../download/{name}", "result")
 
-    assert adopt_results(tmp_path / "download", baseline) == ["edited", "env/a.py", "ignored", "link/outside"]
-    assert {Path(name).read_text() for name in ("unchanged", "equal", "out/new", "../download/edited")} == {"result"}
-    assert {Path(name).read_text() for name in ("edited", "ignored")} == {"my own"}
-    assert not Path(".git").exists()
+    conflicts = adopt_results(tmp_path / "download", baseline, launched_ns, tmp_path / "backup", [])
+    assert conflicts == dict.fromkeys(changed, "you have changed it since the launch")
+    assert {Path(name).read_text() for name in (*replaced, "equal", "new/file")} == {"result"}
+    assert {name: Path(name).read_text() for name in changed} == {
+        "edited": "my own",
+        "created": "my own",
+        "moved": "old",
+    }
+    assert list_files(tmp_path / "download").keys() == changed
+    assert list_files(tmp_path / "backup").keys() == replaced
+    assert {(tmp_path / "backup" / name).read_text() for name in replaced} == {"old"}
+
+
+def test_result_stays_inside_the_project_and_out_of_protected_paths(tmp_path: Path) -> None:
+    write("env/pyvenv.cfg hosts.toml runs/run-1/summary.json results/old directory/file", "my own")
+    Path("outward").symlink_to(tmp_path)
+    Path("inward").symlink_to("results")
+    Path("latest").symlink_to("runs/run-1")
+    refused = {"outward/a", "env/a.py", "hosts.toml", "runs/run-1/summary.json", "latest/summary.json", "directory"}
+    for name in (*refused, "inward/old", "runs/final.pt", ".git/config", "runs/join-urls.pem"):
+        write(f"../download/{name}", "result")
+
+    protected = [Path("hosts.toml"), Path("runs/run-1").absolute()]
+    assert (
+        adopt_results(tmp_path / "download", {}, read_launch_time(), tmp_path / "backup", protected).keys() == refused
+    )
+    written = {name for name in list_files(Path()) if os.path.isfile(name) and Path(name).read_text() == "result"}
+    assert written == {"results/old", "runs/final.pt"}
+    assert not any(map(os.path.exists, (".git", "runs/join-urls.pem", "../a", "env/a.py")))
+
+
+@pytest.mark.skipif(shutil.which("rsync") is None, reason="the agent needs rsync")
+def test_host_deletes_only_copies_and_moves_its_own_files_aside(tmp_path: Path) -> None:
+    write("deleted/copy edited rewritten rewritten-and-deleted", "laptop")
+    agent, host = Agent(), tmp_path / "host/project"
+    agent.open(str(host.parent), is_first=True)
+    assert agent.make_room([], list_files(Path()), ["deleted"]) is None
+    shutil.copytree(Path(), host, dirs_exist_ok=True)
+
+    # Even a file with the size and the time of the laptop's is no copy of it.
+    own = {"rewritten", "rewritten-and-deleted", "out/metrics", "data/download", "new-here"}
+    for name in (*own, "cache"):
+        write(str(host / name), "host")
+    agent.record_originals({"out/metrics": list_files(host)["out/metrics"]}, are_copies=False)
+
+    # The laptop's `data` is now a symbolic link.
+    files = {name: [1, 1] for name in ("edited", "rewritten", "data", "new-here")}
+    kept_dir = Path(agent.make_room(["deleted/copy", "rewritten-and-deleted", "out/metrics"], files, []))
+    assert list_files(kept_dir).keys() == own
+    assert sorted(os.listdir(host)) == ["cache", "edited"]
+
+
+@pytest.mark.parametrize(
+    ("output", "cause"),
+    [
+        ("Traceback:\n  File 'a.py'\ntorch.OutOfMemoryError: 2 GiB\nTry less.\n", ": torch.OutOfMemoryError: 2 GiB"),
+        ("ERROR: No matching distribution\n[notice] A new pip\n", ": ERROR: No matching distribution"),
+        ("the data are missing\n12:00:00 box left the run\n", " after printing: the data are missing"),
+        ("12:00:00 box joined run run-1\n\n", ""),
+    ],
+)
+def test_cause_of_a_failure_is_the_last_error_or_the_last_line_of_the_program(output: str, cause: str) -> None:
+    assert append_cause("it failed", output) == f"it failed{cause}"
 
 
 @pytest.mark.parametrize(

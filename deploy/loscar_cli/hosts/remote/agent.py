@@ -29,8 +29,11 @@ from loscar_cli.hosts.remote.workspace import (
     JobState,
     Workspace,
     describe_error,
+    find_unused_directory,
+    is_same_version,
     list_files,
     read_json,
+    read_stamp,
     write_json,
 )
 
@@ -60,7 +63,7 @@ class Agent:
             "python": sys.version.split()[0],
             "wheels": os.listdir(workspace.wheels),
             "has_results": workspace.baseline.exists(),
-            "last_run": read_json(workspace.root / "last-run.json"),
+            "last_launch": read_json(workspace.last_launch, {"run_dir": "", "launched_ns": 0}),
             "originals": read_json(workspace.originals, {}) if is_first else {},
         }
 
@@ -68,28 +71,63 @@ class Agent:
         """Return the project's files that are not among the `originals`."""
         return list(list_files(self._workspace.project).keys() - read_json(self._workspace.originals, {}))
 
-    def record_originals(self, stamps: dict[str, FileStamp]) -> None:
+    def record_originals(self, stamps: dict[str, FileStamp], are_copies: bool) -> None:
+        """Record files of the launching machine. Unless they `are_copies`, this host's files only share their paths."""
         write_json(self._workspace.originals, read_json(self._workspace.originals, {}) | stamps)
+        if are_copies:
+            write_json(self._workspace.copies, read_json(self._workspace.copies, {}) | stamps)
 
     def ping(self) -> None:
         """Do nothing. The reply shows that the session is still open."""
 
-    def remove_files(self, paths: list[str]) -> None:
-        """Delete some of the `originals`, and the directories that this empties."""
-        project, originals = self._workspace.project, read_json(self._workspace.originals, {})
-        # The installation of an editable package may have generated such a file, so pip must run again.
-        if any(path.endswith((".py", ".so")) for path in paths):
-            (self._workspace.root / "environment/installed").unlink(missing_ok=True)
+    def make_room(self, outdated: list[str], files: dict[str, FileStamp], directories: list[str]) -> str | None:
+        """Remove the `outdated` originals, and clear the paths of the next copy. Only copies are ever deleted.
 
-        # A directory may have become a symbolic link that leads out of the project, which the listing does not follow.
-        for path in map(Path, list_files(project).keys() & paths):
-            (project / path).unlink()
-            with suppress(OSError):
-                for parent in path.parents[:-1]:
-                    # Python would take a directory with only this cache for a namespace package.
-                    shutil.rmtree(project / parent / "__pycache__", ignore_errors=True)
-                    (project / parent).rmdir()
-        write_json(self._workspace.originals, {path: originals[path] for path in originals.keys() - paths})
+        Args:
+            files, directories: The paths that the launcher is about to copy. Symbolic links count as files.
+
+        Returns:
+            The new directory with the files that only this host has, or None if none were in the way.
+        """
+        workspace, project = self._workspace, self._workspace.project
+        originals, copies = read_json(workspace.originals, {}), read_json(workspace.copies, {})
+        kept_dir = find_unused_directory(workspace.root, "kept")
+
+        # rsync would replace a file that this host has written, or even delete a directory in the place of a file.
+        for path in sorted({*outdated, *files, *directories}):
+            if self._has_own_version(path, copies.get(path), may_be_directory=path not in files):
+                (kept_dir / path).parent.mkdir(parents=True, exist_ok=True)
+                (project / path).rename(kept_dir / path)
+
+        for path in outdated:
+            self._remove_copy(Path(path))
+            originals.pop(path, None)
+            copies.pop(path, None)
+        write_json(workspace.originals, originals | files)
+        write_json(workspace.copies, copies | files)
+        return str(kept_dir) if kept_dir.exists() else None
+
+    def _has_own_version(self, path: str, copy: FileStamp | None, *, may_be_directory: bool) -> bool:
+        """Return whether the project has something at `path` that differs from the launching machine's `copy`."""
+        file = self._workspace.project / path
+        if _has_linked_parent(file) or (may_be_directory and file.is_dir() and not file.is_symlink()):
+            return False
+        return os.path.lexists(file) and not is_same_version(read_stamp(file), copy)
+
+    def _remove_copy(self, path: Path) -> None:
+        """Delete a file of the project if it exists, and the directories that this empties."""
+        project = self._workspace.project
+        # The installation of an editable package may have generated such a file, so pip must run again.
+        if path.suffix in (".py", ".so"):
+            (self._workspace.root / "environment/installed").unlink(missing_ok=True)
+        if _has_linked_parent(project / path):
+            return
+        with suppress(OSError):
+            (project / path).unlink(missing_ok=True)
+            for parent in path.parents[:-1]:
+                # Python would take a directory with only this cache for a namespace package.
+                shutil.rmtree(project / parent / "__pycache__", ignore_errors=True)
+                (project / parent).rmdir()
 
     def list_results(self) -> dict[str, Any]:
         """Return the files that a main worker's script has written, each with its earlier `FileStamp` or None."""
@@ -100,15 +138,14 @@ class Agent:
     def forget_results(self) -> None:
         self._workspace.baseline.unlink(missing_ok=True)
 
-    def start_job(self, originals: dict[str, FileStamp], **fields: Any) -> None:
-        """Record the files that the launcher copies, and replace any job by one with these fields of `JobSpec`."""
+    def start_job(self, **fields: Any) -> None:
+        """Replace any job by one with these fields of `JobSpec`."""
         workspace, spec = self._workspace, JobSpec(**fields)
         self.remove_job()
-        self.record_originals(originals)
         workspace.job.mkdir()
         for file in (workspace.lease, *workspace.outputs):
             file.touch()
-        write_json(workspace.root / "last-run.json", spec.run_dir)
+        write_json(workspace.last_launch, {"run_dir": spec.run_dir, "launched_ns": spec.launched_ns})
         for name in list_files(workspace.wheels).keys() - {spec.loscar_wheel, spec.pip_wheel}:
             (workspace.wheels / name).unlink()
 
@@ -123,7 +160,7 @@ class Agent:
         try:
             os.setsid()
             signal.signal(signal.SIGINT, signal.default_int_handler)  # The script would inherit an ignored signal.
-            for descriptor, path in enumerate((Path(os.devnull), *self._workspace.outputs)):
+            for descriptor, path in enumerate((Path(os.devnull), *self._workspace.outputs[:2])):
                 os.dup2(os.open(path, os.O_RDWR | os.O_APPEND), descriptor)
             Job(self._workspace, spec, agent_pid).run()
         except Exception:
@@ -132,7 +169,7 @@ class Agent:
             os._exit(0)
 
     def poll(self, offsets: list[int], stop: bool, route: dict[str, Any] | None) -> dict[str, Any]:
-        """Renew or end the job's lease, and return its state and its two outputs from `offsets` on, in Latin-1.
+        """Renew or end the job's lease, and return its state and its outputs from `offsets` on, in Latin-1.
 
         Args:
             route: The `join_url` and the session's `tunnel_port`, if they are new.
@@ -150,6 +187,7 @@ class Agent:
 
         # A job that has exited without a final state was either killed, or could not write that state.
         state = JobState(**read_json(workspace.state, {}))
+        state.failure = read_json(workspace.failure)
         if not is_alive and state.phase != "ended":
             if shutil.disk_usage(workspace.root).free < MAX_OUTPUT_BYTES:
                 state.error = [f"the disk of {workspace.root} is full", FULL_DISK_HINT]
@@ -174,6 +212,11 @@ class Agent:
         with self._workspace.lock.open("w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
             shutil.rmtree(self._workspace.job, ignore_errors=True)
+
+
+def _has_linked_parent(file: Path) -> bool:
+    """Return whether a directory on an absolute path is a symbolic link, which may lead out of the project."""
+    return os.path.realpath(file.parent) != str(file.parent)
 
 
 def serve() -> None:

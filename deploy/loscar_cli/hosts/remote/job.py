@@ -89,7 +89,7 @@ class Job:
             installation.update()
 
         state.device, state.torch_version = read_json(installation.device_file)
-        state.phase = "ready"
+        state.phase = "running"
         self._publish()
         return activate(installation.directory)
 
@@ -127,7 +127,8 @@ class Job:
             "LOSCAR_SAVE_MODEL": str(workspace.job / "model.safetensors"),
             "LOSCAR_PATH_MAP": f"{workspace.job}={spec.run_dir}",
         }
-        command = [python, "-c", RUN_JOIN, str(workspace.lock), *spec.join_arguments]
+        command = [python, "-c", RUN_JOIN, str(workspace.lock), str(workspace.outputs[2])]
+        command += [f"--failure-dir={workspace.job}", *spec.join_arguments]
         with subprocess.Popen(command, env=environment, stdin=subprocess.PIPE, start_new_session=True) as process:
             assert process.stdin is not None
             self._wait_for_file(workspace.join_url)
@@ -154,6 +155,7 @@ class Job:
             self._publish()
             time.sleep(POLL_INTERVAL_S)
 
+        self._state.was_stopped = process.returncode is None
         with suppress(OSError, subprocess.TimeoutExpired):
             os.killpg(process.pid, signal.SIGINT)
             process.wait(STOP_TIMEOUT_S)
@@ -182,6 +184,7 @@ class Job:
 
     def _exit_if_unwanted(self) -> None:
         if not self._is_wanted():
+            self._state.was_stopped = True
             raise SystemExit
 
     def _publish(self) -> None:

@@ -7,6 +7,7 @@ import json
 import os
 from contextlib import suppress
 from dataclasses import dataclass
+from itertools import count
 from pathlib import Path
 from typing import Any, Literal
 
@@ -16,6 +17,9 @@ LEASE_S = 120
 REPLY_PREFIX = "loscar-reply:"
 
 FULL_DISK_HINT = "free disk space, or choose another `directory` for the host in a hosts file"
+
+PRIVATE_PREFIXES = ".loscar-", "join-url", "local-url"
+"""The names of LOSCAR's own files begin like this. A server's key and join URLs may be in any directory."""
 
 FileStamp = list[int]
 """A file's size in bytes, and its modification time in nanoseconds."""
@@ -49,6 +53,7 @@ class JobSpec:
         torch_index: The user's package index for PyTorch, or None to choose it by the host's GPUs.
         join_arguments: The options of `loscar join`, followed by `--` and the training command.
         run_dir: The run's directory on the launching machine. Its last component is the run's name.
+        launched_ns: The launching machine's Unix time at the start of its command, in nanoseconds.
         is_main: Whether the files that the script writes go back to the launching machine.
     """
 
@@ -62,6 +67,7 @@ class JobSpec:
     variables: dict[str, str]
     join_arguments: list[str]
     run_dir: str
+    launched_ns: int
     is_main: bool
 
 
@@ -70,20 +76,24 @@ class JobState:
     """What a job reports.
 
     Attributes:
-        phase: A job is "ready" from the end of its installation until `loscar join` exits. It is "lost" if its lease
-            has expired or it was killed, as by a restart of the host.
+        phase: A job is "running" from the end of its installation until `loscar join` exits. It is "lost" if its
+            lease has expired or it was killed, as by a restart of the host.
         progress: The latest step of the installation.
         uses_tunnel: Whether a worker has reached the server through the SSH connection.
-        exit_status: The exit status of `loscar join`, or 1 if the job has ended before it.
+        exit_status: The exit status of `loscar join`, or 1 if the job has ended before it. It may be the script's own.
+        was_stopped: Whether the job has interrupted its work, because the launcher no longer wanted it.
+        failure: The fields of the `FailureRecord` that `loscar join` has written, if any.
         error: The cause and the remedy, if the job has failed before `loscar join`.
     """
 
-    phase: Literal["preparing", "ready", "ended", "lost"] = "preparing"
+    phase: Literal["installing", "running", "ended", "lost"] = "installing"
     progress: str = ""
     device: str = ""
     torch_version: str = ""
     uses_tunnel: bool = False
     exit_status: int = 1
+    was_stopped: bool = False
+    failure: dict[str, Any] | None = None
     error: list[str] | None = None
 
 
@@ -98,6 +108,9 @@ class Workspace:
         copied: Exists once the project and the wheels are complete. A job starts earlier, which saves time.
         baseline: Lists the project's files from before a main worker's script, until its results have been fetched.
         originals: For each file that the launching machine has had too, lists its `FileStamp` on that machine.
+        copies: Lists the same stamps for the files that were copied or fetched. Only these may be deleted.
+        last_launch: Has the `run_dir` and `launched_ns` of the latest job.
+        outputs: The script's standard output and standard error, and the messages of `loscar join` itself.
     """
 
     def __init__(self, root: Path) -> None:
@@ -107,19 +120,22 @@ class Workspace:
         self.lock = root / "lock"
         self.baseline = root / "baseline.json"
         self.originals = root / "originals.json"
+        self.copies = root / "copies.json"
+        self.last_launch = root / "last-launch.json"
         self.installation_log = root / "installation.log"
         self.job = root / "job"
         self.lease = self.job / "lease"
         self.copied = self.job / "copied"
         self.state = self.job / "state.json"
+        self.failure = self.job / "FailureRecord.json"
         self.join_url = self.job / "join-url.json"
         self.tunnel_port = self.job / "tunnel-port.json"
-        self.outputs = self.job / "stdout", self.job / "stderr"
+        self.outputs = self.job / "stdout", self.job / "stderr", self.job / "messages"
 
 
 def is_tool_file(path: Path) -> bool:
     """Return whether a path is a virtual environment or another tool's file, which is copied in neither direction."""
-    if path.name.lower() in (".git", ".loscar", "__pycache__") or path.name.startswith(".loscar-"):
+    if path.name.lower() in (".git", ".loscar", "__pycache__") or path.name.lower().startswith(PRIVATE_PREFIXES):
         return True
     return any(os.path.exists(path / marker) for marker in ("pyvenv.cfg", "conda-meta"))
 
@@ -130,6 +146,19 @@ def read_stamp(path: Path) -> FileStamp | None:
         stat = path.lstat()
         return [stat.st_size, stat.st_mtime_ns]
     return None
+
+
+def is_same_version(first: FileStamp | None, second: FileStamp | None) -> bool:
+    """Return whether two stamps belong to copies of one file. Some versions of rsync preserve only whole seconds."""
+    if first is None or second is None:
+        return False
+    return (first[0], first[1] // 10**9) == (second[0], second[1] // 10**9)
+
+
+def find_unused_directory(parent: Path, prefix: str) -> Path:
+    """Return the first of the paths PREFIX-1, PREFIX-2 and so on that does not exist in `parent`."""
+    candidates = (parent / f"{prefix}-{number}" for number in count(1))
+    return next(path for path in candidates if not os.path.lexists(path))
 
 
 def list_files(root: Path) -> dict[str, FileStamp]:
