@@ -250,7 +250,7 @@ def test_every_output_names_the_hosts_that_failed_or_never_trained(hosts: SshHos
         "box": "failed: worker box#2 exited with status 1: MemoryError: no room",
     }.items():
         assert summary[name].startswith(outcome)
-        assert f"Host {name} {outcome}" in output.partition("Finished in")[2]
+        assert f"Host {name} {outcome}" in output.partition("Training loss:")[2]
         assert f"Host {name} {outcome}" in report
 
 

@@ -321,9 +321,10 @@ class RemoteHost:
 
             if any(reply["outputs"]):
                 self._on_output([text.encode("latin-1") for text in reply["outputs"]])
+            if reply["has_more"]:
                 continue
 
-            # The output is complete, so it includes the cause of a failure. The host's other workers may train on.
+            # The output is up to date, so it includes the cause of a failure. The host's other workers may train on.
             if not self._failure_reason:
                 self._check_workers()
             if self.job.phase in ("ended", "lost"):

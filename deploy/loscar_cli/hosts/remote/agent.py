@@ -198,7 +198,7 @@ class Agent:
             with path.open("rb") as file:
                 file.seek(offset)
                 outputs.append(file.read(MAX_OUTPUT_BYTES).decode("latin-1"))
-        return {"state": asdict(state), "outputs": outputs}
+        return {"state": asdict(state), "outputs": outputs, "has_more": MAX_OUTPUT_BYTES in map(len, outputs)}
 
     def _is_job_alive(self) -> bool:
         with self._workspace.lock.open("w") as lock, suppress(BlockingIOError):
