@@ -296,6 +296,22 @@ def test_results_replace_old_files_and_no_key_leaves_an_output_directory_in_the_
     assert copied == {"out", "requirements.txt", "train.py", "widths-1-py3-none-any.whl"}
 
 
+def test_edited_module_that_only_the_main_worker_has_imported_starts_a_new_run(hosts: SshHosts) -> None:
+    """The script also reads a file that only the host has, and its own output, which do not count."""
+    module = hosts.project / "src/settings.py"
+    module.parent.mkdir()
+    module.write_text("RATE = 1")
+    start = "import src.settings; os.system('echo > download'); open('download').close()"
+    edit_script(hosts, start=start, end="open('out/batches').close(); sys.exit(1)")
+    arguments = f"--hosts box --main-worker box -- {COMMAND}"
+    output_of(hosts.launch(arguments), 1)
+    (hosts.project / "download").unlink()
+    assert "Resuming run-1" in output_of(hosts.launch(arguments), 1)
+
+    module.write_text("RATE = 2")
+    assert "Not resuming run-1, because src/settings.py has changed" in output_of(hosts.launch(arguments), 1)
+
+
 def test_old_python_on_the_main_worker_fails_the_launch(hosts: SshHosts) -> None:
     candidates = sorted(PYTHON.resolve().parents[2].glob("3.[6-9].*/bin/python3"))
     if not candidates:

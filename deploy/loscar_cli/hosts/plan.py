@@ -29,6 +29,7 @@ from loscar_cli.options import to_arguments
 from loscar_cli.run_dir.writer import RunDirectory
 from loscar_core.errors import ConfigError
 from loscar_core.system.atomic_files import write_atomic
+from loscar_core.system.used_files import UsedFiles
 from loscar_core.units import format_bytes
 
 if TYPE_CHECKING:
@@ -91,6 +92,7 @@ class FleetPlan:
         launch = SharedLaunch(
             project_id=re.sub(r"[^A-Za-z0-9]", "_", Path.cwd().name) + f"-{origin.hexdigest()[:8]}",
             files=self._files.copied,
+            used_files=UsedFiles(Path.cwd(), run_dir.absolute()),
             protected=[run_dir, *self._private_paths],
             wheel_dir=run_dir.parent / ".loscar-wheels",
             run_dir=run_dir,

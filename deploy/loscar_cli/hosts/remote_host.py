@@ -38,6 +38,7 @@ from loscar_core.errors import ConnectError, WorkerFailedError
 from loscar_core.server.status import HostStatus, RunStatus
 from loscar_core.system.log_rotation import rotate_if_large
 from loscar_core.system.script_report import FailureRecord
+from loscar_core.system.used_files import OUTPUT, RECORD_FILE, UsedFiles, parse_entries
 from loscar_core.units import format_bytes
 
 log = logging.getLogger("loscar")
@@ -62,6 +63,7 @@ class SharedLaunch:
     Attributes:
         project_id: Distinguishes this project's directory on a host from those of other projects and machines.
         files: The project's paths to copy.
+        used_files: The run's record of the files that its scripts have used.
         protected: Paths of this machine that a host's results must not change.
         server: HOST:PORT at which this machine reaches the server.
         is_untrained: Whether the run has no checkpoint, so that no script needs the files of an earlier start.
@@ -71,6 +73,7 @@ class SharedLaunch:
 
     project_id: str
     files: Collection[Path]
+    used_files: UsedFiles
     protected: Collection[Path]
     wheel_dir: Path
     run_dir: Path
@@ -118,6 +121,7 @@ class RemoteHost:
         self._launch = launch
         self._log_file = launch.run_dir / "logs" / f"worker-{name}.log"
         self._offsets = [0, 0, 0]  # Of `Workspace.outputs`.
+        self._record_offset = 0
         self._script_output = b""
         self._failure_reason = ""
         self._state_at_end = "installing"  # The last state before the run has ended.
@@ -316,9 +320,12 @@ class RemoteHost:
             if launch.join_url is not None and not has_route:
                 route = {"join_url": launch.join_url, "tunnel_port": tunnel_port}
                 has_route = True
-            reply = await session.call("poll", offsets=self._offsets, stop=launch.is_stopping, route=route)
+            record = f"{launch.run_dir.name}/{RECORD_FILE}", self._record_offset
+            stop = launch.is_stopping
+            reply = await session.call("poll", offsets=self._offsets, record=record, stop=stop, route=route)
             self._on_state(JobState(**reply["state"]))
 
+            self._on_record_part(reply["record_part"].encode("latin-1"))
             if any(reply["outputs"]):
                 self._on_output([text.encode("latin-1") for text in reply["outputs"]])
             if reply["has_more"]:
@@ -337,6 +344,16 @@ class RemoteHost:
         if job.uses_tunnel and not self.job.uses_tunnel:
             announce(f"{self.name} reaches the server through a tunnel in its SSH connection")
         self.job = job
+
+    def _on_record_part(self, part: bytes) -> None:
+        """Add the copied files that the host's script has used to this machine's record, which selects the next run."""
+        lines = part.rpartition(b"\n")[0]  # The next part begins with the incomplete line.
+        self._record_offset += len(lines)
+        record = self._launch.used_files
+        record.refresh()
+        for name, version in parse_entries(lines):
+            if version == OUTPUT or Path(name) in self._launch.files:
+                record.add(name, version)
 
     def _on_output(self, outputs: list[bytes]) -> None:
         """Append the new parts of `Workspace.outputs` to the host's log, and show those of the main worker."""

@@ -168,10 +168,11 @@ class Agent:
         finally:
             os._exit(0)
 
-    def poll(self, offsets: list[int], stop: bool, route: dict[str, Any] | None) -> dict[str, Any]:
+    def poll(self, offsets: list[int], record: list[Any], stop: bool, route: dict[str, Any] | None) -> dict[str, Any]:
         """Renew or end the job's lease, and return its state and its outputs from `offsets` on, in Latin-1.
 
         Args:
+            record: The path in `Workspace.runs` of the record of used files, and the offset of its unread part.
             route: The `join_url` and the session's `tunnel_port`, if they are new.
         """
         workspace = self._workspace
@@ -193,12 +194,10 @@ class Agent:
                 state.error = [f"the disk of {workspace.root} is full", FULL_DISK_HINT]
             state.phase = "ended" if state.error else "lost"
 
-        outputs = []
-        for path, offset in zip(workspace.outputs, offsets, strict=True):
-            with path.open("rb") as file:
-                file.seek(offset)
-                outputs.append(file.read(MAX_OUTPUT_BYTES).decode("latin-1"))
-        return {"state": asdict(state), "outputs": outputs, "has_more": MAX_OUTPUT_BYTES in map(len, outputs)}
+        outputs = [_read_part(path, offset) for path, offset in zip(workspace.outputs, offsets, strict=True)]
+        record_part = _read_part(workspace.runs / record[0], record[1])
+        has_more = MAX_OUTPUT_BYTES in map(len, [*outputs, record_part])
+        return {"state": asdict(state), "outputs": outputs, "record_part": record_part, "has_more": has_more}
 
     def _is_job_alive(self) -> bool:
         with self._workspace.lock.open("w") as lock, suppress(BlockingIOError):
@@ -217,6 +216,14 @@ class Agent:
 def _has_linked_parent(file: Path) -> bool:
     """Return whether a directory on an absolute path is a symbolic link, which may lead out of the project."""
     return os.path.realpath(file.parent) != str(file.parent)
+
+
+def _read_part(path: Path, offset: int) -> str:
+    """Return the next bytes of a file in Latin-1, or an empty string if the file does not exist yet."""
+    with suppress(FileNotFoundError), path.open("rb") as file:
+        file.seek(offset)
+        return file.read(MAX_OUTPUT_BYTES).decode("latin-1")
+    return ""
 
 
 def serve() -> None:

@@ -122,7 +122,7 @@ class Job:
         environment = {
             **os.environ,
             "LOSCAR_TOKEN": "",
-            "LOSCAR_STATE_DIR": str(workspace.root / "runs" / Path(spec.run_dir).name),
+            "LOSCAR_STATE_DIR": str(workspace.runs / Path(spec.run_dir).name),
             # The server writes the same model into the run's directory, so the log names that file.
             "LOSCAR_SAVE_MODEL": str(workspace.job / "model.safetensors"),
             "LOSCAR_PATH_MAP": f"{workspace.job}={spec.run_dir}",

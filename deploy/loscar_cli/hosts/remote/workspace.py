@@ -102,6 +102,7 @@ class Workspace:
 
     Attributes:
         project: The copy of the project, in which the script runs.
+        runs: Has a state directory for each run, under the run's name.
         job: Has the files of the latest job, which are deleted once the launcher has seen its end.
         lock: A job locks this file for as long as it lives.
         lease: The agent touches this file to keep the job running, and deletes it to stop the job.
@@ -123,6 +124,7 @@ class Workspace:
         self.copies = root / "copies.json"
         self.last_launch = root / "last-launch.json"
         self.installation_log = root / "installation.log"
+        self.runs = root / "runs"
         self.job = root / "job"
         self.lease = self.job / "lease"
         self.copied = self.job / "copied"
