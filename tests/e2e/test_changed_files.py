@@ -31,8 +31,8 @@ config = json.loads(Path("configs/base.json").read_text())
 Path("prepared.bin").write_bytes(bytes(10**6))
 sys.path.append("src")
 
+from safetensors.torch import load_file, save_file  # This line is the first to import torch.
 import torch
-from safetensors.torch import load_file, save_file
 from tagger.model import make_model
 
 def stop_if_asked(place):

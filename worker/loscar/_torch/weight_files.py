@@ -7,13 +7,13 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-import safetensors.torch
 import torch
+from safetensors import torch as safetensors_torch  # Its import may still be ending, before it becomes an attribute.
 
 from loscar._torch.patches import Patches
 from loscar_core.system import used_files
 
-MODEL_WRITERS = (torch, "save"), (safetensors.torch, "serialize_file")
+MODEL_WRITERS = (torch, "save"), (safetensors_torch, "serialize_file")
 """The functions through which scripts write their weights. The second argument is the file."""
 
 
@@ -21,7 +21,7 @@ def watch_weight_files(patches: Patches) -> None:
     """Report saved and loaded weights to the process's `FileWatcher` until `patches` is closed."""
     for owner, name in MODEL_WRITERS:
         patches.replace(owner, name, _on_write)
-    patches.replace(safetensors.torch, "load_file", _on_read)
+    patches.replace(safetensors_torch, "load_file", _on_read)
 
 
 def _on_write(write: Callable[..., Any], obj: object, f: Any, *args: Any, **kwargs: Any) -> Any:

@@ -52,6 +52,7 @@ class TorchImportHook:
 
     def __init__(self, seed: int | None) -> None:
         self._seed = seed
+        self._awaited_module = "torch"
         self._prepare_for_signal: Callable[[int, FrameType | None], bool] | None = None
 
     def on_signal(self, signum: int, frame: FrameType | None) -> None:
@@ -68,7 +69,7 @@ class TorchImportHook:
     def find_spec(
         self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
     ) -> ModuleSpec | None:
-        if name not in ("torch", "numpy.random"):
+        if name not in ("torch", "numpy.random", "safetensors.torch"):
             return None
         # This finder stays installed, because many libraries call find_spec("torch") without importing it.
         others = (finder for finder in sys.meta_path if finder is not self)
@@ -78,11 +79,15 @@ class TorchImportHook:
         return spec
 
     def _on_import(self, module: ModuleType) -> None:
-        is_torch = module.__name__ == "torch"
-        if self._seed is not None:
-            (module.manual_seed if is_torch else module.seed)(self._seed)
+        name = module.__name__
+        if self._seed is not None and name != "safetensors.torch":
+            (module.manual_seed if name == "torch" else module.seed)(self._seed)
+
+        # The worker patches `safetensors.torch`, so it must wait for that module if that is what imports torch.
+        if name == "torch" and "safetensors.torch" in sys.modules:
+            self._awaited_module = "safetensors.torch"
         # Another hook may ask all finders again, so that one import has two of these loaders.
-        if not is_torch or self._prepare_for_signal is not None:
+        if name != self._awaited_module or self._prepare_for_signal is not None:
             return
         try:
             from loscar._attach.main_worker import inherit_role
