@@ -82,7 +82,8 @@ suite.gpu = PYTHON=$(BIN)/python sh tests/gpu/run.sh $(ARGS)
 needs.long := $(VENV)/long.stamp $(LIBRARIES)/stamp $(PROGRAMS)/stamp
 define suite.long
 $(BIN)/python -m pytest -m long $(ARGS)
-$(LIBRARIES)/bin/python -m pytest -m long tests/e2e/test_libraries.py tests/e2e/test_common_scripts.py $(ARGS)
+$(LIBRARIES)/bin/python -m pytest -m long tests/e2e/test_libraries.py tests/e2e/test_common_scripts.py \
+	tests/e2e/test_resumed_trainers.py tests/docs/test_split_data_page.py $(ARGS)
 $(PROGRAMS)/bin/python -m pytest -m long tests/e2e/test_programs.py $(ARGS)
 endef
 
@@ -237,7 +238,7 @@ $(WINE_VENV)/stamp: pyproject.toml constraints.txt tests/platforms/wine.sh
 # This environment takes several gigabytes.
 $(LIBRARIES)/stamp: pyproject.toml constraints.txt examples/libraries/requirements.txt
 	$(PYTHON) -m venv $(LIBRARIES)
-	$(LIBRARIES)/bin/python -m pip install --quiet --no-compile --requirement examples/libraries/requirements.txt --editable '.[test]'
+	$(LIBRARIES)/bin/python -m pip install --quiet --no-compile --requirement examples/libraries/requirements.txt grain==0.2.19 --editable '.[test]'
 	touch $@
 
 # So does this one.

@@ -97,18 +97,14 @@ def test_run_follows_layers_that_the_optimizer_has_from_the_start(processes: Pro
         ("plain", {"how": "new optimizer"}),
         ("plain", {"how": "second optimizer"}),
         ("trainer", {}),
-        ("lightning", {}),
     ],
     ids=str,
 )
 def test_script_that_unfreezes_layers_is_refused_and_its_training_is_saved(
     loop: str, arguments: dict[str, Any], processes: Processes, tmp_path: Path
 ) -> None:
-    """Transformers 5.23.0 gives its optimizer only the trainable parameters (`Trainer.create_optimizer`).
-
-    Lightning 2.6.6 adds a parameter group at the start of an epoch (`BackboneFinetuning` in callbacks/finetuning.py).
-    """
-    pytest.importorskip({"plain": "torch", "trainer": "transformers"}.get(loop, loop))
+    """Transformers 5.23.0 gives its optimizer only the trainable parameters (`Trainer.create_optimizer`)."""
+    pytest.importorskip({"plain": "torch", "trainer": "transformers"}[loop])
     main, _ = train_on_two_machines(processes, tmp_path, command(loop, **arguments), ModelChangedError.exit_code)
     assert main.err.count("the script now trains parameters") == 1
     assert (
@@ -117,6 +113,23 @@ def test_script_that_unfreezes_layers_is_refused_and_its_training_is_saved(
     )
     assert "head.weight" in load_file(tmp_path / RUN_MODEL)
     assert not list(tmp_path.glob("*/model.pt"))
+
+
+def test_lightning_unfreezes_a_backbone_that_the_optimizer_has(processes: Processes, tmp_path: Path) -> None:
+    """The refusal of `BackboneFinetuning` recommends this."""
+    pytest.importorskip("lightning")
+    train_on_two_machines(processes, tmp_path, command("lightning"))
+    assert_samples_are_shared(tmp_path, num_epochs=2)
+    assert load_file(tmp_path / RUN_MODEL)["backbone.bias"].any()
+
+
+@pytest.mark.parametrize("is_probe_early", [False, True])
+def test_machines_share_a_training_with_a_periodic_probe(
+    is_probe_early: bool, processes: Processes, tmp_path: Path
+) -> None:
+    train_on_two_machines(processes, tmp_path, command("probed", is_probe_early=is_probe_early))
+    assert_samples_are_shared(tmp_path, num_epochs=3, num_repeated=staged_script.BATCH_SIZE)
+    torch.testing.assert_close(*(torch.load(tmp_path / name / "model.pt") for name in "ab"), rtol=0, atol=0)
 
 
 def test_second_training_with_unfrozen_layers_is_refused(processes: Processes, tmp_path: Path) -> None:
@@ -142,7 +155,7 @@ def test_second_training_with_unfrozen_layers_is_refused(processes: Processes, t
 def test_each_prompt_is_generated_on_one_machine(
     settings: dict[str, Any], processes: Processes, tmp_path: Path
 ) -> None:
-    """TRL 1.20.0 generates for `steps_per_generation` micro-batches at once, which defaults to the accumulation.
+    """TRL 1.21.0 generates for `steps_per_generation` micro-batches at once, which defaults to the accumulation.
 
     It buffers the result for `num_iterations` passes, and selects from it by counting its calls of `training_step`
     (`_prepare_inputs` in trl/trainer/grpo_trainer.py and rloo_trainer.py).

@@ -72,6 +72,28 @@ def plain(how: str, *, asks: bool = False, num_epochs: int = 2) -> nn.Module:
     return model
 
 
+def probed(*, is_probe_early: bool) -> nn.Module:
+    """Fit a linear probe after each epoch, with an optimizer that exists from the start or from its first use."""
+    model, loader = Net(), make_loader()
+    optimizer = AdamW(model.head.parameters())
+    probe = nn.Linear(1, 1)
+    probe_optimizer = AdamW(probe.parameters(), 0.1) if is_probe_early else None
+    for _ in range(3):
+        for numbers in loader:
+            model(numbers).backward()
+            optimizer.step()
+            optimizer.zero_grad()
+
+        probe_optimizer = probe_optimizer or AdamW(probe.parameters(), 0.1)
+        for numbers in torch.arange(NUM_SAMPLES).split(16):
+            with torch.no_grad():
+                features = model(numbers).reshape(1)
+            (probe(features) - 1).square().mean().backward()
+            probe_optimizer.step()
+            probe_optimizer.zero_grad()
+    return model
+
+
 def trainer(*, trains_twice: bool = False) -> nn.Module:
     from transformers import Trainer, TrainerCallback, TrainingArguments
 
@@ -112,7 +134,7 @@ def lightning() -> nn.Module:
             self.log("val_loss", self(numbers))
 
         def configure_optimizers(self) -> AdamW:
-            return AdamW(self.head.parameters())
+            return AdamW([{"params": layer.parameters()} for layer in (self.head, self.backbone)])
 
     model = Module()
     Trainer(max_epochs=2, accelerator="cpu", callbacks=BackboneFinetuning(1)).fit(model, make_loader(), make_loader())

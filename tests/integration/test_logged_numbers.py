@@ -239,10 +239,11 @@ def test_restarted_lightning_omits_the_mean_of_the_interrupted_epoch(address: st
         assert curves[name] == select(alone[name], [2 * STEPS - 1])
 
 
-def test_early_stopping_on_an_incomplete_total_is_refused(run: Any) -> None:
+def test_early_stopping_on_a_total_is_refused_in_the_first_step(run: Any) -> None:
     stopper = pytest.importorskip("lightning").pytorch.callbacks.EarlyStopping("tokens")
     with pytest.raises(ConfigError, match="monitors `tokens`"):
         train_lightning(run, callbacks=[stopper], max_epochs=2)
+    assert run.session.steps == 0
 
 
 def test_plain_loop_is_told_once_what_it_sees_in_skipped_steps(run: Any, caplog: pytest.LogCaptureFixture) -> None:

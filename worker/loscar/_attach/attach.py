@@ -41,6 +41,7 @@ from loscar._attach.schedule_check import ScheduleCutOffCheck
 from loscar._attach.splitting.batch_fingerprint import BatchFingerprinter
 from loscar._attach.splitting.local_state import state_root
 from loscar._attach.splitting.work_splitting import DRAIN_TIMEOUT_S
+from loscar._attach.unfreezing import FrozenWriteCheck
 from loscar._join import check_join_arguments, join, override_arguments
 from loscar._sync.worker import Worker
 from loscar._torch.backward_pass import after_backward, is_in_backward
@@ -291,7 +292,7 @@ class AttachContext:
 
     def _before_training_step(self, optimizer: Optimizer, worker: Worker) -> None:
         self._refuse_new_parameters(optimizer, worker)
-        self._roles.before_step(optimizer)
+        self._roles.before_step(optimizer, worker.steps if self.loop is None else self.loop.position.step)
         if optimizer is worker.step_counter.optimizer and self.gate is None:
             if worker.servers is not None:
                 self._schedule.before_step(optimizer, has_run_finished=worker.finished)
@@ -329,6 +330,8 @@ class AttachContext:
                 worker = self._join(model, {**detected, **(metadata or {})}, optimizer)
             worker.step_counter.began_within_step = make_loop is None
             self._roles = OptimizerRoles(worker, training.frozen, gate.early_leaves)
+            self._roles.warn_about_untrained_inputs(training.optimizers)
+            FrozenWriteCheck(worker, self._patches)
             if worker.status.splits_work:
                 gate.history.on_training_end = self._release_model
                 gate.before_question = lambda: self._refuse_new_parameters(worker.step_counter.optimizer, worker)

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Container
-from weakref import WeakKeyDictionary, WeakSet
+from collections.abc import Container, Iterable, Mapping
+from weakref import WeakKeyDictionary
 
+from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from loscar._attach.model_discovery import (
-    trainable_parameters,
-)
+from loscar._attach.loops.loop import MIN_TURN_STEPS
+from loscar._attach.model_discovery import trainable_parameters
+from loscar._attach.unfreezing import UNFREEZING_DOCS
 from loscar._sync.worker import Worker
 from loscar._torch.optimizer_hooks import parameters_of
 from loscar_core.errors import ConfigError, LoscarError, ModelChangedError
@@ -26,16 +27,27 @@ class OptimizerRoles:
 
     Args:
         frozen: The IDs of the parameters that were frozen when the script joined.
-        first_loss_inputs: The IDs of the tensors to which the script's first step has given a gradient.
+        first_loss_inputs: The tensors to which the script's first step has given a gradient, by ID.
     """
 
-    def __init__(self, worker: Worker, frozen: Container[int], first_loss_inputs: Container[int]) -> None:
-        self.unrelated: WeakSet[Optimizer] = WeakSet()
+    def __init__(self, worker: Worker, frozen: Container[int], first_loss_inputs: Mapping[int, Tensor]) -> None:
+        self.unrelated: WeakKeyDictionary[Optimizer, int] = WeakKeyDictionary()  # The `script_step` of its last step.
         self._worker = worker
         self._frozen = frozen
         self._synced_ids = set(map(id, worker.flat_model.parameters))
         self._first_loss_inputs = first_loss_inputs
         self._last_step_of: WeakKeyDictionary[Optimizer, int] = WeakKeyDictionary()  # Values of `worker.steps`.
+
+    def warn_about_untrained_inputs(self, optimizers: Iterable[Optimizer]) -> None:
+        """Warn if the first step has given gradients to parameters that no later optimizer will be allowed to train."""
+        known = self._synced_ids | {id(p) for optimizer in optimizers for p in parameters_of(optimizer)}
+        unknown = [p for key, p in self._first_loss_inputs.items() if key not in known and isinstance(p, nn.Parameter)]
+        if unknown:
+            log.warning(
+                "%d parameters receive gradients but have no optimizer yet, so the script is refused if it trains them "
+                "later. Give them to an optimizer before the first step, or freeze them if they are never trained",
+                len(unknown),
+            )
 
     def is_further_optimizer(self, optimizer: Optimizer) -> bool:
         """Return whether `optimizer` has taken steps beside the counted one."""
@@ -53,18 +65,21 @@ class OptimizerRoles:
         """Return whether the script trains parameters that were frozen when it joined."""
         return any(id(parameter) in self._frozen for parameter in trainable_parameters(optimizer))
 
-    def before_step(self, optimizer: Optimizer) -> None:
-        """Update the roles. Raises ConfigError if `optimizer` trains a part of the model that has not joined."""
+    def before_step(self, optimizer: Optimizer, script_step: int) -> None:
+        """Update the roles. Raises ConfigError if `optimizer` trains a part of the model that has not joined.
+
+        `script_step` counts the steps of the run's optimizers, including those that this machine has skipped.
+        """
         if optimizer in self.unrelated:
-            # An evaluation that fits a model of its own ends before the next step, whereas a part of the training
-            # takes turns with the model's optimizer.
-            takes_turns = self._worker.steps != self._last_step_of[optimizer]
+            # An evaluation may fit its own model now and then, whereas a part of the training takes turns with the run.
+            takes_turns = 0 < script_step - self.unrelated[optimizer] < MIN_TURN_STEPS
+            self.unrelated[optimizer] = script_step
             if takes_turns and trainable_parameters(optimizer):
                 raise _partial_average_error(optimizer)
         elif optimizer is not self._worker.step_counter.optimizer:
-            self._on_other_optimizer(optimizer)
+            self._on_other_optimizer(optimizer, script_step)
 
-    def _on_other_optimizer(self, optimizer: Optimizer) -> None:
+    def _on_other_optimizer(self, optimizer: Optimizer, script_step: int) -> None:
         """Handle a step of an optimizer other than the one whose steps count as the worker's training steps.
 
         An optimizer that shares parameters with the counted optimizer replaces it immediately. Any other optimizer is
@@ -86,7 +101,7 @@ class OptimizerRoles:
                     type(optimizer).__name__,
                 )
             if trained_ids.isdisjoint(synced_ids):
-                self.unrelated.add(optimizer)
+                self.unrelated[optimizer] = script_step
             if trained_ids.isdisjoint(map(id, trainable_parameters(counted))):
                 return
         elif previous_step != self._worker.steps:
@@ -111,5 +126,5 @@ def new_parameters_error() -> LoscarError:
     ).with_hint(
         "give these layers to the optimizer from the start, unfrozen and with a learning rate of 0. Or load the "
         "run's final model, which has all steps so far, and launch the next stage as a new run "
-        "(docs/reference/scripts.md#unfreezing-layers)"
+        f"({UNFREEZING_DOCS})"
     )

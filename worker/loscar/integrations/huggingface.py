@@ -20,6 +20,7 @@ from transformers.trainer_utils import TrainOutput, get_last_checkpoint
 from typing_extensions import Self
 
 from loscar._attach.attach import attached_blocks
+from loscar._attach.random_numbers import record_generators
 from loscar._attach.trainers.trackers import disable_wandb, mute_transformers
 from loscar._attach.trainers.trainer_integration import Role, TrainerIntegration, is_early_stopping
 from loscar._attach.trainers.trainer_loops import TransformersLoop
@@ -31,6 +32,9 @@ from loscar_core.errors import ConfigError
 log = logging.getLogger("loscar.worker")
 
 RESULT_FIELDS = "best_metric", "best_global_step", "best_model_checkpoint", "log_history"
+
+EPOCH_START_DIR = "loscar_epoch_start"
+"""Subdirectory of a checkpoint with the states that the global generators had before its epoch was shuffled."""
 
 LOADS_BEST_MODEL_FIRST = not hasattr(Trainer, "_finalize_training")
 """Whether the trainer loads its best model before it logs its summary, as Transformers 4 does."""
@@ -90,6 +94,8 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
     def __init__(self, servers: str | None, **options: Any) -> None:
         super().__init__(servers, **options)
         self._stoppers: list[Any] = []
+        self._resumed_checkpoint: str | None = None  # Until the first epoch begins.
+        self._rewind_to_epoch_start: Callable[[], object] = lambda: None
 
     def __enter__(self) -> Self:
         return self
@@ -109,9 +115,10 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
     ) -> Any:
         """Call the trainer's `train`, after preparing a worker that only trains."""
         self._predict_role(trainer.args.world_size)
-        if self._role is Role.TRAINS_ONLY:
+        self._resumed_checkpoint = _find_complete_checkpoint(resume_from_checkpoint, trainer.args.output_dir)
+        if self._role is Role.TRAINS_ONLY:  # This worker saves none. Without a checkpoint, it skips forward instead.
             _mute(trainer)
-            resume_from_checkpoint = _find_complete_checkpoint(resume_from_checkpoint, trainer.args.output_dir)
+            resume_from_checkpoint = self._resumed_checkpoint
         with self:
             handler = trainer.callback_handler
             self._patches.replace(handler, "call_event", partial(self._call_callbacks, handler))
@@ -165,10 +172,31 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
         trainer = _find_trainer()
         make_loop = partial(TransformersLoop, trainer)
         self._join(kwargs["model"], kwargs["optimizer"], metadata, make_loop)
+        self._patches.replace(trainer, "_save_rng_state", self._save_random_states)
         self._take_role_if_joined(args, state)
         if args.eval_on_start and self._ignores_results(state.global_step):  # `control` has no flag for it.
             args.eval_on_start = False
             self._patches.callback(setattr, args, "eval_on_start", True)
+
+    def on_epoch_begin(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
+    ) -> None:
+        """Shuffle a resumed epoch as before. The trainer restores the generators only after a sampler has used them."""
+        checkpoint, self._resumed_checkpoint = self._resumed_checkpoint, None
+        if not self._is_in_run:
+            return
+        if checkpoint is not None:
+            is_within_epoch = (state.epoch or 0) % 1 > 0
+            _find_trainer()._load_rng_state(str(Path(checkpoint, EPOCH_START_DIR if is_within_epoch else "")))
+        self._rewind_to_epoch_start = record_generators()
+
+    def _save_random_states(self, save: Callable[[str], None], directory: str) -> None:
+        """Add the generators' states from the beginning of the epoch to a checkpoint."""
+        save(directory)
+        return_to_present = record_generators()
+        self._rewind_to_epoch_start()
+        save(str(Path(directory, EPOCH_START_DIR)))
+        return_to_present()
 
     def _take_role_if_joined(self, args: TrainingArguments, state: TrainerState) -> None:
         """Prepare the trainer for its part in the run."""
@@ -180,6 +208,12 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
         is_logging = state.is_world_process_zero and any(map(_is_tracker, earlier_callbacks))
         saves_checkpoints = args.should_save and args.save_strategy != "no"
         self._take_role([(args.output_dir, "")] if saves_checkpoints else [], has_open_trackers=is_logging)
+        if getattr(args, "sync_ref_model", False) and (state.global_step or not self.session.status.joined_at_start):
+            log.warning(
+                "the reference model of sync_ref_model begins as the initial model again, because neither TRL nor the "
+                "run saves it. Its penalty therefore differs from that of an uninterrupted training "
+                "(docs/reference/libraries.md#resuming-a-trainer)"
+            )
         if self._role is Role.EQUAL:
             return
 
@@ -279,7 +313,7 @@ def _is_tracker(callback: object) -> bool:
 
 
 def _find_complete_checkpoint(requested: str | bool | None, output_dir: str) -> str | None:
-    """Resolve `resume_from_checkpoint` on a worker that saves none. Without a checkpoint, it skips forward instead."""
+    """Return the directory that `resume_from_checkpoint` stands for, or None if it holds no complete checkpoint."""
     if requested is True:
         requested = get_last_checkpoint(output_dir) if Path(output_dir).is_dir() else None
     # The main worker writes the trainer's state last.

@@ -48,6 +48,9 @@ log = logging.getLogger("loscar.worker")
 MIN_SKIPPED_PASSES, MIN_COMPUTED_PASSES = 16, 4
 """The cost of skipping is known after so many passes."""
 
+MIN_TURN_STEPS = 3
+"""Optimizers *take turns* if one takes fewer steps in a row. Longer runs of steps are stages or evaluations."""
+
 
 class BackwardCall(NamedTuple):
     """A script's call of `backward`. `run` performs it, with the losses multiplied by the given factor."""

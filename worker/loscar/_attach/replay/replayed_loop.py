@@ -6,28 +6,34 @@ those of an adversarial evaluation, always run.
 
 from __future__ import annotations
 
+import logging
 from collections import Counter, deque
 from collections.abc import Callable
 from typing import Any
+from weakref import WeakSet
 
 import torch
 from torch import nn
-from torch.optim import Optimizer
+from torch.optim import LBFGS, Optimizer
 
 from loscar._attach.deferred.deferred_batch import count_samples
 from loscar._attach.loops.interception import CallSite, ModuleInterceptor
-from loscar._attach.loops.loop import MIN_SKIPPED_PASSES, BackwardCall, Loop, LoopAdapter
+from loscar._attach.loops.loop import MIN_SKIPPED_PASSES, MIN_TURN_STEPS, BackwardCall, Loop, LoopAdapter
 from loscar._attach.loops.loop_end import find_loop_library
 from loscar._attach.loops.script_history import ScriptHistory
 from loscar._attach.loops.skipping_cost import Obstacle
 from loscar._attach.loops.step_position import StepPosition
+from loscar._attach.model_discovery import live_instances
 from loscar._attach.replay.model_pass import ModelPass, ReplayContext
 from loscar._attach.replay.output_replay import OutputReplay
 from loscar._attach.replay.zero_gradients import ZeroGradients
 from loscar._sync.worker import Worker
 from loscar._torch.backward_pass import release_saved_tensors
+from loscar._torch.optimizer_hooks import parameters_of
 from loscar._torch.patches import Patches
 from loscar._torch.script_clock import script_clock
+
+log = logging.getLogger("loscar.worker")
 
 NUM_DISCOVERY_PASSES = 3
 """Number of first passes in which the calls that are part of training are usually found."""
@@ -47,8 +53,11 @@ class ReplayedLoop(LoopAdapter):
         self._worker = worker
         self._interceptor = ModuleInterceptor(worker.flat_model.parameters, self._call_module)
         patches.callback(self._interceptor.close)
+        self._first_optimizers: WeakSet[Optimizer] = WeakSet()  # Those that the model has when it joins.
         if worker.status.splits_work:
             self.loop.start_splitting_plain_loop()
+            trains_model = worker.flat_model.shadow_weights.trains_model
+            self._first_optimizers.update(filter(trains_model, live_instances(Optimizer)))
         self._choose_advice()
         self._parameters = list(worker.flat_model.parameters)
         self._training_sites: set[CallSite] = set()
@@ -59,6 +68,7 @@ class ReplayedLoop(LoopAdapter):
         self._zero_gradients = ZeroGradients(self._parameters)
         self._stepped: list[Optimizer] = []  # The optimizers that have used the latest gradients.
         self._leaders: list[Optimizer] = []  # Each optimizer that has been the first to use a step's gradients.
+        self._num_turn_steps = 0  # Number of steps in a row that the last of these has begun.
         self._computed_calls_at_step = 0
         self._is_graph_retained = False  # By the latest backward call of the current step.
         self._calls_modules = False  # Whether training passes reach the weights through intercepted calls.
@@ -200,10 +210,7 @@ class ReplayedLoop(LoopAdapter):
         if self._stepped and not self._position.index and not unknown_sites and optimizer not in self._stepped:
             self._stepped.append(optimizer)
             return super().on_step(optimizer)
-        if optimizer in self._leaders[:-1]:
-            self.loop.refuse("its optimizers take turns, as in a GAN, so its passes depend on each other")
-        if self._leaders[-1:] != [optimizer]:
-            self._leaders.append(optimizer)
+        self._check_turns(optimizer)
 
         # No micro-batch was recognized in this step, so its calls of `backward` are new places of training.
         if not self._position.index:
@@ -230,3 +237,31 @@ class ReplayedLoop(LoopAdapter):
         self._stepped = [optimizer]
         self._version = self._weight_sums = None
         return applies
+
+    def _check_turns(self, optimizer: Optimizer) -> None:
+        """Count a step that `optimizer` begins, and refuse optimizers that take turns."""
+        if self._leaders[-1:] != [optimizer]:
+            if optimizer in self._leaders:
+                if self._num_turn_steps < MIN_TURN_STEPS:
+                    self.loop.refuse("its optimizers take turns, as in a GAN, so its passes depend on each other")
+                self._leaders.remove(optimizer)
+            self._leaders.append(optimizer)
+            self._num_turn_steps = 0
+        self._num_turn_steps += 1
+        if self._num_turn_steps == MIN_TURN_STEPS and self._first_optimizers:
+            self._warn_about_idle_optimizers()
+
+    def _warn_about_idle_optimizers(self) -> None:
+        """Warn once about an optimizer whose later steps may cause a refusal."""
+        # An optimizer for parameters that are being trained already is usually a part of a wrapper.
+        trained = {p for optimizer in (*self._leaders, *self._stepped) for p in parameters_of(optimizer)}
+        idle = [o for o in self._first_optimizers if isinstance(o, LBFGS) or not trained.issuperset(parameters_of(o))]
+        self._first_optimizers.clear()
+        if idle:
+            log.warning(
+                "the script's further optimizer %s has not taken a step yet, and its steps will be split too. If it "
+                "belongs to an evaluation, create it after the first step. If it will take turns with another, as in "
+                "a GAN, or repeat its closure, as LBFGS does, the script is refused then, unless you %s",
+                min(type(optimizer).__name__ for optimizer in idle),
+                self.loop.remedy,
+            )

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from copy import deepcopy
 from enum import Enum, auto
 from functools import partial
 from importlib import import_module
@@ -23,6 +24,7 @@ from loscar._attach.trainers.lightning_logs import LightningLogs
 from loscar._attach.trainers.trackers import disable_wandb, mute_lightning, scratch_directory
 from loscar._attach.trainers.trainer_integration import Role, TrainerIntegration, is_early_stopping
 from loscar._attach.trainers.trainer_loops import LightningLoop, has_epoch_hook
+from loscar._attach.unfreezing import UNFREEZING_DOCS
 from loscar._torch.model_metadata import dataset_metadata, tokenizer_metadata
 from loscar._torch.patches import Patches
 from loscar._torch.private_api import pytree
@@ -58,6 +60,7 @@ class LightningHooks(TrainerIntegration):
         self._logs: LightningLogs | None = None
         self._shared_random_state: Tensor | None = None  # During a validation, which has random numbers of its own.
         self._resumed_random_state: Tensor | None = None  # From loading a checkpoint to the next batch.
+        self._resumed_loaders: tuple[int, list[Any]] | None = None  # A checkpoint's epoch, and its loaders' states.
 
     def run_training(self, train: Callable[..., Any], trainer: Any, *args: Any, **kwargs: Any) -> Any:
         """Call the trainer's `fit`, after preparing a worker that only trains."""
@@ -83,7 +86,11 @@ class LightningHooks(TrainerIntegration):
 
     def on_load_checkpoint(self, trainer: Any, pl_module: Any, checkpoint: dict[str, Any]) -> None:
         """Shuffle like the workers that skip forward without a checkpoint. Lightning would repeat its first shuffle."""
-        if self._role is not Role.EQUAL and trainer.state.fn == "fit" and RANDOM_STATE_KEY in checkpoint:
+        if trainer.state.fn != "fit":
+            return
+        if states := checkpoint.get("loops", {}).get("fit_loop", {}).get("state_dict", {}).get("combined_loader"):
+            self._resumed_loaders = checkpoint["epoch"], deepcopy(states)  # Loading may consume the states.
+        if self._role is not Role.EQUAL and RANDOM_STATE_KEY in checkpoint:
             self._resumed_random_state = checkpoint[RANDOM_STATE_KEY].cpu()
             torch.set_rng_state(self._resumed_random_state)
 
@@ -94,6 +101,7 @@ class LightningHooks(TrainerIntegration):
             raise ConfigError(
                 f"a trainer of several processes needs DDP to join, not {type(trainer.strategy).__name__}"
             )
+        self._advance_stateful_loaders(trainer)
         owners = (pl_module, getattr(trainer, "datamodule", None))
         metadata = dataset_metadata(trainer.train_dataloader)
         metadata |= tokenizer_metadata(getattr(owner, "tokenizer", None) for owner in owners)
@@ -106,10 +114,28 @@ class LightningHooks(TrainerIntegration):
         self._patches.replace(call, "_call_lightning_module_hook", self._call_module)
         self._take_role_if_joined(trainer)
 
+    def _advance_stateful_loaders(self, trainer: Any) -> None:
+        """Begin the next epoch of loaders that were saved after an epoch's last batch, before they reported their end.
+
+        Lightning would train that epoch without batches, or in the order of the first epoch
+        (findings/lightning-loses-an-epoch-of-a-stateful-loader.sh).
+        """
+        saved_epoch, states = self._resumed_loaders or (math.inf, [])
+        self._resumed_loaders = None
+        # Lightning reads ahead in a loader without a length, which has therefore reported its end.
+        if trainer.current_epoch <= saved_epoch or trainer.num_training_batches == math.inf:
+            return
+        trainer.fit_loop._combined_loader._load_state_dicts(states)
+        iter(trainer.fit_loop._data_fetcher)  # The loaders return to the end of the saved epoch.
+        if self._resumed_random_state is not None:
+            torch.set_rng_state(self._resumed_random_state)
+        iter(trainer.fit_loop._data_fetcher)
+
     def _take_role_if_joined(self, trainer: Any) -> None:
         """Prepare the trainer for its part in the run."""
         if not self._awaits_role or self.session is None:
             return
+        _check_finetuning(trainer, self.session._worker.flat_model.parameters)
         is_logging = bool(trainer.loggers) and not _import_from_lightning(trainer, "utilities").rank_zero_only.rank
         self._take_role(_list_outputs(trainer), has_open_trackers=is_logging)
         if self._role is Role.EQUAL:
@@ -262,6 +288,29 @@ class _PartialMetrics(dict[str, Any]):
 def _import_from_lightning(trainer: Any, name: str) -> ModuleType:
     """Return a module of `lightning.pytorch` or `pytorch_lightning`, whichever defines the trainer."""
     return import_module(type(trainer.state).__module__.replace("trainer.states", name))
+
+
+def _check_finetuning(trainer: Any, synced: Iterable[Tensor]) -> None:
+    """Raise ConfigError if a callback will unfreeze parameters that are not `synced`, and warn if one may do so."""
+    callbacks, module = _import_from_lightning(trainer, "callbacks"), trainer.lightning_module
+    unsynced = set(module.parameters()).difference(synced)
+    remedy = (
+        "give the optimizer the later layers from the start, as its last parameter group. If they are too large for "
+        f"that, give them a learning rate of 0 instead of freezing them ({UNFREEZING_DOCS})"
+    )
+    for callback in trainer.callbacks:
+        if not unsynced or not isinstance(callback, callbacks.BaseFinetuning):
+            continue
+        name = type(callback).__name__
+        if type(callback).finetune_function is not callbacks.BackboneFinetuning.finetune_function:
+            log.warning("the script is refused if %s unfreezes layers that the run lacks. If it will, %s", name, remedy)
+            continue
+
+        epoch = callback.unfreeze_backbone_at_epoch
+        step = epoch * trainer.num_training_batches / trainer.accumulate_grad_batches  # Infinite if it is unknown.
+        ends_earlier = 0 <= (trainer.max_epochs or -1) <= epoch or 0 <= trainer.max_steps <= step < math.inf
+        if not ends_earlier and not unsynced.isdisjoint(module.backbone.parameters()):
+            raise ConfigError(f"{name} would unfreeze a backbone in epoch {epoch} that the run lacks").with_hint(remedy)
 
 
 def _mute_loggers(trainer: Any, patches: Patches) -> None:

@@ -25,6 +25,11 @@ TOTAL_METRICS = frozenset({"SumMetric", "MinMetric", "MaxMetric"})
 """The classes of TorchMetrics that correspond to Lightning's other reductions than the mean."""
 
 
+def _is_fed_by_passes(result: Any) -> bool:
+    """Return whether an entry of Lightning's results may get its values from the passes, as any metric object may."""
+    return result.meta.fx in PASS_HOOKS or not result.is_tensor
+
+
 def _is_total(result: Any) -> bool:
     """Return whether an entry of Lightning's results reduces an epoch in a way that needs all of its batches."""
     if result.is_tensor:
@@ -59,7 +64,19 @@ class LightningLogs:
             if self._is_gradient_inexact and (self._loop.is_skipping or hook in GRADIENT_HOOKS):
                 return
             self._measured.add((hook, name))
+        num_results = len(self._results)
         log(hook, name, *args, **kwargs)
+        if len(self._results) > num_results:
+            self._refuse_monitored_totals()
+
+    def _refuse_monitored_totals(self) -> None:
+        """Refuse a callback that monitors an epoch's total, which is incomplete as soon as another machine joins."""
+        monitored = {str(getattr(callback, "monitor", "")) for callback in self._trainer.callbacks}
+        for result in self._results.values():
+            meta = result.meta
+            if meta.on_epoch and _is_fed_by_passes(result) and _is_total(result):
+                for name in monitored & {meta.name, meta.forked_name(on_step=False)}:
+                    self._loop.refuse(f"a callback monitors `{name}`, which needs all batches", "monitor a mean")
 
     def _collect(self, collect: Callable[[bool], Any], on_step: bool) -> Any:
         """Return the values of the step or the epoch. Lightning would repeat an old value for each later step."""
@@ -70,8 +87,7 @@ class LightningLogs:
         # This worker has skipped some micro-batches, so remove the values that would need them.
         for _, result in self._results.valid_items():
             meta = result.meta
-            is_fed_by_passes = meta.fx in PASS_HOOKS or not result.is_tensor
-            if not is_fed_by_passes or not (meta.on_step if on_step else meta.on_epoch):
+            if not _is_fed_by_passes(result) or not (meta.on_step if on_step else meta.on_epoch):
                 continue
 
             name = meta.forked_name(on_step)
@@ -87,9 +103,6 @@ class LightningLogs:
 
     def _hide_total(self, metrics: Any, names: set[str]) -> None:
         """Replace an incomplete total by NaN, because the script's hooks would fail without its key."""
-        monitored = names & {str(getattr(callback, "monitor", "")) for callback in self._trainer.callbacks}
-        if monitored:
-            self._loop.refuse(f"a callback monitors `{min(monitored)}`, which needs all batches", "monitor a mean")
         for values in (metrics["callback"], metrics["pbar"]):
             values.update({name: values[name] * math.nan for name in names & values.keys()})
 

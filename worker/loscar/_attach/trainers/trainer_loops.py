@@ -154,6 +154,11 @@ class TransformersLoop(_TrainerLoop):
             self.loop.refuse(
                 "GreedyLR follows the evaluations, which only the main worker runs", "use a fixed schedule"
             )
+        if trainer.args.auto_find_batch_size:
+            log.warning(
+                "the script is refused if auto_find_batch_size restarts its trainer, which any step that runs out of "
+                "memory may cause. To rule that out, use a fixed batch size"
+            )
         patches.replace(trainer, "training_step", self._training_step)
         if hasattr(trainer, "_get_num_items_in_batch"):
             patches.replace(trainer, "_get_num_items_in_batch", self._count_labels)
