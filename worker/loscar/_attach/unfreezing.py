@@ -50,8 +50,8 @@ def find_followed(model: nn.Module, optimizers: Sequence[Optimizer], options: Ma
     named = {unwrapped_name(model, name): p for name, p in model.named_parameters()}
     buffers = {named.get(name) for name in options.get("extra_buffers", ())}
     held = {p for optimizer in optimizers for p in parameters_of(optimizer)} - buffers
-    frozen = {p for p in held if not p.requires_grad and type(p) is nn.Parameter and p.dtype in FLOAT_DTYPES}
     trained = {p for p in held if p.requires_grad}
+    frozen: set[Tensor] = {p for p in held - trained if type(p) is nn.Parameter and p.dtype in FLOAT_DTYPES}
 
     if any(hasattr(module, "peft_config") for module in model.modules()):
         omitted, reason = frozen, "they are the base of PEFT's adapters"
@@ -94,7 +94,7 @@ def _find_copies(frozen: set[Tensor], trained: set[Tensor]) -> set[Tensor]:
     # The layers of a stack, such as `nn.TransformerEncoder`, may begin as copies of each other.
     modules = live_instances(nn.Module)
     for stack in (module for module in modules if isinstance(module, nn.ModuleList | nn.Sequential)):
-        layer_of = {p: layer for layer in stack.children() for p in layer.parameters()}
+        layer_of: dict[Tensor, nn.Module] = {p: layer for layer in stack.children() for p in layer.parameters()}
         pairs = [pair for pair in pairs if len({layer_of[p] for p in pair if p in layer_of}) < 2]
 
     # Biases and other small tensors are recognized by the module to which they belong.

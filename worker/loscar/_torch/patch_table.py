@@ -75,7 +75,6 @@ PATCHES = (
     Patch("transformers:Trainer._get_num_items_in_batch", "trainer_loops", "Loads no labels for a skipped step."),
     Patch("transformers:Trainer.log", "huggingface", "Corrects the loss before a subclass derives numbers from it."),
     Patch("transformers:Trainer.evaluate", "huggingface", "Lets the others train on, and keeps the shuffles equal."),
-    Patch("transformers:Trainer._save_rng_state", "huggingface", "Saves the state that has shuffled the epoch."),
     Patch("transformers:Trainer.is_world_process_zero", "trackers", "Leaves the trackers to the main worker."),
     Patch("transformers.trainer:CallbackHandler.call_event", "huggingface", "Holds callbacks to the worker's role."),
     # Lightning

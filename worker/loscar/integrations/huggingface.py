@@ -16,7 +16,7 @@ from typing import Any
 
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 from transformers.trainer import TRAINER_STATE_NAME
-from transformers.trainer_utils import TrainOutput, get_last_checkpoint
+from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR, TrainOutput, get_last_checkpoint
 from typing_extensions import Self
 
 from loscar._attach.attach import attached_blocks
@@ -172,7 +172,6 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
         trainer = _find_trainer()
         make_loop = partial(TransformersLoop, trainer)
         self._join(kwargs["model"], kwargs["optimizer"], metadata, make_loop)
-        self._patches.replace(trainer, "_save_rng_state", self._save_random_states)
         self._take_role_if_joined(args, state)
         if args.eval_on_start and self._ignores_results(state.global_step):  # `control` has no flag for it.
             args.eval_on_start = False
@@ -189,14 +188,6 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
             is_within_epoch = (state.epoch or 0) % 1 > 0
             _find_trainer()._load_rng_state(str(Path(checkpoint, EPOCH_START_DIR if is_within_epoch else "")))
         self._rewind_to_epoch_start = record_generators()
-
-    def _save_random_states(self, save: Callable[[str], None], directory: str) -> None:
-        """Add the generators' states from the beginning of the epoch to a checkpoint."""
-        save(directory)
-        return_to_present = record_generators()
-        self._rewind_to_epoch_start()
-        save(str(Path(directory, EPOCH_START_DIR)))
-        return_to_present()
 
     def _take_role_if_joined(self, args: TrainingArguments, state: TrainerState) -> None:
         """Prepare the trainer for its part in the run."""
@@ -271,8 +262,15 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
             self._run.finish_training()
 
     def on_save(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
+        """Add the generators' states from the beginning of the epoch to the new checkpoint."""
         self._run.global_model_scope.close()
         self._has_new_results = True
+        checkpoint = Path(args.output_dir, f"{PREFIX_CHECKPOINT_DIR}-{state.global_step}")
+        if self._is_in_run and checkpoint.is_dir() and not args.save_only_model:
+            return_to_present = record_generators()
+            self._rewind_to_epoch_start()
+            _find_trainer()._save_rng_state(str(checkpoint / EPOCH_START_DIR))
+            return_to_present()
 
     def on_train_end(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
