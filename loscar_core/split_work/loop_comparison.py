@@ -16,14 +16,20 @@ from loscar_core.split_work.micro_batches import (
     behind_run_error,
 )
 from loscar_core.split_work.scheduled_worker import ScheduledWorker
+from loscar_core.split_work.sketches import find_different_tensors
 
 NUM_COMPARED_STEPS = 4
 """Loops differ if this many steps in a row do. A single step may differ by chance."""
+
+MAX_UNCOMPARED_STEPS = 16
+"""Only some steps have a sketch, but two loops with more common steps than this should both have one."""
 
 MAX_SCHEDULE_LAG_STEPS, RATE_TOLERANCE = 8, 0.05
 """Some loops omit their scheduler's step after an overflow, which only the machine that computes the step notices."""
 
 MAX_REPORTED_DIFFERENCES = 8
+
+OTHER_SAMPLES = "its dataset has other samples than the run's at the same indices"
 
 
 def _refusal(reference: ScheduledWorker, difference: str, remedy: str = "Use the same command") -> ConfigError:
@@ -59,6 +65,32 @@ def compare_settings(worker: ScheduledWorker, reference: ScheduledWorker) -> lis
     return [f"worker {worker.name} differs from {other}: {text}" for text in differences[:MAX_REPORTED_DIFFERENCES]]
 
 
+def compare_probes(worker: ScheduledWorker, reference: ScheduledWorker) -> bool | None:
+    """Return whether the datasets of a joining script have the run's samples, or None if that is unknown.
+
+    Raises:
+        ConfigError: If the datasets differ, although both loops have started at the same step. A script that resumes
+            from its own checkpoint may be in another stage of a curriculum, so its difference is only returned.
+    """
+    if not worker.probes or len(worker.probes) != len(reference.probes):
+        return None
+    for own, other in zip(worker.probes, reference.probes, strict=True):
+        if own.dataset_size != other.dataset_size:
+            error = _dataset_size_error(reference, own.dataset_size, other.dataset_size)
+        elif any(map(find_different_tensors, own.batches, other.batches)):
+            error = _refusal(reference, OTHER_SAMPLES, "Sort lists of files, seed random splits, and use the same data")
+        else:
+            continue
+        if own.step == other.step:
+            raise error
+        return False
+    return True if all(probe.batches for probe in worker.probes + reference.probes) else None
+
+
+def _dataset_size_error(reference: ScheduledWorker, ours: int, theirs: int) -> ConfigError:
+    return _refusal(reference, f"this script's dataset has {ours} samples instead of {theirs}", "Use the same data")
+
+
 class CommonSteps:
     """The steps of which both loops have reported a fingerprint.
 
@@ -91,11 +123,6 @@ class CommonSteps:
     def always_equal(self, field: str) -> bool:
         return all(own == other for own, other in self.values(field))
 
-    @property
-    def has_common_order(self) -> bool:
-        """Whether both loops are known to have read the same indices in one of the latest steps."""
-        return any(own == other != 0 for own, other in self.values("order"))
-
 
 # --- Differences for which a worker is refused --------------------------------------------------------------
 
@@ -110,10 +137,7 @@ def _check_length(steps: CommonSteps) -> ConfigError | None:
 def _check_dataset(steps: CommonSteps) -> ConfigError | None:
     if not steps.always_differ("dataset_size"):
         return None
-    ours, theirs = steps.values("dataset_size")[0]
-    return _refusal(
-        steps.reference, f"this script's dataset has {ours} samples instead of {theirs}", "Use the same data"
-    )
+    return _dataset_size_error(steps.reference, *steps.values("dataset_size")[0])
 
 
 def _check_samples_per_step(steps: CommonSteps) -> ConfigError | None:
@@ -153,43 +177,42 @@ REFUSING_CHECKS = _check_length, _check_dataset, _check_samples_per_step, _check
 # --- Differences that cause a warning -----------------------------------------------------------------------
 
 
-def _check_comparability(steps: CommonSteps) -> str | None:
+def check_comparability(steps: CommonSteps) -> str | None:
+    """Find a loop whose data are neither known to be the run's, nor known to differ."""
+    name, data = steps.worker.name, steps.worker.data
     has_indices = any(map(all, steps.values("first_sample")))
-    if has_indices or not steps.always_differ("num_micro_batches"):
+    if not has_indices and steps.always_differ("num_micro_batches"):
+        return (
+            f"worker {name} has {_describe_division(steps)}, and its samples cannot be compared with the run's. Unless "
+            "its epochs have the same order and number of steps, samples are repeated and missed"
+        )
+
+    if data.unexplained_step is not None:
+        reason = f"they have other values in step {data.unexplained_step + 1}, which may be due to random augmentation"
+    elif data.has_equal_probes is False:
+        reason = "its dataset has other samples, which may be due to starting at another step"
+    elif not (data.has_equal_probes or data.has_compared_values) and any(islice(steps, MAX_UNCOMPARED_STEPS, None)):
+        reason = "the two have no batch of tensors in common"
+    else:
         return None
     return (
-        f"worker {steps.worker.name} has {_describe_division(steps)}, and its samples cannot be compared with the "
-        "run's. Unless its epochs have the same order and number of steps, samples are repeated and missed"
+        f"the inputs of worker {name} cannot be compared with the run's: {reason}. Check that it has the same data, "
+        "and reads them in the same order (docs/reference/scripts.md#differences-between-machines)"
     )
 
 
-def _check_order(steps: CommonSteps) -> str | None:
-    has_other_batches = steps.always_differ("order") or steps.always_differ("digest")
-    if not has_other_batches or steps.has_common_order or not steps.always_equal("num_micro_batches"):
+def check_order(steps: CommonSteps) -> str | None:
+    """Find a loop whose data loader draws other indices."""
+    if not (steps.always_differ("order") and steps.always_equal("num_micro_batches")):
         return None
 
     # With independent orders and equal shares, a sample is in both halves, or in neither, with probability 1/4.
-    newest, oldest = steps.latest[0][0], steps.latest[-1][0]
-    if newest.order:
-        count = f"In that order, about {newest.dataset_size // 4} of the {newest.dataset_size}"
-    else:
-        count = "Check that it has the same data. Unless only its augmentation differs, about 25% of the"
+    size, oldest = steps.latest[0][0].dataset_size, steps.latest[-1][0]
     return (
         f"worker {steps.worker.name} reads other batches than the run from step {oldest.step + 1} on or earlier. "
-        f"{count} samples of each shared epoch are repeated, and as many are missed. "
-        "To avoid that, seed the shuffle with the epoch's number, and let a parallel loader keep the order"
+        f"In that order, about {size // 4} of the {size} samples of each shared epoch are repeated, and as many are "
+        "missed. To avoid that, seed the shuffle with the epoch's number, and let a parallel loader keep the order"
     )
-
-
-WARNING_CHECKS = _check_comparability, _check_order
-
-
-def has_other_values(steps: CommonSteps) -> bool:
-    """Return whether the same indices give other samples. Only the worker can tell whether that is augmentation."""
-    if not (steps.has_common_order and steps.always_equal("order") and steps.always_equal("num_micro_batches")):
-        return False
-    differ = (own.digest != other.digest for own, other in steps if own.digest and other.digest)  # Both have loaded.
-    return sum(islice(differ, NUM_COMPARED_STEPS)) == NUM_COMPARED_STEPS and all(differ)
 
 
 def _describe_division(steps: CommonSteps) -> str:

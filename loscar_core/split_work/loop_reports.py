@@ -55,7 +55,7 @@ def on_micro_batch_report(server: ServerState, member: Member, report: MicroBatc
     worker.rtt_s = member.stats.speed.usual_rtt_s
 
     # Check that this loop does the same training as the run, and so do the loops that have waited for it.
-    has_other_values = _compare_with_run(server, member, worker)
+    _compare_with_run(server, member, worker)
     if is_main and known is None:
         _compare_waiting_loops(server)
 
@@ -69,7 +69,7 @@ def on_micro_batch_report(server: ServerState, member: Member, report: MicroBatc
             _warn_if_surplus(server, member, worker)
 
     plan_if_due(server)
-    return MicroBatchReceipt(worker.num_trained, has_other_values, server.checkpoint_step)
+    return MicroBatchReceipt(worker.num_trained, tuple(sorted(worker.data.different_tensors)), server.checkpoint_step)
 
 
 def plan_if_due(server: ServerState) -> None:
@@ -91,23 +91,24 @@ def plan_if_due(server: ServerState) -> None:
             aggregator.weighting.on_step_size(worker.name, max(share, 1 / scheduler.shape.cells_per_step))
 
 
-def _compare_with_run(server: ServerState, member: Member, worker: ScheduledWorker) -> bool:
-    """Refuse or warn of a loop that differs from the run's, and return whether it reads other values."""
+def _compare_with_run(server: ServerState, member: Member, worker: ScheduledWorker) -> None:
+    """Refuse or warn of a loop that differs from the run's."""
     split_run, by_name = server.split_run, server.members.names.by_name
     main = by_name.get(server.config.main_worker)
     reference = split_run.choose_reference(worker, awaits_main_worker=main not in (None, member))
     worker.is_on_hold = reference is None
     if reference is None:
-        return False
+        return
 
     differences = split_run.compare(worker, reference, has_trained=member.stats.report.steps > 0)
     for text in differences.settings:
         server.warn_while(lambda: server.takes_part(member), text, member, by_name.get(reference.name))
-    if differences.batches and member.should_warn_once(OneTimeWarning.BATCH_ORDER):
-        server.warn(differences.batches[0], *server.members.workers())
+    if differences.order and member.should_warn_once(OneTimeWarning.BATCH_ORDER):
+        server.warn(differences.order, *server.members.workers())
+    if differences.comparability and member.should_warn_once(OneTimeWarning.INCOMPARABLE_DATA):
+        server.warn(differences.comparability, *server.members.workers())
     if member is main and worker.has_trained and reference is not worker:
         split_run.replace_reference(worker, reference)
-    return differences.has_other_values
 
 
 def _compare_waiting_loops(server: ServerState) -> None:

@@ -16,6 +16,7 @@ from itertools import islice, takewhile
 
 from loscar_core.errors import ConfigError, MalformedMessageError
 from loscar_core.split_work.ranges import MAX_REPORTED_RANGES, merge_ranges, split_ranges, subtract_ranges, total_length
+from loscar_core.split_work.sketches import check_sketches
 
 TickRange = tuple[int, int]
 """A half-open range [start, stop) of ticks."""
@@ -27,6 +28,7 @@ MAX_MICRO_BATCHES_PER_STEP = 1 << 12
 MAX_HELD_MICRO_BATCHES = 1024
 MAX_REPORTED_STEPS = 256
 MAX_REPORTED_SETTINGS = 128
+MAX_PROBED_DATASETS = 4
 MAX_PASS_S = 3600.0
 MAX_TICK = 1 << 62
 
@@ -41,6 +43,9 @@ NUM_FIRST_STEPS = 7
 
 MAX_SAMPLED_STEPS = 8
 """Limit of the fingerprints in a regular report. Only the main worker sends all, for comparison with the others."""
+
+MIN_PROBED_BATCHES, MAX_PROBED_BATCHES = 4, 64
+"""Size of a `DatasetProbe`. Fewer batches could pass for reproducible by chance."""
 
 NUM_COMPARED_PAUSES = 4
 MIN_STEPS_TO_UNKNOWN_PAUSE = 16
@@ -116,23 +121,49 @@ class StepFingerprint:
     """What a worker's loop has read in one optimizer step, whether it has computed the step or not.
 
     Attributes:
-        digest: A 32-bit hash of the values in the step's first batch, or 0 if they are unknown.
+        sketch: The sketch of the step's first batch, which is empty in most steps.
         num_samples: Number of samples in all micro-batches of the step, or 0 if it is unknown.
         order: A 32-bit hash of the indices of the first batch's samples, or 0 if they are unknown.
         dataset_size: Number of samples in the dataset of those indices, or 0.
         learning_rate: The script's highest learning rate, or 0 if it is unknown.
         first_sample: A 32-bit hash of the index of the step's first sample, or 0 if it is unknown. Unlike `order`, it
             does not depend on the size of the micro-batches.
+        input_sketch: The sketch of what the script has made of a data loader's batch and passed to its model. Only a
+            loop's first passes have it.
     """
 
     step: int
-    digest: int
+    sketch: bytes
     num_micro_batches: int
     num_samples: int
     order: int = 0
     dataset_size: int = 0
     learning_rate: float = 0.0
     first_sample: int = 0
+    input_sketch: bytes = b""
+
+    def __post_init__(self) -> None:
+        check_sketches(self.sketch, self.input_sketch)
+
+
+@dataclass(frozen=True, slots=True)
+class DatasetProbe:
+    """Samples that a loop has loaded from fixed indices with fixed seeds, whatever its own order and batch size.
+
+    Attributes:
+        step: The script's step at which the loop has started. A dataset may change as the training advances.
+        batches: The sketches of small batches from all parts of the dataset. There are none if the dataset is too slow,
+            or if the same index and seed do not always give the same sample.
+    """
+
+    step: int
+    dataset_size: int
+    batches: tuple[bytes, ...] = ()
+
+    def __post_init__(self) -> None:
+        check_sketches(*self.batches)
+        if len(self.batches) > MAX_PROBED_BATCHES:
+            raise MalformedMessageError(f"the probe of a dataset cannot have {len(self.batches)} batches")
 
 
 @dataclass(frozen=True, slots=True)
@@ -180,6 +211,7 @@ class MicroBatchReport:
         is_interrupted: Whether the loop has ended through an error or a signal, and is sending its last updates.
         next_pause: The tick at which the loop is expected to evaluate or save next, or 0 while it catches up.
         steps_per_group: If above 1, each group of this many steps should go to one worker.
+        probes: One for each dataset that the loop's first step reads, until the first reply.
     """
 
     per_step: int
@@ -205,6 +237,7 @@ class MicroBatchReport:
     is_interrupted: bool = False
     next_pause: int = 0
     steps_per_group: int = 0
+    probes: tuple[DatasetProbe, ...] = ()
 
     @property
     def wants_work(self) -> bool:
@@ -218,6 +251,8 @@ class MicroBatchReport:
             raise MalformedMessageError("a micro-batch report has durations that are out of range")
         if len(self.steps) > MAX_REPORTED_STEPS or len(self.settings) > MAX_REPORTED_SETTINGS:
             raise MalformedMessageError("a micro-batch report has too many steps or settings")
+        if len(self.probes) > MAX_PROBED_DATASETS:
+            raise MalformedMessageError("a micro-batch report has too many probes")
 
 
 @dataclass(frozen=True, slots=True)
@@ -226,12 +261,13 @@ class MicroBatchReceipt:
 
     Attributes:
         num_trained: Number of the worker's micro-batches that the server has recorded.
-        has_other_values: Whether this loop reads the run's sample indices, but always gets other values for them.
+        different_tensors: The positions in a batch of the tensors that have had other values than the run's for the
+            same sample indices.
         checkpoint_step: The script's step in the server's newest checkpoint, or 0.
     """
 
     num_trained: int = 0
-    has_other_values: bool = False
+    different_tensors: tuple[int, ...] = ()
     checkpoint_step: int = 0
 
 

@@ -14,12 +14,14 @@ from loscar_core.split_work.micro_batches import (
     MAX_TICK,
     NUM_FIRST_STEPS,
     TICKS_PER_STEP,
+    DatasetProbe,
     MicroBatchReport,
     ScriptSetting,
     StepFingerprint,
     TickRange,
 )
 from loscar_core.split_work.ranges import find_offset, subtract_merged_ranges, total_length
+from loscar_core.split_work.sketches import find_different_tensors
 from loscar_core.split_work.window_planner import SLOW_PASS_FACTOR, LoopForecast
 
 MIN_COMPUTE_COST_FRACTION = 0.1
@@ -49,6 +51,41 @@ class _Milestone(NamedTuple):
     num_begun: float = 0.0
 
 
+@dataclass(slots=True)
+class DataEvidence:
+    """What the comparisons with the reference loop have shown about a worker's data.
+
+    Attributes:
+        has_equal_probes: Whether the probes of its datasets were the run's, or None if they could not be compared.
+        has_compared_values: Whether both loops have had a sketch of the same batch.
+        different_tensors: The positions in a batch of the tensors that have differed for the same sample indices.
+        unexplained_step: The first step whose values have differed, although nothing shows whether the cause was
+            other data or random augmentation. None if there was no such step.
+    """
+
+    has_equal_probes: bool | None = None
+    has_compared_values: bool = False
+    different_tensors: set[int] = field(default_factory=set)
+    unexplained_step: int | None = None
+
+    def compare_values(self, own: StepFingerprint, other: StepFingerprint) -> bool:
+        """Compare the sketches of a step in which both loops should have read the same batch. Return if they match."""
+        self.has_compared_values = True
+        different = find_different_tensors(own.sketch, other.sketch)
+        has_indices = own.order and other.order
+        if has_indices:
+            self.different_tensors |= different
+
+        if different:
+            # If the datasets are equal, the worker either finds random augmentation in these tensors or leaves.
+            is_unexplained = not (has_indices and self.has_equal_probes)
+        else:
+            is_unexplained = bool(find_different_tensors(own.input_sketch, other.input_sketch))
+        if is_unexplained and self.unexplained_step is None:
+            self.unexplained_step = own.step
+        return not different
+
+
 @dataclass(slots=True, eq=False)
 class ScheduledWorker:
     """What the server knows about one worker's loop.
@@ -64,7 +101,8 @@ class ScheduledWorker:
         is_on_hold: Whether it gets nothing, because the main worker has yet to report the loop to compare it with.
         steps: The loop's recent steps, by their number.
         settings: The script's settings, by name.
-        are_settings_checked: Whether the settings have been compared with the run's.
+        probes: Samples of the script's datasets.
+        are_settings_checked: Whether the settings and the probes have been compared with the run's.
         has_equal_batches: Whether all of its compared batches were the run's, or None if none could be compared.
         num_trained: Number of micro-batches that the worker has reported as trained.
         num_unsent: Estimated number of those that no round had collected when it lost its connection.
@@ -87,6 +125,8 @@ class ScheduledWorker:
     is_on_hold: bool = False
     steps: dict[int, StepFingerprint] = field(default_factory=dict)
     settings: dict[str, ScriptSetting] = field(default_factory=dict)
+    probes: tuple[DatasetProbe, ...] = ()
+    data: DataEvidence = field(default_factory=DataEvidence)
     are_settings_checked: bool = False
     has_equal_batches: bool | None = None
     num_trained: int = 0
@@ -181,27 +221,33 @@ class ScheduledWorker:
 
     def record_script(self, report: MicroBatchReport) -> None:
         self.settings = self.settings or {setting.name: setting for setting in report.settings}
+        self.probes = self.probes or report.probes
         self.steps |= {fingerprint.step: fingerprint for fingerprint in report.steps}
         # The first steps stay, because a fast loop that joins late may have no other step in common with this one.
         for step in list(islice(self.steps, NUM_FIRST_STEPS, max(0, len(self.steps) - MAX_COMPARED_STEPS))):
             del self.steps[step]
 
     def compare_batches(self, reference: ScheduledWorker, steps: Iterable[int]) -> None:
-        """Update `has_equal_batches` with the given steps, as far as both loops have reported them."""
-        for step in self.steps.keys() & steps & reference.steps.keys():
+        """Update `has_equal_batches` and `data` with the given steps, as far as both loops have reported them."""
+        for step in sorted(self.steps.keys() & steps & reference.steps.keys()):
             own, other = self.steps[step], reference.steps[step]
             if own.dataset_size != other.dataset_size:
                 continue  # One of the fingerprints describes the last batch of an evaluation.
-            hashes = (own.order, other.order) if own.order and other.order else (own.digest, other.digest)
-            if own.num_micro_batches != other.num_micro_batches:
+            has_indices = own.order and other.order
+            if own.num_micro_batches != other.num_micro_batches or (has_indices and own.order != other.order):
                 self.has_equal_batches = False
-            elif all(hashes) and self.has_equal_batches is not False:
-                self.has_equal_batches = hashes[0] == hashes[1]
+                continue
+            has_values = own.sketch and other.sketch
+            has_equal_values = has_values and self.data.compare_values(own, other)
+            if (has_indices or has_values) and self.has_equal_batches is not False:
+                self.has_equal_batches = bool(has_indices or has_equal_values)
 
     def describe_script(self) -> MicroBatchReport:
         settings = tuple(self.settings.values())[:MAX_REPORTED_SETTINGS]
         steps = tuple(self.steps.values())[-MAX_REPORTED_STEPS:]
-        return MicroBatchReport(self.report.per_step, self.report.total_steps, steps=steps, settings=settings)
+        return MicroBatchReport(
+            self.report.per_step, self.report.total_steps, steps=steps, settings=settings, probes=self.probes
+        )
 
     @property
     def cells_per_step(self) -> int:

@@ -10,10 +10,11 @@ from typing import NamedTuple
 from loscar_core.split_work.link_record import LinkRecord
 from loscar_core.split_work.loop_comparison import (
     REFUSING_CHECKS,
-    WARNING_CHECKS,
     CommonSteps,
+    check_comparability,
+    check_order,
+    compare_probes,
     compare_settings,
-    has_other_values,
 )
 from loscar_core.split_work.micro_batch_schedule import MicroBatchScheduler
 from loscar_core.split_work.micro_batches import (
@@ -29,13 +30,13 @@ class LoopDifferences(NamedTuple):
 
     Attributes:
         settings: A warning for each setting that differs. Only a loop's first comparison has them.
-        batches: Warnings that the loop may read its samples in another order.
-        has_other_values: Whether the loop gets other samples from the same indices.
+        order: A warning that the loop reads its samples in another order, or None.
+        comparability: A warning that the loop's data cannot be compared with the run's, or None.
     """
 
     settings: list[str]
-    batches: list[str]
-    has_other_values: bool
+    order: str | None = None
+    comparability: str | None = None
 
 
 class SplitRun:
@@ -74,23 +75,24 @@ class SplitRun:
         settings = []
         if not worker.are_settings_checked:
             settings = compare_settings(worker, reference)
+            worker.data.has_equal_probes = compare_probes(worker, reference)
             worker.are_settings_checked = True
         self._compare_batches(worker, reference)
         if worker is reference:
-            return LoopDifferences(settings, [], has_other_values=False)
+            return LoopDifferences(settings)
 
         steps = CommonSteps(worker, reference, has_trained=has_trained)
         for check in REFUSING_CHECKS:
             if (error := check(steps)) is not None:
                 raise error
-        warnings = [warning for check in WARNING_CHECKS if (warning := check(steps))]
-        return LoopDifferences(settings, warnings, has_other_values(steps))
+        return LoopDifferences(settings, check_order(steps), check_comparability(steps))
 
     def replace_reference(self, main: ScheduledWorker, old: ScheduledWorker) -> None:
         """Make the loop of a restarted main worker the reference, once it has passed the comparison and trained."""
         # A script that has resumed from its own checkpoint cannot tell its initial settings.
         initial = {name: setting for name, setting in old.settings.items() if setting.must_match}
         main.settings = initial | main.settings
+        main.probes = old.probes or main.probes
         main.is_excluded = False
         self.scheduler.reference = main
         for other in self.scheduler.workers.values():  # They may have trained on without the main worker.

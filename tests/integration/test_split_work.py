@@ -330,7 +330,7 @@ def test_batches_that_drift_apart_and_other_settings_are_reported(processes: Pro
         start_small_script(processes, server, tmp_path, *words) for words in (("a", "0.01", "60"), ("b", "0.01", "60"))
     ]
     assert [worker.wait(WORKER_DEADLINE_S) for worker in workers] == [0, 0]
-    assert re.search(r"reads other batches than the run from step \d+ on.*25% of the samples", server.err)
+    assert len(re.findall(r"cannot be compared with the run's: they have other values in step \d+", server.err)) == 1
     assert "micro-batches: about " in server.err
     for process in (server, *workers):
         assert re.search(r"argument 1 is [ab] instead of [ab]", process.err)

@@ -201,5 +201,5 @@ class SimulatedLoop:
             num_timed=stats.steps,
             busy_s=max(0.0, stats.clock() - self._began_s),
             has_ended=stats.draining,
-            steps=(StepFingerprint(step=0, digest=1, num_micro_batches=1, num_samples=0),),  # All read equal batches.
+            steps=(StepFingerprint(0, b"", num_micro_batches=1, num_samples=0, order=1),),  # All read equal batches.
         )

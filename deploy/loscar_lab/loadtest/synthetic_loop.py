@@ -15,6 +15,7 @@ from loscar.client.connection import Connection
 from loscar_core.split_work.micro_batches import (
     MAX_REPORTED_STEPS,
     MAX_SAMPLED_STEPS,
+    NUM_FIRST_STEPS,
     TICKS_PER_STEP,
     MicroBatchReport,
     StepFingerprint,
@@ -25,11 +26,17 @@ BATCH_HASH = 0xFFFF_FFFF
 TOTAL_STEPS = 10**10
 """Length of the script. In a short run, the server would dismiss the workers with slow links."""
 
+BATCH_SKETCH = bytes(20)
+"""A sketch with the size of two tensors, such as inputs and labels."""
+
 
 @lru_cache(maxsize=16 * MAX_REPORTED_STEPS)
 def _make_fingerprint(step: int) -> StepFingerprint:
     """Return the fingerprint of a step with the fields that a script with a data loader reports."""
-    return StepFingerprint(step, 0, 1, 32, BATCH_HASH, dataset_size=50_000, learning_rate=1e-3, first_sample=BATCH_HASH)
+    sketch = b"" if step % NUM_FIRST_STEPS else BATCH_SKETCH
+    return StepFingerprint(
+        step, sketch, 1, 32, BATCH_HASH, dataset_size=50_000, learning_rate=1e-3, first_sample=BATCH_HASH
+    )
 
 
 class SyntheticLoop:

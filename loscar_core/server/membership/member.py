@@ -92,6 +92,7 @@ class OneTimeWarning(Enum):
 
     DELAYS_ROUNDS = auto()
     BATCH_ORDER = auto()
+    INCOMPARABLE_DATA = auto()
     STOP_DENIED = auto()
     BATCHES = auto()
     SURPLUS = auto()

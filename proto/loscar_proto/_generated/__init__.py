@@ -1,3 +1,3 @@
 """Generated from proto/loscar/v1/parameter_server.proto: `make proto`."""
 
-SHA256 = "0d0fb056654e6d9531c42346e54e2da36d2056dbc14a300630a9be03fe88e612"
+SHA256 = "5b9f979aea08a0c5fc8aa95cd205b6faf9aa3082f287a205741f4dc5600eb34b"

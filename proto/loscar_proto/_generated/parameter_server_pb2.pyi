@@ -486,24 +486,36 @@ class Watermark(_message.Message):
     def __init__(self, tick: _Optional[int] = ..., lost_ticks: _Optional[int] = ..., num_dropped: _Optional[int] = ...) -> None: ...
 
 class StepFingerprint(_message.Message):
-    __slots__ = ("step", "digest", "num_micro_batches", "num_samples", "order", "dataset_size", "learning_rate", "first_sample")
+    __slots__ = ("step", "num_micro_batches", "num_samples", "order", "dataset_size", "learning_rate", "first_sample", "sketch", "input_sketch")
     STEP_FIELD_NUMBER: _ClassVar[int]
-    DIGEST_FIELD_NUMBER: _ClassVar[int]
     NUM_MICRO_BATCHES_FIELD_NUMBER: _ClassVar[int]
     NUM_SAMPLES_FIELD_NUMBER: _ClassVar[int]
     ORDER_FIELD_NUMBER: _ClassVar[int]
     DATASET_SIZE_FIELD_NUMBER: _ClassVar[int]
     LEARNING_RATE_FIELD_NUMBER: _ClassVar[int]
     FIRST_SAMPLE_FIELD_NUMBER: _ClassVar[int]
+    SKETCH_FIELD_NUMBER: _ClassVar[int]
+    INPUT_SKETCH_FIELD_NUMBER: _ClassVar[int]
     step: int
-    digest: int
     num_micro_batches: int
     num_samples: int
     order: int
     dataset_size: int
     learning_rate: float
     first_sample: int
-    def __init__(self, step: _Optional[int] = ..., digest: _Optional[int] = ..., num_micro_batches: _Optional[int] = ..., num_samples: _Optional[int] = ..., order: _Optional[int] = ..., dataset_size: _Optional[int] = ..., learning_rate: _Optional[float] = ..., first_sample: _Optional[int] = ...) -> None: ...
+    sketch: bytes
+    input_sketch: bytes
+    def __init__(self, step: _Optional[int] = ..., num_micro_batches: _Optional[int] = ..., num_samples: _Optional[int] = ..., order: _Optional[int] = ..., dataset_size: _Optional[int] = ..., learning_rate: _Optional[float] = ..., first_sample: _Optional[int] = ..., sketch: _Optional[bytes] = ..., input_sketch: _Optional[bytes] = ...) -> None: ...
+
+class DatasetProbe(_message.Message):
+    __slots__ = ("step", "dataset_size", "batches")
+    STEP_FIELD_NUMBER: _ClassVar[int]
+    DATASET_SIZE_FIELD_NUMBER: _ClassVar[int]
+    BATCHES_FIELD_NUMBER: _ClassVar[int]
+    step: int
+    dataset_size: int
+    batches: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, step: _Optional[int] = ..., dataset_size: _Optional[int] = ..., batches: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class ScriptSetting(_message.Message):
     __slots__ = ("name", "value", "must_match", "is_argument")
@@ -518,7 +530,7 @@ class ScriptSetting(_message.Message):
     def __init__(self, name: _Optional[str] = ..., value: _Optional[str] = ..., must_match: bool = ..., is_argument: bool = ...) -> None: ...
 
 class MicroBatchReport(_message.Message):
-    __slots__ = ("per_step", "total_steps", "takes_whole_steps", "generation", "position", "frontier", "held", "trained", "compute_s", "skip_s", "steps", "settings", "is_interrupted", "next_pause", "steps_per_group", "num_omitted", "empty", "watermark", "busy_s", "num_prefetched", "is_early", "has_ended", "num_timed")
+    __slots__ = ("per_step", "total_steps", "takes_whole_steps", "generation", "position", "frontier", "held", "trained", "compute_s", "skip_s", "steps", "settings", "is_interrupted", "next_pause", "steps_per_group", "num_omitted", "empty", "watermark", "busy_s", "num_prefetched", "is_early", "has_ended", "num_timed", "probes")
     PER_STEP_FIELD_NUMBER: _ClassVar[int]
     TOTAL_STEPS_FIELD_NUMBER: _ClassVar[int]
     TAKES_WHOLE_STEPS_FIELD_NUMBER: _ClassVar[int]
@@ -542,6 +554,7 @@ class MicroBatchReport(_message.Message):
     IS_EARLY_FIELD_NUMBER: _ClassVar[int]
     HAS_ENDED_FIELD_NUMBER: _ClassVar[int]
     NUM_TIMED_FIELD_NUMBER: _ClassVar[int]
+    PROBES_FIELD_NUMBER: _ClassVar[int]
     per_step: int
     total_steps: int
     takes_whole_steps: bool
@@ -565,17 +578,18 @@ class MicroBatchReport(_message.Message):
     is_early: bool
     has_ended: bool
     num_timed: int
-    def __init__(self, per_step: _Optional[int] = ..., total_steps: _Optional[int] = ..., takes_whole_steps: bool = ..., generation: _Optional[int] = ..., position: _Optional[int] = ..., frontier: _Optional[int] = ..., held: _Optional[_Iterable[int]] = ..., trained: _Optional[_Iterable[int]] = ..., compute_s: _Optional[float] = ..., skip_s: _Optional[float] = ..., steps: _Optional[_Iterable[_Union[StepFingerprint, _Mapping]]] = ..., settings: _Optional[_Iterable[_Union[ScriptSetting, _Mapping]]] = ..., is_interrupted: bool = ..., next_pause: _Optional[int] = ..., steps_per_group: _Optional[int] = ..., num_omitted: _Optional[int] = ..., empty: _Optional[_Iterable[int]] = ..., watermark: _Optional[_Union[Watermark, _Mapping]] = ..., busy_s: _Optional[float] = ..., num_prefetched: _Optional[int] = ..., is_early: bool = ..., has_ended: bool = ..., num_timed: _Optional[int] = ...) -> None: ...
+    probes: _containers.RepeatedCompositeFieldContainer[DatasetProbe]
+    def __init__(self, per_step: _Optional[int] = ..., total_steps: _Optional[int] = ..., takes_whole_steps: bool = ..., generation: _Optional[int] = ..., position: _Optional[int] = ..., frontier: _Optional[int] = ..., held: _Optional[_Iterable[int]] = ..., trained: _Optional[_Iterable[int]] = ..., compute_s: _Optional[float] = ..., skip_s: _Optional[float] = ..., steps: _Optional[_Iterable[_Union[StepFingerprint, _Mapping]]] = ..., settings: _Optional[_Iterable[_Union[ScriptSetting, _Mapping]]] = ..., is_interrupted: bool = ..., next_pause: _Optional[int] = ..., steps_per_group: _Optional[int] = ..., num_omitted: _Optional[int] = ..., empty: _Optional[_Iterable[int]] = ..., watermark: _Optional[_Union[Watermark, _Mapping]] = ..., busy_s: _Optional[float] = ..., num_prefetched: _Optional[int] = ..., is_early: bool = ..., has_ended: bool = ..., num_timed: _Optional[int] = ..., probes: _Optional[_Iterable[_Union[DatasetProbe, _Mapping]]] = ...) -> None: ...
 
 class MicroBatchReceipt(_message.Message):
-    __slots__ = ("num_trained", "has_other_values", "checkpoint_step")
+    __slots__ = ("num_trained", "checkpoint_step", "different_tensors")
     NUM_TRAINED_FIELD_NUMBER: _ClassVar[int]
-    HAS_OTHER_VALUES_FIELD_NUMBER: _ClassVar[int]
     CHECKPOINT_STEP_FIELD_NUMBER: _ClassVar[int]
+    DIFFERENT_TENSORS_FIELD_NUMBER: _ClassVar[int]
     num_trained: int
-    has_other_values: bool
     checkpoint_step: int
-    def __init__(self, num_trained: _Optional[int] = ..., has_other_values: bool = ..., checkpoint_step: _Optional[int] = ...) -> None: ...
+    different_tensors: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, num_trained: _Optional[int] = ..., checkpoint_step: _Optional[int] = ..., different_tensors: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class MicroBatchAssignment(_message.Message):
     __slots__ = ("frontier", "held", "watermark", "cells_per_step", "largest_share", "run_position", "loop_end", "window_s", "report_at", "trained_end", "rate_backoff")

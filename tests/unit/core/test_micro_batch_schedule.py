@@ -471,7 +471,7 @@ def test_first_steps_stay_comparable_in_a_long_run() -> None:
     scheduler = MicroBatchScheduler(HEARTBEAT_S)
     for first in range(0, 5000, 100):
         request(
-            scheduler, b"a", 0.0, steps=tuple(StepFingerprint(step, 1, 4, 32) for step in range(first, first + 100))
+            scheduler, b"a", 0.0, steps=tuple(StepFingerprint(step, b"", 4, 32) for step in range(first, first + 100))
         )
     steps = scheduler.workers[b"a"].steps
     assert {0, 6, 4999} <= steps.keys()

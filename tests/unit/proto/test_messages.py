@@ -36,7 +36,9 @@ from loscar_core.server.state_machine import ServerStateMachine
 from loscar_core.split_work.link_record import LinkSpeed
 from loscar_core.split_work.micro_batches import (
     MAX_PASS_S,
+    DatasetProbe,
     MicroBatchAssignment,
+    MicroBatchReceipt,
     MicroBatchReport,
     ScriptSetting,
     StepFingerprint,
@@ -73,6 +75,7 @@ UINT32_FIELDS = {
 }
 UINT32_FIELDS |= {"block", "num_edits", "order", "pending_workers", "pause_ms"}
 FLOATS = st.floats(allow_nan=False)
+SKETCHES = st.just(b"") | st.binary(min_size=20, max_size=20)
 TIMES = st.floats(0, 1e10)
 TEXT = st.text(max_size=20)
 LINES = st.text(max_size=20).filter(str.isprintable)
@@ -213,7 +216,11 @@ def message(cls: type) -> st.SearchStrategy[Any]:
     if cls is LinkSpeed:
         special = dict.fromkeys(("upload_rate", "download_rate", "rtt_s"), st.floats(1, 1e6))
     if cls is StepFingerprint:
-        special = {"digest": U32, "first_sample": U32}
+        special = {"sketch": SKETCHES, "input_sketch": SKETCHES, "first_sample": U32}
+    if cls is DatasetProbe:
+        special = {"batches": st.lists(SKETCHES, max_size=3).map(tuple)}
+    if cls is MicroBatchReceipt:
+        special = {"different_tensors": st.lists(U32, max_size=3).map(tuple)}
     if cls is ScriptSetting:
         special = {"name": LINES, "value": LINES}
     built = st.fixed_dictionaries(fields_of(cls, special)).map(lambda values: cls(**values))

@@ -6,6 +6,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 from recovery_scenarios import RecoveryScenario
 from scripted_server import RUN_ID, ScriptedServer
@@ -18,6 +19,7 @@ from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.messages import (
     Commit,
     Heartbeat,
+    HeartbeatReply,
     Leave,
     LeaveReason,
     LogMessage,
@@ -35,6 +37,7 @@ from loscar_core.server.state_machine import ServerStateMachine
 from loscar_core.server.status import build_status
 from loscar_core.split_work.micro_batches import (
     TICKS_PER_STEP,
+    DatasetProbe,
     MicroBatchAssignment,
     MicroBatchLedger,
     MicroBatchReport,
@@ -43,6 +46,7 @@ from loscar_core.split_work.micro_batches import (
     TickRange,
     Watermark,
 )
+from loscar_core.split_work.sketches import sketch_values
 from loscar_server.checkpoint import CheckpointStore
 from loscar_server.config import ServerOptions
 from loscar_server.resume import load_start_state
@@ -70,8 +74,13 @@ def log(server: ScriptedServer) -> str:
 # --- workers whose loops differ -----------------------------------------------------------------------------
 
 
-def steps(*digests: int, passes: int = 4, samples: int = 32) -> tuple[StepFingerprint, ...]:
-    return tuple(StepFingerprint(step, digest, passes, samples) for step, digest in enumerate(digests))
+def sketch(*values: int) -> bytes:
+    """Return the sketch of a batch with one constant tensor for each value. The value 0 stands for no tensor."""
+    return b"".join(sketch_values(np.full(4, value, np.float32)) for value in values if value)
+
+
+def steps(*values: int, passes: int = 4, samples: int = 32) -> tuple[StepFingerprint, ...]:
+    return tuple(StepFingerprint(step, sketch(value), passes, samples) for step, value in enumerate(values))
 
 
 @pytest.mark.parametrize(
@@ -107,6 +116,56 @@ def test_smaller_micro_batches_are_named_unless_their_steps_begin_with_the_same_
     difference = "8 micro-batches per step instead of 4"
     assert (difference in str(server.error(2))) == (first_sample == 8)
     assert (f"{difference}, and its samples cannot be compared" in log(server)) == (first_sample == 0)
+
+
+PROBE = DatasetProbe(0, 100, (sketch(1, 2),) * 4)
+STALE_PROBE = replace(PROBE, batches=(*PROBE.batches[:3], sketch(9, 2)))
+
+
+@pytest.mark.parametrize(
+    ("probe", "error"),
+    [(STALE_PROBE, "other samples than the run's"), (replace(PROBE, dataset_size=99), "99 samples instead of 100")],
+)
+def test_worker_with_another_dataset_is_refused_before_it_gets_work(probe: DatasetProbe, error: str) -> None:
+    server = start(1, 2)
+    report(server, 1, probes=(PROBE,))
+    assert report(server, 2, probes=(probe,)) is None
+    assert error in str(server.error(2))
+    assert server.error(1) is None
+
+
+def with_indices(fingerprints: tuple[StepFingerprint, ...], **fields: Any) -> tuple[StepFingerprint, ...]:
+    return tuple(replace(step, order=7, **fields) for step in fingerprints)
+
+
+def test_one_batch_with_other_values_is_reported_to_its_worker_among_equal_ones() -> None:
+    server = start(1, 2)
+    equal = with_indices(steps(1, 2, 3, 4, 5), sketch=sketch(1, 2))
+    report(server, 1, steps=equal)
+    report(server, 2, steps=(*equal[:2], replace(equal[2], sketch=sketch(1, 9)), *equal[3:]))
+    assert server.last(2, HeartbeatReply).micro_batches.different_tensors == (1,)
+
+
+@pytest.mark.parametrize(
+    ("fields", "reason"),
+    [
+        ({"steps": with_indices(steps(1, 2, 3, 4))}, None),
+        ({"steps": with_indices(steps(9, 9, 9, 9)), "probes": (PROBE,)}, None),
+        ({"steps": with_indices(steps(9, 9, 9, 9))}, "they have other values in step 1"),
+        ({"steps": steps(1, 2, 9, 4)}, "they have other values in step 3"),
+        ({"steps": with_indices(steps(1), input_sketch=sketch(9)), "probes": (PROBE,)}, "they have other values in"),
+        ({"steps": steps(0, 0, 0, 0)}, None),
+        ({"steps": steps(*[0] * 20)}, "the two have no batch of tensors in common"),
+        ({"probes": (replace(STALE_PROBE, step=50),)}, "its dataset has other samples"),
+    ],
+)
+def test_inputs_that_cannot_be_compared_cause_one_warning(fields: dict[str, Any], reason: str | None) -> None:
+    server = start(1, 2)
+    report(server, 1, steps=with_indices(steps(*range(1, 21)), input_sketch=sketch(1)), probes=(PROBE,))
+    for _ in range(2):
+        report(server, 2, **fields)
+    assert server.error(2) is None
+    assert log(server).count(f"cannot be compared with the run's: {reason or ''}") == bool(reason)
 
 
 @pytest.mark.parametrize("crashes", [False, True])

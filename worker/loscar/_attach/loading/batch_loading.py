@@ -16,7 +16,6 @@ import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Sized
 from contextlib import ExitStack, contextmanager, suppress
-from copy import copy
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import chain
@@ -36,7 +35,7 @@ from loscar._attach.loops.loop import Loop
 from loscar._attach.loops.script_history import ScriptHistory
 from loscar._attach.loops.skipping_cost import Obstacle
 from loscar._attach.random_numbers import use_numpy_generator
-from loscar._attach.splitting.batch_fingerprint import BatchHasher, SampleSelection, digest_indices
+from loscar._attach.splitting.batch_fingerprint import DatasetReader, SampleSelection, digest_indices, has_same_samples
 from loscar._torch.patches import Patches
 from loscar._torch.private_api import ExceptionWrapper, LoaderIterator, MapDatasetFetcher
 from loscar._torch.script_clock import script_clock
@@ -139,12 +138,10 @@ class _Source:
         self.is_checked = True
         known_sizes = find_known_sizes(iterator, batch, self.size)
         self.known_sizes = min(self.known_sizes, known_sizes or KnownSizes.NONE)
-        hasher = BatchHasher()
-        hasher.digest(self.template)  # It compares only the labels, unless they are constant.
         if known_sizes is None:
             self.obstacle = Obstacle("the `collate_fn` may drop samples or keys", "remove its conditions")
         # Two machines that skip different batches would draw the same samples from a dataset's own generator.
-        elif copy(hasher).digest(reload()) != hasher.digest(batch):
+        elif not has_same_samples(batch, reload(), self.template):
             self.obstacle = Obstacle("the dataset has a state or a generator of its own", "use the global generators")
 
     def make_stand_in(self, load: Callable[[], object]) -> Any:
@@ -177,6 +174,7 @@ class _Epoch:
         requests: The batches that have been drawn, but not yielded.
         stream: A number that distinguishes the random numbers of the training epochs that begin in the same step, or
             None before the first seeded batch.
+        reader_id: The thread that has taken the latest batch, or None if it had turned gradients off.
     """
 
     sampler: object
@@ -186,6 +184,7 @@ class _Epoch:
     requests: deque[_Request]
     length: int | None = None
     stream: int | None = None
+    reader_id: int | None = None
     yielded: deque[object] = field(default_factory=lambda: deque(maxlen=MAX_READ_AHEAD))  # Indices, latest first.
 
     def count_batches(self, iterator: LoaderIterator) -> int:
@@ -234,6 +233,13 @@ def _is_standard(iterator: object) -> bool:
     return type(iterator).__module__ == DataLoader.__module__
 
 
+def _can_load_samples(iterator: Any) -> bool:
+    """Return whether `_load_batch` takes any list of indices, and loads it in a process that the dataset expects."""
+    return iterator._auto_collation and (
+        not iterator._num_workers or (_is_standard(iterator) and not iterator._shutdown)
+    )
+
+
 def _load_batch(iterator: Any, indices: Any, seed: int = 0) -> Any:
     """Load a batch out of turn, in one of the iterator's processes if they are running. The seed 0 is a random one."""
     seed = seed or secrets.randbits(32)
@@ -269,6 +275,7 @@ class BatchLoading:
         self._sources: WeakKeyDictionary[object, dict[CallSite, _Source]] = WeakKeyDictionary()  # By sampler.
         self._streams: defaultdict[int, dict[object, int]] = defaultdict(dict)  # By the first step of their epochs.
         self._seeding = ExitStack()
+        history.find_datasets = self._find_datasets
         patches.callback(self._request_deferred)
         patches.replace(LoaderIterator, "_next_index", self._on_next_indices)
         patches.replace(LoaderIterator, "__next__", self._on_next_batch)
@@ -277,6 +284,14 @@ class BatchLoading:
         """Return the calling thread's training passes, also before joining, which overflows may delay."""
         loop = self._get_loop()
         return loop.position.total_passes if loop else self._history.early_passes[threading.get_ident()]
+
+    def _find_datasets(self) -> list[DatasetReader]:
+        """Return the datasets of the open epochs from which the calling thread takes its training batches."""
+        return [
+            DatasetReader(len(iterator._dataset), partial(_load_batch, iterator))
+            for iterator, epoch in self._epochs.items()
+            if epoch.reader_id == threading.get_ident() and _can_load_samples(iterator)
+        ]
 
     def _find_epoch(self, iterator: Any) -> _Epoch | None:
         """Return the iterator's current epoch, or None if the indices do not tell what it will yield."""
@@ -353,6 +368,7 @@ class BatchLoading:
         else:
             with script_clock.paused():
                 request, batch = self._take_batch(load, iterator, epoch, loop)
+            epoch.reader_id = threading.get_ident() if torch.is_grad_enabled() else None
         if loop is not None and torch.is_grad_enabled():
             history.loaded_batch = batch
             history.loaded_samples = history.loader_position = None

@@ -41,6 +41,7 @@ from loscar._torch.private_api import pytree
 from loscar._torch.script_clock import script_clock
 from loscar._torch.shadow_weights import unwrap_optimizer
 from loscar_core.errors import ConfigError
+from loscar_core.split_work.micro_batches import NUM_FIRST_STEPS
 
 log = logging.getLogger("loscar.worker")
 
@@ -110,7 +111,9 @@ class Loop:
         self.schedulers = _find_schedulers(self._worker)
         has_begun = first_step + self._history.num_omitted_steps > 0  # Only some machines may have had overflows.
         script = describe_script(self._optimizer, self.schedulers, settings, has_begun=has_begun)
-        self._splitter = WorkSplitter(self._worker, self._history.life, LoopSettings(first_step, script))
+        self._splitter = WorkSplitter(
+            self._worker, self._history.life, LoopSettings(first_step, script), self._history.find_datasets
+        )
         self._splitter.optimizers.local_state.record_first_start(self._history.started_at)
         return self._splitter
 
@@ -215,9 +218,11 @@ class Loop:
     def _describe_batch(self, inputs: object, num_samples: int) -> MicroBatch:
         """Describe the next pass for the comparison with other machines, and forget the batch that was loaded."""
         history, position = self._history, self.position
-        data, samples = inputs, history.loaded_samples
+        data, samples, model_inputs = inputs, history.loaded_samples, None
         if has_tensors(history.loaded_batch):  # The model's inputs may contain noise, or an encoder's results.
             data = history.loaded_batch
+            if position.num_passes < NUM_FIRST_STEPS and not has_stand_ins(inputs):
+                model_inputs = inputs
         elif has_tensors(inputs):
             samples = None  # Equal indices would make other inputs count as augmentation.
         history.loaded_batch = history.loaded_samples = None
@@ -225,7 +230,8 @@ class Loop:
         # Only a plain loop acts on the evaluations of skipped steps, which a changed rate would show.
         rate = 0.0 if self._restart is None else _read_learning_rate(self._optimizer)
         data = None if has_stand_ins(data) else data
-        return MicroBatch(position.step, position.index, position.read_per_step(), data, num_samples, samples, rate)
+        per_step = position.read_per_step()
+        return MicroBatch(position.step, position.index, per_step, data, num_samples, samples, rate, model_inputs)
 
     def set_between_passes(self, is_between: bool) -> None:
         """Record whether the latest pass is complete. Only then can a plain loop have ended."""

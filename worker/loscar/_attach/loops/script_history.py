@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from loscar._attach.life_cycle import LifeCycle
 from loscar._attach.loops.interception import CallSite
 from loscar._attach.loops.loop_end import Line
-from loscar._attach.splitting.batch_fingerprint import SampleSelection
+from loscar._attach.splitting.batch_fingerprint import DatasetReader, SampleSelection
 
 
 @dataclass(slots=True)
@@ -32,6 +32,7 @@ class ScriptHistory:
         loaded_samples: The samples of that batch, or None if they are unknown.
         is_interrupted: Whether a signal has asked the script to stop, so that the end of its loop is not the run's.
         loader_position: The index of a `DataLoader`'s latest batch and its number of batches, or None if unknown.
+        find_datasets: Returns the map-style datasets from which the calling thread is taking batches.
         on_training_end: Called when a plain loop has ended, and the script is about to use its model.
     """
 
@@ -49,4 +50,5 @@ class ScriptHistory:
     loaded_samples: SampleSelection | None = None
     is_interrupted: bool = False
     loader_position: tuple[int, int] | None = None
+    find_datasets: Callable[[], list[DatasetReader]] = list
     on_training_end: Callable[[], None] = lambda: None

@@ -44,6 +44,12 @@ class AssignmentWaiter:
             self._wait_until(is_decided)
         return bool(cursor.is_own(step, index, per_step))
 
+    def wait_for_first_assignment(self) -> None:
+        """Report now, and wait until the server has compared this loop with the main worker's and planned for it."""
+        initial = self._mailbox.cursor.assignment
+        self._connection.request_heartbeat()
+        self._wait_until(lambda: self._mailbox.cursor.assignment is not initial)
+
     def wait_until_checked(self) -> None:
         """Report now, and wait until the server has checked the report, unless it is unreachable."""
         requested_ns = time.perf_counter_ns()

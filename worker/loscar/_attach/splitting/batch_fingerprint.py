@@ -6,10 +6,12 @@ should read different ones (`BatchFingerprinter`).
 
 from __future__ import annotations
 
+import logging
+import math
+import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from copy import copy
 from dataclasses import replace
 from hashlib import blake2b
 from itertools import islice
@@ -26,22 +28,38 @@ from loscar._torch.module_calls import iter_tensors, set_observing
 from loscar._torch.optimizer_hooks import parameters_of
 from loscar._torch.patches import Patches
 from loscar._torch.private_api import disable_dynamo
-from loscar_core.split_work.micro_batches import MAX_REPORTED_STEPS, MAX_SAMPLED_STEPS, NUM_FIRST_STEPS, StepFingerprint
+from loscar_core.split_work.micro_batches import (
+    MAX_PROBED_BATCHES,
+    MAX_REPORTED_STEPS,
+    MAX_SAMPLED_STEPS,
+    MIN_PROBED_BATCHES,
+    NUM_FIRST_STEPS,
+    DatasetProbe,
+    StepFingerprint,
+)
+from loscar_core.split_work.sketches import (
+    MAX_SKETCHED_TENSORS,
+    MAX_SKETCHED_VALUES,
+    find_different_tensors,
+    sketch_values,
+)
+from loscar_core.units import ceil_div
+
+log = logging.getLogger("loscar.worker")
 
 NUM_RELOADS = 16
-"""A batch has no random augmentation if it has the same values this many times."""
+"""A tensor of a batch has no random augmentation if it has the same values this many times."""
 
 COMPARISON_INTERVAL_STEPS = 48
 """All machines load a batch in their first steps and at this interval, so that the server can compare their data."""
 
-MAX_SAMPLED_VALUES = 1024
-"""Number of evenly spaced values by which a tensor is represented."""
+PROBED_BATCH_SIZE, SAMPLES_PER_PROBED_BATCH = 4, 64
+"""A probe has one batch of the first size for each so many samples of the dataset."""
+
+MAX_PROBE_S = 2.0
+"""Seconds after which the probe of a dataset loads no further batch."""
 
 MAX_HASHED_TENSORS = 8
-MAX_HASHED_INTEGERS = 128
-
-MAX_HASHED_FLOATS = 16
-"""Few values are unlikely to include one that two machines round differently."""
 
 
 class BatchFingerprinter:
@@ -80,28 +98,11 @@ class BatchFingerprinter:
             self._inputs[self._servers.stats.steps].append(_digest(rounded))
 
 
-class BatchHasher:
-    """Summarizes consecutive batches in numbers that are equal on all machines that read the same data."""
+class DatasetReader(NamedTuple):
+    """The dataset of a map-style `DataLoader`: its size, and a function that loads a batch from indices and a seed."""
 
-    def __init__(self) -> None:
-        self._previous_integers = b""
-
-    @disable_dynamo
-    def digest(self, data: object) -> int:
-        """Return a 32-bit hash of a batch, or 0 if it has no tensors.
-
-        Integers such as labels and tokens are preferred, because augmentation and hardware rarely change them.
-        """
-        with suppress(Exception):  # A tensor subclass may not support these operations.
-            tensors = list(islice(iter_tensors(data), MAX_HASHED_TENSORS))
-            integers = [_sample(tensor, MAX_HASHED_INTEGERS) for tensor in tensors if not tensor.is_floating_point()]
-            summary = _digest(integers)
-            is_constant = summary == self._previous_integers
-            self._previous_integers = summary
-            if is_constant or not integers:
-                summary = _digest(_sample(tensor, MAX_HASHED_FLOATS).bfloat16() for tensor in tensors)
-            return int.from_bytes(summary[:4], "little") if tensors else 0
-        return 0
+    size: int
+    load: Callable[[object, int], object]
 
 
 class SampleSelection(NamedTuple):
@@ -127,6 +128,7 @@ class MicroBatch(NamedTuple):
         num_samples: Its size, or 0 if that is unknown.
         samples: Where a `DataLoader` has taken it from, or None.
         learning_rate: The script's learning rate, or 0 if it is not compared.
+        inputs: What the model receives of a `DataLoader`'s batch in the loop's first passes, and otherwise None.
     """
 
     step: int
@@ -136,19 +138,48 @@ class MicroBatch(NamedTuple):
     num_samples: int = 0
     samples: SampleSelection | None = None
     learning_rate: float = 0.0
+    inputs: object = None
 
 
 class DataComparison:
-    """Summarizes the data of each step of a loop that has started at `first_step`, for the server to compare."""
+    """Summarizes the data of each step of a loop that has started at `first_step`, for the server to compare.
+
+    Attributes:
+        probes: The samples of the loop's datasets, or None before `probe_datasets`.
+    """
 
     def __init__(self, first_step: int) -> None:
         # The unreported steps. The training thread only appends to them, and the I/O thread only pops.
         self._first_steps: deque[StepFingerprint] = deque(maxlen=NUM_FIRST_STEPS)
         self._later_steps: deque[StepFingerprint] = deque(maxlen=MAX_REPORTED_STEPS - NUM_FIRST_STEPS)
         self._first_step = first_step
-        self._hasher = BatchHasher()
         self._current: StepFingerprint | None = None
-        self._may_be_augmented = False
+        self._random_tensors: set[int] = set()  # The positions in a batch at which augmentation has been seen.
+        self.probes: tuple[DatasetProbe, ...] | None = None
+
+    def probe_datasets(self, datasets: Iterable[DatasetReader]) -> None:
+        """Load the same few samples as every other machine, so that the server can compare them before any update."""
+        self.probes = tuple(DatasetProbe(self._first_step, dataset.size, self._probe(dataset)) for dataset in datasets)
+
+    def _probe(self, dataset: DatasetReader) -> tuple[bytes, ...]:
+        """Return the value of `DatasetProbe.batches`."""
+        sketches: list[bytes] = []
+        deadline_s = math.inf
+        count = min(MAX_PROBED_BATCHES, max(MIN_PROBED_BATCHES, dataset.size // SAMPLES_PER_PROBED_BATCH))
+        with suppress(Exception):  # A dataset may accept only its sampler's indices.
+            while len(sketches) < count and time.perf_counter() < deadline_s:
+                indices, seed = _spread_indices(len(sketches), dataset.size), 1 + len(sketches)
+                sketch = sketch_batch(dataset.load(indices, seed))
+                # The first batch may have waited for a loader's processes to finish their prefetching.
+                deadline_s = min(deadline_s, time.perf_counter() + MAX_PROBE_S)
+
+                # Augmentation with the global generators is equal on all machines, but any other kind is not.
+                reseeded = sketch_batch(dataset.load(indices, seed + MAX_PROBED_BATCHES))
+                self._random_tensors |= _find_changed_tensors(sketch, reseeded)
+                if not sketch or (sketch != reseeded and sketch != sketch_batch(dataset.load(indices, seed))):
+                    return ()
+                sketches.append(sketch)
+        return tuple(sketches) if len(sketches) >= MIN_PROBED_BATCHES else ()
 
     def needs_values(self, step: int, run_step: int) -> bool:
         """Return whether every machine loads the first batch of `step`, while the run is at `run_step`."""
@@ -170,15 +201,19 @@ class DataComparison:
             order = digest_indices(samples.indices)
             dataset_size = samples.dataset_size
             first_sample = digest_indices(samples.next_pass_indices, count=1)
+        # Sketching every batch would slow down a small model. With this interval, the first steps of a resumed script
+        # include a step that the earlier script has sketched.
+        is_sketched = batch.step % NUM_FIRST_STEPS == 0 or self.needs_values(batch.step, run_step=0)
         self._current = StepFingerprint(
             step=batch.step,
-            digest=0 if batch.data is None else self._hasher.digest(batch.data),
+            sketch=sketch_batch(batch.data) if is_sketched else b"",
             num_micro_batches=1,
             num_samples=batch.num_samples,
             order=order,
             dataset_size=dataset_size,
             learning_rate=batch.learning_rate,
             first_sample=first_sample,
+            input_sketch=sketch_batch(batch.inputs),
         )
 
     def pop_ended_steps(self, *, is_sample: bool) -> tuple[StepFingerprint, ...]:
@@ -188,19 +223,69 @@ class DataComparison:
             return tuple(steps)
         # The checks need some consecutive steps, and some whose values every machine has loaded.
         half = MAX_SAMPLED_STEPS // 2
-        loaded = [step for step in steps[:-half] if self.needs_values(step.step, run_step=0)]
-        return (*loaded[:half], *steps[-half:])
+        loaded = [step for step in steps[:-half] if step.sketch]
+        loaded.sort(key=lambda step: not self.needs_values(step.step, run_step=0))
+        return (*sorted(loaded[:half], key=lambda step: step.step), *steps[-half:])
 
-    def rules_out_augmentation(self, batch: MicroBatch) -> bool:
-        """Load a batch several times, and return whether its values stay equal. After a difference, load no more."""
-        if self._may_be_augmented or batch.data is None or (samples := batch.samples) is None:
+    def rules_out_augmentation(self, batch: MicroBatch, tensors: Iterable[int]) -> bool:
+        """Return whether a tensor at one of these positions keeps its values if the batch is loaded several times."""
+        suspects = set(tensors) - self._random_tensors
+        if not suspects or batch.data is None or (samples := batch.samples) is None:
             return False
-        self._may_be_augmented = True
-        expected = copy(self._hasher).digest(batch.data)
+        expected = sketch_batch(batch.data)
         with suppress(Exception):  # A dataset may fail to return a sample a second time.
-            reloaded = (copy(self._hasher).digest(samples.load(samples.indices)) for _ in range(NUM_RELOADS))
-            self._may_be_augmented = any(digest != expected for digest in reloaded)
-        return not self._may_be_augmented
+            for _ in range(NUM_RELOADS):
+                self._random_tensors |= _find_changed_tensors(expected, sketch_batch(samples.load(samples.indices)))
+            if suspects - self._random_tensors:
+                return True
+
+        # The server trusts a probe to have found all augmentation, and warns only about loops without one.
+        if any(probe.batches for probe in self.probes or ()):
+            log.warning(
+                "this machine's inputs cannot be compared with the run's: they have other values, but the script "
+                "changes its batches in place or has begun to augment them. Check that it has the same data"
+            )
+        self._random_tensors |= suspects
+        return False
+
+
+@disable_dynamo
+def sketch_batch(data: object) -> bytes:
+    """Return the sketch of the tensors in any container, which is empty if there are none or they cannot be read."""
+    with suppress(Exception):  # A tensor subclass may not support these operations.
+        return b"".join(map(_sketch_tensor, islice(iter_tensors(data), MAX_SKETCHED_TENSORS)))
+    return b""
+
+
+def _sketch_tensor(tensor: Tensor) -> bytes:
+    sample = _sample(tensor)
+    if sample.dtype is torch.uint8:  # Image decoders may differ by one level, which must not count more in dark pixels.
+        sample = sample / 255
+    return sketch_values((sample.real if sample.is_complex() else sample).float().numpy())
+
+
+def has_same_samples(batch: object, reloaded: object, other_batch: object) -> bool:
+    """Return whether a batch has the same samples when it is loaded again, although possibly with other augmentation.
+
+    Integers such as labels and tokens identify the samples, unless another batch has the same integers.
+    """
+    sketch = sketch_batch(batch)
+    changed = _find_changed_tensors(sketch, sketch_batch(reloaded))
+    integers = {index for index, tensor in enumerate(iter_tensors(batch)) if not tensor.is_floating_point()}
+    if integers & _find_changed_tensors(sketch, sketch_batch(other_batch)):
+        changed &= integers
+    return not changed
+
+
+def _find_changed_tensors(first: bytes, second: bytes) -> set[int]:
+    """Compare two sketches of this machine, which rounds in the same way each time."""
+    return find_different_tensors(first, second, tolerance=0.0)
+
+
+def _spread_indices(number: int, dataset_size: int) -> list[int]:
+    """Return the indices of a probe's batch. Multiples of the golden ratio cover a range evenly without a period."""
+    multiples = range(number * PROBED_BATCH_SIZE, (number + 1) * PROBED_BATCH_SIZE)
+    return [(multiple * 0x9E3779B9 % 2**32) * dataset_size >> 32 for multiple in multiples]
 
 
 def digest_indices(indices: object, count: int | None = None) -> int:
@@ -219,9 +304,11 @@ def has_tensors(data: object) -> bool:
     return next(iter_tensors(data), None) is not None
 
 
-def _sample(tensor: Tensor, count: int = MAX_SAMPLED_VALUES) -> Tensor:
-    """Return at most `count` values of a tensor as a flat tensor on the CPU."""
-    stride = (1 + tensor.numel() // count) | 1  # An odd stride does not stay in one column.
+def _sample(tensor: Tensor) -> Tensor:
+    """Return at most `MAX_SKETCHED_VALUES` evenly spaced values of a tensor, as a flat tensor on the CPU."""
+    stride = max(1, ceil_div(tensor.numel(), MAX_SKETCHED_VALUES))
+    while math.gcd(stride, tensor.numel()) > 1:  # Such a stride could miss some columns in all rows.
+        stride += 1
     return tensor.detach().reshape(-1)[::stride].cpu()
 
 

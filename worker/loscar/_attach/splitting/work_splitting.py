@@ -7,17 +7,20 @@ reports with the heartbeats and stores the server's assignments.
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 
 from loscar._attach.life_cycle import LifeCycle, Phase
 from loscar._attach.splitting.assignment_waiter import AssignmentWaiter
-from loscar._attach.splitting.batch_fingerprint import DataComparison, MicroBatch
+from loscar._attach.splitting.batch_fingerprint import DataComparison, DatasetReader, MicroBatch
 from loscar._attach.splitting.pass_timing import PassTimer
 from loscar._attach.splitting.split_optimizers import SplitOptimizers
 from loscar._sync.worker import Worker
 from loscar_core.errors import NO_SPLIT_REMEDY, ConfigError, LoscarError
+from loscar_core.split_work.loop_comparison import OTHER_SAMPLES
 from loscar_core.split_work.micro_batches import (
     MAX_MICRO_BATCHES_PER_STEP,
+    MAX_PROBED_DATASETS,
     TICKS_PER_STEP,
     MicroBatchReport,
     PauseForecast,
@@ -66,6 +69,7 @@ class WorkSplitter:
 
     Args:
         worker: A worker that has just joined a run with `split_work`.
+        find_datasets: Returns the datasets that the loop is reading. A trainer joins before it reads any.
 
     Attributes:
         settings: The loop's settings. The I/O thread reads them, so a loop replaces the value as a whole.
@@ -73,7 +77,9 @@ class WorkSplitter:
         owns_next_step: Whether this worker computes at least a whole step after the current pass.
     """
 
-    def __init__(self, worker: Worker, life: LifeCycle, settings: LoopSettings) -> None:
+    def __init__(
+        self, worker: Worker, life: LifeCycle, settings: LoopSettings, find_datasets: Callable[[], list[DatasetReader]]
+    ) -> None:
         servers = worker.servers
         assert servers is not None
         run = servers.primary.communicator.status
@@ -85,6 +91,7 @@ class WorkSplitter:
         self.timer = PassTimer(worker.flat_model, servers.stats)
         self._worker = worker
         self._life = life
+        self._find_datasets = find_datasets
         self._connection = servers.primary_connection
         self._sync = servers.primary
         self._generation = run.config.generation
@@ -177,6 +184,7 @@ class WorkSplitter:
 
     def record_first_step(self, step: int, per_step: int) -> bool:
         """Account for the step that the script has computed before joining, and return whether it should be applied."""
+        self._probe_datasets_once()
         applies = self._life.phase is not Phase.CATCHING_UP
         self._per_step = min(per_step, MAX_MICRO_BATCHES_PER_STEP)
         self.timer.skipped.count += per_step  # Only passes after joining count as computed.
@@ -185,7 +193,14 @@ class WorkSplitter:
                 self._cursor.pass_empty_ticks(step * TICKS_PER_STEP)  # A gradient scaler has omitted these steps.
             for index in range(per_step):
                 self._cursor.begin(step, index, self._per_step, is_own=applies)
+            if applies and not self.is_main:  # The server compares the datasets before this loop may change the model.
+                self._mailbox.make_micro_batch_report = self._make_report
+                self._waiter.wait_for_first_assignment()
         return applies
+
+    def _probe_datasets_once(self) -> None:
+        if self._comparison.probes is None:
+            self._comparison.probe_datasets(self._find_datasets()[:MAX_PROBED_DATASETS])
 
     def begin_pass(self, batch: MicroBatch) -> float:
         """Begin the script's next micro-batch, and return the factor for its gradient, or 0 if it is skipped.
@@ -204,10 +219,10 @@ class WorkSplitter:
             self._begin_step(batch.step)
 
         # Let the server compare this batch with those of the other workers.
-        if self._cursor.receipt.has_other_values and self._comparison.rules_out_augmentation(batch):
+        self._probe_datasets_once()
+        if self._comparison.rules_out_augmentation(batch, self._cursor.receipt.different_tensors):
             raise cannot_split_error(
-                "its dataset has other samples than the run's at the same indices",
-                "use the same data on all machines, sort lists of files, and seed random splits",
+                OTHER_SAMPLES, "use the same data on all machines, sort lists of files, and seed random splits"
             )
         self._comparison.record(batch)
 
@@ -297,6 +312,7 @@ class WorkSplitter:
             next_pause=self._next_pause,
             steps=self._comparison.pop_ended_steps(is_sample=not self.is_main and self._life.phase is Phase.TRAINING),
             settings=self.settings.script if self._mailbox.needs_settings else (),
+            probes=(self._comparison.probes or ()) if self._mailbox.needs_settings else (),
         )
 
     # --- Steps ----------------------------------------------------------------------------------------------
