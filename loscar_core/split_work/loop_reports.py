@@ -81,7 +81,7 @@ def plan_if_due(server: ServerState) -> None:
         server.log(f"reassigning the {count} micro-batches of worker {name} to the workers that have not passed them")
     scheduler.plan(server.now)
 
-    rate_backoff = 0.0 if aggregator is None else aggregator.weighting.rate_backoff
+    rate_backoff = 1.0 if aggregator is None else aggregator.weighting.rate_backoff
     for worker, share in scheduler.shares.items():
         if worker.is_on_hold:
             continue

@@ -67,8 +67,8 @@ class ContributionWeighting:
 
     @property
     def rate_backoff(self) -> float:
-        """The value for `MicroBatchAssignment.rate_backoff`. Only a run that whitens measures its gain's level."""
-        return 1 - max(0.0, self.gain_controller.level) if self._policy.whitens else 0.0
+        """The value for `MicroBatchAssignment.rate_backoff`. It is 1 without whitening, which measures the gain."""
+        return 1 - max(0.0, self.gain_controller.level) if self._policy.whitens else 1.0
 
     def on_round_opened(self, plan: RoundPlan, names: Sequence[str]) -> None:
         """Advance to a new round, and forget all workers except the named ones."""
