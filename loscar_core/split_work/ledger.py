@@ -67,7 +67,7 @@ class Ledger:
     """The changing form of a `MicroBatchLedger`, which describes the attributes of the same names.
 
     Attributes:
-        per_step: Number of micro-batches per step, by which ticks are converted to counts.
+        per_step: Number of micro-batches per step, by which ticks are converted to counts until any are recorded.
         watermark: The latest summary for the workers.
     """
 
@@ -81,6 +81,9 @@ class Ledger:
         self.is_estimate = saved.is_estimate
         self.per_step = per_step
         self.watermark = Watermark()
+        # The micro-batches that this server has recorded, and their ticks. Each worker may have its own size.
+        self._num_recorded = 0
+        self._recorded_ticks = 0
 
     @property
     def end(self) -> int:
@@ -94,9 +97,11 @@ class Ledger:
 
     def record(self, trained: tuple[TickRange, ...], empty: tuple[TickRange, ...]) -> None:
         """Add one range for each newly trained micro-batch, and the ticks at which the script has no micro-batch."""
-        num_repeated = sum(self._is_done(start) for start, _ in trained)
-        self.num_trained += len(trained) - num_repeated
-        self.num_repeated += num_repeated
+        new = [(start, stop) for start, stop in trained if not self._is_done(start)]
+        self.num_trained += len(new)
+        self.num_repeated += len(trained) - len(new)
+        self._num_recorded += len(new)
+        self._recorded_ticks += total_length(new)
         for start, stop in trained + empty:
             add_range(self.done, start, stop)
 
@@ -172,4 +177,7 @@ class Ledger:
         return stop - total_length(split_ranges(self.done, stop)[0]) + self.lost_ticks
 
     def _to_micro_batches(self, ticks: int) -> int:
+        """Convert ticks by the mean size of the trained micro-batches, so that counts have the ratio of their ticks."""
+        if self._recorded_ticks:
+            return round(ticks * self._num_recorded / self._recorded_ticks)
         return round(ticks * self.per_step / TICKS_PER_STEP)

@@ -162,7 +162,7 @@ class MicroBatchScheduler:
         """Record a worker's position and what it has trained. `ScheduledWorker` describes `own_steps`."""
         self._started_s = min(self._started_s, now)
         self.total_steps = report.total_steps
-        self.ledger.per_step = report.per_step
+        self.ledger.per_step = (self.reference.report if self.reference else report).per_step
         worker = self.workers.get(incarnation)
         if worker is None:
             worker = self.workers[incarnation] = ScheduledWorker(name, report, now, now, disconnected_s=now)

@@ -285,6 +285,20 @@ def test_queue_is_bounded_for_a_worker_that_reports_no_duration() -> None:
         assert request(scheduler, b"a", 0.0, compute_s=0.0, num_timed=1000) == [0, MAX_HELD_MICRO_BATCHES]
 
 
+@pytest.mark.parametrize("order", [(1, 8), (8, 1)])
+def test_count_of_missing_micro_batches_is_their_share_of_the_steps_whoever_reports_last(
+    order: tuple[int, int],
+) -> None:
+    """Two workers train ten steps each, with one and with eight micro-batches per step. Two steps are missing."""
+    scheduler = MicroBatchScheduler(HEARTBEAT_S)
+    for per_step in order:
+        first_step, size = 2 if per_step == 1 else 12, TICKS_PER_STEP // per_step
+        starts = range(first_step * TICKS_PER_STEP, (first_step + 10) * TICKS_PER_STEP, size)
+        trained = tuple((start, start + size) for start in starts)
+        request(scheduler, b"%d" % per_step, 0.0, per_step=per_step, position=22 * TICKS_PER_STEP, trained=trained)
+    assert scheduler.counts == MicroBatchCounts(trained=90, never_trained=9)
+
+
 def test_ledger_stays_short_and_keeps_counting_old_gaps() -> None:
     scheduler = MicroBatchScheduler(HEARTBEAT_S)
     for step in range(1000):
