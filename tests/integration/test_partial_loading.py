@@ -53,7 +53,8 @@ class Numbers(Dataset[Any]):
 
 @pytest.fixture
 def run(processes: Processes, monkeypatch: pytest.MonkeyPatch) -> Any:
-    """The context of a run in which this worker computes every third step."""
+    """The context of a run in which this worker computes every third step, and loads no samples to compare them."""
+    monkeypatch.setattr("loscar._attach.splitting.work_splitting.MAX_PROBED_DATASETS", 0)
     monkeypatch.setattr(MicroBatchCursor, "is_own", lambda _, step, *__: step % 3 == 0)
     monkeypatch.setattr(WorkSplitter, "owns_next_step", property(lambda _: False, lambda *_: None), raising=False)
     return loscar.attach(processes.server("--min-workers", "1", "--split-work").address)

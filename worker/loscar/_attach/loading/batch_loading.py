@@ -377,7 +377,13 @@ class BatchLoading:
                 epoch.yielded.appendleft(request.indices)
                 num_ahead = max(0, epoch.first_pass + iterator._num_yielded - 1 - loop.position.total_passes)
                 next_indices = epoch.yielded[num_ahead] if num_ahead < len(epoch.yielded) else None
-                history.loaded_samples = SampleSelection(request.indices, len(iterator._dataset), reload, next_indices)
+                history.loaded_samples = SampleSelection(
+                    request.indices,
+                    len(iterator._dataset),
+                    reload,
+                    next_indices,
+                    begins_epoch=iterator._num_yielded == 1,
+                )
                 if length := epoch.count_batches(iterator):
                     history.loader_position = iterator._num_yielded - 1, length
         return batch

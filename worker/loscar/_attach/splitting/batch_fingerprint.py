@@ -109,12 +109,14 @@ class SampleSelection(NamedTuple):
     """The samples of a `DataLoader`'s batch: their indices, the size of their dataset, and how to load them again.
 
     `next_pass_indices` belong to the next pass. That is an earlier batch if the script reads ahead, as `Trainer` does.
+    `begins_epoch` says that this is the first batch of its epoch, which every machine loads.
     """
 
     indices: object
     dataset_size: int
     load: Callable[[object], object]
     next_pass_indices: object
+    begins_epoch: bool
 
 
 class MicroBatch(NamedTuple):
@@ -196,14 +198,15 @@ class DataComparison:
         if step is not None:
             (self._first_steps if step.step < self._first_step + NUM_FIRST_STEPS else self._later_steps).append(step)
 
+        # Sketching every batch would slow down a small model. With this interval, the first steps of a resumed script
+        # include a step that the earlier script has sketched.
+        is_sketched = batch.step % NUM_FIRST_STEPS == 0 or self.needs_values(batch.step, run_step=0)
         order = dataset_size = first_sample = 0
         if samples is not None:
             order = digest_indices(samples.indices)
             dataset_size = samples.dataset_size
             first_sample = digest_indices(samples.next_pass_indices, count=1)
-        # Sketching every batch would slow down a small model. With this interval, the first steps of a resumed script
-        # include a step that the earlier script has sketched.
-        is_sketched = batch.step % NUM_FIRST_STEPS == 0 or self.needs_values(batch.step, run_step=0)
+            is_sketched |= samples.begins_epoch  # Each epoch may read another file.
         self._current = StepFingerprint(
             step=batch.step,
             sketch=sketch_batch(batch.data) if is_sketched else b"",
