@@ -9,11 +9,13 @@ infinite.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from itertools import chain, pairwise
 
 import numpy as np
 
 from loscar_core.compression.codecs import Floats as Floats
 from loscar_core.errors import DivergedError, MalformedMessageError, NonFiniteError
+from loscar_core.protocol.model_layout import TensorSpec, tensor_offsets
 
 MAX_MAGNITUDE = 1e30
 """Largest accepted magnitude of a contributed value. A sum of thousands of them still fits in float32."""
@@ -47,6 +49,33 @@ def diff_buffers(values: Floats, previous: Floats) -> Floats | None:
     return np.where(changed, values, UNCHANGED_VALUE_MARKER) if changed.any() else None
 
 
+class RunningStatistics:
+    """The positions of the normalization layers' statistics in the flat vector of the given buffers."""
+
+    def __init__(self, buffers: Sequence[TensorSpec]) -> None:
+        bounds = pairwise(tensor_offsets(buffers))
+        spans = {spec.name: slice(*span) for spec, span in zip(buffers, bounds, strict=True)}
+        prefixes = [name.removesuffix("running_var") for name in spans if name.endswith("running_var")]
+        self._layers = [
+            (spans[f"{prefix}running_mean"], spans[f"{prefix}running_var"])
+            for prefix in prefixes
+            if f"{prefix}running_mean" in spans
+        ]
+
+    def without_resets(self, values: Floats, previous: Floats) -> Floats:
+        """Return a worker's buffers, with the global values `previous` for each layer that is reset.
+
+        A mean of exactly 0 and a variance of exactly 1 show that the worker has computed no forward pass since its
+        script reset the layer. Such values describe no data, and would distort the other workers' statistics.
+        """
+        reset = [(mean, var) for mean, var in self._layers if not values[mean].any() and (values[var] == 1).all()]
+        if reset:
+            values = values.copy()
+        for span in chain.from_iterable(reset):
+            values[span] = previous[span]
+        return values
+
+
 def to_bytes(values: Floats) -> bytes:
     """Encode values as little-endian float32. NaN and infinity are allowed."""
     return values.astype("<f4", copy=False).tobytes()
@@ -76,7 +105,7 @@ def average_buffers(
     Args:
         changes: Result of `diff_buffers` for each worker that has changed a value.
         weights: Positive weight of each entry of `changes`.
-        total_weight: Sum of the weights of all workers, including those without changes.
+        total_weight: Sum of the weights of all workers, including those without changes, or 0 to leave those out.
         previous: The current values. Where a value is not finite, only the workers that report a number count.
     """
     total, changed_weight = np.zeros_like(previous), np.zeros_like(previous)

@@ -35,6 +35,8 @@ class TrainingPolicy:
         weighs_by_batch_size: Whether a worker's work is measured in samples, and not in assigned micro-batches.
         needs_every_update: Whether no other worker trains the same micro-batches, so that even the last update of an
             idle worker must reach the model.
+        counts_unchanged_buffers: Whether a worker that has not changed a buffer enters its mean with the old value,
+            which stands for that worker's own data.
         guards_divergence: Whether the server may defer or discard updates that look divergent.
         scales_optimizer: Whether workers change their learning rate and momentum to make up for omitted steps.
         has_outer_momentum: Whether the server adds momentum to the aggregates.
@@ -59,6 +61,7 @@ class TrainingPolicy:
     corrected_aggregation: Aggregation
     weighs_by_batch_size: bool
     needs_every_update: bool
+    counts_unchanged_buffers: bool
     guards_divergence: bool
     scales_optimizer: bool
     has_outer_momentum: bool
@@ -102,6 +105,7 @@ class TrainingPolicy:
             corrected_aggregation=config.aggregation or (Aggregation.EQUAL if is_default else Aggregation.MEAN),
             weighs_by_batch_size=not splits_work,
             needs_every_update=splits_work,
+            counts_unchanged_buffers=not splits_work,
             guards_divergence=not is_paper,
             scales_optimizer=splits_work,
             has_outer_momentum=has_outer_momentum,

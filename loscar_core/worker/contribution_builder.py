@@ -10,7 +10,7 @@ import numpy as np
 
 from loscar_core.errors import NonFiniteError
 from loscar_core.protocol.global_model_replica import Floats
-from loscar_core.protocol.model_buffers import MAX_MAGNITUDE, diff_buffers
+from loscar_core.protocol.model_buffers import MAX_MAGNITUDE, RunningStatistics, diff_buffers
 from loscar_core.protocol.model_layout import Layout
 from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.units import ceil_div
@@ -82,6 +82,7 @@ class ContributionBuilder:
     def __init__(self, layout: Layout) -> None:
         self.rounder = LowPrecisionRounder(layout.parameters)
         self._buffer_rounder = LowPrecisionRounder(layout.buffers)
+        self._statistics = RunningStatistics(layout.buffers)
         self.unsent_steps = UnsentSteps(layout.num_parameters)
         self.run_steps = RunSteps()
         self.bytes_up = 0
@@ -118,6 +119,7 @@ class ContributionBuilder:
         if values is not None:
             indexer = open_round.indexer
             self.rounder.subtract_rounded(indexer, replica.gather(indexer), values)
+        buffers = self._statistics.without_resets(buffers, replica.buffers)
         buffer_changes = _buffer_changes(plan, self._without_rounding(buffers, replica.buffers), replica.buffers)
         try:
             record = open_round.contribute(values, buffer_changes, term)

@@ -415,5 +415,7 @@ class RoundAccumulator:
         entries = [*((weights[slot], state.updates[slot].decode()) for slot in changed), *others]
         if not entries:
             return None
-        total_weight = sum(weights.values()) + sum(weight for weight, _ in others)
+        total_weight = 0.0
+        if state.weights.counts_unchanged_buffers:
+            total_weight = sum(weights.values()) + sum(weight for weight, _ in others)
         return average_buffers([values for _, values in entries], [w for w, _ in entries], total_weight, current)

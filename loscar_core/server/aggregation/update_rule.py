@@ -52,6 +52,7 @@ class BucketWeights:
         rare_rows: For each update, the rare rows that it has trained, as half-open ranges of positions: start, stop,
             start and so on. Empty if the bucket has no rare rows.
         num_stragglers: Number of workers whose updates come from the residual, and need room in a top-k aggregate.
+        counts_unchanged_buffers: Whether a buffer's old value enters its mean for each worker that has not changed it.
     """
 
     scales: tuple[float, ...]
@@ -62,6 +63,7 @@ class BucketWeights:
     deferred_slots: tuple[int, ...] = ()
     rare_rows: tuple[tuple[int, ...], ...] = ()
     num_stragglers: int = 0
+    counts_unchanged_buffers: bool = True
 
     @property
     def buffer_weights(self) -> tuple[float, ...]:

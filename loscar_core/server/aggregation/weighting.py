@@ -140,7 +140,12 @@ class ContributionWeighting:
         trusted = [name for name in workers if name not in suspects]
         if self._aggregation is Aggregation.MEAN:
             scales = tuple(float(name not in suspects) for name in rms_by_worker)
-            return BucketWeights(scales, max(1, len(trusted)), num_stragglers=len(stragglers))
+            return BucketWeights(
+                scales,
+                max(1, len(trusted)),
+                num_stragglers=len(stragglers),
+                counts_unchanged_buffers=self._policy.counts_unchanged_buffers,
+            )
 
         speeds = self._relative_speeds(trusted)
         for name, size in rms_by_worker.items():
@@ -169,6 +174,7 @@ class ContributionWeighting:
             min_weight=0.0 if plan.kind.is_async else 1 / max(1, num_working),
             outer_step=outer_step,
             num_stragglers=len(stragglers),
+            counts_unchanged_buffers=self._policy.counts_unchanged_buffers,
         )
 
     @staticmethod

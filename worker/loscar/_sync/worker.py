@@ -307,7 +307,9 @@ class Worker:
             if error is not None:
                 return
             if self.finished:
-                self._restore_final_model(keep_parameters=self.step_counter.keeps_edits)
+                # A split loop skips its late passes, so it has changed its buffers on purpose, as with `update_bn`.
+                if not (self.status.splits_work and self.step_counter.keeps_edits):
+                    self._restore_final_model(keep_parameters=self.step_counter.keeps_edits)
             elif self._can_call:
                 self._call("the end of the block", self._finish_unless_leaving)
             elif self.servers is not None:  # Rank 0 finishes without the other ranks.

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass
 from itertools import groupby, pairwise
 from typing import Any, NamedTuple
@@ -167,6 +168,14 @@ class BufferSync:
                     tensor.copy_(copy)
 
         return restore
+
+
+def keep_statistics(modules: Iterable[nn.Module], undo: ExitStack) -> None:
+    """Restore the statistics of normalization layers when `undo` is closed, because the batch is another worker's."""
+    for layer in modules:
+        if vars(layer).get("track_running_stats"):
+            for buffer in layer.buffers():
+                undo.callback(buffer.data.copy_, buffer.clone())
 
 
 def _concatenate(group: Sequence[tuple[TensorRef, Tensor]], digits: int) -> Tensor:

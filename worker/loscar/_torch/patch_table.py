@@ -59,6 +59,11 @@ PATCHES = (
     Patch(
         "torch.nn:Module.eval", "end_detector", "Ends the run before a model's own `train` method reads its weights."
     ),
+    Patch(
+        "torch.nn.modules.batchnorm:_NormBase.reset_running_stats",
+        "end_detector",
+        "Ends the run before a plain loop recomputes its statistics.",
+    ),
     Patch("torch.nn:Module.named_modules", "end_detector", "Ends the run before a plain loop reads its parameters."),
     Patch(
         "torch.nn:Module.named_children",

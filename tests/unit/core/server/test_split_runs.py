@@ -15,7 +15,7 @@ from loscar_cli.monitor.status_text import format_summary
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import ConfigError, RejectedError
 from loscar_core.protocol.checkpoint import SavedState
-from loscar_core.protocol.config import RunConfig
+from loscar_core.protocol.config import OuterStepMode, RunConfig
 from loscar_core.protocol.messages import (
     Commit,
     Heartbeat,
@@ -28,6 +28,7 @@ from loscar_core.protocol.messages import (
     WorkerReport,
     WorkReport,
 )
+from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.effects import LogLine
 from loscar_core.server.membership.member import CallerIdentity, MemberStats
@@ -69,6 +70,24 @@ def micro_batches(*numbers: int) -> tuple[TickRange, ...]:
 
 def log(server: ScriptedServer) -> str:
     return "\n".join(line.text for line in server.logged(LogLine))
+
+
+@pytest.mark.parametrize("setting", [{"selection": SelectionKind.RANDOM}, {"outer_step": OuterStepMode.OFF}], ids=str)
+def test_run_that_measures_no_gain_tells_sgd_to_give_up_its_scaled_rate(setting: dict[str, Any]) -> None:
+    assignment = report(ScriptedServer(config={"steps": 100, **setting}).start(1), 1)
+    assert assignment is not None
+    assert assignment.rate_backoff == 1
+
+
+@pytest.mark.parametrize(("config", "mean"), [({"steps": 100}, 6.0), ({}, 3.0)], ids=["split work", "own data"])
+def test_unchanged_buffers_enter_the_mean_only_if_the_workers_have_their_own_data(config: Any, mean: float) -> None:
+    server = ScriptedServer(config=config, buffer_size=2).start(1, 2)
+    for peer in (1, 2):
+        server.send(peer, server.contribution())
+    server.send(1, server.contribution(6.0, bucket=1))
+    server.send(2, replace(server.contribution(bucket=1), values=b""))
+    assert server.machine.replica is not None
+    assert server.machine.replica.buffers.tolist() == [mean, mean]
 
 
 # --- workers whose loops differ -----------------------------------------------------------------------------

@@ -29,6 +29,7 @@ from loscar._attach.splitting.script_settings import scheduled_steps
 from loscar._attach.splitting.work_splitting import WorkSplitter
 from loscar._torch.frames import iter_frames
 from loscar._torch.patches import Patches
+from loscar._torch.private_api import NormBase
 
 log = logging.getLogger("loscar.worker")
 
@@ -71,13 +72,14 @@ class EndDetector:
     def watch(self, patches: Patches) -> None:
         """Observe the uses of all modules until `patches` is closed."""
         for name in MODEL_READERS:
-            self._watch_reads(name, patches)
+            self._watch_reads(nn.Module, name, patches)
+        self._watch_reads(NormBase, "reset_running_stats", patches)  # Or the final model would undo the reset.
         for owner, name in MODEL_WRITERS:
             patches.replace(owner, name, self._on_write)
 
-    def _watch_reads(self, name: str, patches: Patches) -> None:
+    def _watch_reads(self, owner: type, name: str, patches: Patches) -> None:
         """Call `on_read` before a method of any module. A function of `Patches` would break a compiled graph."""
-        method = getattr(nn.Module, name)
+        method = getattr(owner, name)
 
         @functools.wraps(method)
         def read(*args: Any, **kwargs: Any) -> Any:
@@ -89,8 +91,8 @@ class EndDetector:
                     self.on_read(is_save=name in ("state_dict", "__getstate__"))
             return method(*args, **kwargs)
 
-        setattr(nn.Module, name, read)
-        patches.callback(setattr, nn.Module, name, method)
+        setattr(owner, name, read)
+        patches.callback(setattr, owner, name, method)
 
     def on_read(self, *, is_save: bool = False) -> None:
         """End the run before the script uses its model, if no optimizer step can follow."""

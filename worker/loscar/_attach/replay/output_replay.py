@@ -35,6 +35,7 @@ from loscar._attach.random_numbers import unless_checkpointed
 from loscar._attach.replay.model_pass import DeferredObject, Metric, ModelPass, PassPhase, Prediction, ReplayContext
 from loscar._attach.replay.recording import Arguments, Recording, ValueProbe, first_length
 from loscar._torch.backward_pass import iter_graph
+from loscar._torch.buffers import keep_statistics
 from loscar._torch.module_wrappers import iter_wrapped_modules
 from loscar._torch.script_clock import script_clock
 
@@ -216,7 +217,7 @@ class OutputReplay:
         with ExitStack() as undo:
             if is_skipped:
                 current.reason_to_compute = current.reason_to_compute or reason
-                _keep_statistics(known, undo)
+                keep_statistics(known.modes, undo)
             output = self._compute(known, site, current.priority if is_tracked else -1, args, kwargs)
         return current.track(output, call) if is_tracked and not known.obstacle else output
 
@@ -241,7 +242,7 @@ class OutputReplay:
     def _compute_late(self, known: _ModelCall, pass_number: int, /, *args: Any, **kwargs: Any) -> Any:
         """Compute a replayed call. The script may have switched its model to evaluation by now."""
         with ExitStack() as undo:
-            _keep_statistics(known, undo)
+            keep_statistics(known.modes, undo)
             if known.module.training != known.modes[known.module]:
                 for module, mode in known.modes.items():
                     undo.callback(setattr, module, "training", module.training)
@@ -287,11 +288,3 @@ class OutputReplay:
 def _is_compiled(known: _ModelCall) -> bool:
     functions = (f for module in known.modes for f in (module.forward, module._compiled_call_impl))
     return any(hasattr(function, "_torchdynamo_orig_callable") for function in (known.function, *functions))
-
-
-def _keep_statistics(known: _ModelCall, undo: ExitStack) -> None:
-    """Restore the statistics of normalization layers when `undo` is closed, because the batch is another worker's."""
-    for layer in known.modes:
-        if vars(layer).get("track_running_stats"):
-            for buffer in layer.buffers():
-                undo.callback(buffer.data.copy_, buffer.clone())

@@ -235,9 +235,9 @@ class WorkSplitter:
             stride = self._cursor.stride if is_own else 0.0
             start, stop = next(iter(self._cursor.upcoming), (0, 0))
             self.owns_next_step = start == self._cursor.position and stop >= start + 2 * TICKS_PER_STEP
-            self._worker.flat_model.buffers.keeps_moving_averages = is_own or (
-                stop > 0 and self.timer.computed.count > 0
-            )
+            has_own_pass = is_own or any(self._step_weights[: batch.index])
+            will_compute_again = stop > 0 and self.timer.computed.count > 0
+            self._worker.flat_model.buffers.keeps_moving_averages = has_own_pass or will_compute_again
         if self.is_main and 0 < self._next_pause <= self._cursor.position:
             self._next_pause = 0
             self._connection.request_heartbeat()  # The other workers may be waiting here.

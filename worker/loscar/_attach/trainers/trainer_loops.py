@@ -9,7 +9,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Callable, Mapping
-from contextlib import nullcontext
+from contextlib import ExitStack, nullcontext
 from dataclasses import replace
 from functools import cache, partial
 from typing import Any
@@ -27,7 +27,9 @@ from loscar._attach.loops.step_position import StepPosition
 from loscar._attach.splitting.work_splitting import WorkSplitter
 from loscar._attach.trainers.transformers_logs import TransformersLogs
 from loscar._sync.worker import Worker
+from loscar._torch.buffers import keep_statistics
 from loscar._torch.patches import Patches
+from loscar._torch.private_api import pytree
 
 log = logging.getLogger("loscar.worker")
 
@@ -235,6 +237,7 @@ class LightningLoop(_TrainerLoop):
         self._computed_epoch = -1
         self._other_outputs: dict[str, Any] | None = None  # If `training_step` returns a dictionary.
         self._own_loss = torch.zeros(())  # Of the last computed micro-batch.
+        self._averaged_state: dict[str, Any] | None = None
         patches.replace(trainer.strategy, "training_step", self._training_step)
 
     @property
@@ -244,6 +247,16 @@ class LightningLoop(_TrainerLoop):
     @property
     def _per_step(self) -> int:
         return int(self._trainer.accumulate_grad_batches)
+
+    @property
+    def _completes_weight_average(self) -> bool:
+        """Whether `StochasticWeightAveraging` is recomputing the statistics for the weights that this worker will save.
+
+        Each machine has loaded its own average, which the final round would move away from its statistics. The main
+        worker therefore computes all forward passes of this epoch, and keeps the result.
+        """
+        splitter = self.loop.splitter
+        return getattr(self._trainer.fit_loop, "_skip_backward", False) and splitter is not None and splitter.is_main
 
     def _needs_results(self) -> bool:
         """Return whether a hook or a monitor may expect results of `training_step` that this epoch still lacks."""
@@ -259,12 +272,16 @@ class LightningLoop(_TrainerLoop):
     def _training_step(self, training_step: Callable[..., Any], batch: Any, *args: Any, **kwargs: Any) -> Any:
         module = self._trainer.lightning_module
         self._begin_pass(batch, count_samples(batch))
-        if not self._position.weight and not self._needs_results():
+        is_used = self._position.weight or self._completes_weight_average
+        if not (is_used or self._needs_results()):
             self.loop.is_skipping = True
             previous = self._own_loss.clone().requires_grad_()  # Callbacks expect the usual outputs.
             return previous if self._other_outputs is None else {**self._other_outputs, "loss": previous}
 
-        output = self._compute(module, lambda: training_step(batch, *args, **kwargs))
+        with ExitStack() as undo:
+            if not is_used:
+                keep_statistics(module.modules(), undo)
+            output = self._compute(module, lambda: training_step(batch, *args, **kwargs))
         loss = output.get("loss") if isinstance(output, Mapping) else output
         if isinstance(loss, Tensor):
             self._computed_epoch = self._trainer.current_epoch
@@ -272,6 +289,12 @@ class LightningLoop(_TrainerLoop):
             self._worker.reporter.report_loss(self._own_loss)
             self._other_outputs = {**output, "loss": None} if isinstance(output, Mapping) else None
         return output
+
+    def on_step(self, optimizer: Optimizer) -> bool:
+        if self._completes_weight_average:
+            state = self._trainer.lightning_module.state_dict()
+            self._averaged_state = pytree.tree_map_only(Tensor, lambda value: value.to("cpu", copy=True), dict(state))
+        return super().on_step(optimizer)
 
     def after_step(self) -> None:
         trainer = self._trainer
@@ -281,3 +304,5 @@ class LightningLoop(_TrainerLoop):
         is_last_epoch = trainer.current_epoch + 1 == trainer.max_epochs
         if trainer.global_step + 1 == trainer.max_steps or (is_last_batch and is_last_epoch):
             self.loop.finish()
+            if self._averaged_state is not None:
+                trainer.lightning_module.load_state_dict(self._averaged_state, strict=False)
