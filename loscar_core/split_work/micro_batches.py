@@ -44,7 +44,7 @@ NUM_FIRST_STEPS = 7
 MAX_SAMPLED_STEPS = 8
 """Limit of the fingerprints in a regular report. Only the main worker sends all, for comparison with the others."""
 
-MIN_PROBED_BATCHES, MAX_PROBED_BATCHES = 4, 64
+MIN_PROBED_BATCHES, MAX_PROBED_BATCHES = 16, 64
 """Size of a `DatasetProbe`. Fewer batches could pass for reproducible by chance."""
 
 NUM_COMPARED_PAUSES = 4

@@ -78,7 +78,7 @@ def test_other_rounding_is_no_difference(make: Callable[[], Tensor], change: Cal
     ids=["columns", "scale", "shift", "one sample", "mixed", "one column", "offset", "small", "channels", "tokens"],
 )
 def test_other_data_differ_in_most_batches(make: Callable[[], Tensor], change: Callable[[Tensor], Tensor]) -> None:
-    """A sketch has few numbers, so a small change can cancel out in one batch. A probe has at least four."""
+    """A sketch has few numbers, so a small change can cancel out in one batch. A probe has at least 16."""
     assert count_differences(make, change) >= 0.8 * NUM_BATCHES
 
 

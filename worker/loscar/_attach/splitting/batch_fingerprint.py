@@ -56,7 +56,7 @@ COMPARISON_INTERVAL_STEPS = 48
 PROBED_BATCH_SIZE, SAMPLES_PER_PROBED_BATCH = 4, 64
 """A probe has one batch of the first size for each so many samples of the dataset."""
 
-MAX_PROBE_S = 2.0
+MAX_PROBE_S = 5.0
 """Seconds after which the probe of a dataset loads no further batch."""
 
 MAX_HASHED_TENSORS = 8
