@@ -29,6 +29,7 @@ import loscar
 from loscar._attach.deferred.deferred_batch import DeferredBatch, KnownSizes
 from loscar._attach.deferred.stand_in import Call
 from loscar._attach.loading.batch_loading import _load_batch
+from loscar._attach.splitting.batch_fingerprint import DataComparison
 from loscar._attach.splitting.work_splitting import WorkSplitter
 from loscar_core.split_work.micro_batches import MicroBatchCursor
 
@@ -54,7 +55,7 @@ class Numbers(Dataset[Any]):
 @pytest.fixture
 def run(processes: Processes, monkeypatch: pytest.MonkeyPatch) -> Any:
     """The context of a run in which this worker computes every third step, and loads no samples to compare them."""
-    monkeypatch.setattr("loscar._attach.splitting.work_splitting.MAX_PROBED_DATASETS", 0)
+    monkeypatch.setattr(DataComparison, "_probe", lambda *_: ())
     monkeypatch.setattr(MicroBatchCursor, "is_own", lambda _, step, *__: step % 3 == 0)
     monkeypatch.setattr(WorkSplitter, "owns_next_step", property(lambda _: False, lambda *_: None), raising=False)
     return loscar.attach(processes.server("--min-workers", "1", "--split-work").address)

@@ -18,7 +18,7 @@ from loscar._attach.attach import TRAINERS
 from loscar._attach.loops.end_detector import MODEL_READERS
 from loscar._torch.patch_table import PATCHES, TESTED_VERSIONS, Patch
 
-MAX_PATCHES = 40
+MAX_PATCHES = 41
 
 DATA_ATTRIBUTES = {
     "batch_loading": "_num_yielded _sampler_iter _tasks_outstanding",
@@ -42,7 +42,7 @@ DATA_ATTRIBUTES = {
 
 COMPUTED_NAMES = {
     ("attach", "method"): {method for method, _ in TRAINERS.values()},
-    ("end_detector", "name"): set(MODEL_READERS),
+    ("end_detector", "name"): {*MODEL_READERS, "reset_running_stats"},
     ("patches", "name"): set(),  # The callers of `Patches.replace` give these names.
 }
 """The values of each module's variable that holds the name of a patched attribute."""
