@@ -42,7 +42,7 @@ DATA_ATTRIBUTES = {
 
 COMPUTED_NAMES = {
     ("attach", "method"): {method for method, _ in TRAINERS.values()},
-    ("end_detector", "name"): set(MODEL_READERS),
+    ("end_detector", "name"): {*MODEL_READERS, "reset_running_stats"},
     ("patches", "name"): set(),  # The callers of `Patches.replace` give these names.
 }
 """The values of each module's variable that holds the name of a patched attribute."""
