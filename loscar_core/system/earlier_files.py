@@ -16,10 +16,12 @@ import math
 import os
 import re
 import shutil
-from collections import Counter
-from collections.abc import Iterator
+import threading
+from collections import defaultdict
+from collections.abc import Collection, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
+from typing import NamedTuple
 from uuid import uuid4
 
 import psutil
@@ -29,18 +31,28 @@ from loscar_core.system.atomic_files import write_json
 from loscar_core.system.claims import claiming
 from loscar_core.system.file_search import find_modification_times
 from loscar_core.system.script_report import OUTPUT_DIRS_FILE
-from loscar_core.system.used_files import BACKUP_DIR, OUTPUT, TOOL_DIRECTORIES, UsedFiles, format_names
+from loscar_core.system.used_files import BACKUP_DIR, REMOVED, SEVERAL_STEPS, TOOL_DIRECTORIES, UsedFiles, format_names
 
 log = logging.getLogger("loscar")
 
 BLOCK_BYTES = 1 << 20
 
 # The modification time of a marker is that of its event. Unlike this machine's clock, it fits the times of other files.
-TRAINING_MARKER, STOP_MARKER = "training-", "stopped-"
-"""Prefixes of the markers beside the optimizers' states, for the script's first step and its exit in each start."""
+TRAINING_MARKER, ALIVE_MARKER, STOP_MARKER = "training-", "alive-", "stopped-"
+"""Prefixes of the markers beside the optimizers' states, for each start's first step, last heartbeat and end."""
+
+HEARTBEAT_INTERVAL_S, MAX_HEARTBEAT_AGE_S = 1.0, 3.0
+"""A script that is killed cannot record its end, so the files of a few seconds after its last heartbeat count too."""
 
 MANIFEST_FILE, SKIPPING_MARKER, CAUGHT_UP_MARKER = ".loscar-names.json", ".loscar-skipping", ".loscar-caught-up"
 """Files among the backups. They list the backups' names, and mark the beginning and the end of the skipping."""
+
+
+class _Backup(NamedTuple):
+    """The real path of a result, and the path of its earlier content."""
+
+    path: Path
+    copy: Path
 
 
 def record_training_start(state_dir: Path) -> None:
@@ -58,10 +70,30 @@ def record_training_start(state_dir: Path) -> None:
             manifest.with_name(SKIPPING_MARKER).touch()
 
 
-def _record_stop(state_root: Path) -> None:
-    for state_dir in {marker.parent for marker in find_modification_times(state_root, f"state-*/{TRAINING_MARKER}*")}:
+def _touch_marker(state_root: Path, name: str) -> None:
+    for marker in find_modification_times(state_root, f"state-*/{TRAINING_MARKER}*"):
         with suppress(OSError):
-            (state_dir / f"{STOP_MARKER}{uuid4().hex[:8]}").touch()
+            marker.with_name(name).touch()
+
+
+@contextmanager
+def _recording_lifetime(state_root: Path) -> Iterator[None]:
+    """Record until when the block runs, which separates the script's results from the user's later files."""
+    start_id, has_ended = uuid4().hex[:8], threading.Event()
+
+    def send_heartbeats() -> None:
+        while not has_ended.wait(HEARTBEAT_INTERVAL_S):
+            _touch_marker(state_root, f"{ALIVE_MARKER}{start_id}")
+
+    _touch_marker(state_root, f"{STOP_MARKER}before-{start_id}")  # The previous start has ended by now.
+    thread = threading.Thread(target=send_heartbeats, name="loscar-file-heartbeat", daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        has_ended.set()
+        thread.join()
+        _touch_marker(state_root, f"{STOP_MARKER}{start_id}")
 
 
 @contextmanager
@@ -76,9 +108,10 @@ def keep_earlier_files(record: UsedFiles) -> Iterator[None]:
     with claiming(record.project, str(record.state_root)) as is_claimed, ExitStack() as stack:
         # Otherwise another command is running in this directory, and its backups cover this command too.
         if is_claimed:
-            _end_start(record)  # The previous start may have been killed.
-            stack.callback(_end_start, record)
+            _review_backups(record)  # The previous start may have been killed.
+            stack.callback(_review_backups, record)
             _make_backups(record)
+            stack.enter_context(_recording_lifetime(record.state_root))
         yield
 
 
@@ -86,37 +119,39 @@ def keep_earlier_files(record: UsedFiles) -> Iterator[None]:
 
 
 def _make_backups(record: UsedFiles) -> None:
-    project, state_root = record.project, record.state_root
+    # A file may have several names, of which the script's own is the one in the record.
     record.refresh()
-    names = {record.to_name(path) for path in _find_results(project, state_root)}.difference(record.list_inputs())
+    inputs = set(record.list_inputs())
+    found = {record.to_name(path) for path in _find_results(record.project, record.state_root)} - inputs
+    names = {record.resolve(name): name for name in sorted(found, key=record.has)}
     if not names:
         return
 
-    path = state_root / BACKUP_DIR / MANIFEST_FILE
+    path = record.state_root / BACKUP_DIR / MANIFEST_FILE
     try:
         path.parent.mkdir(exist_ok=True)
-        write_json(path, sorted(names))
-        for name in names:
-            path, backup = project / name, record.find_backup(name)
+        write_json(path, names)
+        for real_name, name in names.items():
+            path, backup = record.project / real_name, record.find_backup(real_name)
             backup.parent.mkdir(parents=True, exist_ok=True)
-            # `UsedFiles` detaches a known output from its link before the script overwrites it.
-            is_linked = record.versions.get(name) == OUTPUT and _try_link(path, backup)
             with suppress(FileNotFoundError):  # Another worker in this directory may have removed the file.
-                if not is_linked:
-                    shutil.copy2(path, backup)
+                _duplicate(path, backup, may_link=_is_watched(record, name))
     except OSError as error:
         raise ResourceError(f"cannot keep a copy of {path}, which the restarted script may replace: {error}").with_hint(
-            f"free disk space in {state_root}, or move that file to another directory"
+            f"free disk space in {record.state_root}, or move that file to another directory"
         ) from None
 
 
-def _try_link(source: Path, target: Path) -> bool:
-    """Create a hard link, and return whether the file system has allowed that."""
-    with suppress(OSError):
-        if not source.is_symlink():
-            os.link(source, target)
-            return True
-    return False
+def _is_watched(record: UsedFiles, name: str) -> bool:
+    """Return whether `FileWatcher` has seen the script write a file, so that it will detach a hard link in time."""
+    return record.outputs.get(name, REMOVED) != REMOVED
+
+
+def _duplicate(source: Path, target: Path, *, may_link: bool) -> None:
+    if may_link:
+        with suppress(OSError):  # The two may be on different file systems.
+            return os.link(source, target)
+    shutil.copy2(source, target)
 
 
 def _find_results(project: Path, state_root: Path) -> Iterator[Path]:
@@ -124,8 +159,15 @@ def _find_results(project: Path, state_root: Path) -> Iterator[Path]:
     starts = find_modification_times(state_root, f"state-*/{TRAINING_MARKER}*")
     if not starts:
         return
+    beats = find_modification_times(state_root, f"state-*/{ALIVE_MARKER}*").values()
     stops = find_modification_times(state_root, f"state-*/{STOP_MARKER}*").values()
-    trainings = [(start, min((stop for stop in stops if stop >= start), default=math.inf)) for start in starts.values()]
+    ends = {
+        start: min(
+            [beat + MAX_HEARTBEAT_AGE_S for beat in beats if beat >= start] + [stop for stop in stops if stop >= start],
+            default=math.inf,
+        )
+        for start in starts.values()
+    }
 
     directories = set(_walk_project(project, state_root))
     for state_dir in {marker.parent for marker in starts}:
@@ -133,7 +175,7 @@ def _find_results(project: Path, state_root: Path) -> Iterator[Path]:
             directories.update(map(Path, os.fsdecode((state_dir / OUTPUT_DIRS_FILE).read_bytes()).splitlines()))
     for directory in directories:
         for path, modified_at in find_modification_times(directory, "*", ".*").items():
-            is_result = any(start <= modified_at <= stop for start, stop in trainings)
+            is_result = any(start <= modified_at <= end for start, end in ends.items())
             if is_result and os.path.isfile(path) and os.access(path, os.R_OK) and not path.name.startswith(".loscar-"):
                 yield path
 
@@ -160,12 +202,14 @@ def _walk_project(project: Path, state_root: Path) -> Iterator[Path]:
 # --- After the script has skipped forward -------------------------------------------------------------------
 
 
-def _list_backups(record: UsedFiles) -> dict[str, Path]:
-    """Return the path of each existing backup by the name of its file."""
-    with suppress(FileNotFoundError):
+def _list_backups(record: UsedFiles) -> dict[str, _Backup]:
+    """Return the existing backups by the names of their files."""
+    try:
         names = json.loads((record.state_root / BACKUP_DIR / MANIFEST_FILE).read_bytes())
-        return {name: backup for name in names if (backup := record.find_backup(name)).exists()}
-    return {}
+    except OSError:
+        return {}
+    backups = {name: _Backup(record.project / real, record.find_backup(real)) for real, name in names.items()}
+    return {name: backup for name, backup in backups.items() if backup.copy.exists()}
 
 
 def restore_skipped_files(record: UsedFiles) -> None:
@@ -176,52 +220,57 @@ def restore_skipped_files(record: UsedFiles) -> None:
     with suppress(psutil.Error):  # The files are then restored after the script's exit.
         # The script's further writes to an open file would be lost.
         open_paths = {Path(file.path) for file in psutil.Process().open_files()}
-        backups = _list_backups(record)
-        closed = {name: backups[name] for name in backups if (record.project / name).resolve() not in open_paths}
+        closed = {name: backup for name, backup in _list_backups(record).items() if backup.path not in open_paths}
         _restore_numbered_files(record, closed, math.inf)
     with suppress(OSError):
         marker.with_name(CAUGHT_UP_MARKER).touch()
 
 
-def _restore_numbered_files(record: UsedFiles, backups: dict[str, Path], until: float) -> None:
-    """Restore the numbered outputs that the script has last replaced or deleted before the Unix time `until`.
+def _find_numbered_files(record: UsedFiles, names: Collection[str]) -> list[str]:
+    """Return the files that belong to one step, like `epoch-1.pt`, whereas `best.pt` belongs to any step.
 
-    A file such as `epoch-1.pt` belongs to one step, and other outputs have its name with other numbers. A file such as
-    `best.pt` is not restored, because the model with which the script has skipped forward is later and may be better.
+    The script has written such a file at only one step, and another one with other numbers in its name at another step.
     """
     record.refresh()
-    names = {*backups, *record.versions}
-    series_sizes = Counter(re.sub(r"\d+", "0", name) for name in names if record.is_output(name))
-    for name, backup in backups.items():
-        path = record.project / name
+    steps = {name: record.find_step(name) for name in (*names, *record.outputs)}
+    patterns = {name: re.sub(r"\d+", "0", name) for name in steps if steps[name] not in (None, REMOVED, SEVERAL_STEPS)}
+    steps_of_pattern = defaultdict(set)
+    for name, pattern in patterns.items():
+        steps_of_pattern[pattern].add(steps[name])
+    return [name for name in names if name in patterns and len(steps_of_pattern[patterns[name]]) > 1]
+
+
+def _restore_numbered_files(record: UsedFiles, backups: dict[str, _Backup], until: float) -> None:
+    """Restore the numbered files that the script has last replaced or deleted before the Unix time `until`.
+
+    Any other file keeps the model with which the script has skipped forward, because that is later and may be better.
+    """
+    for name in _find_numbered_files(record, backups):
+        path, copy = backups[name]
         with suppress(OSError):
-            is_numbered = record.is_output(name) and series_sizes[re.sub(r"\d+", "0", name)] > 1
             modified_at = path.stat().st_mtime if path.exists() else math.inf
-            if is_numbered and modified_at <= until and not _starts_with(path, backup):
+            if modified_at <= until and not _starts_with(path, copy):
                 path.parent.mkdir(parents=True, exist_ok=True)
                 partial = path.with_name(f".loscar-{uuid4().hex[:8]}")
-                if not (record.versions.get(name) == OUTPUT and _try_link(backup, partial)):
-                    shutil.copy2(backup, partial)
+                _duplicate(copy, partial, may_link=_is_watched(record, name))
                 partial.replace(path)
 
 
-def _end_start(record: UsedFiles) -> None:
+def _review_backups(record: UsedFiles) -> None:
     """After the script's exit, restore its numbered files, and keep only the backups whose content would be lost."""
-    project, state_root = record.project, record.state_root
-    _record_stop(state_root)
-    directory = state_root / BACKUP_DIR
+    directory = record.state_root / BACKUP_DIR
     backups = _list_backups(record)
     if (directory / SKIPPING_MARKER).exists():
         caught_up_at = max(find_modification_times(directory, CAUGHT_UP_MARKER).values(), default=math.inf)
         _restore_numbered_files(record, backups, caught_up_at)
 
-    kept = state_root / f"{BACKUP_DIR}-{uuid4().hex[:8]}"
-    lost = [name for name, backup in backups.items() if not _starts_with(project / name, backup)]
-    for name in lost:
-        os.renames(backups[name], kept / backups[name].relative_to(directory))
+    kept = record.state_root / f"{BACKUP_DIR}-{uuid4().hex[:8]}"
+    lost = {name: copy for name, (path, copy) in sorted(backups.items()) if not _starts_with(path, copy)}
+    for copy in lost.values():
+        os.renames(copy, kept / copy.relative_to(directory))
     shutil.rmtree(directory, ignore_errors=True)
     if lost:
-        log.warning("the restarted script has replaced or deleted %s; copies are in %s", format_names(lost), kept)
+        log.warning("the restarted script has replaced or deleted %s; copies are in %s", format_names([*lost]), kept)
 
 
 def _starts_with(path: Path, backup: Path) -> bool:

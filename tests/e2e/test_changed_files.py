@@ -24,7 +24,7 @@ def make_model():
 """
 
 SCRIPT = """
-import json, os, shutil, signal, sys
+import json, os, pickle, shutil, signal, sys
 from pathlib import Path
 
 config = json.loads(Path("configs/base.json").read_text())
@@ -50,6 +50,7 @@ class Samples(torch.utils.data.Dataset):
     def __getitem__(self, index):
         return torch.tensor(json.loads(Path(f"data/{index % 2}.json").read_text())) * index / 40
 
+pickle.dumps(torch.save)  # A process pool does that.
 torch.load("last.pt")
 teacher = load_file("teacher.safetensors")["weight"]
 model = make_model()

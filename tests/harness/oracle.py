@@ -218,6 +218,9 @@ class Oracle:
                 mean = (
                     np.average(values, axis=0, weights=weights.buffer_weights) if any(weights.buffer_weights) else known
                 )
+                if not weights.counts_unchanged_buffers and reported:
+                    changed = np.ma.masked_invalid(reported)
+                    mean = np.ma.average(changed, axis=0, weights=weights.buffer_weights).filled(known)
                 if r.plan.kind.ends_training:  # The last buffers of stragglers pull the mean towards them.
                     stragglers = (item for item in tracked.newly_included if isinstance(item, ObservedContribution))
                     bounds = [mean, *(np.where(np.isnan(s.buffers[span]), known, s.buffers[span]) for s in stragglers)]

@@ -38,7 +38,7 @@ from loscar_core.errors import ConnectError, WorkerFailedError
 from loscar_core.server.status import HostStatus, RunStatus
 from loscar_core.system.log_rotation import rotate_if_large
 from loscar_core.system.script_report import FailureRecord
-from loscar_core.system.used_files import OUTPUT, RECORD_FILE, UsedFiles, parse_entries
+from loscar_core.system.used_files import RECORD_FILE, UsedFiles, parse_entries
 from loscar_core.units import format_bytes
 
 log = logging.getLogger("loscar")
@@ -350,10 +350,12 @@ class RemoteHost:
         lines = part.rpartition(b"\n")[0]  # The next part begins with the incomplete line.
         self._record_offset += len(lines)
         record = self._launch.used_files
-        record.refresh()
-        for name, version in parse_entries(lines):
-            if version == OUTPUT or Path(name) in self._launch.files:
-                record.add(name, version)
+        for name, value in parse_entries(lines):
+            is_copied = Path(name) in self._launch.files
+            if isinstance(value, str) and is_copied:
+                record.add_input(name, value)
+            elif isinstance(value, int) and (is_copied or self._spec.is_main):
+                record.add_output(name, value)
 
     def _on_output(self, outputs: list[bytes]) -> None:
         """Append the new parts of `Workspace.outputs` to the host's log, and show those of the main worker."""

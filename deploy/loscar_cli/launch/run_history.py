@@ -31,7 +31,8 @@ from loscar_core.system.used_files import UsedFiles, format_names
 from loscar_proto.rpc.address import LAUNCH_DIR
 
 SOURCE_SUFFIXES = frozenset({".py", ".sh", ".yaml", ".yml", ".toml", ".json"})
-"""Within the text of a shell command, only such files count as inputs. The others may be redirected output."""
+NATIVE_DATA_SUFFIXES = frozenset({".arrow", ".feather", ".h5", ".hdf5", ".parquet", ".safetensors"})
+"""Files with these suffixes count as inputs if the command names them. Others may be logs or databases."""
 
 VACANCY_FILE = "main-worker-vacant"
 """A run's directory has this file while `launch` only serves other machines. It ends when the file is deleted."""
@@ -73,10 +74,11 @@ class Invocation:
 
 
 def _find_named_files(command: Sequence[str]) -> list[str]:
-    shell_words = (word for word in " ".join(command).split() if Path(word).suffix in SOURCE_SUFFIXES)
+    words = dict.fromkeys([*command, *" ".join(command).split()])  # The argument of `bash -c` names files too.
+    paths = (word.rpartition("=")[2] for word in words)
+    inputs = [path for path in paths if Path(path).suffix in SOURCE_SUFFIXES | NATIVE_DATA_SUFFIXES]
     program = [word for word in command[:1] if word.startswith("./")]  # Any other program is an installed one.
-    paths = (word.rpartition("=")[2] for word in (*program, *command[1:], *shell_words))
-    return list(filter(os.path.isfile, dict.fromkeys(paths)))
+    return list(filter(os.path.isfile, program + inputs))
 
 
 def _open_used_files(run_dir: Path) -> UsedFiles:

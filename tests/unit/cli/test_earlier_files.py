@@ -10,14 +10,17 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
+from processes import wait_until
 
 from loscar_core.errors import ResourceError
 from loscar_core.system import earlier_files
-from loscar_core.system.earlier_files import STOP_MARKER, TRAINING_MARKER, record_training_start, restore_skipped_files
-from loscar_core.system.used_files import OUTPUT, FileWatcher, UsedFiles, watching
+from loscar_core.system.earlier_files import ALIVE_MARKER, TRAINING_MARKER, record_training_start, restore_skipped_files
+from loscar_core.system.file_watcher import FileWatcher, watching
+from loscar_core.system.script_report import OUTPUT_DIRS_FILE
+from loscar_core.system.used_files import UsedFiles
 
 EPOCH_FILES = "out/epoch-1.pt", "out/epoch-2.pt"
-TRAINED_AT = 2
+TRAINED_AT = 20
 
 
 def write(name: str | Path, modified_at: int = TRAINED_AT) -> None:
@@ -28,26 +31,29 @@ def write(name: str | Path, modified_at: int = TRAINED_AT) -> None:
 
 @pytest.fixture(autouse=True)
 def record(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> UsedFiles:
-    """The record of a paused run. It knows only the `EPOCH_FILES` and `best.pt`, as if native code wrote the others."""
+    """The record of a killed run. It knows only the `EPOCH_FILES` and `best.pt`, as if native code wrote the others."""
     project = tmp_path / "project"
     project.mkdir()
     monkeypatch.chdir(project)
-    events = "data", f"run/state-1/{TRAINING_MARKER}1", "out/log", f"run/state-1/{STOP_MARKER}1", "download"
-    for modified_at, name in enumerate(events):
-        write(name, modified_at)
+    events = "data", f"run/state-1/{TRAINING_MARKER}1", "out/log", f"run/state-1/{ALIVE_MARKER}1", "download"
+    for number, name in enumerate(events):
+        write(name, 10 * number)
     record = UsedFiles(project, project / "run")
-    for name in (*EPOCH_FILES, "best.pt"):
+    for name, step in zip((*EPOCH_FILES, "best.pt"), (10, 20, 10), strict=True):
         write(name)
-        record.add(name, OUTPUT)
+        record.add_output(name, step)
     return record
 
 
 @contextmanager
-def restarted_script(record: UsedFiles, state: str = "state-1") -> Iterator[None]:
-    with earlier_files.keep_earlier_files(record), watching(FileWatcher(record)):
+def restarted_script(record: UsedFiles, state: str = "state-1") -> Iterator[FileWatcher]:
+    """Start the script again, and let it skip to step 10."""
+    watcher = FileWatcher(record)
+    watcher.script_step = 10
+    with earlier_files.keep_earlier_files(record), watching(watcher):
         (record.state_root / state).mkdir(exist_ok=True)
         record_training_start(record.state_root / state)
-        yield
+        yield watcher
 
 
 def read_kept(name: str) -> list[str]:
@@ -81,7 +87,7 @@ def test_hidden_files_and_linked_directories_are_covered(name: str, record: Used
     write(name)
     with earlier_files.keep_earlier_files(record):
         Path(name).write_text("new")
-    assert read_kept(name) == ["old"]
+    assert read_kept(f"**/{Path(name).name}") == ["old"]
 
 
 def test_script_does_not_start_if_its_files_cannot_be_copied(
@@ -114,12 +120,47 @@ def test_numbered_files_are_true_again_once_the_script_has_caught_up(record: Use
 
 def test_file_that_is_written_after_catching_up_stays(record: UsedFiles) -> None:
     """After a power failure, the run trains the steps since its checkpoint again."""
-    with restarted_script(record):
+    with restarted_script(record) as watcher:
         restore_skipped_files(record)
+        watcher.script_step = 20
         os.utime(f"run/earlier/{earlier_files.CAUGHT_UP_MARKER}", (10, 10))  # The clock of files is coarse.
         Path("out/epoch-2.pt").write_text("trained again")
     assert Path("out/epoch-2.pt").read_text() == "trained again"
     assert read_kept("out/epoch-2.pt") == ["old"]
+
+
+def test_best_files_are_not_restored_even_if_their_names_have_numbers(record: UsedFiles) -> None:
+    """The other machines may have trained on, so that the skipped evaluation sees a much better model."""
+    names = "best-top1.pt", "best-top5.pt"
+    for name in names:
+        write(name)
+        record.add_output(name, 10)
+    with restarted_script(record):
+        for name in names:
+            Path(name).write_text("later model")
+    assert [Path(name).read_text() for name in names] == ["later model"] * 2
+    assert read_kept("best-top*") == ["old"] * 2
+
+
+def test_update_in_place_leaves_the_backup_intact(record: UsedFiles) -> None:
+    with restarted_script(record), open("best.pt", "r+") as file:
+        assert file.read(1) == "o"
+        file.truncate(1)
+    assert (Path("best.pt").read_text(), read_kept("best.pt")) == ("o", ["old"])
+
+
+def test_write_through_the_real_path_leaves_the_backup_intact(record: UsedFiles, tmp_path: Path) -> None:
+    Path("out").symlink_to(Path("out").rename(tmp_path / "scratch"))
+    Path("run/state-1", OUTPUT_DIRS_FILE).write_text(str(tmp_path / "scratch"))
+    with restarted_script(record):
+        assert list_copied() == ["log"]
+        (tmp_path / "scratch/epoch-1.pt").write_text("skipped")
+    assert Path("out/epoch-1.pt").read_text() == "old"
+
+
+def test_heartbeats_date_the_end_of_a_start_that_is_killed(record: UsedFiles) -> None:
+    with restarted_script(record):
+        wait_until(lambda: len(list(Path().glob(f"run/state-1/{ALIVE_MARKER}*"))) == 2, "a heartbeat is recorded")
 
 
 def test_open_file_is_not_replaced(record: UsedFiles) -> None:

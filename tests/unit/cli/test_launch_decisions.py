@@ -143,16 +143,18 @@ def test_accepted_change_does_not_prevent_the_next_continuation(history: RunHist
     ("command", "is_input"),
     [
         (["./used"], True),
-        (["python", "train.py", "--data=used"], True),
-        (["sh", "-c", "python train.py > used"], False),
+        (["python", "train.py", "--data=used.parquet"], True),
+        (["python", "train.py", "--database=used.sqlite"], False),
+        (["sh", "-c", "python train.py > used.log"], False),
     ],
 )
-def test_file_that_only_the_command_names_counts_unless_it_is_redirected_output(
+def test_file_that_only_the_command_names_counts_unless_it_may_be_a_log(
     command: list[str], is_input: bool, history: RunHistory
 ) -> None:
-    Path("used").write_text("first")
+    file = Path(command[-1][command[-1].index("used") :])
+    file.write_text("first")
     history.record("run-1", Invocation.describe(command, {}))
-    Path("used").write_text("second")
+    file.write_text("second")
     assert history.select(Invocation.describe(command, {}), None).is_new == is_input
 
 

@@ -54,6 +54,7 @@ def edit_all_files() -> list[str]:
         ("Path('configs/base.yaml').read_text()", "base.yaml"),
         ("os.chdir('configs'); os.open('base.yaml', os.O_RDONLY)", "base.yaml"),
         ("open('configs/base.yaml', 'r+b')", "base.yaml"),
+        ("os.symlink(os.getcwd(), '../link'); open('../link/configs/base.yaml')", "base.yaml"),
         ("os.system(sys.executable + ' -c \"import tagger.model\"')", "model.py"),
         ("tempfile.NamedTemporaryFile(dir='configs'); open('configs/base.yaml')", "base.yaml"),
         ("open('README.md'); os.mkdir('out'); open('out/README.md', 'w'); shutil.rmtree('out')", "README.md"),
@@ -79,6 +80,7 @@ def test_module_with_cached_bytecode_is_recorded() -> None:
         "open('configs/base.yaml', 'a')",
         "Path('new').touch(); os.replace('new', 'configs/base.yaml')",
         "os.remove('configs/base.yaml')",
+        "os.utime(path := 'configs/base.yaml', (1, 1))\nfor _ in range(2): open(path, 'r+').write('0')",
         "shutil.rmtree('configs')",
         "os.rename('configs', 'moved')",
     ],
@@ -86,6 +88,18 @@ def test_module_with_cached_bytecode_is_recorded() -> None:
 def test_file_that_the_script_changes_itself_is_no_input(code: str) -> None:
     run_script(f"open('configs/base.yaml').close()\n{code}")
     assert edit_all_files() == []
+
+
+def test_own_file_is_no_input_if_the_script_writes_it_through_its_real_path() -> None:
+    Path("out").symlink_to("../shared")
+    Path("out/last.ckpt").touch()
+    run_script("open('out/last.ckpt'); Path('out/last.ckpt').resolve().write_text('new')")
+    assert open_record().find_changes() == {}
+
+
+def test_destructor_can_remove_a_file_while_the_interpreter_exits() -> None:
+    run_script("class Owner:\n    def __del__(self, remove=os.remove): remove('README.md')\nsys.owner = Owner()")
+    assert not Path("README.md").exists()
 
 
 def test_edit_between_two_reads_is_noticed() -> None:

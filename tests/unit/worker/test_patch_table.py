@@ -18,7 +18,7 @@ from loscar._attach.attach import TRAINERS
 from loscar._attach.loops.end_detector import MODEL_READERS
 from loscar._torch.patch_table import PATCHES, TESTED_VERSIONS, Patch
 
-MAX_PATCHES = 41
+MAX_PATCHES = 42
 
 DATA_ATTRIBUTES = {
     "batch_loading": "_num_yielded _sampler_iter _tasks_outstanding",
@@ -37,6 +37,7 @@ DATA_ATTRIBUTES = {
     "sitecustomize": "__loader__ loader",  # The imported module gets its own loader back.
     "trackers": "rank",
     "trainer_loops": "_buffered_inputs _step",
+    "weight_files": "__module__",
 }
 """The settings and values that each module writes to other objects. None of them replaces behavior."""
 

@@ -56,8 +56,9 @@ from loscar._torch.weight_files import watch_weight_files
 from loscar.session import Session
 from loscar_core.errors import LoscarError
 from loscar_core.system.earlier_files import keep_earlier_files
+from loscar_core.system.file_watcher import FileWatcher, watching
 from loscar_core.system.script_report import ATTACH_ENV_VAR, no_optimizer_step_error
-from loscar_core.system.used_files import FileWatcher, UsedFiles, watching
+from loscar_core.system.used_files import UsedFiles
 
 log = logging.getLogger("loscar.worker")
 

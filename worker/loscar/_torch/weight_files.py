@@ -11,7 +11,7 @@ import torch
 from safetensors import torch as safetensors_torch  # Its import may still be ending, before it becomes an attribute.
 
 from loscar._torch.patches import Patches
-from loscar_core.system import used_files
+from loscar_core.system import file_watcher
 
 MODEL_WRITERS = (torch, "save"), (safetensors_torch, "serialize_file")
 """The functions through which scripts write their weights. The second argument is the file."""
@@ -22,17 +22,21 @@ def watch_weight_files(patches: Patches) -> None:
     for owner, name in MODEL_WRITERS:
         patches.replace(owner, name, _on_write)
     patches.replace(safetensors_torch, "load_file", _on_read)
+    torch.save.__module__ = "torch"  # A process pool pickles a function by this name, at which it must find it.
 
 
 def _on_write(write: Callable[..., Any], obj: object, f: Any, *args: Any, **kwargs: Any) -> Any:
-    is_path = isinstance(f, str | os.PathLike)
-    if used_files.watcher is not None:
-        with suppress(TypeError, AttributeError, ValueError):  # A buffer in memory has no name.
-            used_files.watcher.on_write(f if is_path else f.name, truncates=is_path, is_result=True)
+    if (watcher := file_watcher.watcher) is not None:
+        # A buffer in memory has no name.
+        with watcher.paused(), suppress(TypeError, AttributeError, ValueError):
+            if isinstance(f, str | os.PathLike):
+                watcher.detach_backup(f, keeps_content=False)
+            watcher.on_write(f if isinstance(f, str | os.PathLike) else f.name, is_result=True)
     return write(obj, f, *args, **kwargs)
 
 
 def _on_read(read: Callable[..., Any], filename: str | os.PathLike[str], *args: Any, **kwargs: Any) -> Any:
-    if used_files.watcher is not None:
-        used_files.watcher.on_read(filename)
+    if (watcher := file_watcher.watcher) is not None:
+        with watcher.paused():
+            watcher.on_read(filename)
     return read(filename, *args, **kwargs)

@@ -84,7 +84,8 @@ class TorchImportHook:
             (module.manual_seed if name == "torch" else module.seed)(self._seed)
 
         # The worker patches `safetensors.torch`, so it must wait for that module if that is what imports torch.
-        if name == "torch" and "safetensors.torch" in sys.modules:
+        importer = sys.modules.get("safetensors.torch")
+        if name == "torch" and importer is not None and not hasattr(importer, "load_file"):
             self._awaited_module = "safetensors.torch"
         # Another hook may ask all finders again, so that one import has two of these loaders.
         if name != self._awaited_module or self._prepare_for_signal is not None:
@@ -129,7 +130,8 @@ def _watch_files() -> None:
     """Record the project's files that this process uses, from the script's first line on."""
     settings = json.loads(os.environ["LOSCAR_ATTACH"])["startup"]
     with suppress(ImportError, SyntaxError):  # A process without LOSCAR fails later, but only if it imports torch.
-        from loscar_core.system.used_files import FileWatcher, UsedFiles, start_watching
+        from loscar_core.system.file_watcher import FileWatcher, start_watching
+        from loscar_core.system.used_files import UsedFiles
 
         start_watching(FileWatcher(UsedFiles(Path(settings["project"]), Path(settings["state_root"]))))
 

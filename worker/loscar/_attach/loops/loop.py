@@ -42,7 +42,7 @@ from loscar._torch.script_clock import script_clock
 from loscar._torch.shadow_weights import unwrap_optimizer
 from loscar_core.errors import ConfigError
 from loscar_core.split_work.micro_batches import NUM_FIRST_STEPS
-from loscar_core.system import used_files
+from loscar_core.system import file_watcher
 from loscar_core.system.earlier_files import restore_skipped_files
 
 log = logging.getLogger("loscar.worker")
@@ -208,7 +208,7 @@ class Loop:
         splitter = self.splitter
         with script_clock.paused():
             position.count_pass(0.0 if splitter is None else splitter.begin_pass(batch))
-            self._restore_files()
+            self._update_files()
         if position.weight:
             load_stand_ins(inputs)
         elif position.num_skipped == 1 and self._splitter is not None:
@@ -222,11 +222,15 @@ class Loop:
             self.skipping_cost.report_once(splitter.timer)
         return position.weight
 
-    def _restore_files(self) -> None:
-        """Once the script has caught up, undo what its skipping has done to the files of its earlier starts."""
-        if self._has_to_restore_files and not self.is_behind and used_files.watcher is not None:
+    def _update_files(self) -> None:
+        """Pass the step to the record of files. Once the script has caught up, undo what its skipping did to them."""
+        if (watcher := file_watcher.watcher) is None:
+            return
+        watcher.script_step = self.position.step + 1
+        if self._has_to_restore_files and not self.is_behind:
             self._has_to_restore_files = False
-            restore_skipped_files(used_files.watcher.record)
+            with watcher.paused():
+                restore_skipped_files(watcher.record)
 
     def _describe_batch(self, inputs: object, num_samples: int) -> MicroBatch:
         """Describe the next pass for the comparison with other machines, and forget the batch that was loaded."""
@@ -324,7 +328,7 @@ class Loop:
             log.warning("the run ended before this script, which skipped its last %d steps", self._num_steps_after_end)
 
         self._history.life.enter(Phase.ENDED)
-        self._restore_files()
+        self._update_files()
         self._worker.step_counter.is_step_skipped = False
         self._patches.close()
 

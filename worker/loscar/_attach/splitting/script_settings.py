@@ -19,7 +19,8 @@ from torch.optim.lr_scheduler import CosineAnnealingLR, LambdaLR, LRScheduler, O
 
 from loscar_core.redaction import PLACEHOLDER, redact_command
 from loscar_core.split_work.micro_batches import MAX_REPORTED_SETTINGS, ScriptSetting
-from loscar_core.system import used_files
+from loscar_core.system import file_watcher
+from loscar_core.system.used_files import compute_checksum
 
 MAX_VALUE_LENGTH = 100
 
@@ -54,13 +55,14 @@ def _make_setting(name: str, value: object, *, must_match: bool = False, is_argu
 
 def _iter_input_files(script: Path) -> Iterator[tuple[str, object]]:
     """Yield a checksum of each small input that the script has used so far, beginning with its modules."""
-    if (watcher := used_files.watcher) is None:
+    if (watcher := file_watcher.watcher) is None:
         return
     record = watcher.record
+    inputs = set(record.list_inputs()) - {record.to_name(script)}
     for name in sorted(watcher.read_names, key=lambda name: not name.endswith(".py")):
         # A hidden file, such as .env, often has one machine's secrets.
         is_private = Path(name).name.startswith(".")
-        if watcher.is_nearby(name) and not (is_private or record.is_output(name) or name == record.to_name(script)):
+        if name in inputs and watcher.is_nearby(name) and not is_private:
             # A file outside of the project has another absolute path on each machine.
             shared_name = Path(os.path.relpath(name, script.parent)).as_posix() if os.path.isabs(name) else name
             yield f"file {shared_name}", _describe_file(record.project / name)
@@ -68,7 +70,7 @@ def _iter_input_files(script: Path) -> Iterator[tuple[str, object]]:
 
 def _describe_file(path: Path) -> str:
     with suppress(OSError):
-        return f"{path.name} with checksum {used_files.compute_checksum(path)[:8]}"
+        return f"{path.name} with checksum {compute_checksum(path)[:8]}"
     return path.name
 
 
