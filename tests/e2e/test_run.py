@@ -35,7 +35,7 @@ SUMMARY = (
     "final steps wall_seconds loss accuracy target_loss seconds_to_target bytes_up bytes_down bytes_wire_up "
     "bytes_wire_down step_seconds_median idle_fraction contributions reconnects"
 )
-ADDED = ["stopped", "lost_progress", "method_options"]
+ADDED = ["stopped", "lost_progress", "hosts", "method_options"]
 """Keys that follow those of `SUMMARY` in the summary."""
 
 pytestmark = pytest.mark.timeout(120)

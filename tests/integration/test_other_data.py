@@ -14,7 +14,7 @@ import torch
 from processes import Processes, status_of
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
-from torch.utils.data import DataLoader, Dataset
+from torch.utils.data import DataLoader, Dataset, Subset
 
 import loscar
 from loscar_core.errors import ConfigError
@@ -60,6 +60,25 @@ def add_global_noise(values: Tensor) -> Tensor:
 
 def add_own_noise(values: Tensor) -> Tensor:
     return values + np.random.default_rng().normal()
+
+
+def to_tokens(values: Tensor) -> Tensor:
+    return (10000 + 1000 * values).long()
+
+
+def augment_one_sample(values: Tensor) -> Tensor:
+    """The probe does not include this sample."""
+    return add_own_noise(values) if torch.equal(values, FEATURES[34]) else values
+
+
+def shards(transform: Callable[[Tensor], Tensor]) -> Epoch:
+    """Read other samples in each epoch, and the given features only in the second."""
+    return lambda features, epoch: loader(transform)((features if epoch == 1 else FEATURES) + epoch, epoch)
+
+
+def columns(features: Tensor, _: int) -> Iterable[Any]:
+    rows: Any = [[label, *row] for label, row in zip(LABELS, features, strict=True)]
+    return ({"x": torch.stack(values, 1), "y": y} for y, *values in DataLoader(rows, BATCH_SIZE))
 
 
 def two_loaders(features: Tensor, epoch: int) -> Iterable[Any]:
@@ -120,6 +139,7 @@ def slow(*values: Any, id: str) -> Any:
 STALE = FEATURES.flip(1)
 STALE_END = torch.cat([FEATURES[:192], STALE[192:]])
 ONE_STALE_SAMPLE = torch.cat([FEATURES[:40], STALE[40:41], FEATURES[41:]])
+STALE_LAST_COLUMN = torch.cat([FEATURES[:, :-1], -FEATURES[:, -1:]], 1)
 ROUNDED = FEATURES * (1 + 4e-7 * STALE)
 
 
@@ -127,7 +147,8 @@ ROUNDED = FEATURES * (1 + 4e-7 * STALE)
     ("make_epoch", "features"),
     [
         pytest.param(loader(add_global_noise), STALE, id="augmented"),
-        pytest.param(lambda x, epoch: loader()(x if epoch == 1 else FEATURES, epoch), STALE, id="later epoch"),
+        pytest.param(loader(to_tokens), FEATURES + 1e-3, id="shifted tokens"),
+        slow(columns, STALE_LAST_COLUMN, id="many tensors"),
         slow(loader(), ONE_STALE_SAMPLE, id="one sample"),
         slow(loader(), STALE_END, id="last samples"),
         slow(loader(shuffle=True), 1.2 * FEATURES, id="other order and scale"),
@@ -153,6 +174,9 @@ def test_other_features_with_the_same_labels_are_refused(
         slow(lambda x, epoch: loader(add_own_noise if epoch else torch.clone)(x, epoch), FEATURES, 1, id="later"),
         slow(slices, ROUNDED, 0, id="rounded slices"),
         slow(slices, ONE_STALE_SAMPLE, 1, id="stale slices"),
+        slow(shards(torch.clone), STALE, 1, id="later shard"),
+        slow(shards(add_global_noise), STALE, 1, id="augmented later shard"),
+        slow(loader(augment_one_sample), FEATURES, 1, id="rare augmentation"),
         slow(looked_up, STALE, 1, id="looked up"),
         slow(overwritten, STALE, 1, id="overwritten"),
     ],
@@ -166,6 +190,35 @@ def test_rounding_and_augmentation_are_allowed_and_unexplained_differences_are_n
 @pytest.mark.slow
 def test_loop_that_asks_is_compared_by_its_features_too(continue_with: Callable[..., int]) -> None:
     assert continue_with(slices, STALE, asks=True) == 1
+
+
+def test_run_that_relabels_its_dataset_can_continue(continue_with: Callable[..., int]) -> None:
+    """A skipping script derives other pseudo-labels than before, because it has a later model."""
+    labels = LABELS.clone()
+
+    def relabel(features: Tensor, epoch: int) -> Iterable[Any]:
+        labels.copy_(features[:, :3].argmax(1) if epoch else LABELS)
+        return DataLoader([{"x": x, "y": y} for x, y in zip(FEATURES, labels, strict=True)], BATCH_SIZE)  # type: ignore[arg-type]
+
+    assert continue_with(relabel, STALE) == 1
+
+
+@pytest.mark.parametrize("has_iterator", [False, True])
+def test_lone_machine_trains_all_samples_of_a_sequential_dataset(has_iterator: bool, processes: Processes) -> None:
+    class Sequential(Samples):
+        def __getitem__(self, _: int) -> dict[str, Tensor]:
+            self.position = next(self.positions) if has_iterator else self.position + 1
+            return super().__getitem__(self.position)
+
+    dataset, model, batches = Sequential(FEATURES), nn.Linear(8, 3), []
+    dataset.position, dataset.positions = -1, iter(range(SIZE)) if has_iterator else None
+    optimizer = torch.optim.SGD(model.parameters(), 1e-3)
+    with loscar.attach(processes.server("--min-workers", "1", "--split-work").address):
+        for batch in DataLoader(Subset(dataset, range(SIZE)), BATCH_SIZE):
+            cross_entropy(model(batch["x"]), batch["y"]).backward()
+            optimizer.step()
+            batches.append(batch["x"])
+    assert torch.equal(torch.cat(batches), FEATURES)
 
 
 SCRIPT = """

@@ -222,3 +222,14 @@ def test_search_for_a_batch_size_causes_a_warning(run: Any, caplog: pytest.LogCa
     with run:
         transformers.Trainer(Model(WIDTH, 1), arguments, train_dataset=[{"inputs": torch.ones(WIDTH)}] * 16).train()
     assert "auto_find_batch_size" in caplog.text
+
+
+def test_frozen_embedding_may_renormalize_its_rows(run: Any) -> None:
+    """With `max_norm`, the forward pass of PyTorch 2.13 changes the weight in place (torch/nn/functional.py)."""
+    model = nn.Sequential(nn.Embedding.from_pretrained(torch.randn(20, WIDTH), max_norm=1.0), nn.Linear(WIDTH, 1))
+    optimizer = SGD(model.parameters(), 0.1)
+    with run:
+        for row in torch.arange(20):
+            model(row[None]).sum().backward()
+            optimizer.step()
+    assert model[0].weight.norm(dim=1).max() == pytest.approx(1.0, abs=0.01)

@@ -119,7 +119,11 @@ class FrozenWriteCheck:
     def __init__(self, worker: Worker, patches: Patches) -> None:
         model = worker.flat_model
         names = (spec.name for spec in model.layout.parameters)
-        self._frozen = {name: p for name, p in zip(names, model.parameters, strict=True) if not p.requires_grad}
+        # An embedding with `max_norm` shortens each row only once.
+        embeddings = (module for module in model.module.modules() if isinstance(module, nn.Embedding | nn.EmbeddingBag))
+        bounded = {embedding.weight for embedding in embeddings if embedding.max_norm}
+        named = zip(names, model.parameters, strict=True)
+        self._frozen = {name: p for name, p in named if not (p.requires_grad or p in bounded)}
         self._worker = worker
         self._samples: dict[str, Tensor] = {}  # From the end of the last step.
         self._versions: list[int] = []  # Of the flat model at that time.

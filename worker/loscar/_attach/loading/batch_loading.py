@@ -240,6 +240,28 @@ def _can_load_samples(iterator: Any) -> bool:
     )
 
 
+def _iter_attributes(dataset: object) -> Iterator[dict[str, Any]]:
+    """Yield the attributes of a dataset, and of the datasets that it wraps."""
+    attributes = getattr(dataset, "__dict__", {})
+    yield attributes
+    for part in (attributes.get("dataset"), *attributes.get("datasets", ())):
+        if part is not None:
+            yield from _iter_attributes(part)
+
+
+def _load_unless_stateful(iterator: Any, indices: Any, seed: int) -> Any:
+    """Return a batch, or None for a dataset with an iterator or a counter, whose samples the loop would then miss."""
+    fields = [(owner, *item) for owner in _iter_attributes(iterator._dataset) for item in owner.items()]
+    if any(isinstance(value, Iterator) for _, _, value in fields):
+        return None
+    batch = _load_batch(iterator, indices, seed)
+    for owner, name, value in fields:
+        if isinstance(value, int) and owner.get(name) != value:
+            owner[name] = value
+            batch = None
+    return batch
+
+
 def _load_batch(iterator: Any, indices: Any, seed: int = 0) -> Any:
     """Load a batch out of turn, in one of the iterator's processes if they are running. The seed 0 is a random one."""
     seed = seed or secrets.randbits(32)
@@ -288,7 +310,7 @@ class BatchLoading:
     def _find_datasets(self) -> list[DatasetReader]:
         """Return the datasets of the open epochs from which the calling thread takes its training batches."""
         return [
-            DatasetReader(len(iterator._dataset), partial(_load_batch, iterator))
+            DatasetReader(len(iterator._dataset), partial(_load_unless_stateful, iterator))
             for iterator, epoch in self._epochs.items()
             if epoch.reader_id == threading.get_ident() and _can_load_samples(iterator)
         ]

@@ -10,7 +10,7 @@ import logging
 import math
 import time
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from dataclasses import replace
 from hashlib import blake2b
@@ -50,6 +50,9 @@ log = logging.getLogger("loscar.worker")
 NUM_RELOADS = 16
 """A tensor of a batch has no random augmentation if it has the same values this many times."""
 
+NUM_REMEMBERED_BATCHES = 32
+"""Number of a loop's first and of its latest sketched batches that are loaded again before a refusal."""
+
 COMPARISON_INTERVAL_STEPS = 48
 """All machines load a batch in their first steps and at this interval, so that the server can compare their data."""
 
@@ -59,7 +62,10 @@ PROBED_BATCH_SIZE, SAMPLES_PER_PROBED_BATCH = 4, 64
 MAX_PROBE_S = 5.0
 """Seconds after which the probe of a dataset loads no further batch."""
 
-MAX_HASHED_TENSORS = 8
+MAX_HASHED_TENSORS, MAX_SAMPLED_TENSORS = 8, 256
+
+SCRAMBLING_FACTOR, SCRAMBLING_MODULUS = 40503, 65521
+"""Their ratio is near the golden one, so that close integers get distant remainders."""
 
 
 class BatchFingerprinter:
@@ -114,7 +120,7 @@ class SampleSelection(NamedTuple):
 
     indices: object
     dataset_size: int
-    load: Callable[[object], object]
+    load: Callable[..., object]
     next_pass_indices: object
     begins_epoch: bool
 
@@ -157,6 +163,11 @@ class DataComparison:
         self._first_step = first_step
         self._current: StepFingerprint | None = None
         self._random_tensors: set[int] = set()  # The positions in a batch at which augmentation has been seen.
+        # The indices and the sketches of the first and of the latest sketched batches.
+        self._first_batches: list[tuple[object, bytes]] = []
+        self._later_batches: deque[tuple[object, bytes]] = deque(maxlen=NUM_REMEMBERED_BATCHES)
+        self._has_unchecked_epoch = False
+        self._has_warned = False
         self.probes: tuple[DatasetProbe, ...] | None = None
 
     def probe_datasets(self, datasets: Iterable[DatasetReader]) -> None:
@@ -207,9 +218,14 @@ class DataComparison:
             dataset_size = samples.dataset_size
             first_sample = digest_indices(samples.next_pass_indices, count=1)
             is_sketched |= samples.begins_epoch  # Each epoch may read another file.
+            self._has_unchecked_epoch |= samples.begins_epoch
+        sketch = sketch_batch(batch.data) if is_sketched else b""
+        if sketch and samples is not None:
+            is_early = len(self._first_batches) < NUM_REMEMBERED_BATCHES
+            (self._first_batches if is_early else self._later_batches).append((samples.indices, sketch))
         self._current = StepFingerprint(
             step=batch.step,
-            sketch=sketch_batch(batch.data) if is_sketched else b"",
+            sketch=sketch,
             num_micro_batches=1,
             num_samples=batch.num_samples,
             order=order,
@@ -230,41 +246,70 @@ class DataComparison:
         loaded.sort(key=lambda step: not self.needs_values(step.step, run_step=0))
         return (*sorted(loaded[:half], key=lambda step: step.step), *steps[-half:])
 
-    def rules_out_augmentation(self, batch: MicroBatch, tensors: Iterable[int]) -> bool:
-        """Return whether a tensor at one of these positions keeps its values if the batch is loaded several times."""
-        suspects = set(tensors) - self._random_tensors
-        if not suspects or batch.data is None or (samples := batch.samples) is None:
+    def rules_out_augmentation(self, batch: MicroBatch, tensors: Collection[int]) -> bool:
+        """Return whether a tensor at one of these positions has had fixed values, so that its difference is real.
+
+        Its values are not fixed if they are random, or if the script changes its dataset, as self-training does.
+        """
+        if not tensors or batch.data is None or (samples := batch.samples) is None:
             return False
-        expected = sketch_batch(batch.data)
+        suspects = set(tensors) - self._random_tensors
+        if not suspects:
+            self._check_augmented_dataset(samples)
+            return False
+
+        current = NUM_RELOADS * [(samples.indices, sketch_batch(batch.data))]
         with suppress(Exception):  # A dataset may fail to return a sample a second time.
-            for _ in range(NUM_RELOADS):
-                self._random_tensors |= _find_changed_tensors(expected, sketch_batch(samples.load(samples.indices)))
+            for indices, expected in (*current, *self._first_batches, *self._later_batches):
+                if suspects <= self._random_tensors:
+                    break
+                self._random_tensors |= _find_changed_tensors(expected, sketch_batch(samples.load(indices)))
             if suspects - self._random_tensors:
                 return True
+        self._random_tensors |= suspects
+        self._warn_once()
+        return False
 
+    def _check_augmented_dataset(self, samples: SampleSelection) -> None:
+        """Warn if an epoch reads another dataset than the probed ones, in which augmentation would hide other data."""
+        probed = {probe.batches[0] for probe in self.probes or () if probe.batches}
+        if self._has_unchecked_epoch and probed and not self._has_warned:
+            self._has_unchecked_epoch = False
+            with suppress(Exception):
+                if sketch_batch(samples.load(_spread_indices(0, samples.dataset_size), 1)) in probed:
+                    return
+            self._warn_once()
+
+    def _warn_once(self) -> None:
         # The server trusts a probe to have found all augmentation, and warns only about loops without one.
-        if any(probe.batches for probe in self.probes or ()):
+        if not self._has_warned and any(probe.batches for probe in self.probes or ()):
+            self._has_warned = True
             log.warning(
                 "this machine's inputs cannot be compared with the run's: they have other values, but the script "
-                "changes its batches in place or has begun to augment them. Check that it has the same data"
+                "augments them, or changes its dataset or its batches during the training. Check that it has the same "
+                "data"
             )
-        self._random_tensors |= suspects
-        return False
 
 
 @disable_dynamo
 def sketch_batch(data: object) -> bytes:
     """Return the sketch of the tensors in any container, which is empty if there are none or they cannot be read."""
     with suppress(Exception):  # A tensor subclass may not support these operations.
-        return b"".join(map(_sketch_tensor, islice(iter_tensors(data), MAX_SKETCHED_TENSORS)))
+        samples = list(map(_sample_as_floats, islice(iter_tensors(data), MAX_SAMPLED_TENSORS)))
+        if len(samples) > MAX_SKETCHED_TENSORS:  # The last position stands for all further tensors.
+            samples[MAX_SKETCHED_TENSORS - 1 :] = [_sample(torch.cat(samples[MAX_SKETCHED_TENSORS - 1 :]))]
+        return b"".join(sketch_values(sample.numpy()) for sample in samples)
     return b""
 
 
-def _sketch_tensor(tensor: Tensor) -> bytes:
+def _sample_as_floats(tensor: Tensor) -> Tensor:
+    """Return some values of a tensor as float32 numbers that are close only if the difference may be rounding."""
     sample = _sample(tensor)
     if sample.dtype is torch.uint8:  # Image decoders may differ by one level, which must not count more in dark pixels.
-        sample = sample / 255
-    return sketch_values((sample.real if sample.is_complex() else sample).float().numpy())
+        return sample / 255
+    if not (sample.is_floating_point() or sample.is_complex()):  # The token 5001 is as wrong for 5000 as any other.
+        return (sample.long() * SCRAMBLING_FACTOR % SCRAMBLING_MODULUS / SCRAMBLING_MODULUS - 0.5).float()
+    return (sample.real if sample.is_complex() else sample).float()
 
 
 def has_same_samples(batch: object, reloaded: object, other_batch: object) -> bool:
