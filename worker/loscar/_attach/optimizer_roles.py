@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import operator
 from collections.abc import Container, Iterable, Mapping
 from weakref import WeakKeyDictionary
 
@@ -35,6 +36,7 @@ class OptimizerRoles:
         self._worker = worker
         self._frozen = frozen
         self._synced_ids = set(map(id, worker.flat_model.parameters))
+        self._checked_parameters: WeakKeyDictionary[Optimizer, list[Tensor]] = WeakKeyDictionary()  # All are synced.
         self._first_loss_inputs = first_loss_inputs
         self._last_step_of: WeakKeyDictionary[Optimizer, int] = WeakKeyDictionary()  # Values of `worker.steps`.
 
@@ -55,7 +57,12 @@ class OptimizerRoles:
 
     def trains_new_parameters(self, optimizer: Optimizer) -> bool:
         """Return whether the script has unfrozen or added parameters that the run does not average."""
-        if self._synced_ids.issuperset(map(id, parameters_of(optimizer))):  # This is all that most steps need.
+        # Most steps need only this comparison. It avoids `id`, each call of which runs the hook of `FileWatcher`.
+        parameters, checked = parameters_of(optimizer), self._checked_parameters.get(optimizer, ())
+        if len(parameters) == len(checked) and all(map(operator.is_, parameters, checked)):
+            return False
+        if self._synced_ids.issuperset(map(id, parameters)):
+            self._checked_parameters[optimizer] = parameters
             return False
         trained = set(map(id, trainable_parameters(optimizer)))
         unsynced = trained - self._synced_ids
