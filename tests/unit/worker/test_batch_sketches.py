@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from loscar._attach.splitting.batch_fingerprint import sketch_batch
+from loscar._attach.splitting.batch_fingerprint import has_same_samples, sketch_batch
 from loscar_core.errors import MalformedMessageError
 from loscar_core.split_work.micro_batches import StepFingerprint
 from loscar_core.split_work.sketches import find_different_tensors
@@ -85,3 +85,12 @@ def test_other_data_differ_in_most_batches(make: Callable[[], Tensor], change: C
 def test_sketch_of_a_wrong_length_is_rejected() -> None:
     with pytest.raises(MalformedMessageError, match="cannot have 11 bytes"):
         StepFingerprint(0, bytes(11), 1, 1)
+
+
+@pytest.mark.parametrize("num_views", [1, 7, 10])
+def test_labels_identify_reloaded_samples_after_any_number_of_augmented_views(num_views: int) -> None:
+    def load(first_label: int) -> list[Tensor]:
+        return [*(features() for _ in range(num_views)), first_label + torch.arange(32), features()]
+
+    assert has_same_samples(load(0), reloaded=load(0), other_batch=load(100))
+    assert not has_same_samples(load(0), reloaded=load(200), other_batch=load(100))

@@ -14,7 +14,7 @@ from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from dataclasses import replace
 from hashlib import blake2b
-from itertools import islice
+from itertools import filterfalse, islice
 from typing import NamedTuple
 from zlib import crc32
 
@@ -232,7 +232,7 @@ class DataComparison:
             dataset_size=dataset_size,
             learning_rate=batch.learning_rate,
             first_sample=first_sample,
-            input_sketch=sketch_batch(batch.inputs),
+            input_sketch=b"" if batch.inputs is None else sketch_batch(batch.inputs),
         )
 
     def pop_ended_steps(self, *, is_sample: bool) -> tuple[StepFingerprint, ...]:
@@ -272,13 +272,14 @@ class DataComparison:
 
     def _check_augmented_dataset(self, samples: SampleSelection) -> None:
         """Warn if an epoch reads another dataset than the probed ones, in which augmentation would hide other data."""
+        if self._has_warned or not self._has_unchecked_epoch:
+            return
+        self._has_unchecked_epoch = False
         probed = {probe.batches[0] for probe in self.probes or () if probe.batches}
-        if self._has_unchecked_epoch and probed and not self._has_warned:
-            self._has_unchecked_epoch = False
-            with suppress(Exception):
-                if sketch_batch(samples.load(_spread_indices(0, samples.dataset_size), 1)) in probed:
-                    return
-            self._warn_once()
+        with suppress(Exception):
+            if not probed or sketch_batch(samples.load(_spread_indices(0, samples.dataset_size), 1)) in probed:
+                return
+        self._warn_once()
 
     def _warn_once(self) -> None:
         # The server trusts a probe to have found all augmentation, and warns only about loops without one.
@@ -317,12 +318,14 @@ def has_same_samples(batch: object, reloaded: object, other_batch: object) -> bo
 
     Integers such as labels and tokens identify the samples, unless another batch has the same integers.
     """
-    sketch = sketch_batch(batch)
-    changed = _find_changed_tensors(sketch, sketch_batch(reloaded))
-    integers = {index for index, tensor in enumerate(iter_tensors(batch)) if not tensor.is_floating_point()}
-    if integers & _find_changed_tensors(sketch, sketch_batch(other_batch)):
-        changed &= integers
-    return not changed
+    integers = _sketch_integers(batch)
+    if _find_changed_tensors(integers, _sketch_integers(other_batch)):
+        return not _find_changed_tensors(integers, _sketch_integers(reloaded))
+    return not _find_changed_tensors(sketch_batch(batch), sketch_batch(reloaded))
+
+
+def _sketch_integers(batch: object) -> bytes:
+    return sketch_batch(list(filterfalse(Tensor.is_floating_point, iter_tensors(batch))))
 
 
 def _find_changed_tensors(first: bytes, second: bytes) -> set[int]:
