@@ -43,6 +43,7 @@ class FileWatcher:
         self.read_names: dict[str, None] = {}
         self.script_step = 0
         self._thread = threading.local()
+        self._input_names: set[str] = set()  # A dataset opens these files again in every epoch.
         self._aliases: dict[str, str] = {}  # For each real name, the name by which the script has read the file.
         self._updatable: dict[str, int] = {}  # The modification time of each file that was opened in the mode "r+".
         # With `--output`, the state and the file with the join URL can be anywhere in the project.
@@ -84,10 +85,11 @@ class FileWatcher:
         if path.endswith(".pyc"):  # An import does not open a module whose bytecode is current.
             path = source_from_cache(path)
         name = self._to_name(path)
-        if not self._is_covered(name):
+        if name in self._input_names or not self._is_covered(name):
             return
         self.record.add_input(name)
         if name in self.record.versions:
+            self._input_names.add(name)
             self._aliases[self.record.resolve(name)] = name
             if ":" in self.record.versions[name]:
                 self.read_names[name] = None

@@ -10,6 +10,7 @@ import torch
 from torch import nn
 
 from loscar._attach.replay.zero_gradients import ZeroGradients
+from loscar._torch.flat_model import FlatModel
 from loscar._torch.patches import Patches
 
 EDITS: dict[str, Callable[[Any], object]] = {
@@ -27,7 +28,8 @@ class SkippingModel(nn.Linear):
         super().__init__(2, 1)
         self.patches = Patches()
         self.zeros = ZeroGradients(list(self.parameters()))
-        self.zeros.watch(self.patches, self)
+        self.flat_model = FlatModel(self)
+        self.zeros.watch(self.patches, self.flat_model)
         self.compute()
         self.zeros.on_step(was_computed=True)
         self.zero_grad()
@@ -93,3 +95,19 @@ def test_clipping_a_skipped_step_does_not_traverse_the_model_but_clips_another(m
     other = nn.Linear(1, 1, bias=False)
     other(torch.tensor([3.0])).backward()
     assert nn.utils.clip_grad_norm_(other.parameters(), 1.0) == 3
+
+
+def test_clipping_a_computed_step_covers_exactly_the_given_parameters(model: SkippingModel) -> None:
+    def squared_norm(parameters: Iterator[nn.Parameter]) -> int:
+        return round(nn.utils.clip_grad_norm_(parameters, 100.0).item() ** 2)
+
+    model.compute()
+    parameters = model.parameters()
+    assert squared_norm(parameters) == 14
+    assert next(parameters) is model.weight  # The clipping has not traversed the model.
+    assert squared_norm(parameters) == 1
+
+    model.head = nn.Linear(1, 1, bias=False)
+    model.head(torch.tensor([4.0])).backward()
+    assert squared_norm(model.parameters()) == 30
+    assert squared_norm(model.parameters(recurse=False)) == 14

@@ -45,7 +45,7 @@ PATCHES = (
     Patch("torch.amp:GradScaler.scale", "loop_observer", "Finds the factor by which the observed loss is scaled."),
     Patch("torch.amp:GradScaler.step", "loop_gate", "Counts a step that overflows or has no gradients."),
     Patch("torch.amp:GradScaler.unscale_", "loop_gate", "Accepts a step whose passes were all skipped."),
-    Patch("torch.nn.utils:clip_grad_norm_", "zero_gradients", "Returns 0 at once in a skipped step."),
+    Patch("torch.nn.utils:clip_grad_norm_", "zero_gradients", "Returns 0 in a skipped step, and saves a traversal."),
     Patch("torch.optim:Optimizer.__init__", "model_discovery", "Records the order and first state of optimizers."),
     Patch("types:CellType.cell_contents", "loop_gate", "Omits an optimizer's update rule, but runs its hooks."),
     Patch("torch.nn:Module._compiled_call_impl", "module_calls interception", "Observes or replays a forward pass."),

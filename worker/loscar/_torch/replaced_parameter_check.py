@@ -7,7 +7,7 @@ silently train any other parameter on its own.
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import NoReturn
 
 import torch
@@ -44,7 +44,8 @@ class ModelChangeDetector:
 
     def _record_structure(self) -> None:
         synced_ids = {id(p) for p in self._synced.values()}
-        self._unsynced = [p for p in self._module.parameters() if id(p) not in synced_ids]
+        self._parameters = tuple(self._module.parameters())
+        self._unsynced = [p for p in self._parameters if id(p) not in synced_ids]
         self._tables = [
             table for submodule in self._module.modules() for table in (submodule._parameters, submodule._modules)
         ]
@@ -56,6 +57,10 @@ class ModelChangeDetector:
             if table.get(name) is not value:
                 return False
         return self._lengths == list(map(len, self._tables))
+
+    def iter_parameters(self) -> Iterable[Tensor]:
+        """Return the items of `module.parameters()`, without its slow traversal if the structure is unchanged."""
+        return self._parameters if self._is_structure_unchanged() else self._module.parameters()
 
     def check(self, *, visits_all: bool = True) -> None:
         """Check that the run still averages everything that the module trains.

@@ -20,8 +20,12 @@ _OWN_DIRECTORY = str(Path(__file__).parents[1])
 
 def call_site() -> CallSite:
     """Return a key that is equal for two calls if they come from the same line through the same chain of calls."""
-    frames = [f for f in iter_frames(sys._getframe(1)) if not f.f_code.co_filename.startswith(_OWN_DIRECTORY)]
-    return tuple([(frame.f_code.co_filename, frame.f_lineno) for frame in frames])
+    lines = []
+    for frame in iter_frames(sys._getframe(1)):
+        filename = frame.f_code.co_filename  # Each use of `f_code` runs the audit hook of `FileWatcher`.
+        if not filename.startswith(_OWN_DIRECTORY):
+            lines.append((filename, frame.f_lineno))
+    return tuple(lines)
 
 
 def module_depth(site: CallSite) -> int:

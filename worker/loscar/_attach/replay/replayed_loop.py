@@ -82,7 +82,7 @@ class ReplayedLoop(LoopAdapter):
             needs_recording=lambda: self.loop.splitter is None or not self.loop.splitter.owns_next_step,
         )
         patches.callback(self._replay.close)
-        self._zero_gradients.watch(patches, model)
+        self._zero_gradients.watch(patches, worker.flat_model)
         self.loop.before_finish = self._replay.close_passes  # No further pass would close them.
         if self.loop.end_detector is not None:  # A deferred call uses the model too.
             self.loop.end_detector.is_own_use = lambda: self._context.is_suspended

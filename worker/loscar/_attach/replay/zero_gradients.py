@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import inspect
 import logging
+import weakref
 from collections.abc import Iterable, Sequence
 from operator import itemgetter
 from typing import Any
@@ -12,6 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from loscar._torch.flat_model import FlatModel
 from loscar._torch.patches import Patches
 
 log = logging.getLogger("loscar.worker")
@@ -23,7 +25,10 @@ MAX_KEPT_VALUES = 1 << 20
 def _find_traversed_module(parameters: Any) -> object:
     """Return `module` for `module.parameters()`, or else None. The traversal would take a quarter of a skipped step."""
     is_traversal = getattr(parameters, "gi_code", None) is getattr(nn.Module.parameters, "__code__", ())
-    return inspect.getgeneratorlocals(parameters).get("self") if is_traversal else None
+    if not is_traversal or inspect.getgeneratorstate(parameters) != inspect.GEN_CREATED:
+        return None
+    arguments = inspect.getgeneratorlocals(parameters)
+    return arguments["self"] if arguments["recurse"] else None
 
 
 class ZeroGradients:
@@ -41,19 +46,24 @@ class ZeroGradients:
         self._filled: list[tuple[Tensor, Tensor]] = []  # The parameters that may hold zeros, with these zeros.
         self._is_step_filled = False
 
-    def watch(self, patches: Patches, model: nn.Module) -> None:
+    def watch(self, patches: Patches, model: FlatModel) -> None:
         """Hide the zeros from `clip_grad_norm_`. A function of `Patches` would break a compiled graph."""
         clip = nn.utils.clip_grad_norm_
-        model_id = id(model)  # The compiler's tables may keep the function, which must not keep the model alive.
+        # The compiler's tables may keep the function, which must not keep the model alive.
+        model_id, change_detector = id(model.module), weakref.proxy(model.change_detector)
 
         explain_once = functools.cache(lambda: log.info("in a skipped step, clip_grad_norm_ may return 0"))
 
         @functools.wraps(clip)
         def clip_true_gradients(parameters: Tensor | Iterable[Tensor], *args: Any, **kwargs: Any) -> Tensor:
-            if not torch.compiler.is_compiling() and self._filled and not isinstance(parameters, Tensor):
+            if torch.compiler.is_compiling() or isinstance(parameters, Tensor):
+                return clip(parameters, *args, **kwargs)
+
+            is_whole_model = bool(self._dense) and id(_find_traversed_module(parameters)) == model_id
+            if self._filled:
                 explain_once()
                 # A skipped step has only zero gradients. Their norm is zero, so the work of computing it is saved.
-                if self._is_step_filled and id(_find_traversed_module(parameters)) == model_id:
+                if self._is_step_filled and is_whole_model:
                     return self._filled[0][0].new_zeros(())
                 pointers = {zeros.data_ptr() for zeros in self._shared}
                 parameters = list(parameters)
@@ -61,7 +71,7 @@ class ZeroGradients:
                 if gradients and all(not g.is_sparse and g.data_ptr() in pointers for g in gradients):
                     return gradients[0].new_zeros(())
 
-            return clip(parameters, *args, **kwargs)
+            return clip(change_detector.iter_parameters() if is_whole_model else parameters, *args, **kwargs)
 
         nn.utils.clip_grad_norm_ = clip_true_gradients
         patches.callback(setattr, nn.utils, "clip_grad_norm_", clip)
