@@ -65,6 +65,7 @@ class Fleet:
 
 FLEETS = {
     "two": Fleet("Two"),
+    "three": Fleet("Three", speeds=(1,) * 3),
     "four": Fleet("Four", speeds=(1,) * 4),
     "eight": Fleet("Eight", speeds=(1,) * 8),
     "sixteen": Fleet("Sixteen", speeds=(1,) * 16),

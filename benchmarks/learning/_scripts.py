@@ -83,6 +83,13 @@ class Recipe:
     ema_decay: float = 0.0
     validation_size: int = 2000
 
+    def with_length(self, factor: float) -> Recipe:
+        # With the same decay, a shorter run would average over its untrained weights.
+        return replace(self, steps=round(self.steps * factor), ema_decay=self.ema_decay ** (1 / factor))
+
+    def make_average(self) -> AveragedModel | None:
+        return AveragedModel(self.model, multi_avg_fn=get_ema_multi_avg_fn(self.ema_decay)) if self.ema_decay else None
+
     @torch.no_grad()
     def validate(self, model: nn.Module) -> float:
         inputs, targets = self.draw("validation", self.validation_size, torch.Generator().manual_seed(0))
@@ -103,6 +110,17 @@ def _text(path: Path, length: int, *, predicts_section: bool = False) -> Callabl
     return draw
 
 
+def _last_tokens(path: Path, length: int) -> Callable[..., Batch]:
+    """Return a sampler of passages, each with the one token that follows it."""
+    draw_passages = _text(path, length)
+
+    def draw(split: str, count: int, generator: torch.Generator) -> Batch:
+        tokens, next_tokens = draw_passages(split, count, generator)
+        return tokens, next_tokens[:, -1]
+
+    return draw
+
+
 def _images(path: Path) -> Callable[..., Batch]:
     splits = torch.load(path)
 
@@ -115,7 +133,7 @@ def _images(path: Path) -> Callable[..., Batch]:
 
 
 def classifier(data: Path) -> Recipe:
-    """BERT classifier under `Trainer`, linear decay, 400 steps"""
+    """BERT classifier, linear decay, 400 steps"""
     from transformers import BertConfig, BertForSequenceClassification
 
     sizes = {"hidden_size": 64, "intermediate_size": 128, "num_hidden_layers": 2, "num_attention_heads": 2}
@@ -288,18 +306,44 @@ def mixer(data: Path) -> Recipe:
 
 def ngram(data: Path) -> Recipe:
     """Neural n-gram model with SGD, linear decay, 800 steps"""
-    draw_passages = _text(data / "tokens.pt", 3)
-
-    def draw(split: str, count: int, generator: torch.Generator) -> Batch:
-        tokens, next_tokens = draw_passages(split, count, generator)
-        return tokens, next_tokens[:, -1]
-
+    draw = _last_tokens(data / "tokens.pt", 3)
     layers = nn.Embedding(VOCABULARY, 96), nn.Flatten(), nn.Linear(3 * 96, 256), nn.Tanh(), nn.Linear(256, VOCABULARY)
     model = nn.Sequential(*layers)
     return Recipe(
         model, [optim.SGD(model.parameters(), 0.1, momentum=0.9)], draw, 800, 48, linear, validation_size=8000
     )
 
+
+def long_mlp(_: Path) -> Recipe:
+    """MLP with AdamW, linear decay, 16,800 steps"""
+    fixed = torch.Generator().manual_seed(3)
+    hidden, output = torch.randn(48, 30, generator=fixed) / 6, torch.randn(30, 20, generator=fixed)
+
+    def draw(_: str, count: int, generator: torch.Generator) -> Batch:
+        inputs = torch.randn(count, 48, generator=generator)
+        return inputs, ((inputs @ hidden).sin() @ output).argmax(1)
+
+    model = nn.Sequential(nn.Linear(48, 192), nn.GELU(), nn.Linear(192, 192), nn.GELU(), nn.Linear(192, 20))
+    optimizer = optim.AdamW(model.parameters(), 2e-3, fused=True)
+    return Recipe(model, [optimizer], draw, 16_800, 16, linear, validation_size=4000)
+
+
+def long_gpt(data: Path) -> Recipe:
+    """GPT with one layer, cosine decay, 15,000 steps"""
+    model = Gpt(128, context=16, width=48, layers=1, heads=2)
+    optimizer = optim.AdamW(model.parameters(), 3e-3, betas=(0.9, 0.99), weight_decay=0.1, fused=True)
+    return Recipe(model, [optimizer], _text(data / "characters.pt", 16), 15_000, 4, warm_cosine, validation_size=4000)
+
+
+def long_ngram(data: Path) -> Recipe:
+    """Character n-gram model with SGD, step decay, 16,000 steps"""
+    model = nn.Sequential(nn.Embedding(128, 16), nn.Flatten(), nn.Linear(6 * 16, 128), nn.ReLU(), nn.Linear(128, 128))
+    optimizer = optim.SGD(model.parameters(), 0.03, momentum=0.9, weight_decay=1e-4, fused=True)
+    draw = _last_tokens(data / "characters.pt", 6)
+    return Recipe(model, [optimizer], draw, 16_000, 32, step_decay, validation_size=40_000)
+
+
+LONG_SCRIPTS = {script.__name__: script for script in (long_ngram, long_mlp, long_gpt)}
 
 _SCRIPTS = (
     classifier,
@@ -369,14 +413,22 @@ SCHEDULES = {schedule.__name__: schedule for schedule in (constant, step_decay, 
 TEACHERS = {"teacher": teacher, "teacher_batchnorm": partial(teacher, norm=nn.BatchNorm1d)}
 
 
-def make_recipe(name: str, data: Path) -> Recipe:
-    """Return the recipe with a name of `SCRIPTS`, or of the form TEACHER+OPTIMIZER+SCHEDULE."""
-    if name in SCRIPTS:
-        return SCRIPTS[name](data)
-    model, optimizer, schedule = name.split("+")
-    recipe = TEACHERS[model](data)
-    optimizers = OPTIMIZERS[optimizer](list(recipe.model.parameters()))
-    return replace(recipe, optimizers=optimizers, schedule=SCHEDULES[schedule])
+def make_recipe(name: str, data: Path, rate: float = 1.0, length: float = 1.0) -> Recipe:
+    """Return the recipe with a name of `SCRIPTS` or `LONG_SCRIPTS`, or of the form TEACHER+OPTIMIZER+SCHEDULE.
+
+    `rate` multiplies its learning rates, and `length` its number of steps.
+    """
+    if "+" in name:
+        model, optimizer_name, schedule = name.split("+")
+        recipe = TEACHERS[model](data)
+        recipe.optimizers = OPTIMIZERS[optimizer_name](list(recipe.model.parameters()))
+        recipe.schedule = SCHEDULES[schedule]
+    else:
+        recipe = (SCRIPTS | LONG_SCRIPTS)[name](data)
+    for optimizer in recipe.optimizers:
+        for group in optimizer.param_groups:
+            group["lr"] *= rate
+    return recipe.with_length(length)
 
 
 class Machine:
@@ -428,14 +480,14 @@ def train_with_trainer(recipe: Recipe, seed: int) -> float:
     return recipe.validate(recipe.model)
 
 
-def train_in_loop(recipe: Recipe, seed: int) -> float:
+def train_in_loop(recipe: Recipe, seed: int, on_progress: Callable[[float], None] = report_progress) -> float:
     model, generator = recipe.model, torch.Generator().manual_seed(seed)
     schedulers = [
         optim.lr_scheduler.LambdaLR(optimizer, lambda step: recipe.schedule(step / recipe.steps))
         for optimizer in recipe.optimizers
     ]
-    average = AveragedModel(model, multi_avg_fn=get_ema_multi_avg_fn(recipe.ema_decay)) if recipe.ema_decay else None
-    report_progress(0)
+    average = recipe.make_average()
+    on_progress(0)
     for step in range(recipe.steps):
         for _ in range(recipe.accumulation):
             inputs, targets = recipe.draw("train", recipe.batch_size, generator)
@@ -449,18 +501,13 @@ def train_in_loop(recipe: Recipe, seed: int) -> float:
         if average is not None:
             average.update_parameters(model)
         if step % max(1, recipe.steps // 100) == 0:
-            report_progress(step / recipe.steps)
+            on_progress(step / recipe.steps)
     return recipe.validate(model if average is None else average)
 
 
 def main(name: str, data: Path, seed: int, rate: float, length: float, duration_s: float) -> None:
     torch.manual_seed(seed)
-    recipe = make_recipe(name, data)
-    recipe.steps = round(recipe.steps * length)
-    recipe.ema_decay **= 1 / length  # A shorter run would otherwise average over its untrained weights.
-    for optimizer in recipe.optimizers:
-        for group in optimizer.param_groups:
-            group["lr"] *= rate
+    recipe = make_recipe(name, data, rate, length)
     total_passes = recipe.steps * recipe.accumulation
     machine = Machine(recipe.model, duration_s / total_passes)
     loss = train_with_trainer(recipe, seed) if name == "classifier" else train_in_loop(recipe, seed)

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from statistics import fmean
 from typing import Any
 
 import numpy as np
 
 from benchmarks import _bench
+from benchmarks.learning._trainings import Trainings
 
 CASES = {
     "teacher+sgd+constant": ("MLP, SGD, constant rate", 4),
@@ -32,23 +32,16 @@ FLEETS = "two", "four"
 MAX_EXCESS = 0.05
 
 
-def run(
-    arguments: argparse.Namespace, tune: Callable[[str], float], measure: Callable[[str, float, str, int], Any]
-) -> int:
-    """Measure all cases, write the table, and return the exit status.
-
-    Args:
-        tune: Returns the best factor for a script's rate.
-        measure: Returns the result of a script, given the factor for its rate, a fleet or "alone", and a seed.
-    """
+def run(arguments: argparse.Namespace, trainings: Trainings, train: Callable[[str, float, str, int], Any]) -> int:
+    """Measure all cases, write the table, and return the exit status. `train` simulates or launches a fleet."""
     seeds = {"alone": [0, 1, 2]} | dict.fromkeys(FLEETS, _bench.parse_seeds(arguments))
 
     def measure_case(script: str) -> dict[str, list[Any]]:
-        rate = tune(script) * CASES[script][1]
-        return {fleet: [measure(script, rate, fleet, seed) for seed in seeds[fleet]] for fleet in seeds}
+        rate = trainings.tune(script) * CASES[script][1]
+        alone = [{"loss": trainings.train_baseline(script, rate, seed)} for seed in seeds["alone"]]
+        return {"alone": alone} | {f: [train(script, rate, f, seed) for seed in seeds[f]] for f in FLEETS}
 
-    with ThreadPoolExecutor(arguments.jobs) as pool:
-        results = dict(zip(CASES, pool.map(measure_case, CASES), strict=True))
+    results = dict(zip(CASES, trainings.map(measure_case, zip(CASES)), strict=True))
 
     rows, excesses = [], []
     for script, runs in results.items():

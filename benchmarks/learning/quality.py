@@ -6,29 +6,29 @@ steps, and interpolates in log f. A lower loss than the script's counts as k, an
 of one machine's seeds.
 
 The first seed selects each script's rate from a grid with factors of two. Three scripts also run at a tenth of that
-rate, and another is held out from all tuning.
+rate, and three others are held out from all tuning. The last column is synchronous data parallelism at its own best
+rate, or at a tenth of it. It shows what the larger batch of several machines costs without any delay.
 
-Machines are emulated by sleeping. Raise `--pace` if the cores are never idle: machines that wait for a core report a
-high sync overhead, so the server averages less often, and the losses rise.
+The fleets run in the simulator, so the same arguments give the same table. With `--launch`, they are real processes
+that emulate machines by sleeping. Lower `--jobs` if the cores are then never idle: machines that wait for a core report
+a high sync overhead, so the server averages less often, and the losses rise.
 
 Each run saves its result in `--runs`, and is not repeated while that file exists. The benchmark downloads CIFAR-10,
 MNIST, tiny Shakespeare and Pythia-14M.
 
-    python benchmarks/learning/quality.py                                  an hour per seed on two cores
-    python benchmarks/learning/quality.py --fleets topk unequal join50     other fleets, with a result of their own
-    python benchmarks/learning/quality.py --stability --pace 4             up to four times the best rate
+    python benchmarks/learning/quality.py                                  25 minutes on two cores
+    python benchmarks/learning/quality.py --stability                      up to four times the best rate
+    python benchmarks/learning/quality.py --launch --fleets topk join50    other fleets, with a result of their own
 """
 
 from __future__ import annotations
 
 import argparse
 import math
-import os
 import shlex
 import statistics
 import sys
-from collections.abc import Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from functools import partial
 from pathlib import Path
@@ -39,8 +39,8 @@ import torch
 from torch.nn import functional
 
 from benchmarks import _bench
-from benchmarks.learning import _scripts, _stability
-from benchmarks.learning._runs import FLEETS, train_once
+from benchmarks.learning import _stability, _trainings
+from benchmarks.learning._runs import FLEETS, Fleet
 from benchmarks.learning._scripts import HELD_OUT, SCRIPTS, VOCABULARY
 from loscar_lab.tasks import load_task
 from loscar_lab.tasks.charlm import CharLm
@@ -53,10 +53,12 @@ SEEDS_ALONE = 0, 1, 2
 """The runs alone always have these seeds, because they are cheap and measure the spread."""
 
 LOW_RATE_SCRIPTS = "cnn", "gpt", "finetune"
-MAX_RATE_FACTOR = 64
+LOW_RATE_FACTOR = 0.1
 MAX_SHARE_EXCESS = 1.25
 
 DEFAULT_FLEETS = ["two", "four", "eight"]
+DATA_PARALLEL, NUM_PARALLEL_MACHINES = "data_parallel", 8
+COLUMNS = FLEETS | {DATA_PARALLEL: Fleet("Eight, data parallelism", (1,) * NUM_PARALLEL_MACHINES)}
 
 
 def prepare_data(data_dir: Path | None) -> Path:
@@ -92,17 +94,6 @@ def prepare_data(data_dir: Path | None) -> Path:
     return directory
 
 
-def find_best_rate(measure_loss: Callable[[float], float]) -> float:
-    """Return a factor for a script's rate at which the loss is lower than at half and at twice that factor."""
-    rate = 1.0
-    while 1 / MAX_RATE_FACTOR < rate < MAX_RATE_FACTOR:
-        best = min(rate, rate / 2, rate * 2, key=lambda factor: np.nan_to_num(measure_loss(factor), nan=math.inf))
-        if best == rate:
-            break
-        rate = best
-    return rate
-
-
 def equivalent_length(loss: float, losses_alone: Sequence[float]) -> float:
     """Return the fraction of its steps with which a script alone reaches `loss`, given its losses at `LENGTHS`.
 
@@ -121,7 +112,7 @@ class Case:
     Attributes:
         rate: Factor for the rate that the script states.
         alone: For each of `LENGTHS`, the loss of each seed on one machine.
-        runs: For each fleet, the result of each seed.
+        runs: For each fleet, the result of each seed. `DATA_PARALLEL` counts as a fleet.
     """
 
     script: str
@@ -144,7 +135,7 @@ class Case:
         """Return the fleet's speedup to an equal loss."""
         curve = [statistics.fmean(losses) for losses in self.alone]
         loss = self.mean_loss(fleet)
-        throughput = FLEETS[fleet].ideal_speedup
+        throughput = COLUMNS[fleet].ideal_speedup
         share = statistics.fmean(run["share"] for run in self.runs[fleet])
         if share * throughput > MAX_SHARE_EXCESS:  # The server has kept a machine out, as for a slow link.
             throughput = 1 / share
@@ -158,7 +149,7 @@ class Case:
 
 def report(cases: Sequence[Case], arguments: argparse.Namespace) -> int:
     """Write the tables, and return the exit status."""
-    fleets = arguments.fleets
+    fleets = list(cases[0].runs)
     speedups = {fleet: [case.speedup(fleet) for case in cases] for fleet in fleets}
     means = {fleet: statistics.geometric_mean(speedups[fleet]) for fleet in fleets}
     strict = [statistics.geometric_mean(case.speedup(fleet, allows_spread=False) for case in cases) for fleet in fleets]
@@ -166,7 +157,7 @@ def report(cases: Sequence[Case], arguments: argparse.Namespace) -> int:
         "**Geometric mean**": means.values(),
         "**Worst script**": map(min, speedups.values()),
         "Geometric mean without the allowance for seeds": strict,
-        "Ideal": (FLEETS[fleet].ideal_speedup for fleet in fleets),
+        "Ideal": (COLUMNS[fleet].ideal_speedup for fleet in fleets),
     }
     rows = [[case.label, *map(case.describe, fleets)] for case in cases]
     rows += [[label, *(f"{value:.2f}" for value in values)] for label, values in summary.items()]
@@ -181,8 +172,9 @@ def report(cases: Sequence[Case], arguments: argparse.Namespace) -> int:
         "cases": [asdict(case) for case in cases],
         "tables": {"alone": alone},
     }
-    name = "quality" if fleets == DEFAULT_FLEETS else "_".join(["quality", *fleets])
-    return _bench.finish(name, arguments, record, ["Script", *(FLEETS[f].label for f in fleets)], rows)
+    is_default = arguments.fleets == DEFAULT_FLEETS and not arguments.launch
+    name = "quality" if is_default else "_".join(["quality", *arguments.fleets])
+    return _bench.finish(name, arguments, record, ["Script", *(COLUMNS[f].label for f in fleets)], rows)
 
 
 def main() -> int:
@@ -190,44 +182,35 @@ def main() -> int:
     parser.add_argument("--scripts", nargs="+", choices=SCRIPTS, default=list(SCRIPTS))
     parser.add_argument("--fleets", nargs="+", choices=FLEETS, default=DEFAULT_FLEETS)
     parser.add_argument("--stability", action="store_true", help="measure the stability table instead")
+    parser.add_argument("--launch", action="store_true", help="run real processes instead of the simulator")
     parser.add_argument("--launch-options", type=shlex.split, default=[], help="for example '--outer-step off'")
-    parser.add_argument("--data-dir", type=Path, help="directory of the datasets")
-    parser.add_argument("--runs", type=Path, default=Path("runs", f"quality-{_bench.commit()}"), help="%(default)s")
-    parser.add_argument("--jobs", type=int, default=os.cpu_count(), help="simultaneous runs (default %(default)s)")
-    parser.add_argument("--pace", type=float, default=20.0, help="seconds of sleep per machine on a core (%(default)s)")
+    _trainings.add_options(parser)
     arguments = parser.parse_args()
+    needs_launch = arguments.launch_options or any(FLEETS[f].options or FLEETS[f].joins_at for f in arguments.fleets)
+    if needs_launch and not arguments.launch:
+        parser.error("--launch-options and the fleets with top-k messages or a late join need --launch")
     seeds = _bench.parse_seeds(arguments)
-    data = prepare_data(arguments.data_dir).absolute()
+    trainings = _trainings.Trainings(arguments, prepare_data(arguments.data_dir))
+    train = partial(trainings.launch, options=arguments.launch_options) if arguments.launch else trainings.simulate
 
-    def measure(script: str, rate: float, fleet: str, seed: int, length: float = 1.0) -> Any:
-        options = arguments.launch_options if fleet in FLEETS else []
-        pace = [f"-pace{arguments.pace:g}"] if fleet in FLEETS else []
-        directory = arguments.runs / "".join([f"{script}-{rate:g}-{fleet}-{length:g}-{seed}", *options, *pace])
-        command = [sys.executable, _scripts.__file__, script, *map(str, (data, seed, rate, length))]
-        run_s = 0.0
-        if fleet in FLEETS:
-            machines_per_core = len(FLEETS[fleet].speeds) * arguments.jobs / (os.cpu_count() or 1)
-            run_s = arguments.pace * machines_per_core
-        return train_once(command, FLEETS.get(fleet), options, directory, run_s)
-
-    def tune(script: str) -> float:
-        return find_best_rate(lambda rate: measure(script, rate, "alone", SEEDS_ALONE[0])["loss"])
-
-    def measure_case(script: str, *, is_low_rate: bool) -> Case:
-        rate = best_rates[script] / (10 if is_low_rate else 1)
-        alone = [[measure(script, rate, "alone", seed, length)["loss"] for seed in SEEDS_ALONE] for length in LENGTHS]
+    def measure_case(script: str, factor: float) -> Case:
+        rate = factor * trainings.tune(script)
+        alone = [[trainings.train_baseline(script, rate, seed, length=x) for seed in SEEDS_ALONE] for x in LENGTHS]
         if not np.isfinite(alone).all():
             sys.exit(f"{script} diverges alone at {rate:g} times its rate, so it cannot serve as a baseline")
-        runs = {fleet: [measure(script, rate, fleet, seed) for seed in seeds] for fleet in arguments.fleets}
-        return Case(script, rate, is_low_rate, alone, runs)
+        runs = {fleet: [train(script, rate, fleet, seed) for seed in seeds] for fleet in arguments.fleets}
+        if "eight" in runs:
+            machines = NUM_PARALLEL_MACHINES
+            parallel_rate = factor * trainings.tune(script, machines)
+            losses = (trainings.train_baseline(script, parallel_rate, seed, machines=machines) for seed in seeds)
+            runs[DATA_PARALLEL] = [{"loss": loss, "share": 1 / machines, "rate": parallel_rate} for loss in losses]
+        return Case(script, rate, factor < 1, alone, runs)
 
     if arguments.stability:
-        return _stability.run(arguments, tune, measure)
-    with ThreadPoolExecutor(arguments.jobs) as pool:
-        best_rates = dict(zip(arguments.scripts, pool.map(tune, arguments.scripts), strict=True))
-        tuned = pool.map(partial(measure_case, is_low_rate=False), best_rates)
-        low = pool.map(partial(measure_case, is_low_rate=True), [s for s in best_rates if s in LOW_RATE_SCRIPTS])
-        return report([*tuned, *low], arguments)
+        return _stability.run(arguments, trainings, train)
+    tuned = trainings.map(measure_case, [(script, 1.0) for script in arguments.scripts])
+    low = trainings.map(measure_case, [(s, LOW_RATE_FACTOR) for s in arguments.scripts if s in LOW_RATE_SCRIPTS])
+    return report([*tuned, *low], arguments)
 
 
 if __name__ == "__main__":

@@ -25,6 +25,7 @@ from typing import Any, NamedTuple
 from benchmarks import _bench
 from benchmarks.learning import _scripts, _sparseloco, quality
 from benchmarks.learning._runs import Fleet, train_once
+from benchmarks.learning._trainings import find_best_rate
 
 DEFAULT_SCRIPTS = ["gpt", "finetune", "mixer", "ngram"]
 """These have at least 100,000 parameters. The budget of a smaller model would not even cover the heartbeats."""
@@ -64,7 +65,7 @@ class Script:
         self._seeds = _bench.parse_seeds(arguments)
         parameters = _scripts.make_recipe(name, self._data).model.parameters()
         self.num_parameters = sum(p.numel() for p in parameters if p.requires_grad)
-        self._rate = quality.find_best_rate(lambda rate: self._train_alone(rate, 1.0, 0)["loss"])
+        self._rate = find_best_rate(lambda rate: self._train_alone(rate, 1.0, 0)["loss"])
         alone = [[self._train_alone(self._rate, length, seed) for seed in self._seeds] for length in quality.LENGTHS]
         self._curve = [statistics.fmean(run["loss"] for run in runs) for runs in alone]
         self._steps = alone[0][0]["steps"]
@@ -107,7 +108,7 @@ class Script:
             command = self._command(_sparseloco.__file__, seed, factor * self._rate, 2, BITS)
             return float(train_once(command, None, [], directory, 0.0)["loss"])
 
-        factor = quality.find_best_rate(partial(train, seed=0))
+        factor = find_best_rate(partial(train, seed=0))
         losses = [train(factor, seed) for seed in self._seeds]
         speedup = 2 * quality.equivalent_length(statistics.fmean(losses), self._curve)
         return {"speedup": speedup, "bits": [BITS, BITS], "rate_factor": factor, "losses": losses}

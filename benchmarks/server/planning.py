@@ -98,7 +98,7 @@ class Worker:
     def _advance(self) -> None:
         if self.cursor.claim_early_report():
             self._report(self._num_reports)
-        if self.cursor.begin_next_own_step(self._server.scheduler.end.expected_steps * TICKS_PER_STEP):
+        if self.cursor.begin_next_own(self._server.scheduler.end.expected_steps * TICKS_PER_STEP):
             self._began_s = self._events.now
             slowdown = 2 if self.is_throttled and self._began_s > RUN_S / 2 else 1
             self._events.call_later(slowdown * PASS_S / self.speed * self._server.random.gauss(1, 0.2), self._end_pass)

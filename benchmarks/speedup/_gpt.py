@@ -77,10 +77,10 @@ def clipped_adamw(model: nn.Module, lr: float, weight_decay: float) -> torch.opt
 
 
 class Characters(Task):
-    """A GPT of 0.9 million parameters that learns the characters of Python's standard library."""
+    """A GPT of 0.9 million parameters that learns the characters of Python's standard library, or `text`."""
 
-    def __init__(self) -> None:
-        train_text, test_text = split(torch.from_numpy(symbols()))
+    def __init__(self, text: Tensor | None = None) -> None:
+        train_text, test_text = split(torch.from_numpy(symbols()) if text is None else text)
         generator = torch.Generator().manual_seed(0)
         train = sample_windows(train_text, TRAIN_WINDOWS, generator)
         test = sample_windows(test_text, TEST_WINDOWS, generator)

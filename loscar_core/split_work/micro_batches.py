@@ -17,6 +17,7 @@ from itertools import islice, takewhile
 from loscar_core.errors import ConfigError, MalformedMessageError
 from loscar_core.split_work.ranges import MAX_REPORTED_RANGES, merge_ranges, split_ranges, subtract_ranges, total_length
 from loscar_core.split_work.sketches import check_sketches
+from loscar_core.units import ceil_div
 
 TickRange = tuple[int, int]
 """A half-open range [start, stop) of ticks."""
@@ -453,13 +454,14 @@ class MicroBatchCursor:
             self._own_starts.add(start)
         self._advance_to(stop)
 
-    def begin_next_own_step(self, stop: int = MAX_TICK) -> bool:
-        """Skip to the next assigned step before the tick `stop` and begin it, or return False if there is none.
+    def begin_next_own(self, stop: int = MAX_TICK, per_step: int = 1) -> bool:
+        """Skip to the next assigned micro-batch before the tick `stop` and begin it, or return False if there is none.
 
-        This serves simulated loops, whose steps have one micro-batch, and which skip in no time.
+        This serves simulated loops, whose steps all have `per_step` micro-batches, and which skip in no time.
         """
         if self.upcoming and self.upcoming[0][0] < stop:
-            self.begin(self.upcoming[0][0] // TICKS_PER_STEP, 0, 1, is_own=True)
+            step, index = divmod(ceil_div(self.upcoming[0][0] * per_step, TICKS_PER_STEP), per_step)
+            self.begin(step, index, per_step, is_own=True)
             return True
         self._advance_to(min(self.assignment.frontier, stop))
         return False

@@ -9,6 +9,7 @@ import math
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack
 from dataclasses import replace
+from functools import partial
 
 from torch import Tensor
 from torch.optim import Optimizer
@@ -139,67 +140,92 @@ class SimulatedSync(ServerGroup):
 
 
 class SimulatedLoop:
-    """A script's loop in a run that splits work. Each step has one micro-batch, and skipping it takes no time.
+    """A script's loop in a run that splits work. Skipping a micro-batch takes no time.
 
     Args:
-        optimizer: The script's optimizer, which is scaled as under `loscar launch`.
+        optimizers: The script's optimizers, which are scaled as under `loscar launch`.
         total_steps: Number of the script's steps.
+        per_step: Number of micro-batches in each step.
+
+    Attributes:
+        own_batches: The micro-batches of the current step that this worker has begun, counted from the script's first.
     """
 
-    def __init__(self, session: SimulatedSync, optimizer: Optimizer, total_steps: int) -> None:
+    def __init__(
+        self, session: SimulatedSync, optimizers: Sequence[Optimizer], total_steps: int, per_step: int = 1
+    ) -> None:
+        self.own_batches: list[int] = []
         self._session = session
         self._cursor = session.cursor
-        self._optimizer = optimizer
+        self._optimizers = optimizers
         self._total_steps = total_steps
+        self._per_step = per_step
         self._norm_layers = [layer for layer in session.flat_model.module.modules() if isinstance(layer, NormBase)]
-        self._scaler: OptimizerScaler | None = None
+        self._scalers: dict[Optimizer, OptimizerScaler] = {}
         self._began_s = math.inf
 
     @property
     def step(self) -> int:
         """Number of the step that the loop has begun last, from 0."""
-        return self._cursor.position // TICKS_PER_STEP - 1
+        return (self._cursor.position - 1) // TICKS_PER_STEP
+
+    @property
+    def is_within_step(self) -> bool:
+        """Whether the current step has further micro-batches."""
+        return self._cursor.position % TICKS_PER_STEP > 0
 
     def try_begin_step(self) -> bool:
         """Begin the next assigned step. Return False if the loop has to wait, or has ended and now drains."""
-        stats = self._session.stats
-        if self._cursor.begin_next_own_step(self._total_steps * TICKS_PER_STEP):
-            self._began_s = stats.clock()
-            stats.work.on_pass(self.step, 1, is_own=True)
+        if self.try_begin_pass(self._total_steps):
             return True
-        if self.step + 1 == self._total_steps:
+        if self._cursor.position == self._total_steps * TICKS_PER_STEP:
             self._session.start_drain(leave_when_drained=False)
-            stats.draining = True
+            self._session.stats.draining = True
         return False
 
+    def try_begin_pass(self, stop_step: int) -> bool:
+        """Begin the next assigned micro-batch before `stop_step`, or return False if there is none so far."""
+        stats = self._session.stats
+        if not self._cursor.begin_next_own(stop_step * TICKS_PER_STEP, self._per_step):
+            return False
+        self.own_batches.append((self._cursor.position - 1) * self._per_step // TICKS_PER_STEP)
+        self._began_s = stats.clock()
+        stats.work.on_pass(self.step, self._per_step, is_own=True)
+        return True
+
     def train(self, take_step: Callable[[], Tensor]) -> Tensor:
-        """Call `take_step` with the scaled optimizer, record the begun step as trained, and return its loss."""
-        cursor, stats = self._cursor, self._session.stats
-        policy = TrainingPolicy.for_run(self._session.engine.run.require_config())
-        scaler = self._scaler = self._scaler or OptimizerScaler(self._optimizer, missed_steps=self.step)
+        """Let `take_step` train `own_batches` with scaled optimizers, record the step, and return its loss."""
+        cursor = self._cursor
         with ExitStack() as undo:
-            # The scaler looks at the gradients, so it has to run between the backward pass and the update.
-            hook = self._optimizer.register_step_pre_hook(
-                lambda *_: scaler.scale_to_share(self._optimizer, policy, cursor.assignment, cursor.stride, undo)
-            )
-            undo.callback(hook.remove)
+            # A scaler looks at the gradients, so it has to run between the backward pass and the update.
+            for optimizer in self._optimizers:
+                undo.enter_context(optimizer.register_step_pre_hook(partial(self._scale, undo)))
             scale_running_statistics(self._norm_layers, round(cursor.stride), undo)
             loss = take_step()
         cursor.on_update(applies=True)
-        stats.script_steps.append(self.step + 1)
-        stats.has_unknown_momentum = scaler.has_unknown_momentum
+        self._session.flat_model.buffers.keeps_moving_averages = bool(cursor.upcoming)
+        self._session.stats.script_steps.append(self.step + 1)
+        self.own_batches.clear()
         self._began_s = math.inf
         return loss
 
-    def make_report(self, step_s: float) -> MicroBatchReport:
-        """Return the loop's state for a heartbeat, given the seconds of a computed step."""
+    def _scale(self, undo: ExitStack, optimizer: Optimizer, *_: object) -> None:
+        if optimizer not in self._scalers:
+            self._scalers[optimizer] = OptimizerScaler(optimizer, missed_steps=self.step)
+        scaler = self._scalers[optimizer]
+        policy = TrainingPolicy.for_run(self._session.engine.run.require_config())
+        scaler.scale_to_share(optimizer, policy, self._cursor.assignment, self._cursor.stride, undo)
+        self._session.stats.has_unknown_momentum |= scaler.has_unknown_momentum
+
+    def make_report(self, pass_s: float) -> MicroBatchReport:
+        """Return the loop's state for a heartbeat, given the seconds of a computed micro-batch."""
         stats = self._session.stats
         return replace(
-            self._cursor.make_report(per_step=1),
+            self._cursor.make_report(self._per_step),
             total_steps=self._total_steps,
-            compute_s=step_s,
+            compute_s=pass_s,
             num_timed=stats.steps,
             busy_s=max(0.0, stats.clock() - self._began_s),
             has_ended=stats.draining,
-            steps=(StepFingerprint(0, b"", num_micro_batches=1, num_samples=0, order=1),),  # All read equal batches.
+            steps=(StepFingerprint(0, b"", self._per_step, num_samples=0, order=1),),  # All read equal batches.
         )

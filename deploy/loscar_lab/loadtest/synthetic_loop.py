@@ -73,7 +73,7 @@ class SyntheticLoop:
             if not self._is_waiting:
                 self.steps += 1
                 self._mailbox.cursor.on_update(applies=True)
-            self._is_waiting = self._mailbox.follows_micro_batches and not self._mailbox.cursor.begin_next_own_step()
+            self._is_waiting = self._mailbox.follows_micro_batches and not self._mailbox.cursor.begin_next_own()
             if self._is_waiting:
                 return
             self.step_end_s += self.step_s

@@ -141,7 +141,7 @@ class Simulation:
         if plan.config.steps is None:
             session.stats.samples_per_step = trainer.batches.batch_size
         else:
-            loop = SimulatedLoop(session, trainer.optimizer, plan.config.steps)
+            loop = SimulatedLoop(session, [trainer.optimizer], plan.config.steps)
         model.train()
         if predecessor is None:
             link = plan.links[index]

@@ -6,7 +6,8 @@ import math
 
 import pytest
 
-from benchmarks.learning.quality import Case, find_best_rate
+from benchmarks.learning._trainings import find_best_rate
+from benchmarks.learning.quality import Case
 
 
 def speedup_on_four(loss: float, share: float) -> float:
