@@ -55,6 +55,9 @@ class ScriptTask(Task):
         self.recipes[recipe.model] = recipe
         return recipe.model
 
+    def make_optimizer(self, model: nn.Module) -> torch.optim.Optimizer:
+        return self.recipes[model].optimizers[-1]
+
 
 class Script:
     """The body of `train_in_loop` on one simulated worker, which computes only the micro-batches of its `loop`."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import copy
 import json
 import math
 import multiprocessing
@@ -50,6 +51,10 @@ def _prepare_process() -> None:
     load_kernels()
 
 
+def _call(function: Callable[[], Any]) -> Any:
+    return function()
+
+
 class Trainings:
     """Trains the scripts of `_scripts.py`. Any thread may call the methods, in which `rate` multiplies a script's rate.
 
@@ -63,7 +68,16 @@ class Trainings:
         self._runs: Path = arguments.runs
         self._runs.mkdir(parents=True, exist_ok=True)
         self._jobs = arguments.jobs
+        self._prefix = ""
+        self._wrap: Callable[[Callable[[], Any]], Any] = _call
         self._pool = ProcessPoolExecutor(self._jobs, multiprocessing.get_context("spawn"), _prepare_process)
+
+    def variant(self, name: str, wrap: Callable[[Callable[[], Any]], Any]) -> Trainings:
+        """Return trainings with results of their own, each of which is computed by `wrap(function)`."""
+        variant = copy.copy(self)
+        variant._prefix = f"{name}-"
+        variant._wrap = wrap
+        return variant
 
     def map(self, function: Callable[..., Any], cases: Iterable[tuple[Any, ...]]) -> list[Any]:
         """Return `function(*case)` for each case, with as many calls at a time as `--jobs` allows."""
@@ -72,10 +86,10 @@ class Trainings:
 
     def compute(self, name: str, function: Callable[[], Any]) -> Any:
         """Return the saved result with this name, or else call `function` in another process and save its result."""
-        saved = self._runs / f"{name}.json"
+        saved = self._runs / f"{self._prefix}{name}.json"
         if not saved.exists():
-            saved.write_text(json.dumps(self._pool.submit(function).result()))
-            print(name, saved.read_text(), file=sys.stderr)
+            saved.write_text(json.dumps(self._pool.submit(self._wrap, function).result()))
+            print(saved.stem, saved.read_text(), file=sys.stderr)
         return json.loads(saved.read_text())
 
     def train_baseline(self, script: str, rate: float, seed: int, *, length: float = 1.0, machines: int = 1) -> float:

@@ -221,6 +221,7 @@ class Contribution:
         has_unknown_momentum: Whether the worker cannot adapt an optimizer to the steps that it omits.
         first_loss: The first loss of the worker's process, or None if unknown.
         is_leaving: Whether the worker takes no more steps, and no final round will collect a deferred update.
+        has_averaged_momentum: Whether the worker's optimizers average their gradients, as Adam does.
     """
 
     term: int
@@ -240,6 +241,7 @@ class Contribution:
     has_unknown_momentum: bool = False
     first_loss: float | None = None
     is_leaving: bool = False
+    has_averaged_momentum: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -48,7 +48,7 @@ class TrainingPolicy:
         widest_tuned_dtype: The widest wire dtype that the auto-tuner chooses.
         may_choose_top_k: Whether the server may give a slow link top-k messages. The options must leave that open, and
             only the delay-corrected merge keeps the changes that such a message omits.
-        stretches_sweeps: Whether the auto-tuner averages less often and with fewer bits as training goes on.
+        saves_cpu_time: Whether the auto-tuner prefers fewer rounds, because their CPU time delays the end of a script.
         tunes_early: Whether the workers report their speeds so soon that the auto-tuner need not wait for heartbeats.
         spares_lone_worker: Whether a lone worker beside the server gets rare and lossless rounds.
         saves_consistent_models: Whether that worker sends each sweep from one copy of its model, and checkpoints wait
@@ -71,7 +71,7 @@ class TrainingPolicy:
     reason_without_stragglers: str | None
     widest_tuned_dtype: WireDtype
     may_choose_top_k: bool
-    stretches_sweeps: bool
+    saves_cpu_time: bool
     tunes_early: bool
     spares_lone_worker: bool
     saves_consistent_models: bool
@@ -116,7 +116,7 @@ class TrainingPolicy:
             # With error feedback, more than eight bits do not improve the model, and their CPU time delays a script.
             widest_tuned_dtype=WireDtype.INT8 if splits_work else WireDtype.FLOAT32,
             may_choose_top_k=is_default and merge == MergeKind.DELAY_CORRECTED.value and allows_top_k,
-            stretches_sweeps=splits_work,
+            saves_cpu_time=splits_work,
             tunes_early=splits_work,
             spares_lone_worker=splits_work,
             saves_consistent_models=splits_work

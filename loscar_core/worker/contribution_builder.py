@@ -75,7 +75,8 @@ class ContributionBuilder:
         unsent_steps: Counts the optimizer steps that a contribution contains.
         run_steps: Places the worker's steps in the run's step count.
         bytes_up: Payload bytes of all contributions.
-        loss, first_loss, num_edits, has_unknown_momentum, is_leaving: These fields of the next contribution.
+        loss, first_loss, num_edits, is_leaving: These fields of the next contribution.
+        has_unknown_momentum, has_averaged_momentum: Its fields that describe the optimizers.
         script_steps: In a run that splits work, the script's step count after each of the worker's own steps.
     """
 
@@ -90,6 +91,7 @@ class ContributionBuilder:
         self.first_loss: float | None = None
         self.num_edits = 0
         self.has_unknown_momentum = False
+        self.has_averaged_momentum = False
         self.is_leaving = False
         self.script_steps: list[int] = []
 
@@ -138,6 +140,7 @@ class ContributionBuilder:
             num_edits=self.num_edits,
             has_unknown_momentum=self.has_unknown_momentum,
             first_loss=self.first_loss,
+            has_averaged_momentum=self.has_averaged_momentum,
             is_leaving=self.is_leaving,
         )
         record.messages = (first, *record.messages[1:])

@@ -36,7 +36,7 @@ RULES: dict[str, tuple[Callable[[], None], object, str, object]] = {
     "lowest speed": (false_count, weighting, "MIN_RELATIVE_WORKER_SPEED", 0.0),
     "rare rows": (partial(own_rows, "default"), rare_rows, "MAX_UNTRAINED_RATIO", -1.0),
     "decaying rows": (partial(own_rows, "weight decay"), rare_rows, "MIN_DECAYING_ROW", 10**9),
-    "fade-in": (outage, outer_step, "WARMUP_SWEEPS", 1e-9),
+    "fade-in": (outage, weighting, "SHORT_UPDATE_STEPS", 10**9),
     "momentum": (outer.test_server_moves_at_least_by_the_sum_of_updates_that_persist, outer_step, "MOMENTUM_GAIN", 0),
     "momentum of one worker": (one_worker, outer_step, "MIN_MOMENTUM_SPEED", 1.0),
     "noise gain": (low_rank, outer_step, "MAX_NOISE_GAIN", 1e9),

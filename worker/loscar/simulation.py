@@ -215,7 +215,7 @@ class SimulatedLoop:
         scaler = self._scalers[optimizer]
         policy = TrainingPolicy.for_run(self._session.engine.run.require_config())
         scaler.scale_to_share(optimizer, policy, self._cursor.assignment, self._cursor.stride, undo)
-        self._session.stats.has_unknown_momentum |= scaler.has_unknown_momentum
+        self._session.stats.momenta |= scaler.momenta
 
     def make_report(self, pass_s: float) -> MicroBatchReport:
         """Return the loop's state for a heartbeat, given the seconds of a computed micro-batch."""

@@ -137,6 +137,7 @@ class Simulation:
             call_later=self._events.call_later,
             on_round=partial(self._record_round, index),
         )
+        session.stats.record_optimizer(trainer.optimizer)
         loop = None
         if plan.config.steps is None:
             session.stats.samples_per_step = trainer.batches.batch_size

@@ -58,21 +58,6 @@ its server usually shares a machine with a worker. If an update stands for more 
 duration shrinks in proportion, so that the run does not get fewer averages with every further worker.
 """
 
-SWEEP_FRACTION_OF_STEPS, SWEEP_STEPS_PER_ROOT, MAX_GROWN_SWEEP_STEPS = 1 / 32, 0.6, 64.0
-"""After n steps, that duration is min(n / 32, 0.6 √n, 64), because the model changes ever more slowly.
-
-In runs of 6,000 steps, growing with n / 32 alone saved a third of the remaining traffic, but cost 1 to 2% of loss.
-"""
-
-MAX_GROWN_SWEEP_S = 60.0
-"""Limit of that growth, which bounds the training that a crashed worker takes with it."""
-
-MAX_DRAINING_SWEEP_S = 8.0
-"""Longest sweep that an interrupted worker has time for. The server shortens a longer one for such a worker."""
-
-WIDEST_DTYPE_FROM_STEP = {100: WireDtype.INT4, 400: WireDtype.INT2}
-"""Growing sweeps also get narrower. Fewer bits cost less loss than the longer sweeps that would save as many bytes."""
-
 MIN_SWEEP_STEPS_LARGE_MODEL = 1 / MAX_COPY_FRACTION_PER_STEP + 0.618
 """Minimum duration of a sweep in steps, if workers copy only a fraction of the model between two steps.
 
@@ -249,9 +234,7 @@ class AutoTuner:
         encoding: Format of a round's messages.
         pause_s: Seconds from the opening of a round until the workers contribute.
         sweep_length: Number of rounds that cover the model once; 1 if the configuration fixes the density.
-        link_encoding: The largest encoding that the links allow. A long run's `encoding` is smaller, to save traffic.
         min_sweep_s: Duration that a sweep may take at no cost; 0 if the pause has not been tuned.
-        has_long_pauses: Whether the pauses stretch a sweep beyond that, so that a leaving worker cannot wait for them.
         has_large_buckets: Whether rounds do without pipelining, to save messages.
     """
 
@@ -272,17 +255,13 @@ class AutoTuner:
         self._tunes_buckets = not config.has_fixed_sync_schedule  # Such a run's result must not depend on timing.
         self._training_policy = TrainingPolicy.for_run(config)
         self._timer = _RoundTimer(TUNING_INTERVAL_S if self._training_policy.tunes_early else FIRST_TUNING_DELAY_S)
-        self._narrows_dtype = self._training_policy.stretches_sweeps and self._tunes_pause
-        # Only the first shard learns that a worker is interrupted.
-        self._max_grown_sweep_s = MAX_GROWN_SWEEP_S if config.shard.count == 1 else MAX_DRAINING_SWEEP_S
         self._has_reported = False
 
         # Choose the initial settings. A resumed run continues with those of its last round.
-        self.encoding = self.link_encoding = self._find_initial_encoding(last_plan)
+        self.encoding = self._find_initial_encoding(last_plan)
         self.pause_s = 0.0 if config.has_fixed_sync_schedule else config.sync_interval_s or MIN_ROUND_INTERVAL_S
         self.sweep_length = 1
         self.min_sweep_s = 0.0
-        self.has_long_pauses = False
         self.has_large_buckets = last_plan is not None and last_plan.has_large_buckets
         self.count = num_parameters if fixed_count is None else fixed_count
         if self._tunes_density and last_plan is not None:
@@ -304,7 +283,7 @@ class AutoTuner:
 
     def use_smallest_encoding(self) -> None:
         """Begin with the smallest messages, because the link is known to be slow."""
-        self.encoding = self.link_encoding = self._encodings[0]
+        self.encoding = self._encodings[0]
 
     def _find_initial_encoding(self, last_plan: RoundPlan | None) -> Encoding:
         """Return the allowed encoding whose size is closest to that of `last_plan`, or else to that of int4."""
@@ -355,9 +334,15 @@ class AutoTuner:
             return None
         per_byte_s = (measured_s - fixed_s) / measured_bytes
         step_s = min((speed.step_s for speed in speeds if speed.step_s is not None), default=None)
-        steps = max((speed.steps for speed in speeds), default=0)
         if self._tunes_encoding and step_s is not None:
-            self._tune_encoding(per_byte_s, step_s, steps)
+            self.encoding = choose_encoding(
+                self._encodings,
+                self.encoding,
+                num_parameters=self._num_parameters,
+                per_byte_s=per_byte_s,
+                step_s=step_s,
+                margin=math.sqrt(HYSTERESIS_FACTOR),
+            )
 
         self._tune_size_and_pause(speeds, per_byte_s=per_byte_s, fixed_s=fixed_s, step_s=step_s or 0.0, stride=stride)
 
@@ -367,21 +352,6 @@ class AutoTuner:
             return None
         self._has_reported = True
         return self._describe(measured_s, fixed_s, step_s)
-
-    def _tune_encoding(self, per_byte_s: float, step_s: float, steps: int) -> None:
-        """Choose the encoding that the links allow, and the one that suffices after `steps` steps of a worker."""
-        self.link_encoding = choose_encoding(
-            self._encodings,
-            self.link_encoding,
-            num_parameters=self._num_parameters,
-            per_byte_s=per_byte_s,
-            step_s=step_s,
-            margin=math.sqrt(HYSTERESIS_FACTOR),
-        )
-        dtypes = [self.link_encoding.wire_dtype]
-        if self._narrows_dtype and not self.link_encoding.top_k_ratio:
-            dtypes += [limit for first_step, limit in WIDEST_DTYPE_FROM_STEP.items() if steps >= first_step]
-        self.encoding = self.link_encoding._replace(wire_dtype=min(dtypes, key=lambda dtype: dtype.itemsize))
 
     def _tune_size_and_pause(
         self,
@@ -393,21 +363,15 @@ class AutoTuner:
         stride: float,
     ) -> None:
         """Adapt the density and the pause to a round's cost. `step_s` is the fastest worker's step time, or 0."""
-        steps = max((speed.steps for speed in speeds), default=0)
         rtt_s = max((speed.rtt_s for speed in speeds), default=0.0)
 
-        # Averaging after only a few steps costs more than it helps. With split work, the interval grows with the run.
+        # Averaging after only a few steps costs more than it helps.
         min_interval_s = self._min_interval_s(speeds, step_s)
         is_prefetch_limited = self._memory_policy.works_in_ranges and self._tunes_density
         min_steps = MIN_SWEEP_STEPS_LARGE_MODEL if is_prefetch_limited else MIN_SWEEP_STEPS
+        if self._training_policy.saves_cpu_time:
+            min_steps = max(min_steps, MIN_SWEEP_STEPS_SPLIT_WORK * min(1.0, 2 / stride))
         min_sweep_s = min_steps * step_s
-        grown_s = 0.0
-        if self._training_policy.stretches_sweeps and step_s:
-            grown = min(SWEEP_FRACTION_OF_STEPS * steps, SWEEP_STEPS_PER_ROOT * math.sqrt(steps), MAX_GROWN_SWEEP_STEPS)
-            initial = MIN_SWEEP_STEPS_SPLIT_WORK * min(1.0, 2 / stride)
-            # Top-k needs several sweeps to send each weight once.
-            grown_s = min(grown * step_s, self._max_grown_sweep_s) / max(1, self.encoding.top_k_ratio)
-            min_sweep_s = max(min_sweep_s, initial * step_s, min(grown_s, MAX_DRAINING_SWEEP_S))
 
         usual_sweep_s = max(min_sweep_s, MIN_SWEEP_LENGTH * MIN_ROUND_INTERVAL_S)
         if self._suits_large_rounds(per_byte_s, fixed_s, usual_sweep_s):
@@ -417,14 +381,13 @@ class AutoTuner:
             self._tune_density(per_byte_s, max(fixed_s, min_interval_s), rtt_s, min_sweep_s)
         if self._tunes_pause:
             self.min_sweep_s = min_sweep_s
-            self.has_long_pauses = grown_s > min_sweep_s
-            interval_s = max(min_interval_s, max(min_sweep_s, grown_s) * self.count / self._num_parameters)
+            interval_s = max(min_interval_s, min_sweep_s * self.count / self._num_parameters)
             margin = PAUSE_HYSTERESIS_FACTOR_LARGE_MODEL if is_prefetch_limited else math.sqrt(HYSTERESIS_FACTOR)
             self._tune_pause(interval_s, round_s=fixed_s + per_byte_s * self.round_bytes, margin=margin)
 
     def _suits_large_rounds(self, per_byte_s: float, fixed_s: float, sweep_s: float) -> bool:
         """Return whether a sweep is so short that it should have fewer rounds, and the links are fast enough."""
-        is_tunable = self._training_policy.stretches_sweeps and self._tunes_density and self._tunes_pause
+        is_tunable = self._training_policy.saves_cpu_time and self._tunes_density and self._tunes_pause
         if not is_tunable or self._memory_policy.works_in_ranges:
             return False
         # As in any sweep, a coordinate should be in flight for at most a quarter of the time.

@@ -4,7 +4,7 @@ A longer update helps while the model is still on its way. At a high learning ra
 workers then have to undo. The server can tell these cases apart without knowing the model or the optimizer:
 
     c = cos(Δ, u)                                  Δ is an aggregate, and u a moving average of earlier updates
-    λ ← clip(λ + κ min(c + ε, c_max), -1/2, 1)     for each sweep, starting from λ = 0
+    λ ← clip(λ + κ min(c + ε, c_max), -1/2, 1)     for each sweep
 
 The average u leaves out the latest steps, because an optimizer's momentum continues those in any case. The whitening's
 largest gain b becomes b^λ, and a negative λ weakens the outer momentum instead. The idea is that of hypergradient
@@ -19,6 +19,7 @@ import math
 from collections import deque
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import NamedTuple
 
 import numpy as np
 
@@ -32,13 +33,25 @@ LAG_STEPS = 30
 TREND_RATE = 0.1
 """Weight of an update in u."""
 
-LEVEL_PER_COSINE, COSINE_TOLERANCE, MAX_COSINE = 10.0, 0.005, 0.015
-"""The constants κ, ε and c_max. The level needs seven sweeps to rise to 1, but may fall within one."""
+LEVEL_PER_COSINE, MAX_COSINE = 10.0, 0.015
+"""The constants κ and c_max. The level needs seven sweeps to rise to 1, but may fall within one."""
 
 MIN_LEVEL = -0.5
 
-WINDOW_SWEEPS = 0.45
-"""Each cosine covers at least this fraction of the model, because that of a small bucket is mostly chance."""
+
+class ControlSettings(NamedTuple):
+    """The first level, the tolerance ε, and the least fraction of the model that each cosine covers."""
+
+    start_level: float
+    tolerance: float
+    window_sweeps: float
+
+
+CAUTIOUS_SETTINGS = ControlSettings(start_level=0.0, tolerance=0.005, window_sweeps=0.45)
+"""SGD at a high rate can overflow within a few sweeps, so an oscillation in either half of the model ends its gain."""
+
+ADAM_SETTINGS = ControlSettings(start_level=1.0, tolerance=0.02, window_sweeps=0.95)
+"""Adam's steps are bounded. With whole sweeps, u also lacks the previous update, whose rounding errors Δ corrects."""
 
 
 class GainController:
@@ -49,7 +62,8 @@ class GainController:
     """
 
     def __init__(self, num_parameters: int) -> None:
-        self.level = 0.0
+        self._settings = CAUTIOUS_SETTINGS
+        self.level = self._settings.start_level
         sample = np.random.default_rng(0).choice(num_parameters, min(num_parameters, MAX_SAMPLES), replace=False)
         self._coordinates = np.sort(sample)
         self._trend = np.zeros(sample.size, np.float32)
@@ -57,6 +71,13 @@ class GainController:
         self._earlier_trends = deque([(self._steps, self._trend.copy())])  # The first one is u.
         self._products = np.zeros((2, 2))  # The inner products of Δ and u in the current window.
         self._window_sweeps = 0.0
+
+    def set_optimizers(self, *, are_like_adam: bool) -> None:
+        """Choose the settings for the workers' optimizers. Their first level applies only while u is empty."""
+        self._settings = ADAM_SETTINGS if are_like_adam else CAUTIOUS_SETTINGS
+        steps_in_trend, _ = self._earlier_trends[0]
+        if not steps_in_trend:
+            self.level = max(self.level, self._settings.start_level)
 
     @contextmanager
     def observe(self, update: Floats, start: int, num_steps: float) -> Iterator[None]:
@@ -77,13 +98,13 @@ class GainController:
         sweeps = positions.size / self._coordinates.size
         self._steps += sweeps * num_steps
         self._window_sweeps += sweeps
-        if self._window_sweeps >= WINDOW_SWEEPS:
+        if self._window_sweeps >= self._settings.window_sweeps:
             self._end_window()
 
     def _end_window(self) -> None:
         lengths = math.sqrt(self._products[0, 0] * self._products[1, 1])
         cosine = float(self._products[0, 1]) / lengths if 0 < lengths < math.inf else 0.0
-        change = LEVEL_PER_COSINE * min(cosine + COSINE_TOLERANCE, MAX_COSINE) * self._window_sweeps
+        change = LEVEL_PER_COSINE * min(cosine + self._settings.tolerance, MAX_COSINE) * self._window_sweeps
         self.level = min(1.0, max(MIN_LEVEL, self.level + change))
         self._products.fill(0)
         self._window_sweeps = 0.0

@@ -76,16 +76,12 @@ class RoundPlanner:
         elif previous is not Pace.TUNED:
             self.reset_tuner()
 
-    def plan_next(
-        self, pace: Pace, *, stopping: bool, draining: bool, has_deferred_update: bool, remaining_s: float
-    ) -> RoundPlan:
+    def plan_next(self, pace: Pace, *, stopping: bool, has_deferred_update: bool) -> RoundPlan:
         """Return the plan of the round after the last committed one.
 
         Args:
             stopping: Whether the run is ending.
-            draining: Whether an interrupted worker is sending its last steps.
             has_deferred_update: Whether a worker holds back an update that the server has found too large.
-            remaining_s: Seconds until the run reaches its `--duration`.
         """
         round_ = self._replica.position.round + 1
         size = self._replica.vector.size
@@ -100,11 +96,7 @@ class RoundPlanner:
             return make_end_of_run_plan(round_) if is_complete else replace(plans[-1], round=round_)
 
         self._set_pace(pace)
-        if self.tuner.has_long_pauses:
-            self.tuner.pause_s = max(0.0, min(self.tuner.pause_s, remaining_s))
-
-        # No error feedback follows a worker's last sweep, so that sweep gets as many bits as the link allows.
-        wire_dtype = (self.tuner.link_encoding if stopping or draining else self.tuner.encoding).wire_dtype
+        wire_dtype = self.tuner.encoding.wire_dtype
         if stopping and self._policy.needs_every_update and has_deferred_update:
             # A deferred update holds many steps, and four bits would round its smaller values to zero for good.
             wire_dtype = max(wire_dtype, WireDtype.INT8, key=lambda dtype: dtype.itemsize)

@@ -56,7 +56,7 @@ class WorkerStepHistory:
         late_scale: Factor for its updates until the clock reaches `late_until`.
         late_steps: Steps in these updates beyond the work that the others did meanwhile. They count as recent.
         positions: (own steps, the run's steps) at its recent contributions with new steps, oldest first.
-        has_unknown_momentum: The value of this field in its last contribution.
+        has_unknown_momentum, has_averaged_momentum: The values of these fields in its last contribution.
     """
 
     incarnation: bytes
@@ -72,6 +72,7 @@ class WorkerStepHistory:
     late_until: float = 0.0
     positions: deque[tuple[int, int]] = field(default_factory=lambda: deque(maxlen=MIN_WINDOW_STEPS))
     has_unknown_momentum: bool = False
+    has_averaged_momentum: bool = False
 
     @property
     def total_steps(self) -> int:

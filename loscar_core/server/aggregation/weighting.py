@@ -9,7 +9,6 @@ import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 
-from loscar_core.compression.dtypes import NOISE_FRACTION
 from loscar_core.protocol.buckets import Bucket
 from loscar_core.protocol.config import Aggregation, RunConfig
 from loscar_core.protocol.messages import Contribution
@@ -21,7 +20,9 @@ from loscar_core.server.aggregation.gain_control import GainController
 from loscar_core.server.aggregation.outer_step import (
     MAX_SPLIT_MOMENTUM_RATE,
     MIN_MOMENTUM_STEPS,
+    SHORT_UPDATE_STEPS,
     UNKNOWN_MOMENTUM_COSINE,
+    WARMUP_SWEEPS,
     MatrixIndex,
     MatrixSpan,
     OuterStep,
@@ -95,6 +96,7 @@ class ContributionWeighting:
 
         record = self.work.records[name]
         record.has_unknown_momentum = message.has_unknown_momentum
+        record.has_averaged_momentum = message.has_averaged_momentum
         record.record_position(message.total_steps, message.run_steps)
         # During a long step or an evaluation, a worker contributes without having read its model.
         if message.values or message.run_steps:
@@ -226,8 +228,11 @@ class ContributionWeighting:
             return None
         # After an outage, an update may hold as much of the training as a run's first ones, and would overshoot too.
         sweeps = min(self._outer_sweeps, max(0.0, sum(record.total_steps for record in records) / sum(steps) - 1))
+        sweeps += WARMUP_SWEEPS * SHORT_UPDATE_STEPS / max(steps)
         self._outer_sweeps += bucket.size / self._num_parameters
         num_workers = max(1.0, total_speed)
+        are_like_adam = all(record.has_averaged_momentum for record in self.work.records.values() if record.total_steps)
+        self.gain_controller.set_optimizers(are_like_adam=are_like_adam)
         level = self.gain_controller.level
         outer_step = replace(OuterStep.after(sum(steps), sweeps, matrices, total_speed), num_steps=max(steps))
         if self.corrects_drift:  # The corrections are old gradients already. Together with momentum, they oscillate.
@@ -246,8 +251,6 @@ class ContributionWeighting:
             steady_gain=max(min(1.0, steady_gain), sync_share * steady_gain),
             momentum_rate=min(MAX_SPLIT_MOMENTUM_RATE, max(steps) / MIN_MOMENTUM_STEPS),
             noise_cosine=estimate_noise_cosine(num_workers, stride, max(steps)),
-            # With error feedback, an update holds the rounding errors of two rounds.
-            steady_cosine=1 / math.sqrt(1 + 2 * NOISE_FRACTION.get(plan.wire_dtype, 0.0)),
         )
         if any(record.has_unknown_momentum for record in records):
             # Such an optimizer reacts late to an overshoot, and its momentum makes noise look like steady progress.

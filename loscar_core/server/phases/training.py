@@ -218,17 +218,11 @@ class Training(PhaseHandler):
             self.stragglers.end_overdue_stragglers(self.now)
 
     def _end_pause_if_needed(self) -> None:
-        """Cut a long pause short if the run ends, a lone worker gets company, or one of several is interrupted."""
-        aggregator, server = self.aggregator, self.server
-        if self.now >= aggregator.pause_end_s or aggregator.is_final_round:
+        """Cut the long pause of a lone worker short if the run ends or the worker gets company."""
+        aggregator, pace = self.aggregator, self.aggregator.planner.pace
+        if pace is Pace.TUNED or self.now >= aggregator.pause_end_s or aggregator.is_final_round:
             return
-        is_stopping = server.ending.stop_reason is not None
-        if aggregator.planner.pace is Pace.TUNED:
-            may_end = aggregator.planner.tuner.has_long_pauses and aggregator.accepts_async_updates
-            is_urgent = may_end and (is_stopping or server.has_interrupted_worker)
-        else:
-            is_urgent = is_stopping or aggregator.choose_pace() is not aggregator.planner.pace
-        if is_urgent:
+        if self.server.ending.stop_reason is not None or aggregator.choose_pace() is not pace:
             aggregator.end_pause(self.now)
             self._announce()
 
@@ -377,11 +371,7 @@ class Training(PhaseHandler):
         server, duration_s = self.server, self.server.config.duration_s
         self._ending.stop_at_limits(self.elapsed_s(self.now))
         remaining_s = math.inf if duration_s is None else duration_s - self.elapsed_s(self.now)
-        return self.aggregator.next_plan(
-            stopping=server.ending.stop_reason is not None,
-            draining=server.has_interrupted_worker,
-            remaining_s=remaining_s,
-        )
+        return self.aggregator.next_plan(stopping=server.ending.stop_reason is not None, remaining_s=remaining_s)
 
     def _open(self, plan: RoundPlan, *, reopened: bool = False) -> None:
         if plan.kind is RoundKind.END:

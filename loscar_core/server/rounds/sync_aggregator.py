@@ -93,16 +93,10 @@ class SyncAggregator(Aggregator):
         """Whether the parts of the model are from such different steps that a run must not resume from it."""
         return self.policy.saves_consistent_models and not (self.ended or self._consistency.is_consistent)
 
-    def next_plan(self, *, stopping: bool, draining: bool = False, remaining_s: float = math.inf) -> RoundPlan:
-        """Return the plan of the round after the last committed one. `RoundPlanner.plan_next` has the arguments."""
+    def next_plan(self, *, stopping: bool, remaining_s: float = math.inf) -> RoundPlan:
+        """Return the plan of the round after the last committed one. The run has `remaining_s` seconds left."""
         has_deferred = stopping and any(self.weighting.guard.has_large_update(m.name) for m in self.members.workers())
-        plan = self.planner.plan_next(
-            self.choose_pace(),
-            stopping=stopping,
-            draining=draining,
-            has_deferred_update=has_deferred,
-            remaining_s=remaining_s,
-        )
+        plan = self.planner.plan_next(self.choose_pace(), stopping=stopping, has_deferred_update=has_deferred)
         if self._consistency.has_changed:
             self.planner.pause_between_sweeps(plan, is_within_sweep=self.is_torn, remaining_s=remaining_s)
         return plan
@@ -157,13 +151,9 @@ class SyncAggregator(Aggregator):
         )
 
     def end_pause(self, now: float) -> None:
-        """Expect the open round's contributions from `now` on. The auto-tuner's next decision restores the pauses."""
-        assert self.barrier is not None
+        """Ask for the open round's contributions now. Its timeouts stay, because a lone worker must copy its model."""
         self.planner.tuner.pause_s = 0.0
         self.pause_end_s = now
-        if self.planner.pace is Pace.TUNED:  # A lone worker keeps its time, because it has to copy its whole model.
-            self.barrier.timing = replace(self.barrier.timing, pause_end_s=now)
-            self.barrier.discard_timeouts()
 
     def end(self) -> None:
         super().end()

@@ -1,3 +1,3 @@
 """Generated from proto/loscar/v1/parameter_server.proto: `make proto`."""
 
-SHA256 = "5b9f979aea08a0c5fc8aa95cd205b6faf9aa3082f287a205741f4dc5600eb34b"
+SHA256 = "1b0bf4253073506a729d9e935e277ce6fd5e2065a5f226f71be336143114dc42"

@@ -56,6 +56,7 @@ def encode_worker_message(message: m.WorkerMessage) -> bytes:
                 has_unknown_momentum=message.has_unknown_momentum,
                 first_loss=message.first_loss,
                 is_leaving=message.is_leaving,
+                has_averaged_momentum=message.has_averaged_momentum,
             )
             return pb.WorkerMessage(contribution=contribution).SerializeToString()
         case _:
@@ -94,6 +95,7 @@ def _contribution_from_pb(message: pb.Contribution) -> m.Contribution:
         message.has_unknown_momentum,
         message.first_loss if message.HasField("first_loss") else None,
         message.is_leaving,
+        message.has_averaged_momentum,
     )
 
 

@@ -35,6 +35,7 @@ from loscar._sync.update_observer import SyncObserver
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.host_copy import HostCopy
 from loscar._torch.indexing import PreparedSelection
+from loscar._torch.optimizer_probe import Momentum
 from loscar_core.compression.dtypes import encode
 from loscar_core.compression.encoded_vector import EncodedVector
 from loscar_core.errors import ConfigError, NonFiniteError
@@ -360,7 +361,8 @@ class Communicator:
         engine.builder.loss = self._stats.losses.recent_mean()
         engine.builder.num_edits = self._stats.num_edits
         engine.builder.first_loss = self._stats.losses.first
-        engine.builder.has_unknown_momentum = self._stats.has_unknown_momentum
+        engine.builder.has_unknown_momentum = Momentum.UNKNOWN in self._stats.momenta
+        engine.builder.has_averaged_momentum = self._stats.momenta == {Momentum.AVERAGE}
         engine.builder.is_leaving = self._stats.is_leaving
         engine.builder.script_steps = self._stats.script_steps
         return engine.make_contribution(

@@ -9,6 +9,7 @@ import time
 
 import torch
 from torch import Tensor
+from torch.optim import Optimizer
 
 from loscar._sync.sample_counter import SampleCounter
 from loscar._sync.server_group import ServerGroup
@@ -52,12 +53,17 @@ class LoopReporter:
         self._warned_about_samples = False
 
     def watch(self, patches: Patches) -> None:
-        """Observe the backward passes, the validations and the model's inputs until `patches` is closed."""
+        """Observe the backward passes, optimizers, validations and model inputs until `patches` is closed."""
         self._backward_losses.watch(patches)
+        patches.before_step(self._record_optimizer)
         watch_validation(patches, self.report_validation_loss)
         patches.callback(self._samples.stop_observing)
         if not (self._servers.finished or self._servers.status.splits_work):
             self._samples.start_observing()
+
+    def _record_optimizer(self, optimizer: Optimizer) -> None:
+        if self._flat_model.shadow_weights.is_tracking(optimizer):
+            self._servers.stats.record_optimizer(optimizer)
 
     def report_loss(self, loss: Tensor | float) -> None:
         """Record a loss that the loop has given explicitly."""

@@ -13,11 +13,13 @@ from contextlib import contextmanager
 
 import torch
 from torch import Tensor
+from torch.optim import Optimizer
 
 from loscar._sync.activity_log import ActivityLog
 from loscar._sync.status import EngineStatus
 from loscar._sync.work_meter import WorkMeter
 from loscar._torch.host_copy import HostCopy, copy_to_host
+from loscar._torch.optimizer_probe import KNOWN_MOMENTUM, Momentum
 from loscar._torch.script_clock import script_clock
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.messages import LOSS_WINDOW_STEPS, WorkerReport
@@ -110,7 +112,7 @@ class TrainingStats:
         pass_weights: In a run that splits work, the factor for the loss of each pass of the last step; 0 if skipped.
         work: Measures the worker's share of the run. The default measures it by `clock`.
         num_edits: How often the training loop has changed the weights on purpose, outside of its steps.
-        has_unknown_momentum: Whether the worker cannot adapt an optimizer to the steps that it omits.
+        momenta: The optimizers' kinds of momentum. Only a worker that omits steps measures those of unusual classes.
         batch_fingerprint: A hash of the worker's first batches, or 0 if it is unknown.
     """
 
@@ -129,7 +131,7 @@ class TrainingStats:
         self.activity = ActivityLog(clock)
         self.work.on_activity = self.activity.switch
         self.num_edits = 0
-        self.has_unknown_momentum = False
+        self.momenta: frozenset[Momentum] = frozenset()
         self.script_steps: list[int] = []  # See `ContributionBuilder`.
         self.batch_fingerprint = 0
         self._get_status: Callable[[], EngineStatus] | None = None  # Set when training starts.
@@ -150,6 +152,11 @@ class TrainingStats:
         self._clock_at_run_start_s = self.clock() - self._joined_s
         self._get_status = get_status
         self.activity.start()
+
+    def record_optimizer(self, optimizer: Optimizer) -> None:
+        """Add the momentum of an optimizer that trains the model to `momenta`, if its class shows the kind."""
+        if type(optimizer) in KNOWN_MOMENTUM:
+            self.momenta |= {KNOWN_MOMENTUM[type(optimizer)]}
 
     def end_training(self) -> None:
         """Stop the timers at the end of the run."""

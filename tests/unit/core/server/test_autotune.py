@@ -300,16 +300,12 @@ def test_large_model_with_short_steps_on_a_cpu_bound_link_is_averaged_every_few_
     assert link.sweep_s < 8.5 * link.step_s
 
 
-def test_split_run_averages_less_often_as_it_advances_and_with_at_most_eight_bits() -> None:
+@pytest.mark.parametrize("age_s", [15, 3000])
+def test_split_run_on_an_idle_link_averages_often_and_with_eight_bits_at_any_age(age_s: int) -> None:
     link = Link(rate=1e9, config=RunConfig(split_work=True))
-    link.run(15)
+    link.run(age_s)
     assert 2.5 < link.sweep_s / link.step_s < 4.5
     assert link.tuner.encoding.wire_dtype is WireDtype.INT8
-    link.run(65)
-    assert 9 < link.sweep_s / link.step_s < 15
-    link.run(3000)
-    assert 50 < link.sweep_s / link.step_s < 80
-    assert link.tuner.encoding.wire_dtype.value == "int2"
 
 
 def test_split_run_averages_after_fewer_updates_if_each_stands_for_many_steps() -> None:

@@ -19,6 +19,7 @@ from loscar_core.protocol.shard import Shard
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server import effects as fx
+from loscar_core.server.aggregation.gain_control import GainController
 from loscar_core.server.aggregation.outer_step import MAX_GAIN, WARMUP_SWEEPS, MatrixIndex, MatrixSpan, OuterStep
 
 
@@ -159,6 +160,7 @@ class MatrixRun(ScriptedServer):
         self.start(0, 1)
         self.gain_controller: Any = self.machine.handler.aggregator.weighting.gain_controller
         self.has_unknown_momentum = False
+        self.adam_peers: set[int] = set()
 
     def play(self, *updates: Floats) -> Floats:
         """Play one round of 16 steps, and return the change of the global model."""
@@ -166,6 +168,7 @@ class MatrixRun(ScriptedServer):
         assert replica is not None
         before, message = replica.vector.copy(), self.contribution(total_steps=16 * self.round + 16, update_steps=16)
         for peer, update in enumerate(updates):
+            message = replace(message, has_averaged_momentum=peer in self.adam_peers)
             self.send(peer, replace(message, values=update.tobytes(), has_unknown_momentum=self.has_unknown_momentum))
         for peer in range(len(updates)):
             self.drained(peer)
@@ -183,7 +186,7 @@ def test_server_fades_the_whitening_in_and_gives_an_oscillation_no_momentum() ->
     run.gain_controller.observe = lambda *_: nullcontext()
     run.gain_controller.level = 1.0
     first, *_, last = (run.play(*[(-1) ** n * update] * 2) for n in range(WARMUP_SWEEPS + 1))
-    assert relative_error(first, update) < 1e-3
+    assert relative_error(first, (7 * update + last) / 8) < 1e-3  # An update of 16 steps skips 2/16 of the fade-in.
     assert relative_error(last, stepped(update, max_gain=2 * MAX_GAIN)) < 1e-3
 
 
@@ -195,6 +198,31 @@ def test_gain_rises_slowly_with_progress_and_ends_as_soon_as_the_workers_undo_it
         levels.append(run.gain_controller.level)
     assert 0 < levels[3] < levels[-2] == 1
     assert levels[-1] < 0
+
+
+@pytest.mark.parametrize("adam_peers", [set(), {0}, {0, 1}], ids=str)
+def test_gain_starts_at_its_limit_only_if_all_optimizers_are_like_adam_and_can_still_end(adam_peers: set[int]) -> None:
+    run, update = MatrixRun(), typical_update()
+    run.adam_peers = adam_peers
+    levels = []
+    for sign in [1] * 5 + [-1] * 2:
+        run.play(*[sign * update] * 2)
+        levels.append(run.gain_controller.level)
+    assert (levels[0] == 1) == (adam_peers == {0, 1})
+    assert levels[-1] < 0
+
+
+def test_corrected_quantization_errors_of_long_sweeps_do_not_lower_adams_gain() -> None:
+    """With error feedback, each update takes back the rounding error of the previous one."""
+    rng, size = np.random.default_rng(0), 8192
+    controller = GainController(4 * size)
+    controller.set_optimizers(are_like_adam=True)
+    errors = 0.5 * rng.normal(size=(41, 4, size))
+    for sweep in rng.normal(size=(40, 4, size)) + np.diff(errors, axis=0):
+        for index, update in enumerate(sweep):
+            with controller.observe(update.astype(np.float32), index * size, num_steps=100):
+                pass
+    assert controller.level > 0.5
 
 
 @pytest.mark.parametrize("is_unknown", [False, True])

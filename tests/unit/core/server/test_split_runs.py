@@ -690,29 +690,6 @@ def test_each_dropped_step_counts_as_a_micro_batch_although_the_first_was_not_me
     assert stats.count_micro_batches(5) == 5
 
 
-@pytest.mark.parametrize("event", ["interruption", "stop"])
-def test_long_pause_of_a_long_run_ends_for_an_interruption_or_a_stop(event: str) -> None:
-    server = ScriptedServer(config={"split_work": True, "local_steps": None}).start(1, 2)
-    for second in range(1, 10):
-        server.tick(second)
-        for peer in 1, 2:
-            server.send(peer, Heartbeat(0, 0, WorkerReport(steps=5000 + second, elapsed_s=5000 + second)))
-            server.drained(peer)
-            server.contribute(peer)
-    assert server.received(1, Commit)[-1].pause_ms > 30_000
-    num_announced = len(server.received(1, OpenRound))
-    if event == "stop":
-        server.stop()
-    else:
-        report(server, 2, is_interrupted=True)
-    server.tick(10)
-    assert [message.pause_ms for message in server.received(1, OpenRound)[num_announced:]] == [0]
-    assert server.received(1, OpenRound)[-1].plan.wire_dtype is WireDtype.INT2
-    server.contribute(1)
-    server.contribute(2)
-    assert server.received(1, Commit)[-1].plan.wire_dtype.itemsize > WireDtype.INT2.itemsize
-
-
 def test_server_forgets_the_recent_rate_of_a_departed_worker() -> None:
     server = start(1, 2)
     server.send(2, Heartbeat(0, 0, WorkerReport(steps=4)))

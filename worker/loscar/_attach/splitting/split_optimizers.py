@@ -64,7 +64,7 @@ class SplitOptimizers:
         with self._connection.micro_batches.condition:
             assignment, stride = self._cursor.assignment, self._cursor.stride
         self._scalers[optimizer].scale_to_share(optimizer, self._policy, assignment, stride, undo)
-        self._stats.has_unknown_momentum |= self._scalers[optimizer].has_unknown_momentum
+        self._stats.momenta |= self._scalers[optimizer].momenta
 
     def save_if_due(self, step: int) -> None:
         """Copy a lone worker's model and save the optimizers as far as that is due, after `step` complete steps."""

@@ -60,9 +60,9 @@ class OptimizerScaler:
         self._cosines: deque[HostCopy] = deque()
 
     @property
-    def has_unknown_momentum(self) -> bool:
-        """Whether a group of parameters should have been scaled, but no rule suits its momentum."""
-        return Momentum.UNKNOWN in self._momenta.values()
+    def momenta(self) -> set[Momentum]:
+        """The kinds of momentum of the parameter groups that should have been scaled so far."""
+        return set(self._momenta.values())
 
     def scale_to_share(
         self,

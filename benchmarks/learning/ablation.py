@@ -1,0 +1,189 @@
+"""Turn off each part of the default training rule in turn, and simulate what changes.
+
+For machines that split a script's work, the first two columns are changes of the speedup to an equal loss. Unlike in
+`quality.py`, that speedup may exceed the number of machines. The other columns are changes of the loss: for the
+stability table's scripts on four machines, and for an MLP on machines that train at their own pace. A part that belongs
+to one kind of run is not measured in the other. The first row changes one constant by 0.1%, to show the noise.
+
+No held-out script is used. The parts for sparse rows, late workers and false reports have tests of their own, in
+tests/protocol/test_aggregation_rules.py and tests/unit/worker/test_step_scaling.py.
+
+    python benchmarks/learning/ablation.py      a quarter of an hour per seed on two cores
+"""
+
+from __future__ import annotations
+
+import math
+import sys
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from enum import Flag, auto
+from functools import partial
+from itertools import product
+from statistics import fmean, geometric_mean
+from typing import Any, NamedTuple
+from unittest import mock
+
+import numpy as np
+
+from benchmarks import _bench
+from benchmarks.learning import _stability, _trainings, quality
+from benchmarks.learning._trainings import Trainings
+from loscar._attach.splitting import step_scaling
+from loscar_core.protocol.training_policy import TrainingPolicy
+from loscar_core.server.aggregation import gain_control, outer_step, weighting
+from loscar_core.server.aggregation.outer_step import OuterStep
+from tests.harness.fleets import FaultyFleet, Imitation
+
+SCRIPTS = {
+    "two": (("lstm", 1.0), ("lenet", 1.0), ("short_lora", 1.0)),
+    "eight": (("lstm", 1.0), ("lenet", 1.0), ("short_lora", 1.0), ("denoiser", 1.0), ("gpt", 0.1)),
+}
+"""For each fleet, the scripts with a factor for their best rates."""
+
+OWN_PACE_CASES = tuple(product(("sgd", "adam"), (1.0, 0.1), ((1, 1, 1, 1), (1, 0.25, 0.1, 0.1))))
+"""The optimizer, a factor for its rate, and the machines' speeds."""
+
+
+class Runs(Flag):
+    SPLIT = auto()
+    OWN_PACE = auto()
+    ALL = SPLIT | OWN_PACE
+
+
+class Part(NamedTuple):
+    """A part of the rule, the runs that have it, and the attributes of `owner` that turn it off."""
+
+    label: str
+    runs: Runs
+    owner: object
+    attributes: dict[str, Any]
+
+
+_after, _at_level = OuterStep.after, OuterStep.at_level
+
+
+def change_step(label: str, runs: Runs, **fields: Any) -> Part:
+    """Return a part that these fields of each `OuterStep` turn off."""
+    return Part(label, runs, OuterStep, {"at_level": lambda step, level: _at_level(replace(step, **fields), level)})
+
+
+def change(label: str, runs: Runs, owner: object, **attributes: Any) -> Part:
+    return Part(label, runs, owner, attributes)
+
+
+PARTS = {
+    "noise": change("Nothing (the noise)", Runs.ALL, outer_step, MAX_NOISE_GAIN=outer_step.MAX_NOISE_GAIN + 0.01),
+    "speeds": change(
+        "Aggregation: weights by speed", Runs.OWN_PACE, weighting.WorkerStepTracker, recent_work=lambda *_: None
+    ),
+    "rate": change("Rates: the factor g", Runs.SPLIT, TrainingPolicy, learning_rate_factor=lambda *_: 1.0),
+    "beta": change("Rates: the shorter momentum βˢ", Runs.SPLIT, step_scaling, MAX_SCALED_WORKERS=1.0),
+    "rate_fade": change(
+        "Rates: the fade-in and the back-off", Runs.SPLIT, step_scaling, FADE_IN_UPDATES=1, OSCILLATION_COSINE=-2
+    ),
+    "backoff": change(
+        "Rates: SGD's g follows the level", Runs.SPLIT, weighting.ContributionWeighting, rate_backoff=0.0
+    ),
+    "whitening": change_step("Whitening: all of it", Runs.ALL, matrices=()),
+    "gain": change_step("Whitening: the gain b", Runs.ALL, max_gain=1.0),
+    "steps": change(
+        "Whitening: a lower b for few steps", Runs.ALL, OuterStep, after=lambda _, *rest: _after(16, *rest)
+    ),
+    "short_rows": change("Whitening: the exponents of short rows", Runs.ALL, outer_step, MIN_LONG_ROW=0),
+    "fade": change_step("Whitening: the fade-in", Runs.ALL, strength=1.0),
+    "momentum": change_step("Momentum: all of it", Runs.ALL, momentum_rate=0.0),
+    "r": change_step("Momentum: a rate r that follows H", Runs.SPLIT, momentum_rate=0.2),
+    "factor": change("Momentum: the factor 1.5", Runs.SPLIT, outer_step, SPLIT_MOMENTUM_GAIN=1.0),
+    "own_factor": change("Momentum: the factor 1.2", Runs.OWN_PACE, outer_step, MOMENTUM_GAIN=1.0),
+    "length": change("Momentum: its limited length", Runs.ALL, outer_step, _find_shortening=lambda *_: 1),
+    "signs": change("Momentum: only equal signs", Runs.SPLIT, outer_step, _have_same_sign=lambda x, *_, **__: x != 0),
+    "steady": change("Momentum: the weight F", Runs.SPLIT, outer_step, _measure_steadiness=np.zeros_like),
+    "floor": change_step("Momentum: the threshold A₀", Runs.SPLIT, noise_cosine=0.0),
+    "control": change("Gain control: all of it", Runs.ALL, OuterStep, at_level=lambda step, _: step),
+    "adam": change(
+        "Gain control: the settings for Adam",
+        Runs.ALL,
+        gain_control.GainController,
+        set_optimizers=lambda *_, **__: None,
+    ),
+    "lag": change("Gain control: the lag", Runs.ALL, gain_control, LAG_STEPS=0),
+    "rise": change("Gain control: the limited rise", Runs.ALL, gain_control, MAX_COSINE=math.inf),
+    "negative": change("Gain control: negative levels", Runs.ALL, gain_control, MIN_LEVEL=0.0),
+}
+
+
+def call_without(name: str, function: Callable[[], Any]) -> Any:
+    with mock.patch.multiple(PARTS[name].owner, **PARTS[name].attributes):
+        return function()
+
+
+def train_at_own_pace(optimizer: str, rate: float, speeds: Sequence[float], seed: int) -> float:
+    return FaultyFleet(Imitation(optimizer), speeds, lr_factor=lambda *_: rate, config={"seed": seed}).loss()
+
+
+class Ablation:
+    """Measures variants of the rule. Each method returns one mean over the seeds for each of its cases."""
+
+    def __init__(self, default: Trainings, seeds: Sequence[int]) -> None:
+        self._default = default
+        self._seeds = seeds
+
+    def _simulate(self, rule: Trainings, fleet: str, script: str, factor: float) -> float:
+        rate = factor * self._default.tune(script)
+        return fmean(rule.simulate(script, rate, fleet, seed)["loss"] for seed in self._seeds)
+
+    def measure_lengths(self, rule: Trainings, fleet: str) -> list[float]:
+        """Return the fraction of its steps that each script needs alone for the fleet's loss, which may exceed 1."""
+
+        def measure(script: str, factor: float) -> float:
+            train = partial(self._default.train_baseline, script, factor * self._default.tune(script))
+            curve = [fmean(train(seed, length=x) for seed in quality.SEEDS_ALONE) for x in quality.LENGTHS]
+            doubled = [2 * curve[0] - curve[1], *curve[:-1]]
+            return 2 * quality.equivalent_length(self._simulate(rule, fleet, script, factor), doubled)
+
+        return rule.map(measure, SCRIPTS[fleet])
+
+    def measure_high_rates(self, rule: Trainings) -> list[float]:
+        cases = [(script, factor) for script, (_, factor) in _stability.CASES.items()]
+        return rule.map(partial(self._simulate, rule, "four"), cases)
+
+    def measure_own_pace(self, rule: Trainings) -> list[float]:
+        def measure(*case: Any) -> float:
+            return fmean(rule.compute(f"{case}-{s}", partial(train_at_own_pace, *case, s)) for s in self._seeds)
+
+        return rule.map(measure, OWN_PACE_CASES)
+
+    def make_row(self, name: str) -> list[str]:
+        part, rule = PARTS[name], self._default.variant(f"without-{name}", partial(call_without, name))
+
+        def compare(runs: Runs, measure: Callable[[Trainings], list[float]], find_worst: Callable[..., float]) -> str:
+            if runs not in part.runs:
+                return ""
+            ratios = np.divide(measure(rule), measure(self._default))
+            if not np.isfinite(ratios).all():
+                return "diverges"
+            return f"{geometric_mean(ratios) - 1:+.1%} ({find_worst(ratios) - 1:+.0%})"
+
+        return [
+            part.label,
+            *(compare(Runs.SPLIT, partial(self.measure_lengths, fleet=fleet), min) for fleet in SCRIPTS),
+            compare(Runs.SPLIT, self.measure_high_rates, max),
+            compare(Runs.OWN_PACE, self.measure_own_pace, max),
+        ]
+
+
+def main() -> int:
+    parser = _bench.parser(__doc__, seeds="0")
+    parser.add_argument("--parts", nargs="+", choices=PARTS, default=list(PARTS))
+    _trainings.add_options(parser)
+    arguments = parser.parse_args()
+    seeds = _bench.parse_seeds(arguments)
+    ablation = Ablation(Trainings(arguments, quality.prepare_data(arguments.data_dir)), seeds)
+    rows = [ablation.make_row(name) for name in arguments.parts]
+    headings = ["Turned off", "Speedup on two", "Speedup on eight", "Loss at high rates", "Loss at their own pace"]
+    return _bench.finish("ablation", arguments, {"seeds": seeds}, headings, rows)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
