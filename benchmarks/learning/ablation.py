@@ -179,8 +179,10 @@ def main() -> int:
     _trainings.add_options(parser)
     arguments = parser.parse_args()
     seeds = _bench.parse_seeds(arguments)
-    ablation = Ablation(Trainings(arguments, quality.prepare_data(arguments.data_dir)), seeds)
-    rows = [ablation.make_row(name) for name in arguments.parts]
+    trainings = Trainings(arguments, quality.prepare_data(arguments.data_dir))
+    ablation = Ablation(trainings, seeds)
+    noise = ablation.make_row("noise")  # This also computes the results of the complete rule, which all rows share.
+    rows = [noise, *trainings.map(ablation.make_row, [(name,) for name in arguments.parts if name != "noise"])]
     headings = ["Turned off", "Speedup on two", "Speedup on eight", "Loss at high rates", "Loss at their own pace"]
     return _bench.finish("ablation", arguments, {"seeds": seeds}, headings, rows)
 

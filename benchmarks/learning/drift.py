@@ -1,4 +1,4 @@
-"""Measure how much of the harm of different data `--drift-correction` removes.
+"""Measure how much of the harm of different data `--aggregation equal` and `--drift-correction` remove.
 
 Four workers train with the default method, its outer step and int4 values, for 600 steps of the fastest worker and
 with a cosine schedule. A step takes 40 ms, so a weight is averaged about every 10 steps at a round trip of 100 ms, and
@@ -17,7 +17,7 @@ import sys
 from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from functools import cache, partial
-from itertools import product
+from itertools import product, starmap
 from pathlib import Path
 from pydoc_data.topics import topics
 from statistics import fmean
@@ -32,7 +32,7 @@ from benchmarks.learning.quality import prepare_data
 from loscar_cli.link_spec import LinkSpec
 from loscar_core.compression.codecs import load_kernels
 from loscar_core.compression.dtypes import WireDtype
-from loscar_core.protocol.config import RunConfig
+from loscar_core.protocol.config import Aggregation, RunConfig
 from loscar_lab.simulator.evaluator import Evaluator
 from loscar_lab.simulator.simulator import Simulation, SimulationPlan
 from loscar_lab.simulator.worker_state import SimulatedWorker
@@ -50,6 +50,11 @@ FLEETS = {
 
 SPEEDS = {"equal": (1, 1, 1, 1), "unequal": (1, 0.5, 0.25, 0.25)}
 PARTITIONS = {"iid": "Shuffled", "by-label": "By label", "dirichlet:0.1": "Dirichlet 0.1"}
+SETTINGS: dict[str, dict[str, Any]] = {
+    "default": {},
+    "equal": {"aggregation": Aggregation.EQUAL},
+    "corrected": {"drift_correction": True},
+}
 RATES = {
     "MNIST": {"Adam": 2e-3, "SGD": 0.02},
     "CIFAR-10": {"Adam": 2e-3, "SGD": 0.02},
@@ -131,12 +136,12 @@ class CosineSimulation(Simulation):
 
 
 def train(
-    data: Path, name: str, optimizer: str, rtt_ms: int, speeds: str, partition: str, corrects: int, seed: int
+    data: Path, name: str, optimizer: str, rtt_ms: int, speeds: str, partition: str, setting: str, seed: int
 ) -> dict[str, Any]:
     """Simulate one run, and return its final model's test loss and accuracy, and its traffic in bytes."""
     load_kernels()
     task = Problem(data, name, optimizer)
-    config = RunConfig(seed=seed, duration_s=STEPS * STEP_S, wire_dtype=WireDtype.INT4, drift_correction=bool(corrects))
+    config = RunConfig(seed=seed, duration_s=STEPS * STEP_S, wire_dtype=WireDtype.INT4, **SETTINGS[setting])
     step_s = tuple(STEP_S / speed for speed in SPEEDS[speeds])
     links = (LinkSpec.parse(f"rtt={rtt_ms}ms"),) * len(step_s)
     result = CosineSimulation(SimulationPlan(task, config, len(step_s), links, step_s, partition)).run()
@@ -146,13 +151,14 @@ def train(
 
 @dataclass(frozen=True)
 class Case:
-    """The results of one setting for each seed: without the correction, with it, and without it on shuffled data."""
+    """Each seed's results: by default, with equal weights, with the correction, and by default on shuffled data."""
 
     task: str
     optimizer: str
     fleet: str
     partition: str
     plain: list[dict[str, float]]
+    equal: list[dict[str, float]]
     corrected: list[dict[str, float]]
     shuffled: list[dict[str, float]]
 
@@ -174,7 +180,7 @@ class Case:
         return sum(run["bytes"] for run in self.corrected) / sum(run["bytes"] for run in self.plain)
 
     def make_row(self) -> list[str]:
-        results = [_bench.spread(losses(runs)) for runs in (self.plain, self.corrected)]
+        results = [_bench.spread(losses(runs)) for runs in (self.plain, self.equal, self.corrected)]
         closed = f"{self.gain / self.gap:.0%}" if self.gap > 0 else ""
         return [
             f"{self.task}, {self.optimizer}",
@@ -196,14 +202,19 @@ def main() -> int:
     arguments.data_dir = prepare_data(arguments.data_dir)
     seeds = _bench.parse_seeds(arguments)
     settings = [(t, o, *FLEETS[f]) for o, t, f in product(("Adam", "SGD"), RATES, arguments.fleets)]
-    keys = [(*s, p, corrects, seed) for seed, s, p, corrects in product(seeds, settings, PARTITIONS, (0, 1))]
+
+    def make_key(setting: tuple[Any, ...], partition: str, variant: str, seed: int) -> tuple[Any, ...]:
+        has_equal_weights = setting[-1] == variant == "equal"  # At equal speeds, the default has them too.
+        return *setting, partition, "default" if has_equal_weights else variant, seed
+
+    keys = list(dict.fromkeys(starmap(make_key, product(settings, PARTITIONS, SETTINGS, seeds))))
     results = dict(zip(keys, _simulated.run_cases(train, keys, arguments), strict=True))
 
     cases = []
     for setting, partition in product(settings, PARTITIONS):
         task, optimizer, rtt_ms, speeds = setting
-        variants = (partition, 0), (partition, 1), ("iid", 0)
-        runs = ([results[(*setting, *variant, seed)] for seed in seeds] for variant in variants)
+        variants = *((partition, variant) for variant in SETTINGS), ("iid", "default")
+        runs = ([results[make_key(setting, *variant, seed)] for seed in seeds] for variant in variants)
         cases.append(Case(task, optimizer, f"{rtt_ms} ms, {speeds} speeds", PARTITIONS[partition], *runs))
     closed = {o: fmean(c.gain / c.gap for c in cases if c.optimizer == o and c.gap > 0) for o in ("Adam", "SGD")}
     targets = [
@@ -212,7 +223,7 @@ def main() -> int:
         _bench.Target("traffic_ratio", max(case.traffic_ratio for case in cases), "at most", 1.3),
     ]
     record = {"seeds": seeds, "gap_closed_with_sgd": closed["SGD"], "cases": [asdict(case) for case in cases]}
-    headings = ["Task", "Fleet", "Data", "Test loss", "With the correction", "Gap closed"]
+    headings = ["Task", "Fleet", "Data", "Test loss", "With equal weights", "With the correction", "Gap closed"]
     return _bench.finish("drift", arguments, record, headings, [case.make_row() for case in cases], targets)
 
 

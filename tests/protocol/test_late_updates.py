@@ -50,10 +50,13 @@ def test_training_during_an_outage_is_kept_after_the_server_has_forgotten_the_wo
 
 @pytest.mark.slow
 def test_training_during_an_outage_is_kept_by_a_new_server() -> None:
-    run = make_run(0.1, 0.5, 1.0)
-    run.disconnect(0, 4, 28)
-    run.restart_server(6)
-    assert run.loss() <= 1.1 * loss_alone()
+    ratios = []
+    for seed in range(3):  # Single seeds range from 0.92 to 1.10.
+        run = make_run(0.1, 0.5, 1.0, seed=seed)
+        run.disconnect(0, 4, 28)
+        run.restart_server(6)
+        ratios.append(run.loss() / make_run(0.1, seed=seed).loss())
+    assert sum(ratios) / len(ratios) <= 1.05
 
 
 @pytest.mark.parametrize("restarts", [False, pytest.param(True, marks=pytest.mark.slow)])

@@ -58,6 +58,18 @@ its server usually shares a machine with a worker. If an update stands for more 
 duration shrinks in proportion, so that the run does not get fewer averages with every further worker.
 """
 
+CPU_S_PER_SWEEP, CPU_S_PER_VALUE = 0.01, 50e-9
+"""Approximate CPU time that a sweep takes on the server and on a worker together (benchmarks/server/cpu_cost.py)."""
+
+MAX_CPU_FRACTION = 0.05
+"""Fraction of a core that averaging may take from a split run in which a worker trains on its CPU."""
+
+MAX_SWEEP_FRACTION_OF_RUN = 1 / 32
+"""A young model changes quickly, so saving CPU time stretches a sweep to at most this fraction of the steps so far."""
+
+MAX_DRAINING_SWEEP_S = 8.0
+"""Longest sweep that an interrupted worker has time for."""
+
 MIN_SWEEP_STEPS_LARGE_MODEL = 1 / MAX_COPY_FRACTION_PER_STEP + 0.618
 """Minimum duration of a sweep in steps, if workers copy only a fraction of the model between two steps.
 
@@ -110,12 +122,14 @@ class WorkerSpeedEstimator:
 
     Attributes:
         steps: The worker's optimizer steps so far.
+        trains_on_cpu: Whether its model is on the CPU or on an unknown device.
         step_s: Seconds per optimizer step, excluding waits; None if not known yet.
         overhead_s: Seconds of sync overhead in the training thread per contribution; 0 if not known yet.
     """
 
     def __init__(self) -> None:
         self.steps = 0
+        self.trains_on_cpu = True
         self.step_s: float | None = None
         self.overhead_s = 0.0
         self._window_start: WorkerReport | None = None
@@ -143,6 +157,7 @@ class WorkerSpeedEstimator:
     def on_report(self, report: WorkerReport) -> None:
         """Update the estimates with a heartbeat's report."""
         self.steps = report.steps
+        self.trains_on_cpu = report.device in ("cpu", "")
         previous_s = self._reports[-1].elapsed_s if self._reports else 0.0
         if report.elapsed_s > previous_s + 1e-3:
             self._reports.append(report)
@@ -369,9 +384,10 @@ class AutoTuner:
         min_interval_s = self._min_interval_s(speeds, step_s)
         is_prefetch_limited = self._memory_policy.works_in_ranges and self._tunes_density
         min_steps = MIN_SWEEP_STEPS_LARGE_MODEL if is_prefetch_limited else MIN_SWEEP_STEPS
-        if self._training_policy.saves_cpu_time:
-            min_steps = max(min_steps, MIN_SWEEP_STEPS_SPLIT_WORK * min(1.0, 2 / stride))
         min_sweep_s = min_steps * step_s
+        if self._training_policy.saves_cpu_time:
+            split_steps = MIN_SWEEP_STEPS_SPLIT_WORK * min(1.0, 2 / stride)
+            min_sweep_s = max(min_sweep_s, split_steps * step_s, self._find_affordable_sweep_s(speeds, step_s))
 
         usual_sweep_s = max(min_sweep_s, MIN_SWEEP_LENGTH * MIN_ROUND_INTERVAL_S)
         if self._suits_large_rounds(per_byte_s, fixed_s, usual_sweep_s):
@@ -384,6 +400,14 @@ class AutoTuner:
             interval_s = max(min_interval_s, min_sweep_s * self.count / self._num_parameters)
             margin = PAUSE_HYSTERESIS_FACTOR_LARGE_MODEL if is_prefetch_limited else math.sqrt(HYSTERESIS_FACTOR)
             self._tune_pause(interval_s, round_s=fixed_s + per_byte_s * self.round_bytes, margin=margin)
+
+    def _find_affordable_sweep_s(self, speeds: Collection[WorkerSpeedEstimator], step_s: float) -> float:
+        """Return the duration of a sweep that leaves the CPUs to the training, or 0 if all workers train on GPUs."""
+        steps = max((speed.steps for speed in speeds if speed.trains_on_cpu), default=0)
+        longest_s = min(MAX_SWEEP_FRACTION_OF_RUN * steps, MAX_SWEEP_STEPS) * step_s
+        cpu_s = CPU_S_PER_SWEEP + CPU_S_PER_VALUE * self._num_parameters
+        # Top-k needs several sweeps to send each weight once.
+        return min(cpu_s / MAX_CPU_FRACTION, longest_s, MAX_DRAINING_SWEEP_S) / max(1, self.encoding.top_k_ratio)
 
     def _suits_large_rounds(self, per_byte_s: float, fixed_s: float, sweep_s: float) -> bool:
         """Return whether a sweep is so short that it should have fewer rounds, and the links are fast enough."""

@@ -55,6 +55,7 @@ class Link:
     noise: float = 0.0
     has_exact_step_time: bool = False
     stride: float = 1.0
+    device: str = "cpu"
     config: RunConfig = field(default_factory=RunConfig)
 
     def __post_init__(self) -> None:
@@ -85,7 +86,7 @@ class Link:
                 )
                 report = WorkerReport(steps, elapsed_s=self._beat_s, sent=self.sent, overhead_s=overhead_s)
                 idle_s = max(0.0, self._beat_s - steps * self.step_s) if self.has_exact_step_time else 0.0
-                self.speed.on_report(replace(report, rtt_s=self.rtt_s, idle_s=idle_s))
+                self.speed.on_report(replace(report, rtt_s=self.rtt_s, idle_s=idle_s, device=self.device))
                 self._beat_s += HEARTBEAT_S
             tuner.on_commit(plan, duration_s, self.now)
             if tuner.is_due(self.now) and (text := tuner.autotune([self.speed], self.now, self.stride)) is not None:
@@ -300,11 +301,23 @@ def test_large_model_with_short_steps_on_a_cpu_bound_link_is_averaged_every_few_
     assert link.sweep_s < 8.5 * link.step_s
 
 
-@pytest.mark.parametrize("age_s", [15, 3000])
-def test_split_run_on_an_idle_link_averages_often_and_with_eight_bits_at_any_age(age_s: int) -> None:
-    link = Link(rate=1e9, config=RunConfig(split_work=True))
-    link.run(age_s)
-    assert 2.5 < link.sweep_s / link.step_s < 4.5
+@pytest.mark.parametrize(
+    ("device", "dimension", "step_s", "sweep_steps"),
+    [
+        ("cpu", 50_000, 0.5, 3.4),
+        ("cpu", 1_500_000, 0.2, 8.5),
+        ("cpu", 4_000_000, 0.125, 20),
+        ("RTX 4090", 4_000_000, 0.125, 3.4),
+    ],
+)
+def test_old_split_run_on_an_idle_link_keeps_eight_bits_and_stretches_its_sweeps_only_for_the_cpu(
+    device: str, dimension: int, step_s: float, sweep_steps: float
+) -> None:
+    link = Link(dimension, rate=1e9, step_s=step_s, device=device, config=RunConfig(split_work=True))
+    link.run(75 * step_s)
+    assert link.sweep_s / step_s == pytest.approx(3.4, rel=0.3)
+    link.run(10_000 * step_s)
+    assert link.sweep_s / step_s == pytest.approx(sweep_steps, rel=0.3)
     assert link.tuner.encoding.wire_dtype is WireDtype.INT8
 
 
