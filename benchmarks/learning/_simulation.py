@@ -31,6 +31,8 @@ from loscar_lab.tasks.base import ArrayDataset, Task
 LOCAL_LINK = "rtt=10ms"
 """The delay stands for the time that real processes on one machine need to pass on a message."""
 
+RACE_LINK = "rtt=50ms,rate=20mbit"
+
 JITTER = 0.05
 """Relative spread of a pass's duration. Real machines do not take their steps at the same instants."""
 
@@ -173,7 +175,9 @@ def train_data_parallel(make_recipe: Callable[[], Recipe], num_machines: int, se
     return train_in_loop(recipe, seed, on_progress=lambda _: None)
 
 
-def simulate_race(speeds: Sequence[float], seed: int, duration_s: float = 60.0, text: Tensor | None = None) -> float:
+def simulate_race(
+    speeds: Sequence[float], seed: int, duration_s: float, link: str = RACE_LINK, text: Tensor | None = None
+) -> float:
     """Return the test loss of LOSCAR's run in `compare_systems.py`, in which the machines train at their own pace."""
     task = _gpt.Characters(text)
     task.configure(batch_size=_gpt.BATCH)
@@ -182,7 +186,7 @@ def simulate_race(speeds: Sequence[float], seed: int, duration_s: float = 60.0, 
         Fleet(tuple(speeds)),
         RunConfig(seed=seed, duration_s=duration_s),
         step_s=0.2,
-        link="rtt=50ms,rate=20mbit",
+        link=link,
         schedule=lambda _, progress: _gpt.lr_at(progress, task.lr),
         shared_data=True,
     )

@@ -15,7 +15,9 @@ It needs Linux, root and `pip install '.[race]'`.
     sudo python benchmarks/speedup/compare_systems.py --reuse-peers      3 runs for each seed
 
 `--reuse-peers` keeps the recorded runs of torchft and Hivemind. The machine alone runs again, as a check that this host
-and its copy of the training text are comparable.
+and its copy of the training text are comparable. `--repeat torchft` repeats that system with its tuned settings.
+
+`--simulate` runs only LOSCAR, under the simulator's virtual clock. That needs neither root nor idle cores.
 """
 
 from __future__ import annotations
@@ -42,6 +44,7 @@ from torch import nn
 
 from benchmarks import _bench
 from benchmarks._netns import Network
+from benchmarks.learning._simulation import RACE_LINK, simulate_race
 from benchmarks.speedup import _system_worker
 from benchmarks.speedup._gpt import TEST_WINDOWS, new_model, next_token_loss, sample_windows, split, symbols
 from benchmarks.speedup._systems import SYSTEMS, NodeInfo
@@ -207,13 +210,27 @@ def run_peers(seeds: Sequence[int], options: argparse.Namespace) -> dict[str, An
     }
 
 
+def simulate(options: argparse.Namespace) -> int:
+    torch.set_num_threads(1)
+    rows = []
+    for fleet, slowdowns in FLEETS.items():
+        speeds = [1 / slowdown for slowdown in slowdowns]
+        losses = [simulate_race(speeds, seed, options.seconds, options.link) for seed in _bench.parse_seeds(options)]
+        rows.append([fleet, _bench.spread(losses)])
+    return _bench.finish("race_simulated", options, {}, ["Speeds", "Final test loss of LOSCAR, simulated"], rows)
+
+
 def main() -> int:
     parser = _bench.parser(__doc__, seeds="0,1")
     parser.add_argument("--seconds", type=float, default=60.0, help="duration of each run (default %(default)s)")
-    parser.add_argument("--link", default="rtt=50ms,rate=20mbit", help="link of each machine (default %(default)s)")
+    parser.add_argument("--link", default=RACE_LINK, help="link of each machine (default %(default)s)")
     parser.add_argument("--reuse-peers", action="store_true", help="keep the recorded runs of the other systems")
+    parser.add_argument("--repeat", nargs="+", choices=PEERS, default=[], help="with --reuse-peers, run these again")
+    parser.add_argument("--simulate", action="store_true", help="only simulate LOSCAR's runs")
     options = parser.parse_args()
-    if os.geteuid() != 0 or not (options.reuse_peers or all(map(find_spec, PEERS))):
+    if options.simulate:
+        return simulate(options)
+    if os.geteuid() != 0 or not all(map(find_spec, options.repeat if options.reuse_peers else PEERS)):
         parser.error("this benchmark needs root for its network namespaces, and `pip install '.[race]'`")
     seeds = _bench.parse_seeds(options)
     recorded = _bench.RESULTS / "race.json"
@@ -226,6 +243,9 @@ def main() -> int:
     targets = []
     for fleet, slowdowns in FLEETS.items():
         own = [Trial("loscar", DEFAULT_SETTINGS, slowdowns, seed, options).run() for seed in seeds]
+        for name in options.repeat:
+            settings = runs[fleet][name][0]["settings"]
+            runs[fleet][name] = [Trial(name, settings, slowdowns, seed, options).run() for seed in seeds]
         runs[fleet] = {"loscar": own, **{name: runs[fleet][name] for name in PEERS}, "alone": alone}
         ours, *others = (statistics.fmean(map(final_loss, system_runs)) for system_runs in runs[fleet].values())
         targets.append(_bench.Target(f"loss against the best other system, {fleet}", ours / min(others), "at most", 1))

@@ -733,3 +733,22 @@ def test_large_last_update_is_sent_although_no_step_follows(processes: Processes
     with ThreadPoolExecutor() as pool:
         list(pool.map(train, trainers))
     assert np.abs(trainers["careful"].vector() - Trainer().vector()).max() > 0.01
+
+
+@pytest.mark.parametrize("optimizer_class", [torch.optim.AdamW, torch.optim.SGD, torch.optim.Adagrad])
+def test_contributions_say_whether_the_models_optimizer_is_like_adam(
+    processes: Processes, optimizer_class: Callable[..., torch.optim.Optimizer]
+) -> None:
+    server = processes.server("--min-workers", "1", "--local-steps", "2", "--rounds", "3", "--linger", "0s")
+    model = torch.nn.Linear(4, 1)
+    optimizer = optimizer_class(model.parameters(), lr=0.01)
+    unrelated = torch.optim.SGD(torch.nn.Linear(1, 1).parameters())
+    with loscar.join(server.address, model) as session:
+        while not session.finished:
+            model(torch.ones(4)).backward()
+            optimizer.step()
+            unrelated.step()
+            session.step()
+        assert session._worker.servers is not None
+        builder = session._worker.servers.primary.communicator._engine.builder
+    assert builder.has_averaged_momentum == (optimizer_class is torch.optim.AdamW)

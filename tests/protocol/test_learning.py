@@ -1,0 +1,43 @@
+"""Simulated scripts with default settings learn as well as `benchmarks/learning/regression.py` has recorded."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+
+from benchmarks import figures
+from benchmarks.learning import _scripts
+from benchmarks.learning._simulation import simulate, train_data_parallel
+from benchmarks.learning.regression import CASES
+from loscar_core.compression.dtypes import WireDtype
+
+
+def make_demanding_recipe() -> _scripts.Recipe:
+    """Return a script with BatchNorm, two optimizers, a schedule, accumulation, clipping and an EMA."""
+    recipe = _scripts.make_recipe("teacher_batchnorm+muon+one_cycle", Path())
+    return replace(recipe, steps=40, accumulation=3, max_grad_norm=0.5, ema_decay=0.8)
+
+
+@pytest.mark.slow
+@pytest.mark.ci
+@pytest.mark.parametrize("case", CASES)
+def test_loss_exceeds_the_recorded_one_by_at_most_the_range_of_the_seeds(case: str) -> None:
+    record = figures.load("regression")
+    losses = record["losses"][case]
+    assert CASES[case](record["seeds"][0]) <= losses[0] + (max(losses) - min(losses))
+
+
+@pytest.mark.extended
+def test_one_simulated_machine_ends_like_the_script_alone() -> None:
+    alone = train_data_parallel(make_demanding_recipe, num_machines=1, seed=3)
+    simulated = simulate(make_demanding_recipe, [1], seed=3, run_s=10, wire_dtype=WireDtype.FLOAT32)
+    assert simulated["loss"] == pytest.approx(alone, rel=1e-3)
+
+
+@pytest.mark.extended
+def test_machines_share_micro_batches_by_their_speeds_and_the_result_depends_only_on_the_arguments() -> None:
+    first, again, other = (simulate(make_demanding_recipe, [1, 0.5, 0.5], seed, run_s=30) for seed in (0, 0, 1))
+    assert first == again != other
+    assert first["share"] == pytest.approx(0.5, abs=0.03)
