@@ -32,6 +32,13 @@ FLEETS = "two", "four"
 MAX_EXCESS = 0.05
 
 
+def describe(results: list[Any], loss_alone: float) -> str:
+    losses = [result["loss"] for result in results]
+    if num_diverged := np.isnan(losses).sum():
+        return f"{num_diverged} of {len(losses)} seeds diverged"
+    return f"{fmean(losses) / loss_alone - 1:+.1%}"
+
+
 def run(arguments: argparse.Namespace, trainings: Trainings, train: Callable[[str, float, str, int], Any]) -> int:
     """Measure all cases, write the table, and return the exit status. `train` simulates or launches a fleet."""
     seeds = {"alone": [0, 1, 2]} | dict.fromkeys(FLEETS, _bench.parse_seeds(arguments))
@@ -47,7 +54,7 @@ def run(arguments: argparse.Namespace, trainings: Trainings, train: Callable[[st
     for script, runs in results.items():
         alone = [result["loss"] for result in runs["alone"]]
         losses = [fmean(result["loss"] for result in runs[fleet]) for fleet in FLEETS]
-        rows.append([*CASES[script], _bench.spread(alone), *(f"{loss / fmean(alone) - 1:+.1%}" for loss in losses)])
+        rows.append([*CASES[script], _bench.spread(alone), *(describe(runs[fleet], fmean(alone)) for fleet in FLEETS)])
         excesses += [loss / max(alone) - 1 for loss in losses]
     target = _bench.Target("excess_over_worst_seed", float(np.max(excesses)), "at most", MAX_EXCESS)
     headings = ["Script", "Multiple of its best rate", "Loss alone", "Two machines", "Four machines"]

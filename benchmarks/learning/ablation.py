@@ -98,7 +98,7 @@ PARTS = {
     "own_factor": change("Momentum: the factor 1.2", Runs.OWN_PACE, outer_step, MOMENTUM_GAIN=1.0),
     "length": change("Momentum: its limited length", Runs.ALL, outer_step, _find_shortening=lambda *_: 1),
     "signs": change("Momentum: only equal signs", Runs.SPLIT, outer_step, _have_same_sign=lambda x, *_, **__: x != 0),
-    "steady": change("Momentum: the weight F", Runs.SPLIT, outer_step, _measure_steadiness=np.zeros_like),
+    "steady": change_step("Momentum: the weight F", Runs.SPLIT, steady_cosine=math.inf),
     "floor": change_step("Momentum: the threshold A₀", Runs.SPLIT, noise_cosine=0.0),
     "control": change("Gain control: all of it", Runs.ALL, OuterStep, at_level=lambda step, _: step),
     "adam": change(

@@ -19,9 +19,9 @@ moving average m of the unchanged aggregates Δ, as far as Δ continues its dire
     A = max(0, cos(Δ, m));   m ← (1 - r) m + r Δ;   M = m min(1, ‖Δ‖ / ‖m‖)
     Δ ← W + c k A M                                 if the workers train at their own pace
     Δ ← (1 - F) W + D G M                           if they split a script's work
-    F = A⁴;   G = clip(c (A - A₀) / (1 - A₀), F, 1)
+    F = min(1, A / A₁)⁴;   G = clip(c (A - A₀) / (1 - A₀), F, 1)
 
-The cosine is about A₀ without any progress, and about 1 for an update that stays the same.
+The cosine is about A₀ without any progress, and about A₁ for an update that stays the same.
 M follows a decaying learning rate. A script's author has tuned how far its model moves, so D is the factor with which a
 steady update, such as weight decay, moves it as far as on one machine. A value of M then counts only where Δ has the
 same sign (Liang et al., arXiv 2411.16085). A value of Δ that is zero always stays zero. The constants were chosen by
@@ -121,6 +121,7 @@ class OuterStep:
         steady_gain: Factor for an update that stays the same (D), or None if the workers train at their own pace.
         momentum_rate: Weight of the aggregate in the moving average (r). With 0, the step only whitens.
         noise_cosine: Cosine up to which an aggregate of split work shows no steady progress (A₀), in [0, 1).
+        steady_cosine: Cosine that an update which stays the same reaches despite quantization noise (A₁), in (0, 1].
         momentum_scale: Factor for the constant c, in (0, 1].
         num_steps: Number of steps by which the optimizers' momentum has decayed within the update.
     """
@@ -132,6 +133,7 @@ class OuterStep:
     steady_gain: float | None = None
     momentum_rate: float = MOMENTUM_RATE
     noise_cosine: float = 0.0
+    steady_cosine: float = 1.0
     momentum_scale: float = 1.0
     num_steps: float = 1.0
 
@@ -153,7 +155,7 @@ class OuterStep:
         lengths, old_lengths = block_norms(update), block_norms(momentum)
         with np.errstate(over="ignore", invalid="ignore"):
             cosines = np.fmax(safe_ratio(block_products(update, momentum), lengths * old_lengths), 0).clip(max=1)
-            steadiness = _measure_steadiness(cosines)
+            steadiness = (cosines / self.steady_cosine).clip(max=1) ** 4
             extra = update - momentum
             extra *= np.float32(self.momentum_rate)
             momentum += extra
@@ -196,11 +198,6 @@ class OuterStep:
             mixing = _mixing_matrices(rows, self.strength, self.max_gain, min_long_row)
             whitened = blocks @ mixing.transpose(0, 2, 1) if is_narrow else mixing @ blocks
             np.multiply(whitened.reshape(-1)[filled], values != 0, out=values)
-
-
-def _measure_steadiness(cosines: Floats) -> Floats:
-    """Return the weight F with which the momentum replaces the whitened update."""
-    return cosines**4
 
 
 def _have_same_sign(update: Floats, momentum: Floats, scratch: Floats) -> np.ndarray:

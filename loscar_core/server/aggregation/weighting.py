@@ -9,6 +9,7 @@ import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 
+from loscar_core.compression.dtypes import NOISE_FRACTION
 from loscar_core.protocol.buckets import Bucket
 from loscar_core.protocol.config import Aggregation, RunConfig
 from loscar_core.protocol.messages import Contribution
@@ -251,6 +252,8 @@ class ContributionWeighting:
             steady_gain=max(min(1.0, steady_gain), sync_share * steady_gain),
             momentum_rate=min(MAX_SPLIT_MOMENTUM_RATE, max(steps) / MIN_MOMENTUM_STEPS),
             noise_cosine=estimate_noise_cosine(num_workers, stride, max(steps)),
+            # With error feedback, an update holds the rounding errors of two rounds.
+            steady_cosine=1 / math.sqrt(1 + 2 * NOISE_FRACTION.get(plan.wire_dtype, 0.0)),
         )
         if any(record.has_unknown_momentum for record in records):
             # Such an optimizer reacts late to an overshoot, and its momentum makes noise look like steady progress.
