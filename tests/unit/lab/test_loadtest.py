@@ -105,8 +105,8 @@ def test_rounds_and_bytes_match_those_of_launch(case: Case) -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(300)
 def test_default_warm_up_waits_for_the_tuning_of_slow_rounds(processes: Processes, tmp_path: Path) -> None:
-    # A run begins with int4. At the synthetic workers' step count, the first decision selects a narrower dtype.
-    flags = "--workers", "2", "--params", "40k", "--link", "1s", "--json", "--output", str(tmp_path)
+    # A run begins with int4. At this bandwidth, the first decision selects a narrower dtype.
+    flags = "--workers", "2", "--params", "40k", "--link", "rtt=1s,rate=200kbit", "--json", "--output", str(tmp_path)
     (stage,) = stages_of(processes.loscar("loadtest", *flags), deadline_s=240)
     assert "int4" not in stage["wire_dtypes"]
 
