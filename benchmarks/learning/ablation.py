@@ -3,7 +3,8 @@
 For machines that split a script's work, the first two columns are changes of the speedup to an equal loss. Unlike in
 `quality.py`, that speedup may exceed the number of machines. The other columns are changes of the loss: for the
 stability table's scripts on four machines, and for an MLP on machines that train at their own pace. A part that belongs
-to one kind of run is not measured in the other. The first row changes one constant by 0.1%, to show the noise.
+to one kind of run is not measured in the other. The worst case is in parentheses.
+The first row changes one constant by 0.1%, to show the noise.
 
 No held-out script is used. The parts for sparse rows, late workers and false reports have tests of their own, in
 tests/protocol/test_aggregation_rules.py and tests/unit/worker/test_step_scaling.py.
