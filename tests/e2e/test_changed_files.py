@@ -178,7 +178,8 @@ def test_machine_with_another_version_of_a_package_is_reported(
 ) -> None:
     other = Project(processes, tmp_path / "other")
     other.edit("src/tagger/model.py", "ReLU", "Tanh")
-    launch = project.launch("--min-workers", "2")
+    # The models differ and the samples are sorted by their losses, which the divergence guard may take for harm.
+    launch = project.launch("--min-workers", "2", "--divergence-factor", "off")
     launch.wait_for_output("Dashboard:", WAIT_S)
     join = other.start("join", re.findall(r"loscar://[^\s']+", launch.err)[0])
     assert (launch.wait(WAIT_S), join.wait(WAIT_S)) == (0, 0), launch.err + join.err

@@ -22,6 +22,7 @@ def make_demanding_recipe() -> _scripts.Recipe:
 
 @pytest.mark.slow
 @pytest.mark.ci
+@pytest.mark.timeout(1200)  # The long case computes for over a minute on an idle core.
 @pytest.mark.parametrize("case", CASES)
 def test_loss_exceeds_the_recorded_one_by_at_most_the_range_of_the_seeds(case: str) -> None:
     record = figures.load("regression")
