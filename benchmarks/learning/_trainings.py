@@ -56,7 +56,9 @@ def _call(function: Callable[[], Any]) -> Any:
 
 
 class Trainings:
-    """Trains the scripts of `_scripts.py`. Any thread may call the methods, in which `rate` multiplies a script's rate.
+    """Trains the scripts of `_scripts.py`. In all methods, `rate` multiplies a script's learning rate.
+
+    Several threads may call the methods, but not for the same unsaved result.
 
     Args:
         arguments: The options of `add_options`.

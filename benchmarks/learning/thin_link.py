@@ -19,13 +19,12 @@ import sys
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from itertools import product
-from pathlib import Path
 from typing import Any, NamedTuple
 
 from benchmarks import _bench
 from benchmarks.learning import _scripts, _sparseloco, quality
 from benchmarks.learning._runs import Fleet, train_once
-from benchmarks.learning._trainings import find_best_rate
+from benchmarks.learning._trainings import add_options, find_best_rate
 
 DEFAULT_SCRIPTS = ["gpt", "finetune", "mixer", "ngram"]
 """These have at least 100,000 parameters. The budget of a smaller model would not even cover the heartbeats."""
@@ -158,9 +157,8 @@ def main() -> int:
     parser.add_argument("--scripts", nargs="+", choices=_scripts.SCRIPTS, default=DEFAULT_SCRIPTS)
     parser.add_argument("--fleets", nargs="+", choices=LABELS, default=list(LABELS))
     parser.add_argument("--sweep", action="store_true", help="measure two machines at several bandwidths instead")
-    parser.add_argument("--data-dir", type=Path, help="directory of the datasets")
-    parser.add_argument("--runs", type=Path, default=Path("runs", f"quality-{_bench.commit()}"), help="%(default)s")
-    parser.add_argument("--jobs", type=int, default=2, help="simultaneous runs (default %(default)s)")
+    add_options(parser)
+    parser.set_defaults(jobs=2)
     parser.add_argument("--seconds", type=int, default=30, help="sleep per machine in a run (default %(default)s)")
     arguments = parser.parse_args()
     scripts = [Script(name, arguments) for name in arguments.scripts]

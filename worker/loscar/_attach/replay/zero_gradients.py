@@ -59,6 +59,7 @@ class ZeroGradients:
             if torch.compiler.is_compiling() or isinstance(parameters, Tensor):
                 return clip(parameters, *args, **kwargs)
 
+            # A script may keep this function after the run. `_dense` is empty then, and the detector may be gone.
             is_whole_model = bool(self._dense) and id(_find_traversed_module(parameters)) == model_id
             if self._filled:
                 explain_once()
