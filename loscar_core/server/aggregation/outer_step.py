@@ -17,15 +17,17 @@ Progress persists over time, whereas oscillation cancels. The step therefore com
 moving average m of the unchanged aggregates Δ, as far as Δ continues its direction. For each block of 512 values:
 
     A = max(0, cos(Δ, m));   m ← (1 - r) m + r Δ;   M = m min(1, ‖Δ‖ / ‖m‖)
-    Δ ← W + c k A M                                 if the workers train at their own pace
-    Δ ← (1 - F) W + D G M                           if they split a script's work
     F = min(1, A / A₁)⁴;   G = clip(c (A - A₀) / (1 - A₀), F, 1)
+    Δ ← (1 - F) W + D G M
 
-The cosine is about A₀ without any progress, and about A₁ for an update that stays the same.
-M follows a decaying learning rate. A script's author has tuned how far its model moves, so D is the factor with which a
-steady update, such as weight decay, moves it as far as on one machine. A value of M then counts only where Δ has the
-same sign (Liang et al., arXiv 2411.16085). A value of Δ that is zero always stays zero. The constants were chosen by
-measurement (docs/development/design.md). If the workers undo earlier updates, gain_control.py lowers b and c.
+The cosine is about A₀ without any progress, and about A₁ for an update that stays the same. M follows a decaying
+learning rate, and does not repeat the long update after an outage. A value of M counts only where Δ has the same sign
+(Liang et al., arXiv 2411.16085), so a value of Δ that is zero stays zero.
+
+If the workers split a script's work, its author has tuned how far the model moves. D is then the factor with which a
+steady update, such as weight decay, moves it as far as on one machine. Workers at their own pace have F = 0 and c = 1.
+If the workers undo earlier updates, gain_control.py lowers b and c. The constants were chosen by measurement, and
+benchmarks/learning/ablation.py shows what each part contributes.
 
 Only the server computes the step, and the workers receive its result, so their replicas do not depend on it. Its last
 bits depend on the BLAS library and on the CPU, so an audit on another machine needs a tolerance.
@@ -36,7 +38,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from math import prod, sqrt
+from math import inf, prod, sqrt
 
 import numpy as np
 
@@ -52,10 +54,10 @@ MAX_BLOCK_ROWS = 2 * BLOCK_ROWS
 """Upper limit of that number. A matrix with at most this many columns, such as a LoRA factor, is transposed first."""
 
 LONG_ROW_EXPONENTS, SHORT_ROW_EXPONENTS = (7 / 8, 4), (1 / 2, 3)
-"""The exponents of U Uᵀ and of cᵢ. The smallest singular values of short rows are mostly chance."""
+"""The exponents of U Uᵀ and of cⱼ. The smallest singular values of short rows are mostly chance."""
 
-MIN_LONG_ROW = 128
-"""Shortest row with the exponents of long rows. With split work, half this length trained better."""
+MIN_LONG_ROW, MIN_LONG_ROW_SPLIT_WORK = 128, 64
+"""Shortest row with the exponents of long rows, for workers at their own pace and for those that split the work."""
 
 MIN_VOCABULARY_ROWS = 30_000
 """A matrix with this many rows is an embedding table or an output layer. Whitening it would only cost CPU time."""
@@ -69,17 +71,11 @@ WARMUP_SWEEPS = 4
 SHORT_UPDATE_STEPS = 2
 """An update of this many steps per worker needs no fade-in, and a longer one skips a proportionally smaller part."""
 
-MOMENTUM_RATE, MOMENTUM_GAIN = 0.2, 1.2
-"""The constants r and c for workers that train at their own pace."""
+MOMENTUM_RATE = 0.2
+"""Weight of an aggregate in the moving average (r)."""
 
-MIN_MOMENTUM_SPEED, MAX_MOMENTUM_SPEED = 1.3, 3.5
-"""Limits of their k. Even one worker needs momentum, to restore the progress that the whitening has shrunk."""
-
-MAX_SPLIT_MOMENTUM_RATE, SPLIT_MOMENTUM_GAIN = 0.4, 1.5
-"""The largest r, and the constant c, for workers that split a script's work."""
-
-MIN_MOMENTUM_STEPS = 12
-"""Their moving average covers at least this many steps. Over fewer, an optimizer's own momentum looks like progress."""
+SPLIT_WORK_SLOPE = 1.5
+"""The constant c for workers that split a script's work."""
 
 UNKNOWN_MOMENTUM_COSINE = 0.4
 """The lowest A₀ for an optimizer whose momentum the workers cannot shorten."""
@@ -117,62 +113,55 @@ class OuterStep:
         matrices: The matrices that the bucket holds, at positions relative to the bucket.
         max_gain: Largest factor by which a row is amplified (b), at least 1.
         strength: Weight of the whitened update, in [0, 1]. The rest of the weight goes to the unchanged update.
-        total_speed: Sum of the workers' speeds relative to the fastest (k).
-        steady_gain: Factor for an update that stays the same (D), or None if the workers train at their own pace.
-        momentum_rate: Weight of the aggregate in the moving average (r). With 0, the step only whitens.
-        noise_cosine: Cosine up to which an aggregate of split work shows no steady progress (A₀), in [0, 1).
+        momentum_gain: Factor for the moving average (D). With 0, the step only whitens.
+        noise_cosine: Cosine up to which an aggregate shows no steady progress (A₀), in [0, 1).
         steady_cosine: Cosine that an update which stays the same reaches despite quantization noise (A₁), in (0, 1].
-        momentum_scale: Factor for the constant c, in (0, 1].
+            With infinity, the momentum never replaces the whitened update.
+        slope: How quickly the weight of the momentum grows with the cosine (c), above 0.
+        min_long_row: Shortest row with the exponents of long rows.
         num_steps: Number of steps by which the optimizers' momentum has decayed within the update.
     """
 
     matrices: tuple[MatrixSpan, ...]
     max_gain: float
     strength: float = 1.0
-    total_speed: float = 1.0
-    steady_gain: float | None = None
-    momentum_rate: float = MOMENTUM_RATE
+    momentum_gain: float = 0.0
     noise_cosine: float = 0.0
-    steady_cosine: float = 1.0
-    momentum_scale: float = 1.0
+    steady_cosine: float = inf
+    slope: float = 1.0
+    min_long_row: int = MIN_LONG_ROW
     num_steps: float = 1.0
 
     @classmethod
-    def after(cls, steps: int, sweeps: float, matrices: tuple[MatrixSpan, ...], total_speed: float = 1.0) -> OuterStep:
+    def after(cls, steps: int, sweeps: float, matrices: tuple[MatrixSpan, ...]) -> OuterStep:
         """Return the step for updates of `steps` optimizer steps in total, after `sweeps` outer steps on the model."""
         max_gain = min(MAX_GAIN, max(1.0, steps / 2) ** (1 / 3))
-        return cls(matrices, max_gain, min(1.0, sweeps / WARMUP_SWEEPS), total_speed)
+        return cls(matrices, max_gain, strength=min(1.0, sweeps / WARMUP_SWEEPS))
 
     def at_level(self, level: float) -> OuterStep:
         """Return this step with the strength that a `GainController` has chosen. The level 1 leaves it unchanged."""
-        return replace(self, max_gain=self.max_gain ** max(0.0, level), momentum_scale=min(1.0, 1 + level))
+        return replace(self, max_gain=self.max_gain ** max(0.0, level), slope=self.slope * min(1.0, 1 + level))
 
     def apply(self, update: Floats, momentum: Floats) -> None:
         """Change the bucket's aggregate and its moving average in place. Both are contiguous float32 vectors."""
-        if not self.momentum_rate:
+        if not self.momentum_gain:
             self.whiten(update)
             return
         lengths, old_lengths = block_norms(update), block_norms(momentum)
         with np.errstate(over="ignore", invalid="ignore"):
             cosines = np.fmax(safe_ratio(block_products(update, momentum), lengths * old_lengths), 0).clip(max=1)
-            steadiness = (cosines / self.steady_cosine).clip(max=1) ** 4
             extra = update - momentum
-            extra *= np.float32(self.momentum_rate)
+            extra *= np.float32(MOMENTUM_RATE)
             momentum += extra
-            if self.steady_gain is None:
-                gains = MOMENTUM_GAIN * min(max(self.total_speed, MIN_MOMENTUM_SPEED), MAX_MOMENTUM_SPEED) * cosines
-                gains *= self.momentum_scale
-                has_momentum = update != 0
-            else:
-                persistence = self.momentum_scale * (cosines - self.noise_cosine) / (1 - self.noise_cosine)
-                gains = self.steady_gain * (SPLIT_MOMENTUM_GAIN * persistence).clip(steadiness, 1)
-                has_momentum = _have_same_sign(update, momentum, scratch=extra)
-            gains *= _find_shortening(momentum, lengths)
+            shortening = _find_shortening(momentum, lengths)
+            has_momentum = _have_same_sign(update, momentum, scratch=extra)
+        steadiness = (cosines / self.steady_cosine).clip(max=1) ** 4
+        persistence = self.slope * (cosines - self.noise_cosine) / (1 - self.noise_cosine)
+
         np.multiply(momentum, has_momentum, out=extra)
-        scale_blocks(extra, gains)
+        scale_blocks(extra, self.momentum_gain * persistence.clip(steadiness, 1) * shortening)
         self.whiten(update)
-        if self.steady_gain is not None:
-            scale_blocks(update, 1 - steadiness)
+        scale_blocks(update, 1 - steadiness)
         update += extra
 
     def whiten(self, update: Floats) -> None:
@@ -184,7 +173,6 @@ class OuterStep:
             >>> update.round().tolist()
             [2.0, 2.0, 2.0, -2.0]
         """
-        min_long_row = MIN_LONG_ROW if self.steady_gain is None else MIN_LONG_ROW // 2
         for span in self.matrices:
             values, width = update[span.start : span.stop], span.width
             num_rows = ceil_div(span.first_column + values.size, width)
@@ -195,7 +183,7 @@ class OuterStep:
             filled = slice(span.first_column, span.first_column + values.size)
             blocks.reshape(-1)[filled] = values
             rows = blocks.transpose(0, 2, 1) if is_narrow else blocks
-            mixing = _mixing_matrices(rows, self.strength, self.max_gain, min_long_row)
+            mixing = _mixing_matrices(rows, self.strength, self.max_gain, self.min_long_row)
             whitened = blocks @ mixing.transpose(0, 2, 1) if is_narrow else mixing @ blocks
             np.multiply(whitened.reshape(-1)[filled], values != 0, out=values)
 
@@ -211,7 +199,7 @@ def _find_shortening(momentum: Floats, lengths: Floats) -> np.ndarray:
     return factors
 
 
-def estimate_noise_cosine(num_workers: float, stride: float, steps: int) -> float:
+def estimate_noise_cosine(num_workers: float, stride: float, steps: float) -> float:
     """Return the cosine between consecutive aggregates that the outer momentum should ignore (A₀).
 
     With gradient accumulation, several workers take the same step, so their optimizers keep the script's long momentum.

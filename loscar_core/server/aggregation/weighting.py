@@ -19,9 +19,9 @@ from loscar_core.protocol.training_policy import MAX_SCALED_WORKERS, TrainingPol
 from loscar_core.server.aggregation.divergence_guard import DivergenceGuard, Verdict
 from loscar_core.server.aggregation.gain_control import GainController
 from loscar_core.server.aggregation.outer_step import (
-    MAX_SPLIT_MOMENTUM_RATE,
-    MIN_MOMENTUM_STEPS,
+    MIN_LONG_ROW_SPLIT_WORK,
     SHORT_UPDATE_STEPS,
+    SPLIT_WORK_SLOPE,
     UNKNOWN_MOMENTUM_COSINE,
     WARMUP_SWEEPS,
     MatrixIndex,
@@ -36,7 +36,10 @@ MIN_RELATIVE_WORKER_SPEED = 0.01
 """Lowest relative speed of a worker that sends an update. It bounds the effect of another worker's false step count."""
 
 MAX_FLEET_GAIN = 4.0
-"""The mean of k workers at their own pace has less noise, so whitening may amplify it k times as much, up to this."""
+"""For k workers at their own pace, the whitening's limit b and the momentum's factor D grow with k, up to this."""
+
+MIN_MOMENTUM_GAIN = 1.5
+"""Their lowest D. Even one worker needs momentum, to restore the progress that the whitening has shrunk."""
 
 
 class ContributionWeighting:
@@ -235,31 +238,43 @@ class ContributionWeighting:
         are_like_adam = all(record.has_averaged_momentum for record in self.work.records.values() if record.total_steps)
         self.gain_controller.set_optimizers(are_like_adam=are_like_adam)
         level = self.gain_controller.level
-        outer_step = replace(OuterStep.after(sum(steps), sweeps, matrices, total_speed), num_steps=max(steps))
-        if self.corrects_drift:  # The corrections are old gradients already. Together with momentum, they oscillate.
-            outer_step = replace(outer_step, momentum_rate=0.0)
-        if not self._policy.scales_optimizer:
-            return replace(outer_step, max_gain=outer_step.max_gain * min(num_workers, MAX_FLEET_GAIN)).at_level(level)
+        outer_step = replace(OuterStep.after(sum(steps), sweeps, matrices), num_steps=max(steps))
+        if self._policy.scales_optimizer:
+            outer_step = self._adapt_to_split_work(outer_step, plan, num_workers, straggler_speed)
+        else:
+            fleet_gain = min(num_workers, MAX_FLEET_GAIN)
+            outer_step = replace(
+                outer_step, max_gain=outer_step.max_gain * fleet_gain, momentum_gain=max(MIN_MOMENTUM_GAIN, fleet_gain)
+            )
 
+        if self.corrects_drift:  # The corrections are old gradients already. Together with momentum, they oscillate.
+            outer_step = replace(outer_step, momentum_gain=0.0)
+        if any(record.has_unknown_momentum for record in records):
+            # Such an optimizer reacts late to an overshoot, and its momentum makes noise look like steady progress.
+            noise_cosine = max(outer_step.noise_cosine, UNKNOWN_MOMENTUM_COSINE)
+            return replace(outer_step, noise_cosine=noise_cosine, num_steps=max(steps)).at_level(min(level, 0.0))
+        return outer_step.at_level(level)
+
+    def _adapt_to_split_work(
+        self, outer_step: OuterStep, plan: RoundPlan, num_workers: float, straggler_speed: float
+    ) -> OuterStep:
+        """Return the outer step that makes up for the steps which each worker omits."""
         # The workers' learning rates have made up for a part of the omitted steps already, and the
         # stragglers' updates add to a steady update without passing through this step.
         sync_share = math.sqrt(max(0.0, 1 - straggler_speed / num_workers))
         stride = min(self.work.fastest_stride(), num_workers, MAX_SCALED_WORKERS)
         steady_gain = stride / self._policy.learning_rate_factor(num_workers, stride)
-        outer_step = replace(
+        return replace(
             outer_step,
             max_gain=outer_step.max_gain * math.sqrt(min(num_workers, MAX_SCALED_WORKERS)),
-            steady_gain=max(min(1.0, steady_gain), sync_share * steady_gain),
-            momentum_rate=min(MAX_SPLIT_MOMENTUM_RATE, max(steps) / MIN_MOMENTUM_STEPS),
-            noise_cosine=estimate_noise_cosine(num_workers, stride, max(steps)),
+            momentum_gain=max(min(1.0, steady_gain), sync_share * steady_gain),
+            noise_cosine=estimate_noise_cosine(num_workers, stride, outer_step.num_steps),
             # With error feedback, an update holds the rounding errors of two rounds.
             steady_cosine=1 / math.sqrt(1 + 2 * NOISE_FRACTION.get(plan.wire_dtype, 0.0)),
+            slope=SPLIT_WORK_SLOPE,
+            min_long_row=MIN_LONG_ROW_SPLIT_WORK,
+            num_steps=stride * outer_step.num_steps,
         )
-        if any(record.has_unknown_momentum for record in records):
-            # Such an optimizer reacts late to an overshoot, and its momentum makes noise look like steady progress.
-            noise_cosine = max(outer_step.noise_cosine, UNKNOWN_MOMENTUM_COSINE)
-            return replace(outer_step, noise_cosine=noise_cosine).at_level(min(level, 0.0))
-        return replace(outer_step, num_steps=stride * max(steps)).at_level(level)
 
     def _relative_speeds(self, workers: Sequence[str]) -> dict[str, float]:
         """Return each worker's recent work as a fraction of the fastest worker's. An unknown speed counts as 1."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from contextlib import nullcontext
 from dataclasses import replace
 from typing import Any
@@ -19,6 +20,7 @@ from loscar_core.protocol.shard import Shard
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server import effects as fx
+from loscar_core.server.aggregation import weighting
 from loscar_core.server.aggregation.gain_control import GainController
 from loscar_core.server.aggregation.outer_step import MAX_GAIN, WARMUP_SWEEPS, MatrixIndex, MatrixSpan, OuterStep
 
@@ -238,34 +240,32 @@ def test_update_of_an_unknown_optimizer_is_not_lengthened(is_unknown: bool) -> N
 def test_server_moves_at_least_by_the_sum_of_updates_that_persist() -> None:
     update = typical_update()
     run = MatrixRun()
-    *_, last = (run.play(update, update) for _ in range(2 * WARMUP_SWEEPS))  # The gain needs these sweeps to rise.
+    *_, last = (run.play(update, update) for _ in range(12))  # The moving average needs these sweeps to build up.
     assert remaining_dominant_part(last, update) > 2
 
 
 def test_whitening_does_not_slow_the_steady_progress_of_one_worker() -> None:
     update = typical_update()
-    step, momentum = OuterStep((MatrixSpan(0, update.size, 256),), 1.0), np.zeros(update.size, np.float32)
+    step = OuterStep((MatrixSpan(0, update.size, 256),), 1.0, momentum_gain=weighting.MIN_MOMENTUM_GAIN)
+    momentum = np.zeros(update.size, np.float32)
     for _ in range(5):
         result = update.copy()
         step.apply(result.reshape(-1), momentum)
     assert remaining_dominant_part(result, update) > 1
 
 
-@pytest.mark.parametrize(("steady_gain", "noise_cosine"), [(None, 0.0), (2.0, 0.0), (2.0, 0.5)])
-def test_momentum_matches_its_formula_in_each_block(steady_gain: float | None, noise_cosine: float) -> None:
+@pytest.mark.parametrize(("noise_cosine", "steady_cosine"), [(0.0, math.inf), (0.0, 0.8), (0.5, 1.0)])
+def test_momentum_matches_its_formula_in_each_block(noise_cosine: float, steady_cosine: float) -> None:
     update, momentum = (typical_update(4, 512, seed) for seed in (0, 1))
     momentum += np.float32([[-1], [0.5], [1], [9]]) * update
     lengths, old_lengths = (np.linalg.norm(rows, axis=1, keepdims=True) for rows in (update, momentum))
-    cosines = (update * momentum).sum(axis=1, keepdims=True) / lengths / old_lengths
+    agreement = np.maximum(0, (update * momentum).sum(axis=1, keepdims=True) / lengths / old_lengths)
     average = 0.8 * momentum + 0.2 * update
     bounds = np.minimum(1, lengths / np.linalg.norm(average, axis=1, keepdims=True))
-    gate = np.maximum(0, cosines)
-    if steady_gain is None:
-        expected = update + 1.2 * 3 * gate * bounds * average
-    else:
-        weights = np.clip(1.5 * (gate - noise_cosine) / (1 - noise_cosine), gate**4, 1)
-        expected = (1 - gate**4) * update + 2 * weights * bounds * average * (average * update > 0)
-    step = OuterStep((), 1.0, total_speed=3, steady_gain=steady_gain, noise_cosine=noise_cosine)
+    steadiness = np.minimum(1, agreement / steady_cosine) ** 4
+    weights = np.clip(1.5 * (agreement - noise_cosine) / (1 - noise_cosine), steadiness, 1)
+    expected = (1 - steadiness) * update + 2 * weights * bounds * average * (average * update > 0)
+    step = OuterStep((), 1.0, momentum_gain=2, noise_cosine=noise_cosine, steady_cosine=steady_cosine, slope=1.5)
     step.apply(update.reshape(-1), momentum.reshape(-1))
     assert relative_error(update, expected) < 1e-5
     assert relative_error(momentum, average) < 1e-5
@@ -274,15 +274,15 @@ def test_momentum_matches_its_formula_in_each_block(steady_gain: float | None, n
 def test_momentum_does_not_move_weights_that_the_workers_have_stopped_training() -> None:
     update, momentum = np.ones((2, 1024), np.float32)
     update[::2] = 0
-    OuterStep((), 1.0, total_speed=2).apply(update, momentum)
+    OuterStep((), 1.0, momentum_gain=2).apply(update, momentum)
     assert not update[::2].any()
 
 
 @pytest.mark.parametrize("scale", [0, 1e-40, 1e-20, 1e25])
-@pytest.mark.parametrize("steady_gain", [None, 2.0])
-def test_momentum_stays_finite_at_extreme_scales(scale: float, steady_gain: float | None) -> None:
+@pytest.mark.parametrize("steady_cosine", [math.inf, 1.0])
+def test_momentum_stays_finite_at_extreme_scales(scale: float, steady_cosine: float) -> None:
     update, momentum = np.full((2, 600), scale, np.float32)
-    OuterStep((), 1.0, total_speed=2, steady_gain=steady_gain).apply(update, momentum)
+    OuterStep((), 1.0, momentum_gain=2, steady_cosine=steady_cosine).apply(update, momentum)
     assert np.isfinite([update, momentum]).all()
 
 
