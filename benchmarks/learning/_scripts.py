@@ -457,29 +457,6 @@ def report_progress(fraction: float) -> None:
         time.sleep(0.02)
 
 
-def train_with_trainer(recipe: Recipe, seed: int) -> float:
-    from transformers import Trainer, TrainerCallback, TrainingArguments
-
-    class Progress(TrainerCallback):
-        def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-            report_progress(state.global_step / recipe.steps)
-
-    inputs, targets = recipe.draw("train", recipe.steps * recipe.batch_size, torch.Generator().manual_seed(seed))
-    arguments = TrainingArguments(
-        max_steps=recipe.steps, per_device_train_batch_size=recipe.batch_size, seed=seed, disable_tqdm=True
-    )
-    trainer = Trainer(
-        recipe.model,
-        arguments,
-        train_dataset=[{"input_ids": x, "labels": y} for x, y in zip(inputs, targets, strict=True)],
-        optimizers=(recipe.optimizers[0], None),
-        callbacks=[Progress()],
-    )
-    report_progress(0)
-    trainer.train()
-    return recipe.validate(recipe.model)
-
-
 def train_in_loop(recipe: Recipe, seed: int, on_progress: Callable[[float], None] = report_progress) -> float:
     model, generator = recipe.model, torch.Generator().manual_seed(seed)
     schedulers = [
@@ -510,7 +487,7 @@ def main(name: str, data: Path, seed: int, rate: float, length: float, duration_
     recipe = make_recipe(name, data, rate, length)
     total_passes = recipe.steps * recipe.accumulation
     machine = Machine(recipe.model, duration_s / total_passes)
-    loss = train_with_trainer(recipe, seed) if name == "classifier" else train_in_loop(recipe, seed)
+    loss = train_in_loop(recipe, seed)
     result = {"loss": loss, "share": machine.num_passes / total_passes, "seconds": time.monotonic() - machine.started_s}
     result |= {"steps": recipe.steps, "accumulation": recipe.accumulation}
     Path("result.json").write_text(json.dumps(result))

@@ -17,6 +17,7 @@ Each run saves its result in `--runs`, and is not repeated while that file exist
 MNIST, tiny Shakespeare and Pythia-14M.
 
     python benchmarks/learning/quality.py                                  25 minutes on two cores
+    python benchmarks/learning/quality.py --reuse-baselines                only the fleets, after a change of the rule
     python benchmarks/learning/quality.py --stability                      up to four times the best rate
     python benchmarks/learning/quality.py --launch --fleets topk join50    other fleets, with a result of their own
 """
@@ -29,7 +30,7 @@ import shlex
 import statistics
 import sys
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -38,7 +39,7 @@ import numpy as np
 import torch
 from torch.nn import functional
 
-from benchmarks import _bench
+from benchmarks import _bench, figures
 from benchmarks.learning import _stability, _trainings
 from benchmarks.learning._runs import FLEETS, Fleet
 from benchmarks.learning._scripts import HELD_OUT, SCRIPTS, VOCABULARY
@@ -147,6 +148,12 @@ class Case:
         return f"{self.speedup(fleet):.2f} ({self.mean_loss(fleet) / statistics.fmean(self.alone[0]) - 1:+.1%})"
 
 
+def load_recorded_cases() -> dict[tuple[str, bool], Case]:
+    """Return the cases in `benchmarks/results/quality.json`, by their script and whether their rate is low."""
+    cases = [Case(**fields) for fields in figures.load("quality")["cases"]]
+    return {(case.script, case.is_low_rate): case for case in cases}
+
+
 def report(cases: Sequence[Case], arguments: argparse.Namespace) -> int:
     """Write the tables, and return the exit status."""
     fleets = list(cases[0].runs)
@@ -184,6 +191,7 @@ def main() -> int:
     parser.add_argument("--stability", action="store_true", help="measure the stability table instead")
     parser.add_argument("--launch", action="store_true", help="run real processes instead of the simulator")
     parser.add_argument("--launch-options", type=shlex.split, default=[], help="for example '--outer-step off'")
+    parser.add_argument("--reuse-baselines", action="store_true", help="keep the recorded runs without LOSCAR")
     _trainings.add_options(parser)
     arguments = parser.parse_args()
     needs_launch = arguments.launch_options or any(FLEETS[f].options or FLEETS[f].joins_at for f in arguments.fleets)
@@ -193,18 +201,28 @@ def main() -> int:
     trainings = _trainings.Trainings(arguments, prepare_data(arguments.data_dir))
     train = partial(trainings.launch, options=arguments.launch_options) if arguments.launch else trainings.simulate
 
-    def measure_case(script: str, factor: float) -> Case:
+    def measure_baselines(script: str, factor: float) -> Case:
         rate = factor * trainings.tune(script)
         alone = [[trainings.train_baseline(script, rate, seed, length=x) for seed in SEEDS_ALONE] for x in LENGTHS]
         if not np.isfinite(alone).all():
             sys.exit(f"{script} diverges alone at {rate:g} times its rate, so it cannot serve as a baseline")
-        runs = {fleet: [train(script, rate, fleet, seed) for seed in seeds] for fleet in arguments.fleets}
-        if "eight" in runs:
+        runs = {}
+        if "eight" in arguments.fleets:
             machines = NUM_PARALLEL_MACHINES
             parallel_rate = factor * trainings.tune(script, machines)
             losses = (trainings.train_baseline(script, parallel_rate, seed, machines=machines) for seed in seeds)
             runs[DATA_PARALLEL] = [{"loss": loss, "share": 1 / machines, "rate": parallel_rate} for loss in losses]
         return Case(script, rate, factor < 1, alone, runs)
+
+    def measure_case(script: str, factor: float) -> Case:
+        if arguments.reuse_baselines:
+            case = load_recorded_cases()[script, factor < 1]
+        else:
+            case = measure_baselines(script, factor)
+        runs = {fleet: [train(script, case.rate, fleet, seed) for seed in seeds] for fleet in arguments.fleets}
+        if "eight" in runs:
+            runs[DATA_PARALLEL] = case.runs[DATA_PARALLEL]
+        return replace(case, runs=runs)
 
     if arguments.stability:
         return _stability.run(arguments, trainings, train)
