@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import math
 from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
@@ -148,3 +149,20 @@ def test_backoff_of_the_server_returns_only_sgd_to_the_rate_of_the_script(cls: t
             scaler.scale(optimizer, rate_factor=2.0, own_stride=4.0, undo=undo, rate_backoff=1.0)
             rate = optimizer.param_groups[0]["lr"]
     assert rate == expected_rate
+
+
+@pytest.mark.parametrize(("cls", "rate_at_spike"), [(optim.SGD, 2**0.5), (optim.Adam, 4.0)])
+@pytest.mark.parametrize("earlier_size", [1.0, 0.0, math.inf, math.nan])
+def test_gradient_spike_lowers_the_scaled_rate_only_of_sgd_and_only_briefly(
+    cls: type, rate_at_spike: float, earlier_size: float
+) -> None:
+    """One such gradient at a scaled rate let LeNet overflow in a quarter of its runs, although it was stable alone."""
+    weight = torch.ones(4, requires_grad=True)
+    optimizer = cls([weight], 1.0)
+    scaler, rates = OptimizerScaler(optimizer, missed_steps=0), []
+    for size in [1.0, earlier_size, *[0.5, 1.5] * 16, 10.0, *[1.0] * 8]:
+        weight.grad = torch.full((4,), size)
+        with ExitStack() as undo:
+            scaler.scale(optimizer, rate_factor=4.0, own_stride=1.0, undo=undo)
+            rates.append(optimizer.param_groups[0]["lr"])
+    assert (rates[-10], rates[-9], rates[-1]) == pytest.approx((4.0, rate_at_spike, 4.0))

@@ -3,8 +3,8 @@
 All learning rates grow by `TrainingPolicy.learning_rate_factor`, and the server's outer step supplies the rest. On a
 worker that takes one in s steps, a moving average with the decay β uses β^s, so that it covers as many of the script's
 steps as on one machine (Malladi et al., arXiv 2205.10287; Busbridge et al., arXiv 2307.13813). Both changes bring an
-optimizer closer to its limit of stability, so they are reduced while its gradients oscillate. An optimizer with an
-unknown kind of momentum gets neither, and the server then takes a cautious outer step.
+optimizer closer to its limit of stability, so they are reduced while its gradients oscillate or spike. An
+optimizer with an unknown kind of momentum gets neither, and the server then takes a cautious outer step.
 
 Each change lasts for one step, so that schedulers and checkpoints see the script's own values. The training thread owns
 these objects.
@@ -38,6 +38,9 @@ FADE_IN_UPDATES = 8
 OSCILLATION_COSINE = -0.7
 """Below this cosine between consecutive gradients, the learning rate is near its limit of stability."""
 
+SPIKE_FACTOR, MEAN_NORM_RATE = 3.0, 0.1
+"""A gradient is a spike if it is this many times as long as a moving average with this rate."""
+
 NUM_SAMPLED_TENSORS, NUM_SAMPLED_VALUES = 8, 1024
 
 MAX_MEASURED_STEPS = 1 << 13
@@ -56,8 +59,9 @@ class OptimizerScaler:
         self._num_updates = 0
         self._strength = 0.0  # The exponent of the scaling, from 0 for the script's own settings to 1.
         self._strength_per_update = 1 / FADE_IN_UPDATES
-        self._gradient: Tensor | None = None
-        self._cosines: deque[HostCopy] = deque()
+        self._direction: Tensor | None = None
+        self._mean_norm = 0.0
+        self._cosines_and_norms: deque[HostCopy] = deque()
 
     @property
     def momenta(self) -> set[Momentum]:
@@ -88,10 +92,10 @@ class OptimizerScaler:
             own_stride: Number of the script's steps for each update of this worker (s), at least 1.
             rate_backoff: How much of `rate_factor` an optimizer with a summed momentum gives up, from 0 to 1.
         """
-        # The factors are raised to a strength, which falls when the gradients oscillate.
+        # The factors are raised to a strength, which falls when the gradients oscillate or spike.
         self._num_updates += 1
         if max(rate_factor, own_stride) > 1:
-            self._back_off_if_oscillating(optimizer)
+            self._back_off_if_unstable(optimizer)
         else:
             self._strength = 0.0
         rate_factor = _round_factor(rate_factor**self._strength)
@@ -138,19 +142,31 @@ class OptimizerScaler:
             self._momenta[key] = measure_momentum(optimizer, group)
         return self._momenta.get(key, Momentum.UNKNOWN)
 
-    def _back_off_if_oscillating(self, optimizer: Optimizer) -> None:
+    def _back_off_if_unstable(self, optimizer: Optimizer) -> None:
         """Raise the scaling slowly and lower it quickly, so that a script that is stable alone stays stable."""
-        previous, self._gradient = self._gradient, _sample_gradient(optimizer)
-        if previous is not None and previous.shape == self._gradient.shape:
-            self._cosines.append(copy_to_host(previous.dot(self._gradient).reshape(1)))
+        sample = _sample_gradient(optimizer)
+        norm = sample.dot(sample).sqrt_()
+        previous, self._direction = self._direction, sample.div_(norm)
+        if previous is not None and previous.shape == sample.shape:
+            self._cosines_and_norms.append(copy_to_host(torch.stack([previous.dot(self._direction), norm])))
 
-        # A GPU delivers a cosine some steps later. Each of them counts, so that it follows the same rule as a CPU.
-        while self._cosines and self._cosines[0].is_ready:
-            if self._cosines.popleft().values()[0] < OSCILLATION_COSINE:
-                self._strength /= 4
-                self._strength_per_update = max(self._strength_per_update / 2, 1 / FADE_IN_UPDATES**2)
-            else:
-                self._strength = min(1.0, self._strength + self._strength_per_update)
+        # A GPU delivers these values some steps later. Each pair counts, so that it follows the same rule as a CPU.
+        while self._cosines_and_norms and self._cosines_and_norms[0].is_ready:
+            self._adapt_strength(*self._cosines_and_norms.popleft().values().tolist())
+
+    def _adapt_strength(self, cosine: float, norm: float) -> None:
+        """Adapt the scaling to a gradient's norm, and to its cosine with the previous gradient."""
+        mean_norm = self._mean_norm or norm
+        if cosine < OSCILLATION_COSINE:
+            self._strength /= 4
+            self._strength_per_update = max(self._strength_per_update / 2, 1 / FADE_IN_UPDATES**2)
+        elif norm > SPIKE_FACTOR * mean_norm and Momentum.SUM in self.momenta:
+            # Unlike Adam's step, that of SGD grows with the gradient, so one batch can make the weights overflow.
+            self._strength /= 4
+        else:
+            self._strength = min(1.0, self._strength + self._strength_per_update)
+        if math.isfinite(norm):
+            self._mean_norm = mean_norm + MEAN_NORM_RATE * (norm - mean_norm)
 
 
 def _round_factor(factor: float) -> float:
@@ -159,7 +175,7 @@ def _round_factor(factor: float) -> float:
 
 
 def _sample_gradient(optimizer: Optimizer) -> Tensor:
-    """Return evenly spaced values of the last dense gradients, as a float32 vector with the norm 1."""
+    """Return evenly spaced values of the last dense gradients, as a new float32 vector."""
     gradients = (p.grad for group in reversed(optimizer.param_groups) for p in reversed(group["params"]))
     dense = (g for g in gradients if g is not None and g.numel() and g.is_floating_point() and not g.is_sparse)
     samples = [gradient.flatten() for gradient in islice(dense, NUM_SAMPLED_TENSORS)] or [torch.zeros(1)]
@@ -167,8 +183,7 @@ def _sample_gradient(optimizer: Optimizer) -> Tensor:
     for index, values in enumerate(samples):
         if values.numel() > NUM_SAMPLED_VALUES or values.device != device:
             samples[index] = values[:: ceil_div(values.numel(), NUM_SAMPLED_VALUES)].to(device)
-    sample = torch.cat(samples).detach().float()
-    return sample.div_(sample.dot(sample).sqrt_())
+    return torch.cat(samples).detach().float()
 
 
 def scale_running_statistics(layers: Iterable[nn.Module], stride: int, undo: ExitStack) -> None:
