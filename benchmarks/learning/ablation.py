@@ -1,13 +1,13 @@
 """Turn off each part of the default training rule in turn, and simulate what changes.
 
 For machines that split a script's work, the first two columns are changes of the speedup to an equal loss. Unlike in
-`quality.py`, that speedup may exceed the number of machines. The other columns are changes of the loss: for the
-stability table's scripts on four machines, and for an MLP on machines that train at their own pace. A part that belongs
-to one kind of run is not measured in the other. The worst case is in parentheses.
-The first row changes one constant by 0.1%, to show the noise.
+`quality.py`, that speedup may exceed the number of machines. The other columns are changes of the loss: for scripts of
+the stability table on four machines, and for an MLP on machines that train at their own pace. A part that belongs to
+one kind of run is not measured in the other. The worst case is in parentheses. The first row changes one constant by
+0.1%, to show the noise.
 
-No held-out script is used. The parts for sparse rows, late workers and false reports have tests of their own, in
-tests/protocol/test_aggregation_rules.py and tests/unit/worker/test_step_scaling.py.
+No held-out script is used. The rates and the losses alone are those that `quality.py` has recorded. Parts that serve
+rare cases, such as sparse rows or outages, are turned off in tests/protocol/test_aggregation_rules.py.
 
     python benchmarks/learning/ablation.py      a quarter of an hour per seed on two cores
 """
@@ -16,11 +16,11 @@ from __future__ import annotations
 
 import math
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from enum import Flag, auto
 from functools import partial
-from itertools import product
 from statistics import fmean, geometric_mean
 from typing import Any, NamedTuple
 from unittest import mock
@@ -32,17 +32,30 @@ from benchmarks.learning import _stability, _trainings, quality
 from benchmarks.learning._trainings import Trainings
 from loscar._attach.splitting import step_scaling
 from loscar_core.protocol.training_policy import TrainingPolicy
-from loscar_core.server.aggregation import gain_control, outer_step, weighting
+from loscar_core.server.aggregation import gain_control, outer_step, update_rule, weighting
+from loscar_core.server.aggregation.gain_control import CAUTIOUS_SETTINGS, GainController
 from loscar_core.server.aggregation.outer_step import OuterStep
+from loscar_core.server.aggregation.step_tracker import WorkerStepTracker
+from loscar_core.server.aggregation.weighting import ContributionWeighting
 from tests.harness.fleets import FaultyFleet, Imitation
 
-SCRIPTS = {
-    "two": (("lstm", 1.0), ("lenet", 1.0), ("short_lora", 1.0)),
-    "eight": (("lstm", 1.0), ("lenet", 1.0), ("short_lora", 1.0), ("denoiser", 1.0), ("gpt", 0.1)),
-}
-"""For each fleet, the scripts with a factor for their best rates."""
+SCRIPTS = "lstm", "lenet", "short_lora"
 
-OWN_PACE_CASES = tuple(product(("sgd", "adam"), (1.0, 0.1), ((1, 1, 1, 1), (1, 0.25, 0.1, 0.1))))
+STABILITY_SCRIPTS = (
+    "teacher+sgd+constant",
+    "teacher+sgd+one_cycle",
+    "teacher_batchnorm+sgd+one_cycle",
+    "teacher+adam+one_cycle",
+    "teacher+rmsprop_momentum+constant",
+    "teacher+unknown+step_decay",
+)
+
+OWN_PACE_CASES = (
+    ("sgd", 3.0, (1, *[0.1] * 10)),
+    ("sgd", 1.0, (1, 0.25, 0.1, 0.1)),
+    ("adam", 1.0, (1, 0.25, 0.1, 0.1)),
+    ("adam", 0.1, (1, 1, 1, 1)),
+)
 """The optimizer, a factor for its rate, and the machines' speeds."""
 
 
@@ -53,60 +66,57 @@ class Runs(Flag):
 
 
 class Part(NamedTuple):
-    """A part of the rule, the runs that have it, and the attributes of `owner` that turn it off."""
+    """A part of the rule, the runs that have it, and the attributes that turn it off in each of their `owners`."""
 
     label: str
     runs: Runs
-    owner: object
+    owners: Sequence[object]
     attributes: dict[str, Any]
 
 
 _after, _at_level = OuterStep.after, OuterStep.at_level
 
 
+def change(label: str, runs: Runs, *owners: object, **attributes: Any) -> Part:
+    return Part(label, runs, owners, attributes)
+
+
 def change_step(label: str, runs: Runs, **fields: Any) -> Part:
     """Return a part that these fields of each `OuterStep` turn off."""
-    return Part(label, runs, OuterStep, {"at_level": lambda step, level: _at_level(replace(step, **fields), level)})
-
-
-def change(label: str, runs: Runs, owner: object, **attributes: Any) -> Part:
-    return Part(label, runs, owner, attributes)
+    return change(label, runs, OuterStep, at_level=lambda step, level: _at_level(replace(step, **fields), level))
 
 
 PARTS = {
-    "noise": change("Nothing (the noise)", Runs.ALL, outer_step, MAX_NOISE_GAIN=outer_step.MAX_NOISE_GAIN + 0.01),
-    "speeds": change(
-        "Aggregation: weights by speed", Runs.OWN_PACE, weighting.WorkerStepTracker, recent_work=lambda *_: None
-    ),
+    "noise": change("Nothing (the noise)", Runs.ALL, outer_step, MOMENTUM_RATE=1.001 * outer_step.MOMENTUM_RATE),
+    "speeds": change("Aggregation: all of it", Runs.OWN_PACE, WorkerStepTracker, recent_work=lambda *_: None),
+    "direction": change("Aggregation: the weights √s", Runs.OWN_PACE, update_rule, DIRECTION_EXPONENT=0),
+    "norm": change("Aggregation: the powers in L", Runs.OWN_PACE, update_rule, weighting, UPDATE_NORM_EXPONENT=1),
     "rate": change("Rates: the factor g", Runs.SPLIT, TrainingPolicy, learning_rate_factor=lambda *_: 1.0),
     "beta": change("Rates: the shorter momentum βˢ", Runs.SPLIT, step_scaling, MAX_SCALED_WORKERS=1.0),
-    "rate_fade": change(
-        "Rates: the fade-in and the back-off", Runs.SPLIT, step_scaling, FADE_IN_UPDATES=1, OSCILLATION_COSINE=-2
-    ),
-    "backoff": change(
-        "Rates: SGD's g follows the level", Runs.SPLIT, weighting.ContributionWeighting, rate_backoff=0.0
-    ),
+    "oscillation": change("Rates: the back-off on oscillation", Runs.SPLIT, step_scaling, OSCILLATION_COSINE=-2),
+    "spike": change("Rates: SGD's back-off on a spike", Runs.SPLIT, step_scaling, SPIKE_FACTOR=math.inf),
+    "backoff": change("Rates: SGD's g follows the level", Runs.SPLIT, ContributionWeighting, rate_backoff=0.0),
     "whitening": change_step("Whitening: all of it", Runs.ALL, matrices=()),
     "gain": change_step("Whitening: the gain b", Runs.ALL, max_gain=1.0),
     "steps": change(
         "Whitening: a lower b for few steps", Runs.ALL, OuterStep, after=lambda _, *rest: _after(16, *rest)
     ),
-    "short_rows": change("Whitening: the exponents of short rows", Runs.ALL, outer_step, MIN_LONG_ROW=0),
+    "long_rows": change_step("Whitening: the exponents of long rows", Runs.SPLIT, min_long_row=math.inf),
+    "short_rows": change_step("Whitening: the exponents of short rows", Runs.ALL, min_long_row=0),
     "fade": change_step("Whitening: the fade-in", Runs.ALL, strength=1.0),
-    "momentum": change_step("Momentum: all of it", Runs.ALL, momentum_rate=0.0),
-    "r": change_step("Momentum: a rate r that follows H", Runs.SPLIT, momentum_rate=0.2),
-    "factor": change("Momentum: the factor 1.5", Runs.SPLIT, outer_step, SPLIT_MOMENTUM_GAIN=1.0),
-    "own_factor": change("Momentum: the factor 1.2", Runs.OWN_PACE, outer_step, MOMENTUM_GAIN=1.0),
+    "momentum": change_step("Momentum: all of it", Runs.ALL, momentum_gain=0.0),
+    "slope": change_step("Momentum: the slope c", Runs.SPLIT, slope=1.0),
     "length": change("Momentum: its limited length", Runs.ALL, outer_step, _find_shortening=lambda *_: 1),
-    "signs": change("Momentum: only equal signs", Runs.SPLIT, outer_step, _have_same_sign=lambda x, *_, **__: x != 0),
+    "signs": change("Momentum: only equal signs", Runs.ALL, outer_step, _have_same_sign=lambda x, *_, **__: x != 0),
     "steady": change_step("Momentum: the weight F", Runs.SPLIT, steady_cosine=math.inf),
     "floor": change_step("Momentum: the threshold A₀", Runs.SPLIT, noise_cosine=0.0),
     "control": change("Gain control: all of it", Runs.ALL, OuterStep, at_level=lambda step, _: step),
-    "adam": change(
-        "Gain control: the settings for Adam",
+    "adam": change("Gain control: Adam's settings", Runs.ALL, GainController, set_optimizers=lambda *_, **__: None),
+    "window": change(
+        "Gain control: SGD's half sweeps",
         Runs.ALL,
-        gain_control.GainController,
-        set_optimizers=lambda *_, **__: None,
+        gain_control,
+        CAUTIOUS_SETTINGS=CAUTIOUS_SETTINGS._replace(window_sweeps=gain_control.ADAM_SETTINGS.window_sweeps),
     ),
     "lag": change("Gain control: the lag", Runs.ALL, gain_control, LAG_STEPS=0),
     "rise": change("Gain control: the limited rise", Runs.ALL, gain_control, MAX_COSINE=math.inf),
@@ -114,8 +124,17 @@ PARTS = {
 }
 
 
+@contextmanager
+def without(name: str) -> Iterator[None]:
+    """Turn off one of `PARTS` in this process."""
+    with ExitStack() as patches:
+        for owner in PARTS[name].owners:
+            patches.enter_context(mock.patch.multiple(owner, **PARTS[name].attributes))
+        yield
+
+
 def call_without(name: str, function: Callable[[], Any]) -> Any:
-    with mock.patch.multiple(PARTS[name].owner, **PARTS[name].attributes):
+    with without(name):
         return function()
 
 
@@ -129,25 +148,28 @@ class Ablation:
     def __init__(self, default: Trainings, seeds: Sequence[int]) -> None:
         self._default = default
         self._seeds = seeds
+        self._recorded = quality.load_recorded_cases()
 
-    def _simulate(self, rule: Trainings, fleet: str, script: str, factor: float) -> float:
-        rate = factor * self._default.tune(script)
+    def _simulate(self, rule: Trainings, script: str, rate: float, fleet: str) -> float:
         return fmean(rule.simulate(script, rate, fleet, seed)["loss"] for seed in self._seeds)
 
     def measure_lengths(self, rule: Trainings, fleet: str) -> list[float]:
         """Return the fraction of its steps that each script needs alone for the fleet's loss, which may exceed 1."""
 
-        def measure(script: str, factor: float) -> float:
-            train = partial(self._default.train_baseline, script, factor * self._default.tune(script))
-            curve = [fmean(train(seed, length=x) for seed in quality.SEEDS_ALONE) for x in quality.LENGTHS]
+        def measure(script: str) -> float:
+            case = self._recorded[script, False]
+            curve = [fmean(losses) for losses in case.alone]
             doubled = [2 * curve[0] - curve[1], *curve[:-1]]
-            return 2 * quality.equivalent_length(self._simulate(rule, fleet, script, factor), doubled)
+            return 2 * quality.equivalent_length(self._simulate(rule, script, case.rate, fleet), doubled)
 
-        return rule.map(measure, SCRIPTS[fleet])
+        return rule.map(measure, zip(SCRIPTS))
 
     def measure_high_rates(self, rule: Trainings) -> list[float]:
-        cases = [(script, factor) for script, (_, factor) in _stability.CASES.items()]
-        return rule.map(partial(self._simulate, rule, "four"), cases)
+        def measure(script: str) -> float:
+            _, factor = _stability.CASES[script]
+            return self._simulate(rule, script, factor * self._default.tune(script), "four")
+
+        return rule.map(measure, zip(STABILITY_SCRIPTS))
 
     def measure_own_pace(self, rule: Trainings) -> list[float]:
         def measure(*case: Any) -> float:
@@ -168,7 +190,7 @@ class Ablation:
 
         return [
             part.label,
-            *(compare(Runs.SPLIT, partial(self.measure_lengths, fleet=fleet), min) for fleet in SCRIPTS),
+            *(compare(Runs.SPLIT, partial(self.measure_lengths, fleet=fleet), min) for fleet in ("two", "eight")),
             compare(Runs.SPLIT, self.measure_high_rates, max),
             compare(Runs.OWN_PACE, self.measure_own_pace, max),
         ]

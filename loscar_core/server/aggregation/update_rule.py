@@ -14,8 +14,8 @@ members. It bounds the harm of a false step count.
 A row that only some workers have trained (rare_rows.py) gets the mean of their updates instead. The caller then
 applies the outer step (outer_step.py).
 
-The exponents were chosen by measurement (docs/concepts/algorithm.md). Decoupled DiLoCo (arXiv 2604.21428) has a related
-rule for whole tensors. The server and the audits share this module, so both compute the same bits.
+The exponents were chosen by measurement (benchmarks/learning/ablation.py). Decoupled DiLoCo (arXiv 2604.21428) has a
+related rule for whole tensors. The server and the audits share this module, so both compute the same bits.
 """
 
 from __future__ import annotations
@@ -30,7 +30,8 @@ from loscar_core.compression.encoded_vector import EncodedVector
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.server.aggregation.outer_step import OuterStep, safe_ratio
 
-UPDATE_NORM_EXPONENT = 4
+DIRECTION_EXPONENT, UPDATE_NORM_EXPONENT = 0.5, 4
+"""The exponents of a worker's speed in its weights for the direction and for the length of the aggregate."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -112,9 +113,9 @@ def aggregate(
         if norms is None:
             norms = block_norms(update.decode())
         if np.count_nonzero(norms):
-            update.add_to(total, scale * speed**0.5)
+            update.add_to(total, scale * speed**DIRECTION_EXPONENT)
             lengths.append(norms.astype(np.float64) * scale)
-            direction_weights.append([speed**0.5])
+            direction_weights.append([speed**DIRECTION_EXPONENT])
             length_weights.append([speed ** (UPDATE_NORM_EXPONENT - 1) / weights.total_weight])
     if not lengths:
         return total
