@@ -1,4 +1,4 @@
-"""Each rule of the aggregation has a test elsewhere that fails without the rule."""
+"""Each part of the training rule that serves a rare case has a test elsewhere that fails without that part."""
 
 from __future__ import annotations
 
@@ -6,14 +6,18 @@ from collections.abc import Callable
 from functools import partial
 
 import pytest
+import torch
 
+from benchmarks.learning.ablation import without
 from loscar_core.server.aggregation import outer_step, rare_rows, step_tracker, weighting
 from loscar_core.server.aggregation.step_tracker import WorkerStepTracker
 from tests.protocol import test_heterogeneous_fleets as fleets
 from tests.protocol import test_late_updates as outages
 from tests.protocol import test_rare_and_unchanged_weights as rows
+from tests.unit.core import test_training_policy as policy
 from tests.unit.core.server import test_outer_step as outer
 from tests.unit.core.server import test_weighting as weights
+from tests.unit.worker import test_step_scaling as scaling
 
 slow_worker = partial(fleets.test_no_fleet_ends_more_than_one_percent_above_its_fastest_machine, "three slow", "adam")
 small_batches = partial(fleets.test_different_batch_sizes_learn_as_well_as_the_better_machine, "sgd", 0.1)
@@ -52,3 +56,22 @@ def test_case_fails_without_its_rule(rule: str, monkeypatch: pytest.MonkeyPatch)
     monkeypatch.setattr(owner, name, value)
     with pytest.raises(AssertionError):
         case()
+
+
+ABLATION_CASES: dict[str, Callable[[], None]] = {
+    "oscillation": partial(scaling.test_sgd_that_is_stable_alone_stays_stable, lr=1.9, momentum=0.0, stride=4),
+    "spike": partial(
+        scaling.test_gradient_spike_lowers_the_scaled_rate_only_of_sgd_and_only_briefly, torch.optim.SGD, 2**0.5, 1.0
+    ),
+    "steady": partial(policy.test_steady_update_moves_the_model_as_far_as_on_one_machine, "range", stride=2),
+    "floor": policy.test_outer_momentum_does_not_amplify_the_noise_of_workers_that_share_each_step,
+}
+"""The test that needs each of these parts of the ablation benchmark."""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("part", ABLATION_CASES)
+def test_case_fails_without_its_part_of_the_ablation(part: str) -> None:
+    ABLATION_CASES[part]()
+    with without(part), pytest.raises(AssertionError):
+        ABLATION_CASES[part]()
