@@ -87,11 +87,10 @@ class BucketSum:
         """Return the contributions that have a weight, and that contain either changes or optimizer steps."""
         assert self.weights is not None
         assert self.weights.speeds is not None
-        no_norms = np.zeros(ceil_div(self.bucket.size, QUANTIZATION_BLOCK_SIZE), np.float32)
         progress = {}
         for slot, speed, scale in zip(self.included, self.weights.speeds, self.weights.scales, strict=True):
             if speed * scale > 0 and (slot in self.norms or slot in stepped_slots):
-                norms = self.norms.get(slot, no_norms)
+                norms = self._norms_of(slot)
                 progress[slot] = Progress(self.updates[slot], norms, speed, noise_norms=norms)
         return progress
 
@@ -100,8 +99,11 @@ class BucketSum:
         assert self.weights is not None
         slots = self.included
         updates = [self.updates[slot] for slot in slots]
-        norms = [self.norms.get(slot) for slot in slots]
-        aggregate(self.weights, updates, self.bucket.size, norms, out)
+        aggregate(self.weights, updates, self.bucket.size, map(self._norms_of, slots), out)
+
+    def _norms_of(self, slot: int) -> Floats:
+        """Return the `block_norms` of a contribution, which are zero if it has no values."""
+        return self.norms.get(slot, np.zeros(ceil_div(self.bucket.size, QUANTIZATION_BLOCK_SIZE), np.float32))
 
 
 class RoundAccumulator:

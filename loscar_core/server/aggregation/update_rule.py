@@ -20,12 +20,12 @@ related rule for whole tensors. The server and the audits share this module, so 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 import numpy as np
 
-from loscar_core.compression.dtypes import block_norms, scale_blocks
+from loscar_core.compression.dtypes import scale_blocks
 from loscar_core.compression.encoded_vector import EncodedVector
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.server.aggregation.outer_step import OuterStep, safe_ratio
@@ -78,14 +78,14 @@ def aggregate(
     weights: BucketWeights,
     updates: Iterable[EncodedVector],
     size: int,
-    known_norms: Sequence[Floats | None] | None = None,
+    update_norms: Iterable[Floats],
     out: Floats | None = None,
 ) -> Floats:
     """Combine the workers' updates for one bucket by a speed-weighted, rescaled or a plain mean.
 
     Args:
         updates: One vector of `size` values per entry of `weights.scales`. `weights.rare_rows` iterates them twice.
-        known_norms: `block_norms` of each update where the caller has computed them already, and otherwise None.
+        update_norms: `block_norms` of each update, float32 with one value for each block.
         out: Contiguous float32 array of shape (size,) that receives the result, or None to allocate one.
 
     Returns:
@@ -93,7 +93,8 @@ def aggregate(
 
     Example:
         >>> weights = BucketWeights(scales=(1.0, 1.0), total_weight=2)
-        >>> aggregate(weights, map(EncodedVector.from_float32, np.float32([[2, 0], [0, 4]])), 2).tolist()
+        >>> updates = map(EncodedVector.from_float32, np.float32([[2, 0], [0, 4]]))
+        >>> aggregate(weights, updates, size=2, update_norms=np.float32([[2], [4]])).tolist()
         [1.0, 2.0]
     """
     total = np.empty(size, np.float32) if out is None else out
@@ -106,13 +107,8 @@ def aggregate(
         return total
 
     lengths, direction_weights, length_weights = [], [], []
-    known_norms = known_norms or [None] * len(weights.scales)
-    for speed, scale, update, norms in zip(weights.speeds, weights.scales, updates, known_norms, strict=True):
-        if not speed * scale > 0:
-            continue
-        if norms is None:
-            norms = block_norms(update.decode())
-        if np.count_nonzero(norms):
+    for speed, scale, update, norms in zip(weights.speeds, weights.scales, updates, update_norms, strict=True):
+        if speed * scale > 0 and np.count_nonzero(norms):
             update.add_to(total, scale * speed**DIRECTION_EXPONENT)
             lengths.append(norms.astype(np.float64) * scale)
             direction_weights.append([speed**DIRECTION_EXPONENT])
