@@ -105,7 +105,7 @@ PARTS = {
     "short_rows": change_step("Whitening: the exponents of short rows", Runs.ALL, min_long_row=0),
     "fade": change_step("Whitening: the fade-in", Runs.ALL, strength=1.0),
     "momentum": change_step("Momentum: all of it", Runs.ALL, momentum_gain=0.0),
-    "slope": change_step("Momentum: the slope c", Runs.SPLIT, slope=1.0),
+    "slope": change_step("Momentum: the slope q", Runs.SPLIT, slope=1.0),
     "length": change("Momentum: its limited length", Runs.ALL, outer_step, _find_shortening=lambda *_: 1),
     "signs": change("Momentum: only equal signs", Runs.ALL, outer_step, _have_same_sign=lambda x, *_, **__: x != 0),
     "steady": change_step("Momentum: the weight F", Runs.SPLIT, steady_cosine=math.inf),

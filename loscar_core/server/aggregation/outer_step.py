@@ -17,7 +17,7 @@ Progress persists over time, whereas oscillation cancels. The step therefore com
 moving average m of the unchanged aggregates Δ, as far as Δ continues its direction. For each block of 512 values:
 
     A = max(0, cos(Δ, m));   m ← (1 - r) m + r Δ;   M = m min(1, ‖Δ‖ / ‖m‖)
-    F = min(1, A / A₁)⁴;   G = clip(c (A - A₀) / (1 - A₀), F, 1)
+    F = min(1, A / A₁)⁴;   G = clip(q (A - A₀) / (1 - A₀), F, 1)
     Δ ← (1 - F) W + D G M
 
 The cosine is about A₀ without any progress, and about A₁ for an update that stays the same. M follows a decaying
@@ -25,8 +25,8 @@ learning rate, and does not repeat the long update after an outage. A value of M
 (Liang et al., arXiv 2411.16085), so a value of Δ that is zero stays zero.
 
 If the workers split a script's work, its author has tuned how far the model moves. D is then the factor with which a
-steady update, such as weight decay, moves it as far as on one machine. Workers at their own pace have F = 0 and c = 1.
-If the workers undo earlier updates, gain_control.py lowers b and c. The constants were chosen by measurement, and
+steady update, such as weight decay, moves it as far as on one machine. Workers at their own pace have F = 0 and q = 1.
+If the workers undo earlier updates, gain_control.py lowers b and q. The constants were chosen by measurement, and
 benchmarks/learning/ablation.py shows what each part contributes.
 
 Only the server computes the step, and the workers receive its result, so their replicas do not depend on it. Its last
@@ -75,7 +75,7 @@ MOMENTUM_RATE = 0.2
 """Weight of an aggregate in the moving average (r)."""
 
 SPLIT_WORK_SLOPE = 1.5
-"""The constant c for workers that split a script's work."""
+"""The constant q for workers that split a script's work."""
 
 UNKNOWN_MOMENTUM_COSINE = 0.4
 """The lowest A₀ for an optimizer whose momentum the workers cannot shorten."""
@@ -117,7 +117,7 @@ class OuterStep:
         noise_cosine: Cosine up to which an aggregate shows no steady progress (A₀), in [0, 1).
         steady_cosine: Cosine that an update which stays the same reaches despite quantization noise (A₁), in (0, 1].
             With infinity, the momentum never replaces the whitened update.
-        slope: How quickly the weight of the momentum grows with the cosine (c), above 0.
+        slope: How quickly the weight of the momentum grows with the cosine (q), above 0.
         min_long_row: Shortest row with the exponents of long rows.
         num_steps: Number of steps by which the optimizers' momentum has decayed within the update.
     """
