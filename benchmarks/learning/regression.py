@@ -1,7 +1,7 @@
 """Record the losses with which tests/protocol/test_learning.py compares the training rule in continuous integration.
 
 The test simulates the first seed of each case. Other CPUs round differently, and training amplifies that, so it accepts
-a loss that exceeds the recorded one by the range of the seeds. The cases need no download.
+a loss that exceeds the recorded one by the range of the seeds, or by 1.5%. The cases need no download.
 
 Record the losses again only after `quality.py` and `long_runs.py` have shown that a change of the rule is better.
 

@@ -13,6 +13,9 @@ from benchmarks.learning._simulation import simulate, train_data_parallel
 from benchmarks.learning.regression import CASES
 from loscar_core.compression.dtypes import WireDtype
 
+MIN_TOLERANCE = 0.015
+"""Three seeds can end almost alike by chance, whereas one seed has differed by 1.2% between two CPUs."""
+
 
 def make_demanding_recipe() -> _scripts.Recipe:
     """Return a script with BatchNorm, two optimizers, a schedule, accumulation, clipping and an EMA."""
@@ -27,7 +30,8 @@ def make_demanding_recipe() -> _scripts.Recipe:
 def test_loss_exceeds_the_recorded_one_by_at_most_the_range_of_the_seeds(case: str) -> None:
     record = figures.load("regression")
     losses = record["losses"][case]
-    assert CASES[case](record["seeds"][0]) <= losses[0] + (max(losses) - min(losses))
+    tolerance = max(max(losses) - min(losses), MIN_TOLERANCE * losses[0])
+    assert CASES[case](record["seeds"][0]) <= losses[0] + tolerance
 
 
 @pytest.mark.extended
