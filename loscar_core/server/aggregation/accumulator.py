@@ -103,7 +103,9 @@ class BucketSum:
 
     def _norms_of(self, slot: int) -> Floats:
         """Return the `block_norms` of a contribution, which are zero if it has no values."""
-        return self.norms.get(slot, np.zeros(ceil_div(self.bucket.size, QUANTIZATION_BLOCK_SIZE), np.float32))
+        if slot in self.norms:
+            return self.norms[slot]
+        return np.zeros(ceil_div(self.bucket.size, QUANTIZATION_BLOCK_SIZE), np.float32)
 
 
 class RoundAccumulator:
