@@ -182,7 +182,10 @@ def train(
         if fleet is not None:
             status = json.loads(commands.read("0/.loscar/run-1/metrics.jsonl").splitlines()[-1])
             result |= {"rounds": status["round"], "bytes": status["bytes_in"] + status["bytes_out"]}
-            result |= {name: status.get(name) for name in ("speedup", "alone_s", "duration_s", "micro_batches")}
+            result |= {
+                name: status.get(name)
+                for name in ("speedup", "min_speedup", "max_speedup", "alone_s", "duration_s", "micro_batches")
+            }
             result["link_bytes"] = [commands.close_link(name) for name in commands.processes if name not in machines]
             result["top_k_workers"] = status.get("top_k_workers")
         return result

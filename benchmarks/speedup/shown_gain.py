@@ -1,7 +1,7 @@
 """Compare the gain that `loscar launch` shows with the gain over a real run of the script alone.
 
-Both times run from the script's first pass to its final evaluation. Sleeps stand for most of the computation. The shown
-gain must be true within 5%, or absent. It needs an otherwise idle host.
+Both times run from the script's first pass to its final evaluation. Sleeps stand for most of the computation. The true
+gain must be within 5% of the shown number or range. It needs an otherwise idle host.
 
     python benchmarks/speedup/shown_gain.py      three minutes
 """
@@ -71,11 +71,12 @@ def main() -> int:
     rows, errors, runs = [], [], []
     for case, alone_s in zip(CASES, times_alone_s, strict=True):
         runs.append(run := run_fleet(case))
-        gain, shown = alone_s / run["seconds"], run["speedup"]
-        rows.append([case.fleet.label, f"{alone_s:.1f}", f"{gain:.2f}", f"{shown:.2f}" if shown else "unknown"])
-        if shown:
-            errors.append(abs(shown / gain - 1))
-    target = _bench.Target("largest_error", max(errors, default=None), "at most", MAX_ERROR)
+        gain = alone_s / run["seconds"]
+        low, high = (run["speedup"] or run[bound] for bound in ("min_speedup", "max_speedup"))
+        shown = f"{low:.2f}" if run["speedup"] else f"{low:.2f} to {high:.2f}"
+        rows.append([case.fleet.label, f"{alone_s:.1f}", f"{gain:.2f}", shown])
+        errors.append(max(0.0, low / gain - 1, 1 - high / gain))
+    target = _bench.Target("largest_error", max(errors), "at most", MAX_ERROR)
     headings = ["Machines", "Alone (s)", "True gain", "Shown gain"]
     return _bench.finish("shown_gain", arguments, {"runs": runs}, headings, rows, [target])
 

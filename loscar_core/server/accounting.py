@@ -31,16 +31,25 @@ MIN_SAVED_FRACTION = 0.05
 """A saving below this fraction of the run's duration is within the error of the estimate."""
 
 MAX_GAIN_ERROR = 0.05
-"""A gain whose relative error may be larger is not shown."""
+"""A gain whose relative error may be larger is given only as a range."""
 
 MIN_JUDGED_S = 30.0
 """Until a run ends, a worker is called unhelpful only after it has trained beside others for this long."""
 
 
 class Share(NamedTuple):
-    """A worker's fraction of the work, the seconds that it saved, whether that matters, and its time alone."""
+    """A worker's part in the run.
+
+    Attributes:
+        fraction: Its fraction of the work.
+        relative_speed: The speed at which it would run the script alone, relative to the fastest worker's, or None.
+        saved_s: The seconds that it has saved, or None.
+        helps: Whether that saving matters, or None if this is undecided.
+        alone_s: The seconds that it would need for all work, or None.
+    """
 
     fraction: float
+    relative_speed: float | None = None
     saved_s: float | None = None
     helps: bool | None = None
     alone_s: float | None = None
@@ -54,11 +63,17 @@ class _Condition(NamedTuple):
 
 
 class Gain(NamedTuple):
-    """The workers' shares by name, and the seconds that the fastest worker would need for all of their work."""
+    """The workers' shares by name, and the seconds that the fastest worker would need for all of their work.
+
+    Attributes:
+        alone_s: The estimate of these seconds, or None if it is unknown or its error may exceed `MAX_GAIN_ERROR`.
+        alone_range_s: The lowest and the highest number of seconds that the measurements allow, or None.
+    """
 
     shares: dict[str, Share]
     fastest: str = ""
     alone_s: float | None = None
+    alone_range_s: tuple[float, float] | None = None
 
 
 @dataclass(slots=True)
@@ -217,16 +232,19 @@ class Accountant:
         if len(shares) < 2 or not paces_s or duration_s <= 0:
             return Gain(shares)
 
-        # A worker that only seems slow, because it waits for a core, might be the fastest alone.
-        pace_s = min(paces_s.values())
-        best_pace_s = min(paces_s[name] - totals[name].alone_error_s / amounts[name] for name in paces_s)
-        if pace_s > (1 + MAX_GAIN_ERROR) * best_pace_s:
-            return Gain(shares)
-
         # Of equal workers, the first is named, so that the name does not alternate.
+        pace_s = min(paces_s.values())
         fastest = next(name for name in paces_s if paces_s[name] <= (1 + MIN_SAVED_FRACTION) * pace_s)
+        shares |= {name: Share(shares[name].fraction, pace_s / own_pace_s) for name, own_pace_s in paces_s.items()}
         useful_work = all_work if trained_steps is None else trained_steps
         alone_s = pace_s * useful_work
+
+        # A worker that only seems slow, because it waits for a core, might be the fastest alone.
+        best_pace_s = min(paces_s[name] - totals[name].alone_error_s / amounts[name] for name in paces_s)
+        alone_range_s = max(0.0, best_pace_s) * useful_work, alone_s
+        if pace_s > (1 + MAX_GAIN_ERROR) * best_pace_s:
+            return Gain(shares, fastest, None, alone_range_s)
+
         others = {name: amount for name, amount in amounts.items() if name != fastest}
         others_work = sum(others.values())
         for name, amount in others.items():
@@ -234,8 +252,10 @@ class Accountant:
             helps = saved_s >= MIN_SAVED_FRACTION * duration_s
             is_decided = helps or self._is_useless(name, amount, others_work, all_work, alone_s, is_final=is_final)
             own_alone_s = paces_s[name] * useful_work if name in paces_s else None
-            shares[name] = Share(shares[name].fraction, saved_s, helps if is_decided else None, own_alone_s)
-        return Gain(shares, fastest, alone_s)
+            shares[name] = shares[name]._replace(
+                saved_s=saved_s, helps=helps if is_decided else None, alone_s=own_alone_s
+            )
+        return Gain(shares, fastest, alone_s, alone_range_s)
 
     def _is_useless(
         self, name: str, amount: float, others_work: float, all_work: float, alone_s: float, *, is_final: bool

@@ -153,6 +153,10 @@ class ShareStatus:
 
     name: str = status_field("", "Name of the worker.")
     share_fraction: float = status_field(0.0, "Fraction of all trained batches, weighted by their size.", "share")
+    relative_speed: float | None = status_field(
+        None,
+        "Measured speed at which it would run the script alone, relative to the fastest worker's; null if unknown.",
+    )
     saved_s: float | None = status_field(
         None,
         "Its part of the seconds `alone_s` minus `duration_s`; null for the fastest or if unknown.",
@@ -223,7 +227,7 @@ class RunStatus:
     validation_step: int | None = status_field(
         None, "Step of `validation_loss` if it is that of a worker's model; null if it is that of the final model."
     )
-    fastest_worker: str = status_field("", "Name of the worker that `alone_s` refers to; empty if that is null.")
+    fastest_worker: str = status_field("", "Name of the worker with which the run is compared; empty if unknown.")
     alone_s: float | None = status_field(
         None, "Estimated seconds that the fastest worker alone would need for the work so far, or null.", "time alone"
     )
@@ -231,6 +235,10 @@ class RunStatus:
     speedup: float | None = status_field(
         None, "`alone_s` divided by `duration_s`, which compares throughput and not time to equal loss.", "speedup"
     )
+    min_speedup: float | None = status_field(
+        None, "Lowest speedup that the measurements allow, or null. It is also known if `speedup` is too uncertain."
+    )
+    max_speedup: float | None = status_field(None, "Highest speedup that the measurements allow, or null.")
     duration_s: float = status_field(0.0, "`elapsed_s` plus the seconds that workers have spent without a server.")
     shares: tuple[ShareStatus, ...] = status_field((), "Every worker that has trained, with the largest share first.")
     progress: float | None = status_field(
@@ -452,9 +460,12 @@ def _with_account(status: RunStatus, machine: ServerStateMachine) -> RunStatus:
         alone_eta_s = gain.alone_s and gain.alone_s * (1 / status.progress - 1)
 
     shares = (
-        ShareStatus(name=name, share_fraction=fraction, saved_s=saved_s, helps=helps, alone_s=alone_s)
-        for name, (fraction, saved_s, helps, alone_s) in gain.shares.items()
+        ShareStatus(
+            name=name, share_fraction=fraction, relative_speed=speed, saved_s=saved_s, helps=helps, alone_s=alone_s
+        )
+        for name, (fraction, speed, saved_s, helps, alone_s) in gain.shares.items()
     )
+    total_s = duration_s + JOIN_AND_LEAVE_S
     return replace(
         status,
         script=account.script,
@@ -467,7 +478,9 @@ def _with_account(status: RunStatus, machine: ServerStateMachine) -> RunStatus:
         fastest_worker=gain.fastest,
         alone_s=gain.alone_s,
         alone_eta_s=alone_eta_s,
-        speedup=gain.alone_s and gain.alone_s / (duration_s + JOIN_AND_LEAVE_S),
+        speedup=gain.alone_s and gain.alone_s / total_s,
+        min_speedup=None if gain.alone_range_s is None else gain.alone_range_s[0] / total_s,
+        max_speedup=None if gain.alone_range_s is None else gain.alone_range_s[1] / total_s,
         shares=tuple(sorted(shares, key=lambda share: -share.share_fraction)),
     )
 

@@ -53,7 +53,7 @@ def test_gain_matches_the_script_alone_and_survives_a_server_restart(processes: 
     assert sum(final.micro_batches.values()) == 2 * STEPS
     assert "the run was restarted" in (output / "report.html").read_text(encoding="utf-8")
     if final.alone_s is None:  # Other tests keep the cores busy.
-        assert "The gain is unknown" in watcher.out
+        assert re.search(r"The run does [\d.]+ to [\d.]+× as much work per second as fast alone", watcher.out)
     else:
         assert "fast alone would need about" in watcher.out
         assert final.alone_s == pytest.approx(float(alone.out.split()[0]), rel=0.15)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import fields
@@ -42,7 +43,7 @@ _RUN_HEADINGS = _headings(RunStatus)
 MAX_LISTED_SHARES = 16
 
 SLOW_MAIN_FACTOR = 3.0
-"""A main worker counts as slow if another worker has trained more than this multiple of its batches."""
+"""A main worker counts as slow if another worker would run the script more than this many times as fast."""
 
 MAX_HELD_BACK_SPEEDUP = 0.9
 """Below this speedup, the usual overhead no longer explains why a run is slower than its fastest worker."""
@@ -142,8 +143,14 @@ def format_gain(status: RunStatus) -> list[str]:
             f"{status.fastest_worker} alone would need about {format_estimate(status.alone_s)} for {work}.",
             f"The run does {status.speedup:.2f}× as much work per second (throughput, not time to equal loss).",
         ]
+    elif status.max_speedup is not None:
+        lines += [
+            f"The run does {_format_speedup(status)} as much work per second as {status.fastest_worker} alone "
+            "(throughput, not time to equal loss).",
+            "This is a range because workers had to wait for a core, or their steps are short or few.",
+        ]
     elif status.phase == "finished":
-        lines.append("The gain is unknown: workers had to wait for a core, or their steps are too short or too few.")
+        lines.append("The gain is unknown, because no worker has computed enough steps to measure its speed.")
     shares = status.shares[:MAX_LISTED_SHARES]
     width = max(len(share.name) for share in shares)
     lines += [f"  {share.name:{width}}  {_format_share(share, status)}" for share in shares]
@@ -152,20 +159,28 @@ def format_gain(status: RunStatus) -> list[str]:
     return [*lines, *advise_on_main_worker(status)]
 
 
+def _format_speedup(status: RunStatus) -> str:
+    """Return the speedup, or its range if one number could be false. The range must be known."""
+    if status.speedup is not None:
+        return f"{status.speedup:.2f}×"
+    assert status.min_speedup is not None
+    assert status.max_speedup is not None
+    # Rounding outward keeps the range true.
+    return f"{math.floor(10 * status.min_speedup) / 10:.1f} to {math.ceil(10 * status.max_speedup) / 10:.1f}×"
+
+
 def advise_on_main_worker(status: RunStatus) -> list[str]:
     """Return a line with the remedy if the main worker is much slower than another, unless the run is fast anyway."""
-    shares = {share.name: share.share_fraction for share in status.shares}
-    main = status.main_worker
-    if main not in shares or not status.config.get("split_work") or (status.speedup or 0.0) > MAX_HELD_BACK_SPEEDUP:
-        return []
+    speeds = {share.name: share.relative_speed for share in status.shares}
+    main, fastest = status.main_worker, status.fastest_worker
+    is_held_back = status.config.get("split_work") and (status.min_speedup or 0.0) <= MAX_HELD_BACK_SPEEDUP
 
-    # The speedup is often unknown in such a run, so the shares must be enough to decide.
-    fastest = max(shares, key=shares.__getitem__)
-    if SLOW_MAIN_FACTOR * shares[main] >= shares[fastest]:
+    # A small share of the batches proves nothing: a main worker that cannot skip gets few, however fast it is.
+    if not is_held_back or (speed := speeds.get(main)) is None or SLOW_MAIN_FACTOR * speed >= 1:
         return []
     return [
-        f"The main worker, {main}, trains little, but the others wait for its loop and its evaluations. If {fastest} "
-        f"is faster, launch on {fastest}, or use `--hosts` with `--main-worker {fastest}`."
+        f"The main worker, {main}, has {speed:.0%} of the speed of {fastest}, and the others wait for its loop and its "
+        f"evaluations. Launch on {fastest}, or use `--hosts` with `--main-worker {fastest}`."
     ]
 
 
@@ -207,8 +222,8 @@ def format_headline(status: RunStatus) -> dict[str, str]:
         headline["loss"] = format_field("loss", status.loss)
     if status.validation_loss is not None:
         headline["validation loss"] = format_field("loss", status.validation_loss)
-    if status.speedup is not None:
-        headline["throughput"] = f"{status.speedup:.2f}×"
+    if status.speedup or status.max_speedup:
+        headline["throughput"] = _format_speedup(status)
     num_workers = len(status.shares or status.members)
     headline["workers"] = str(num_workers) if status.phase == "finished" else _format_worker_counts(status)
     if status.hosts:

@@ -248,12 +248,30 @@ def test_agent_needs_only_the_standard_library() -> None:
 
 
 @pytest.mark.parametrize(
-    ("main", "speedup", "is_advised"),
-    [("laptop", 0.5, True), ("laptop", None, True), ("laptop", 1.05, False), ("desktop", 0.5, False)],
+    ("main", "laptop_speed", "speedup", "is_advised"),
+    [
+        ("laptop", 0.2, 0.5, True),
+        ("laptop", 0.2, None, True),
+        ("laptop", 0.2, 1.05, False),
+        ("desktop", 0.2, 0.5, False),
+        ("laptop", 0.95, 0.5, False),  # A main worker that cannot skip gets a small share, although it is fast.
+        ("laptop", None, 0.5, False),
+    ],
 )
-def test_summary_names_the_remedy_for_a_slow_main_worker(main: str, speedup: float | None, is_advised: bool) -> None:
-    shares = ShareStatus(name="desktop", share_fraction=0.9), ShareStatus(name="laptop", share_fraction=0.1)
+def test_summary_names_the_remedy_for_a_slow_main_worker(
+    main: str, laptop_speed: float | None, speedup: float | None, is_advised: bool
+) -> None:
+    shares = (
+        ShareStatus(name="desktop", share_fraction=0.9, relative_speed=1.0),
+        ShareStatus(name="laptop", share_fraction=0.1, relative_speed=laptop_speed),
+    )
     status = RunStatus(
-        config={"split_work": True}, shares=shares, main_worker=main, fastest_worker="desktop", speedup=speedup
+        config={"split_work": True}, shares=shares, main_worker=main, fastest_worker="desktop", min_speedup=speedup
     )
     assert ("--main-worker desktop" in format_summary(status)) == is_advised
+
+
+def test_summary_gives_an_uncertain_gain_as_a_range_that_is_rounded_outward() -> None:
+    shares = ShareStatus(name="desktop", share_fraction=0.5), ShareStatus(name="laptop", share_fraction=0.5)
+    status = RunStatus(shares=shares, fastest_worker="desktop", min_speedup=1.38, max_speedup=1.62)
+    assert "The run does 1.3 to 1.7× as much work per second as desktop alone" in format_summary(status)

@@ -28,12 +28,12 @@ def test_gain_compares_with_the_fastest_worker_and_is_divided_among_the_others()
     assert accountant.estimate_gain(110.0, None, is_final=True).alone_s is None, "one worker has no gain"
     record(accountant, "half", 50, 2.0)
     record(accountant, "slow", 2, 50.0)
-    shares, fastest, alone_s = accountant.estimate_gain(100.0, None, is_final=True)
-    assert (fastest, alone_s) == ("fast", 152.0)
+    shares, fastest, alone_s, alone_range_s = accountant.estimate_gain(100.0, None, is_final=True)
+    assert (fastest, alone_s, alone_range_s) == ("fast", 152.0, (152.0, 152.0))
     assert shares == {
-        "fast": (100 / 152, None, None, None),
-        "half": (50 / 152, 50.0, True, 304.0),
-        "slow": (2 / 152, 2.0, False, 7600.0),
+        "fast": (100 / 152, 1, None, None, None),
+        "half": (50 / 152, 0.5, 50.0, True, 304.0),
+        "slow": (2 / 152, 0.02, 2.0, False, 7600.0),
     }
     assert accountant.estimate_gain(160.0, None, is_final=True).shares["half"].helps is False, "the run is slower"
 
@@ -65,9 +65,10 @@ def test_work_of_restarted_workers_and_servers_counts_once() -> None:
     resumed = Accountant(CONVERTER.from_pb(RunAccount, CONVERTER.to_pb(accountant.export_state())))
     record(resumed, "a", 50, 1.0, process=1)
     assert resumed.estimate_gain(90.0, None, is_final=True) == (
-        {"a": (0.8, None, None, None), "gone": (0.2, 10, True, 200)},
+        {"a": (0.8, 1, None, None, None), "gone": (0.2, 0.5, 10, True, 200)},
         "a",
         100,
+        (100, 100),
     )
     assert resumed.account.warnings == ("a warning",)
 
