@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import _signal  # type: ignore[import-not-found]  # The public `signal` module is slow to import.
+import gc
 
 
 def main() -> int:
@@ -14,4 +15,6 @@ def main() -> int:
 
     if has_default_handler:
         _signal.signal(_signal.SIGINT, _signal.default_int_handler)
-    return command()
+    status = command()
+    gc.freeze()  # The interpreter would search all objects for cycles several times before it exits.
+    return status

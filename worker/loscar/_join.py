@@ -43,18 +43,18 @@ from loscar_core.protocol.config import run_id_from_name
 from loscar_core.protocol.inclusion_table import MAX_SLOTS
 from loscar_core.protocol.messages import make_incarnation_id
 from loscar_core.protocol.model_size_policy import MemoryPolicy
-from loscar_core.server.status import RunStatus
 from loscar_core.system.kernel_loader import start_loading_kernels
 from loscar_core.system.log_handler import install_default_handler
 from loscar_core.system.memory import tune_malloc_for_training
 from loscar_core.units import parse_bandwidth_limit
 from loscar_proto.rpc.address import parse_servers
-from loscar_proto.rpc.admin_client import AdminClient
 from loscar_proto.rpc.auth import ClientSecurity, check_client_security
 from loscar_proto.rpc.flow_control import BandwidthLimit
 
 if TYPE_CHECKING:
     from torch.distributed import ProcessGroup
+
+    from loscar_core.server.status import RunStatus
 
 
 log = logging.getLogger("loscar.worker")
@@ -216,6 +216,9 @@ def preview_join(arguments: dict[str, Any]) -> tuple[str, RunStatus | None]:
 
     The server is asked only once. The status is None after any error, which `join` will retry or report.
     """
+    # This import includes most of the server, which would delay the first step of every script.
+    from loscar_proto.rpc.admin_client import AdminClient
+
     arguments = _override_arguments(arguments)
     name = arguments["name"] or _default_name()
 

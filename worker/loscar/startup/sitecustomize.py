@@ -7,6 +7,7 @@ older versions of Python, and in environments without LOSCAR.
 
 from __future__ import annotations
 
+import gc
 import importlib.util
 import json
 import os
@@ -90,6 +91,9 @@ class TorchImportHook:
         # Another hook may ask all finders again, so that one import has two of these loaders.
         if name != self._awaited_module or self._prepare_for_signal is not None:
             return
+        # The worker's imports would cause a full collection, which visits all of PyTorch's objects.
+        was_collecting = gc.isenabled()
+        gc.disable()
         try:
             from loscar._attach.main_worker import inherit_role
 
@@ -101,6 +105,9 @@ class TorchImportHook:
             print(f"loscar: LOSCAR is not installed for {sys.executable} ({error})", file=sys.stderr)
             print(f"  {_install_hint(settings)}", file=sys.stderr)
             raise SystemExit(settings["exit_code"]) from None  # Libraries would catch an ImportError.
+        finally:
+            if was_collecting:
+                gc.enable()
         self._prepare_for_signal = ScriptProcess().prepare_for_signal
 
 
