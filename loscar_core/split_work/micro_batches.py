@@ -42,6 +42,9 @@ WINDOW_S, MIN_WINDOW_S = 1.0, 0.1
 NUM_FIRST_STEPS = 7
 """Every loop loads and reports this number of its first steps, however many it skips afterward."""
 
+AUDIT_INTERVAL_STEPS = 32
+"""At this interval, every loop loads a batch for the server to compare, and runs its slow checks."""
+
 MAX_SAMPLED_STEPS = 8
 """Limit of the fingerprints in a regular report. Only the main worker sends all, for comparison with the others."""
 
@@ -388,8 +391,14 @@ class MicroBatchCursor:
     def share_of_step(self, step: int) -> float:
         """Return the fraction of the current step that this worker has yet to compute, or 0 if it is not known."""
         end = (step + 1) * TICKS_PER_STEP
-        ranges = takewhile(lambda ticks: ticks[0] < end <= self.assignment.frontier, self.upcoming)
+        if end > self.assignment.frontier or self.skips_until(end):
+            return 0.0
+        ranges = takewhile(lambda ticks: ticks[0] < end, self.upcoming)
         return sum(min(stop, end) - start for start, stop in ranges) / TICKS_PER_STEP
+
+    def skips_until(self, tick: int) -> bool:
+        """Return whether this worker is known to compute nothing before `tick`."""
+        return tick <= self.assignment.frontier and (not self.upcoming or tick <= self.upcoming[0][0])
 
     def claim_early_report(self) -> bool:
         """Return whether the loop has to report before its next micro-batch. This is true once per assignment."""
@@ -436,8 +445,11 @@ class MicroBatchCursor:
         tick = first_tick(step, index % per_step, per_step)
         if index >= per_step:  # The step is longer than expected, so its owners repeat.
             return tick in self._own_starts
-        if any(tick < stop for _, stop in takewhile(lambda ticks: ticks[0] <= tick, self.upcoming)):
-            return True
+        for start, stop in self.upcoming:
+            if tick < start:
+                break
+            if tick < stop:
+                return True
         return False if tick < self.assignment.frontier else None
 
     def begin(self, step: int, index: int, per_step: int, *, is_own: bool) -> None:

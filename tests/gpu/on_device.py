@@ -19,11 +19,14 @@ import torch
 from lone_worker import LoneWorker
 from processes import Process, Processes, status_of, wait_until
 from session_engine import merge_pending
+from split_loop import assign_odd_steps
 from torch import Tensor, nn
+from torch.utils.data import DataLoader
 
 import loscar
 from loscar._attach.splitting.step_scaling import FADE_IN_UPDATES, OptimizerScaler
 from loscar._sync import thread_mailbox
+from loscar._sync.model_sync import ModelSync
 from loscar._sync.training_stats import LossMeter
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.host_copy import HostCopy, PendingCopy
@@ -201,6 +204,38 @@ def run(processes: Processes, *devices: torch.device) -> None:
 
 def test_a_run_does_not_wait_for_its_devices(processes: Processes) -> None:
     run(processes, FIRST, SECOND)
+
+
+@pytest.mark.parametrize("has_loader", [True, False])
+def test_fast_path_adds_no_wait_and_a_skipped_step_uploads_nothing(
+    has_loader: bool, processes: Processes, monkeypatch: pytest.MonkeyPatch, reports: list[pretend.Report]
+) -> None:
+    """The worker computes every second step, and its batches are either loaded or already on the device."""
+    assign_odd_steps(monkeypatch, 96)
+    monkeypatch.setattr(ModelSync, "has_work", False)  # A merge uploads its aggregate, in whichever step it arrives.
+    gpu = torch.get_device_module(FIRST)
+    model = nn.Sequential(nn.Linear(20, 64), nn.BatchNorm1d(64), nn.Dropout(), nn.Linear(64, 1)).to(FIRST)
+    optimizer = torch.optim.AdamW(model.parameters(), foreach=False)
+    samples = torch.randn(8 * 96, 20)
+    batches = DataLoader(samples, 8) if has_loader else samples.to(FIRST).split(8)
+
+    fast_steps = []
+    with loscar.attach(processes.server("--min-workers", "1", "--split-work").address) as run:
+        uploaded = gpu.uploaded_bytes()
+        for step, batch in enumerate(batches):
+            inputs = batch.to(FIRST, non_blocking=True)
+            (model(inputs) - inputs[:, :1]).square().mean().backward()
+            nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+            optimizer.step()
+            optimizer.zero_grad()
+            if run.loop.call_record.is_fast:
+                fast_steps.append(step)
+                assert [report for report in reports if report.where] == []  # The script's own copies may wait.
+                assert step % 2 or gpu.uploaded_bytes() == uploaded
+            reports.clear()
+            uploaded = gpu.uploaded_bytes()
+        run.session.close()
+    assert len(fast_steps) > 64
 
 
 def test_workers_choose_the_device_and_rejoin_on_it(processes: Processes, tmp_path: Path) -> None:

@@ -425,6 +425,7 @@ void compute(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
 }
 
 Tensor& copy_(Tensor& to, const Tensor& from, bool non_blocking) {
+    if (to.numel() == 0) return to;  // As in aten/src/ATen/native/Copy.cpp, the device is not involved.
     c10::DeviceGuard on((is_on_device(to) ? to : from).device());
     int stream = stream_of(current);
     auto follow_up = [](int later, int earlier) {

@@ -4,9 +4,28 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from loscar_core.split_work.micro_batches import MicroBatchCursor, MicroBatchReport
+import pytest
+
+from loscar_core.split_work.micro_batches import (
+    TICKS_PER_STEP,
+    MicroBatchAssignment,
+    MicroBatchCursor,
+    MicroBatchReport,
+)
 
 PER_STEP = 2
+
+
+def assign_odd_steps(monkeypatch: pytest.MonkeyPatch, num_steps: int, per_step: int = 1) -> None:
+    """Let this process's workers compute the odd steps, or odd parts of steps, whatever their server assigns."""
+    size = TICKS_PER_STEP // per_step
+    held = tuple((part * size, (part + 1) * size) for part in range(1, num_steps * per_step, 2))
+    adopt = MicroBatchCursor.on_assignment
+
+    def on_assignment(cursor: MicroBatchCursor, assignment: MicroBatchAssignment) -> None:
+        adopt(cursor, replace(assignment, held=held, frontier=num_steps * TICKS_PER_STEP))
+
+    monkeypatch.setattr(MicroBatchCursor, "on_assignment", on_assignment)
 
 
 class SplitLoop:

@@ -12,11 +12,11 @@ from generated_scripts.comparison import Verdict, compare_records, run_combinati
 from paths import ROOT
 
 VERDICTS = {
-    "rare_length-dict-forked-moved-loss_inside-adamw-cosine-every_third-scaler-sizes": Verdict.TRAINED,
-    "default_collate-namedtuple-persistent-norm_and_dropout-while-evaluation-kept_batches": Verdict.TRAINED,
-    "variable_lengths-prefetcher-two_optimizers-should_compute-gradient_penalty-tokens": Verdict.TRAINED,
-    "rare_size-own_class-shuffled-whole_batch-distribution-metrics": Verdict.TRAINED,
-    "dict_with_attribute-batch_sampler-adapter-closure-some_values": Verdict.TRAINED,
+    "rare_length-dict-forked-moved-loss_inside-adamw-cosine-every_third-scaler-saliency-sizes": Verdict.TRAINED,
+    "default_collate-namedtuple-persistent-norm_and_dropout-while-evaluation-late_reads-kept_batches": Verdict.TRAINED,
+    "variable_lengths-prefetcher-two_optimizers-should_compute-gradient_penalty-saliency-tokens": Verdict.TRAINED,
+    "rare_size-own_class-shuffled-whole_batch-distribution-longer_steps-metrics": Verdict.TRAINED,
+    "dict_with_attribute-batch_sampler-adapter-closure-new_optimizer-some_values": Verdict.TRAINED,
     "plateau": Verdict.REFUSED,
 }
 

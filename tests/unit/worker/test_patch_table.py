@@ -21,6 +21,7 @@ from loscar._torch.patch_table import PATCHES, TESTED_VERSIONS, Patch
 MAX_PATCHES = 42
 
 DATA_ATTRIBUTES = {
+    "random_numbers": "raw",
     "batch_loading": "_num_yielded _sampler_iter _tasks_outstanding",
     "buffers": "self.key",
     "ddp_ranks": "__cause__",

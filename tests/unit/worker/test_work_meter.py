@@ -60,7 +60,7 @@ def test_run_without_split_work_measures_samples() -> None:
 @pytest.mark.parametrize(
     ("slow_wait_s", "fast_wait_s", "is_known"), [(0.5, 0.01, True), (0, 0.1, False), (1.5, 0, False)]
 )
-def test_gain_is_unknown_if_waits_for_a_core_could_change_it(
+def test_gain_is_a_range_if_waits_for_a_core_could_change_it(
     slow_wait_s: float, fast_wait_s: float, is_known: bool
 ) -> None:
     accountant = Accountant()
@@ -69,18 +69,20 @@ def test_gain_is_unknown_if_waits_for_a_core_could_change_it(
         for _ in range(20):
             meter.on_step(32)
         accountant.record(name, b"", WorkerReport(work=meter.make_report()), elapsed_s=40)
-    assert accountant.estimate_gain(40, None, is_final=True).alone_s == (40 if is_known else None)
+    gain = accountant.estimate_gain(40, None, is_final=True)
+    assert gain.alone_s == (40 if is_known else None)
+    assert gain.alone_range_s == (pytest.approx(40 * min(1 - fast_wait_s, 2 - slow_wait_s), rel=0.2), 40)
 
 
 def test_script_clock_counts_only_the_scripts_work_within_a_hook(monkeypatch: pytest.MonkeyPatch) -> None:
     now_s = 0.0
     monkeypatch.setattr(script_clock, "time", SimpleNamespace(perf_counter=lambda: now_s))
     clock = script_clock.ScriptClock()
-    with clock.paused():
+    with clock.paused:
         now_s += 1
-        with clock.running():
+        with clock.running:
             now_s += 2
-        with clock.paused():
+        with clock.paused:
             now_s += 4
         now_s += 8
         assert clock.read() == 2

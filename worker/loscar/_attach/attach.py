@@ -146,7 +146,7 @@ class AttachContext:
             self._patches.enter_context(keep_earlier_files(record))
             self._patches.enter_context(watching(FileWatcher(record)))
             watch_weight_files(self._patches)
-        self._patches.before_step(self._before_step)
+        self._patches.before_step(self._before_step, is_guard=True)
         watch_optimizers(self._patches)
         set_observing(self._record_call, observing=True)
         self._patches.callback(set_observing, self._record_call, observing=False)
@@ -285,12 +285,12 @@ class AttachContext:
 
     def _refuse_new_parameters(self, optimizer: Optimizer | None, worker: Worker) -> None:
         """Finish the run and raise ModelChangedError if `optimizer` trains parameters that the run does not average."""
-        if optimizer is None or self.life.has_ended:
+        if optimizer is None or self.life.has_ended or not self._roles.trains_new_parameters(optimizer):
             return
 
         # If the run was stopped earlier, the main worker skips all remaining steps, whatever they would train.
         was_stopped = self.loop is not None and not self.loop.is_within_run and worker.status.is_main_worker
-        if not was_stopped and self._roles.trains_new_parameters(optimizer):
+        if not was_stopped:
             # A corrected script has other parameters and cannot resume this run. Finishing the run saves its model.
             worker.flat_model.stop_checks()
             (self.loop or worker).finish()
@@ -298,7 +298,8 @@ class AttachContext:
 
     def _before_training_step(self, optimizer: Optimizer, worker: Worker) -> None:
         self._refuse_new_parameters(optimizer, worker)
-        self._roles.before_step(optimizer, worker.steps if self.loop is None else self.loop.position.step)
+        loop = self.loop
+        self._roles.before_step(optimizer, worker.steps if loop is None else loop.position.step)
         if optimizer is worker.step_counter.optimizer and self.gate is None:
             if worker.servers is not None:
                 self._schedule.before_step(optimizer, has_run_finished=worker.finished)

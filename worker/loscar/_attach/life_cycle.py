@@ -42,17 +42,18 @@ TRANSITIONS: dict[Phase, dict[Phase, str]] = {
 
 
 class LifeCycle:
-    """The current phase of one script. Only the training thread changes it."""
+    """The current phase of one script. Only the training thread changes it.
+
+    Attributes:
+        has_ended: Whether the script has reached the end of the training with which it joined.
+    """
 
     def __init__(self) -> None:
         self.phase = Phase.WAITING
+        self.has_ended = False
 
     def enter(self, phase: Phase) -> None:
         """Switch to `phase`, which must be the current phase or an allowed successor."""
         assert phase is self.phase or phase in TRANSITIONS[self.phase], f"from {self.phase} to {phase}"
         self.phase = phase
-
-    @property
-    def has_ended(self) -> bool:
-        """Whether the script has reached the end of the training with which it joined."""
-        return self.phase in (Phase.ENDED, Phase.ONE_STEP_LATE, Phase.ALONE)
+        self.has_ended |= phase is Phase.ENDED

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, MutableMapping
 from contextlib import AbstractContextManager, ExitStack, suppress
 from functools import cached_property
 from typing import Any
-from weakref import WeakSet, WeakValueDictionary
+from weakref import WeakSet, WeakValueDictionary, ref
 
 import torch
 from torch.amp import GradScaler
@@ -33,6 +33,7 @@ from loscar._attach.replay.replayed_loop import ReplayedLoop
 from loscar._attach.splitting.work_splitting import cannot_split_error
 from loscar._sync.worker import Worker
 from loscar._torch.backward_pass import iter_graph
+from loscar._torch.optimizer_hooks import is_step_idle
 from loscar._torch.patches import Patches
 from loscar._torch.private_api import disable_dynamo, find_update_rule
 from loscar._torch.script_clock import script_clock
@@ -142,7 +143,7 @@ class LoopGate:
         self._is_graph_retained = False
         self._num_step_calls = 0
         self._optimizers: WeakSet[Optimizer] = WeakSet()
-        self._unfinished: WeakSet[Optimizer] = WeakSet()  # Optimizers that have yet to complete the latest update.
+        self._finished: list[ref[Optimizer]] = []  # The optimizers that have completed the latest update.
         self._passes_at_update = -1
         self._patches.replace(torch.autograd, "backward", self._on_backward)
         self._patches.replace(GradScaler, "step", self._on_scaler_step)
@@ -203,7 +204,7 @@ class LoopGate:
         _joined_runs[first_parameter] = worker.status.start_id
         self._patch_step(optimizer)
         self._patches.before_step(self._patch_step)
-        self._patches.after_step(self._after_step)
+        self._patches.after_step(self._after_step, is_guard=True)
 
     def close(self, error: BaseException | None = None) -> None:
         """Undo all patches. If the script has failed with `error` because of a skipped pass, add a note to it."""
@@ -256,7 +257,7 @@ class LoopGate:
         def run(factor: float) -> None:
             self._is_in_backward = True
             try:
-                with script_clock.running():
+                with script_clock.running:
                     backward(scale_losses(tensors, factor), *args, **kwargs)
             finally:
                 self._is_in_backward = False
@@ -274,7 +275,8 @@ class LoopGate:
             run(1.0)
             self._early_pass.close()
         else:
-            with script_clock.paused():
+            with script_clock.paused:
+                self.adapter.loop.call_record.follow_call(site)
                 self.adapter.on_backward(BackwardCall(run, site, tensors, retains_graph))
 
     def _trains_other_model(self, losses: object) -> bool:
@@ -302,7 +304,8 @@ class LoopGate:
         """Whether only some of the parameters may have received the current step."""
         if self.loop is None or self.loop.splitter is None:
             return False
-        return bool(self._unfinished) and self._passes_at_update == self.loop.position.num_passes
+        is_unfinished = any(ref(optimizer) not in self._finished for optimizer in self._optimizers)
+        return is_unfinished and self._passes_at_update == self.loop.position.num_passes
 
     def _patch_step(self, optimizer: Optimizer) -> None:
         """Put `_on_step` between PyTorch's step hooks and the update rule of the optimizer's class."""
@@ -311,7 +314,6 @@ class LoopGate:
             self._patched_rules.append(cell)
             self._patches.replace(cell, "cell_contents", self._on_step)
 
-    @disable_dynamo
     def _is_own(self, optimizer: Optimizer) -> bool:
         return self._worker is not None and self._worker.flat_model.shadow_weights.trains_model(optimizer)
 
@@ -347,16 +349,21 @@ class LoopGate:
         if self.loop is None:
             self.history.num_omitted_steps += bool(self.history.backward_sites)
             self.history.backward_sites.clear()
-        elif self._is_own(inner):
-            self._begin_step(inner)
-            self._after_step(inner)
+        else:
+            self._count_omitted_step(inner)
         return result
+
+    @disable_dynamo
+    def _count_omitted_step(self, optimizer: Optimizer) -> None:
+        if self.loop is not None and self._is_own(optimizer):
+            self.loop.call_record.follow_step(optimizer)
+            self._begin_step(optimizer)
+            self._after_step(optimizer)
 
     @disable_dynamo(recursive=False)  # The update rule may be compiled.
     def _on_step(self, step: Callable[..., Any], optimizer: Optimizer, *args: Any, **kwargs: Any) -> Any:
-        if self._is_in_step or not self._is_own(optimizer):  # A wrapper's inner optimizer, or a parent class.
+        if not self._should_decide(optimizer):
             return step(optimizer, *args, **kwargs)
-        self._refuse_step_in_backward()
         closure: Any = args[0] if args else kwargs.get("closure")
         losses: list[Any] = []
         undo = ExitStack()
@@ -372,6 +379,7 @@ class LoopGate:
         if callable(closure):
             args, kwargs = ((run_closure, *args[1:]), kwargs) if args else (args, {**kwargs, "closure": run_closure})
         elif not self._begin_step(optimizer, undo):
+            self._end_if_idle(optimizer)
             return None
         self._is_in_step = True
         try:
@@ -383,9 +391,13 @@ class LoopGate:
             undo.close()
 
     @disable_dynamo
-    def _refuse_step_in_backward(self) -> None:
+    def _should_decide(self, optimizer: Optimizer) -> bool:
+        """Return whether the loop decides about a step. Raises ConfigError for a step inside the backward pass."""
+        if self._is_in_step or not self._is_own(optimizer):  # A wrapper's inner optimizer, or a parent class.
+            return False
         if self._is_in_backward and self.loop is not None:
             self.loop.refuse(*STEP_IN_BACKWARD)
+        return True
 
     @disable_dynamo
     def _begin_step(self, optimizer: Optimizer, undo: ExitStack | None = None) -> bool:
@@ -397,17 +409,16 @@ class LoopGate:
         self._num_step_calls += 1
         self._optimizers.add(optimizer)
         if self._passes_at_update != loop.position.num_passes:
-            self._unfinished = self._optimizers.copy()
+            self._finished = []
             self._passes_at_update = loop.position.num_passes
-        with script_clock.paused():
+        with script_clock.paused:
             applies = self.adapter.on_step(optimizer)
-        splitter = loop.splitter
-        # After the end of the run, the session still has to undo what a forward pass did to the buffers.
-        was_idle = not loop.has_run_model and worker.ranks is None
-        worker.step_counter.is_step_skipped = not applies and (splitter is not None or was_idle)
-        loop.has_run_model = False
-        if applies and splitter is not None and undo is not None:
-            with script_clock.paused():
+            splitter = loop.splitter
+            # After the end of the run, the session still has to undo what a forward pass did to the buffers.
+            was_idle = not loop.has_run_model and worker.ranks is None
+            worker.step_counter.is_step_skipped = not applies and (splitter is not None or was_idle)
+            loop.has_run_model = False
+            if applies and splitter is not None and undo is not None:
                 if not type(optimizer).__module__.startswith("torch.optim."):
                     undo.enter_context(loop.random_numbers)  # Other libraries' update rules may round stochastically.
                 splitter.optimizers.scale_step(optimizer, undo)
@@ -415,8 +426,15 @@ class LoopGate:
 
     def _after_step(self, optimizer: Optimizer) -> None:
         if self.adapter is not None and not self._is_in_step and self._is_own(optimizer):
-            self._unfinished.discard(optimizer)
+            self._finished.append(ref(optimizer))
+            self.adapter.loop.wait_if_audited()
             self.adapter.after_step()
+
+    @disable_dynamo
+    def _end_if_idle(self, optimizer: Optimizer) -> None:
+        """End a skipped step that reaches no listener, and therefore would not reach `_after_step` either."""
+        if is_step_idle():
+            self._after_step(optimizer)
 
 
 def should_compute(batch: object = None) -> bool:

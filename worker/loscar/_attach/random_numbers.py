@@ -4,16 +4,29 @@ from __future__ import annotations
 
 import ctypes  # noqa: TID251 - NumPy exposes its generators in this way on every platform.
 import random
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager, nullcontext
+from functools import lru_cache
+from itertools import count
+from operator import itemgetter
+from typing import Any, TypeVar
 
 import numpy as np
 import torch
 from numpy.random.mtrand import get_bit_generator, set_bit_generator
 from torch.utils import checkpoint
 
+T = TypeVar("T")
+
 MT19937_STATE_BYTES = 625 * 4
 """Size of the key and the position of NumPy's default generator."""
+
+_spare_generators: list[np.random.MT19937] = []
+
+
+@lru_cache(maxsize=4)  # The cache keeps the generator alive, and with it the memory.
+def _find_state_memory(generator: np.random.MT19937) -> ctypes.Array[ctypes.c_char]:
+    return (ctypes.c_char * MT19937_STATE_BYTES).from_address(generator.ctypes.state_address)
 
 
 def _take_spare_normal(generator: np.random.BitGenerator) -> float | None:
@@ -25,35 +38,69 @@ def _take_spare_normal(generator: np.random.BitGenerator) -> float | None:
     if type(generator) is not np.random.MT19937:
         state = np.random.get_state(legacy=False)
         return state["gauss"] if state["has_gauss"] else None
-    memory = (ctypes.c_char * MT19937_STATE_BYTES).from_address(generator.ctypes.state_address)
+    memory = _find_state_memory(generator)
     before = memory.raw
     value = np.random.standard_normal()
     after = memory.raw
-    ctypes.memmove(memory, before, MT19937_STATE_BYTES)
+    memory.raw = before
     return value if after == before else None
 
 
-@contextmanager
-def use_numpy_generator(generator: np.random.BitGenerator) -> Iterator[None]:
-    """Let NumPy's global functions draw from `generator`, and afterward continue exactly where they were."""
+def _exchange_numpy_generator(generator: np.random.BitGenerator) -> tuple[np.random.BitGenerator, float | None]:
+    """Let NumPy's global functions draw from `generator`, and return the arguments for `_restore_numpy_generator`."""
     previous = get_bit_generator()
     spare = _take_spare_normal(previous)  # Exchanging the generator would discard it.
     set_bit_generator(generator)
+    return previous, spare
+
+
+def _restore_numpy_generator(generator: np.random.BitGenerator, spare: float | None) -> None:
+    set_bit_generator(generator)
+    if spare is not None:
+        np.random.set_state({**generator.state, "has_gauss": 1, "gauss": spare})
+
+
+def seed_generators(seed: int, result: object = None) -> object:
+    """Seed the global generators of Python, NumPy and PyTorch with a 32-bit number, and return `result`."""
+    random.seed(seed)
+    np.random.seed(seed)
+    torch.default_generator.manual_seed(seed)
+    return result
+
+
+def call_seeded(seed: int, function: Callable[[Any], T], argument: object) -> T:
+    """Return `function(argument)` after `seed_generators`, and let the generators continue exactly where they were."""
+    python_state, torch_state = random.getstate(), torch.default_generator.get_state()
+    # A dataset may read from another loader, and each level needs a generator of its own. Creating one is slow.
+    generator = _spare_generators.pop() if _spare_generators else np.random.MT19937(0)
+    numpy_state = _exchange_numpy_generator(generator)
     try:
-        yield
+        seed_generators(seed)
+        return function(argument)
     finally:
-        set_bit_generator(previous)
-        if spare is not None:
-            np.random.set_state({**previous.state, "has_gauss": 1, "gauss": spare})
+        _restore_numpy_generator(*numpy_state)
+        _spare_generators.append(generator)
+        random.setstate(python_state)
+        torch.default_generator.set_state(torch_state)
 
 
-class _OwnStates:
-    """A reentrant context that exchanges the states of some global generators for states of its own."""
+class _OwnTorchStates:
+    """A reentrant context that exchanges the states of PyTorch's global generators for states of its own."""
 
-    _depth = 0
+    def __init__(self, seed: int, device: torch.device) -> None:
+        self._generators = [
+            torch.default_generator,
+            *getattr(getattr(torch, device.type, None), "default_generators", ()),
+        ]
+        if device.type == "mps":
+            self._generators.append(torch.mps._get_default_mps_generator())
+        self.states = [torch.Generator(shared.device).manual_seed(seed).get_state() for shared in self._generators]
+        self._depth = 0
 
     def _swap(self) -> None:
-        raise NotImplementedError
+        states, self.states = self.states, list(map(torch.Generator.get_state, self._generators))
+        for generator, state in zip(self._generators, states, strict=True):
+            generator.set_state(state)
 
     def __enter__(self) -> None:
         if not self._depth:
@@ -66,23 +113,7 @@ class _OwnStates:
             self._swap()
 
 
-class _OwnTorchStates(_OwnStates):
-    def __init__(self, seed: int, device: torch.device) -> None:
-        self._generators = [
-            torch.default_generator,
-            *getattr(getattr(torch, device.type, None), "default_generators", ()),
-        ]
-        if device.type == "mps":
-            self._generators.append(torch.mps._get_default_mps_generator())
-        self.states = [torch.Generator(shared.device).manual_seed(seed).get_state() for shared in self._generators]
-
-    def _swap(self) -> None:
-        states, self.states = self.states, [generator.get_state() for generator in self._generators]
-        for generator, state in zip(self._generators, states, strict=True):
-            generator.set_state(state)
-
-
-class OwnRandomNumbers(_OwnStates):
+class OwnRandomNumbers:
     """A reentrant context in which the global generators of Python, NumPy and PyTorch have this worker's own states.
 
     Otherwise dropout would advance the script's generators by a different amount on each machine, and the machines
@@ -100,32 +131,32 @@ class OwnRandomNumbers(_OwnStates):
     def __init__(self, stream: int, device: torch.device) -> None:
         torch_seed, python_seed, numpy_seed = np.random.SeedSequence([torch.initial_seed(), stream]).generate_state(3)
         self.torch_only = _OwnTorchStates(int(torch_seed), device)
-        self._python_state = random.Random(int(python_seed)).getstate()
+        self._python_seeds = count(int(python_seed) << 64)  # Seeding is faster than saving and loading a state.
         self._numpy_generator = np.random.MT19937(int(numpy_seed))
-        self._numpy_use = ExitStack()
-
-    def _swap(self) -> None:
-        python_state, self._python_state = self._python_state, random.getstate()
-        random.setstate(python_state)
+        self._script_states: Any = None
+        self._depth = 0
 
     def __enter__(self) -> None:
         if not self._depth:
-            self._numpy_use.enter_context(use_numpy_generator(self._numpy_generator))
-        super().__enter__()
+            self._script_states = random.getstate(), _exchange_numpy_generator(self._numpy_generator)
+            random.seed(next(self._python_seeds))
+        self._depth += 1
         self.torch_only.__enter__()
 
     def __exit__(self, *_: object) -> None:
         self.torch_only.__exit__()
-        super().__exit__()
+        self._depth -= 1
         if not self._depth:
-            self._numpy_use.close()
+            python_state, numpy_state = self._script_states
+            random.setstate(python_state)
+            _restore_numpy_generator(*numpy_state)
 
 
 def unless_checkpointed(
     generators: AbstractContextManager[None], site: Iterable[tuple[str, int]]
 ) -> AbstractContextManager[None]:
     """Return `generators`, except in checkpointed code, which PyTorch repeats with the states that it has saved."""
-    return nullcontext() if any(filename == checkpoint.__file__ for filename, _ in site) else generators
+    return nullcontext() if checkpoint.__file__ in map(itemgetter(0), site) else generators
 
 
 def record_generators() -> Callable[[], object]:

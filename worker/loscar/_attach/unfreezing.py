@@ -130,8 +130,8 @@ class FrozenWriteCheck:
         self._num_writes: Counter[str] = Counter()
         self._hooks = patches.enter_context(Patches())
         if self._frozen:
-            self._hooks.before_step(self._compare)
-            self._hooks.after_step(self._record)  # This follows the step's merge.
+            self._hooks.before_step(self._compare, is_guard=True)
+            self._hooks.after_step(self._record, is_guard=True)  # This follows the step's merge.
 
     def _record(self, _: Optimizer) -> None:
         if self._worker.steps > NUM_WATCHED_STEPS or self._worker.finished:

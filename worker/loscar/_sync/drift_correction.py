@@ -29,7 +29,7 @@ from loscar._sync.communicator import Communicator
 from loscar._sync.server_group import ServerGroup
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.host_copy import HostCopy
-from loscar._torch.optimizer_hooks import iter_stepping_optimizers, parameters_of
+from loscar._torch.optimizer_hooks import find_enclosing_optimizers, parameters_of
 from loscar._torch.patches import Patches
 from loscar._torch.private_api import disable_dynamo
 from loscar.devices import copy_to_device
@@ -106,7 +106,7 @@ class DriftCorrection:
 
     def before_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> tuple[Any, Any] | None:
         """Correct the gradients now, or return arguments for the step that do so after its closure."""
-        if sum(map(self._trains_model, iter_stepping_optimizers())) > 1:
+        if any(map(self._trains_model, find_enclosing_optimizers())):
             return None  # A wrapper's or a subclass's step has done it.
         closure = args[1] if len(args) > 1 else kwargs.get("closure")
         if not callable(closure):

@@ -119,14 +119,13 @@ class LoopReporter:
         """Update the number of samples per step, and warn once if the server needs it but it is unknown."""
         run = self._servers.primary.communicator.status
         assert run.config is not None
-        policy = TrainingPolicy.for_run(run.config)
-        if not policy.weighs_by_batch_size:  # The server assigns the work itself.
+        if run.config.split_work:  # The server assigns the work itself.
             return
         samples = self._samples.on_step() * self._world_size
         self._servers.stats.samples_per_step = samples
         self._servers.stats.work.on_step(samples)
 
-        is_needed = run.members > 1 and policy.aggregation is Aggregation.ADAPTIVE
+        is_needed = run.members > 1 and TrainingPolicy.for_run(run.config).aggregation is Aggregation.ADAPTIVE
         is_unknown = not samples and self._samples.num_steps > SAMPLE_WARNING_STEP
         if is_needed and is_unknown and not self._warned_about_samples:
             self._warned_about_samples = True

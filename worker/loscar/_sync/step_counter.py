@@ -13,7 +13,7 @@ from torch.optim import Optimizer
 
 from loscar._torch.backward_pass import after_backward
 from loscar._torch.flat_model import FlatModel
-from loscar._torch.optimizer_hooks import iter_stepping_optimizers
+from loscar._torch.optimizer_hooks import find_enclosing_optimizers
 from loscar_core.system.critical_section import critical_section
 
 
@@ -61,8 +61,7 @@ class StepCounter:
             return
         self._stepped.append(optimizer)
         # A wrapper such as Lookahead may still overwrite the weights, so a merge must wait for the end of its step.
-        enclosing = (other for other in iter_stepping_optimizers() if other is not optimizer)
-        if any(map(self._shadow_weights.trains_model, enclosing)):
+        if any(map(self._shadow_weights.trains_model, find_enclosing_optimizers())):
             return
         stepped, self._stepped = self._stepped, []
         is_due = self.counts_in_hook and not self._has_counted if self.optimizer is None else self.optimizer in stepped

@@ -229,7 +229,7 @@ class TrainingStats:
         interrupted = self.activity.current
         self.activity.switch(Activity.SYNCHRONIZING)
         try:
-            with script_clock.paused():
+            with script_clock.paused:
                 yield
         finally:
             self.activity.switch(interrupted)

@@ -43,7 +43,7 @@ class _Durations:
         self.num_timed += 1
         if self.num_timed <= MAX_SAMPLED_DURATIONS:
             self._sample.append(duration_s)
-        elif (index := self._random.randrange(self.num_timed)) < MAX_SAMPLED_DURATIONS:
+        elif (index := int(self._random.random() * self.num_timed)) < MAX_SAMPLED_DURATIONS:
             self._sample[index] = duration_s
 
     @property

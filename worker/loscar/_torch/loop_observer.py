@@ -101,7 +101,8 @@ class BackwardLossObserver:
                 # The losses of fastai and MONAI are subclasses, but unlike a sharded tensor, they hold their values.
                 is_local = getattr(type(output), "__torch_dispatch__", None) is Tensor.__torch_dispatch__
                 if is_local and output.numel() == 1 and output.is_floating_point():
-                    loss = output.as_subclass(Tensor).detach().reshape(())
+                    is_usual = type(output) is Tensor and not output.dim()
+                    loss = output.detach() if is_usual else output.as_subclass(Tensor).detach().reshape(())
                     self._losses.append(loss if self._scale is None else loss / self._scale)
             self._scale = None
         return run(outputs, *args, **kwargs)
@@ -133,24 +134,35 @@ class EditObserver:
     Args:
         on_edit: Called before an optimizer step, after an edit. Its argument has the indices of the parameters that
             were written to only once, unlike those that the loop has swapped out and restored.
+        is_step_skipped: Returns whether the latest step has left the model alone.
+        read_script_step: Returns the script's step if the run splits its work. This observer misses most skipped steps.
     """
 
-    def __init__(self, model: FlatModel, on_edit: Callable[[list[int]], None]) -> None:
+    def __init__(
+        self,
+        model: FlatModel,
+        on_edit: Callable[[list[int]], None],
+        is_step_skipped: Callable[[], bool],
+        read_script_step: Callable[[], int | None],
+    ) -> None:
         self._parameters = model.parameters
         self._trains_model = model.shadow_weights.trains_model
         self._on_edit = on_edit
+        self._is_step_skipped = is_step_skipped
+        self._read_script_step = read_script_step
         self._versions: list[int] | None = None
         self._steps = 0
         self._edited_at = [-MIN_STEPS_BETWEEN_EDITS] * len(model.parameters)
 
     def watch(self, patches: Patches) -> None:
-        patches.before_step(self._before_step)
-        patches.after_step(self._after_step)
+        patches.before_step(self._before_step, is_guard=True)
+        patches.after_step(self._after_step, is_guard=True)
 
     def _after_step(self, optimizer: Optimizer) -> None:
         if self._trains_model(optimizer):
             self._steps += 1
-            self._versions = list(map(attrgetter("_version"), self._parameters))
+            if self._versions is None or not self._is_step_skipped():
+                self._versions = list(map(attrgetter("_version"), self._parameters))
 
     def _before_step(self, optimizer: Optimizer) -> None:
         if self._versions is None or not self._trains_model(optimizer):
@@ -158,12 +170,13 @@ class EditObserver:
         versions = list(map(attrgetter("_version"), self._parameters))
         if versions == self._versions:
             return
-        edited = {}
+        edited, step = {}, self._read_script_step() or self._steps
         for index, (old, new) in enumerate(zip(self._versions, versions, strict=True)):
             if old != new:
-                if self._steps - self._edited_at[index] >= MIN_STEPS_BETWEEN_EDITS:
+                if step - self._edited_at[index] >= MIN_STEPS_BETWEEN_EDITS:
                     edited[index] = new - old
-                self._edited_at[index] = self._steps
+                self._edited_at[index] = step
+        self._versions = versions
         if edited:
             self._on_edit([index for index, num_writes in edited.items() if num_writes == 1])
 
@@ -187,8 +200,8 @@ class ConstraintObserver:
         self._num_edits = 0
 
     def watch(self, patches: Patches) -> None:
-        patches.before_step(self._end_probe)
-        patches.after_step(self._begin_probe)
+        patches.before_step(self._end_probe, is_guard=True)
+        patches.after_step(self._begin_probe, is_guard=True)
 
     def _begin_probe(self, optimizer: Optimizer) -> None:
         is_decided = self._model.project is not None or self._num_edits == NUM_CONSTRAINED_PROBES

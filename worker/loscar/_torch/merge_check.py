@@ -72,8 +72,8 @@ class MergeCheck:
 
     def watch(self, patches: Patches) -> None:
         """Start observing optimizer steps. Call this before adding a listener that merges after a step."""
-        patches.before_step(self._before_step)
-        patches.after_step(self._after_step)
+        patches.before_step(self._before_step, is_guard=True)
+        patches.after_step(self._after_step, is_guard=True)
         patches.callback(self.forget_merges)
 
     def forget_merges(self) -> None:

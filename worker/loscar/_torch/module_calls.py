@@ -81,10 +81,11 @@ def iter_tensors(value: Any, depth: int = 0) -> Iterator[Tensor]:
         return
 
     # Reduce the other containers to lists.
-    if type(value) not in (tuple, list, dict) and is_dataclass(value):
-        value = getattr(value, "__dict__", {})
-    if isinstance(value, Mapping):
-        value = [value[key] for key in sorted(value.keys(), key=str)]  # A TensorDict iterates over its rows.
-    if isinstance(value, list | tuple) and depth <= MAX_INPUT_DEPTH:
+    if type(value) not in (tuple, list):
+        if type(value) is not dict and is_dataclass(value):
+            value = getattr(value, "__dict__", {})
+        if type(value) is dict or isinstance(value, Mapping):  # The first test is much faster.
+            value = list(map(value.__getitem__, sorted(value.keys(), key=str)))  # A TensorDict iterates over its rows.
+    if isinstance(value, (list, tuple)) and depth <= MAX_INPUT_DEPTH:
         for item in value:
             yield from iter_tensors(item, depth + 1)

@@ -26,13 +26,13 @@ class Patches(ExitStack):
     thread_id: int | None = None
     is_closed = False
 
-    def before_step(self, listener: StepListener) -> None:
-        """Call `listener` before each step of any optimizer, in any thread."""
-        self.enter_context(pre_step_hook.listening(listener))
+    def before_step(self, listener: StepListener, *, is_guard: bool = False) -> None:
+        """Call `listener` before the steps of any optimizer, in any thread. Only a guard sees those on a fast path."""
+        self.enter_context(pre_step_hook.listening(listener, is_guard=is_guard))
 
-    def after_step(self, listener: StepListener) -> None:
-        """Call `listener` after each step of any optimizer, in any thread."""
-        self.enter_context(post_step_hook.listening(listener))
+    def after_step(self, listener: StepListener, *, is_guard: bool = False) -> None:
+        """Call `listener` after the steps of any optimizer, in any thread. Only a guard sees those on a fast path."""
+        self.enter_context(post_step_hook.listening(listener, is_guard=is_guard))
 
     def replace(self, owner: Any, name: str, handler: Callable[..., Any]) -> None:
         """Make the attribute `name` of `owner` call `handler(original, ...)`. `patch_table` must list it."""

@@ -7,7 +7,9 @@ silently train any other parameter on its own.
 from __future__ import annotations
 
 import logging
+import operator
 from collections.abc import Iterable, Mapping, Sequence
+from itertools import chain
 from typing import NoReturn
 
 import torch
@@ -50,13 +52,12 @@ class ModelChangeDetector:
             table for submodule in self._module.modules() for table in (submodule._parameters, submodule._modules)
         ]
         self._lengths = list(map(len, self._tables))
-        self._entries = [(table, name, value) for table in self._tables for name, value in table.items()]
+        self._filled_tables = list(filter(None, self._tables))
+        self._entries = [value for table in self._tables for value in table.values()]
 
     def _is_structure_unchanged(self) -> bool:
-        for table, name, value in self._entries:
-            if table.get(name) is not value:
-                return False
-        return self._lengths == list(map(len, self._tables))
+        values = chain.from_iterable(map(operator.methodcaller("values"), self._filled_tables))
+        return self._lengths == list(map(len, self._tables)) and all(map(operator.is_, values, self._entries))
 
     def iter_parameters(self) -> Iterable[Tensor]:
         """Return the items of `module.parameters()`, without its slow traversal if the structure is unchanged."""

@@ -7,58 +7,54 @@ from __future__ import annotations
 
 import threading
 import time
-from contextlib import AbstractContextManager
+
+
+class _Times:
+    """One thread's clock, which reads `offset_s` in a pause and otherwise `time.perf_counter() + offset_s`.
+
+    Attributes:
+        pauses: Whether each open context is a pause, the innermost last.
+    """
+
+    def __init__(self) -> None:
+        self.pauses = [False]
+        self.offset_s = 0.0
 
 
 class _Switch:
-    """A context that pauses or resumes one thread's clock. A step enters dozens, so this avoids a generator's cost."""
+    """A context that pauses or resumes one thread's clock. A step enters many, so this avoids a generator's cost."""
 
     def __init__(self, times: _Times, *, is_paused: bool) -> None:
         self._times = times
         self._is_paused = is_paused
 
     def __enter__(self) -> None:
-        self._times.count_pause()
-        self._times.pauses.append(self._is_paused)
+        times = self._times
+        times.offset_s += (self._is_paused - times.pauses[-1]) * time.perf_counter()
+        times.pauses.append(self._is_paused)
 
     def __exit__(self, *_: object) -> None:
-        self._times.count_pause()
-        self._times.pauses.pop()
-
-
-class _Times:
-    """The total of one thread's pauses, and whether each of its open contexts is a pause."""
-
-    def __init__(self) -> None:
-        self.pauses = [False]
-        self.paused_s = 0.0
-        self.counted_s = 0.0
-
-    def count_pause(self) -> None:
-        now_s = time.perf_counter()
-        if self.pauses[-1]:
-            self.paused_s += now_s - self.counted_s
-        self.counted_s = now_s
+        times = self._times
+        times.pauses.pop()
+        times.offset_s += (times.pauses[-1] - self._is_paused) * time.perf_counter()
 
 
 class ScriptClock(threading.local):
-    """Measures the time of the calling thread. Its contexts may be nested in any order."""
+    """Measures the time of the calling thread.
+
+    Attributes:
+        paused: A context in which the clock stands still.
+        running: A context in which the clock runs. The two contexts may be nested in any order.
+    """
 
     def __init__(self) -> None:
         self._times = _Times()
-        self._pause = _Switch(self._times, is_paused=True)
-        self._resume = _Switch(self._times, is_paused=False)
+        self.paused = _Switch(self._times, is_paused=True)
+        self.running = _Switch(self._times, is_paused=False)
 
     def read(self) -> float:
         """Return the seconds since an arbitrary moment, without the pauses."""
-        self._times.count_pause()
-        return self._times.counted_s - self._times.paused_s
-
-    def paused(self) -> AbstractContextManager[None]:
-        return self._pause
-
-    def running(self) -> AbstractContextManager[None]:
-        return self._resume
+        return self._times.offset_s + (0.0 if self._times.pauses[-1] else time.perf_counter())
 
 
 script_clock = ScriptClock()

@@ -8,8 +8,10 @@ from __future__ import annotations
 
 from contextlib import suppress
 from enum import IntEnum
+from itertools import filterfalse
 from typing import Any
 
+import torch
 from torch import Tensor
 
 from loscar._attach.deferred.safe_types import flatten, unflatten
@@ -17,7 +19,8 @@ from loscar._attach.deferred.stand_in import Call, Recorder, Slot, StandIn, load
 from loscar._torch.module_calls import iter_tensors
 
 WRITERS = {"setitem", "add", "sub", "mul", "div", "iadd", "isub", "imul", "idiv", "itruediv"}
-CASTS = {"to", "cuda", "cpu", "type", "float", "half", "bfloat16", "long"}
+TRANSFERS = {"to", "cuda", "cpu"}
+CASTS = TRANSFERS | {"type", "float", "half", "bfloat16", "long"}
 CONVERSIONS = CASTS | {"contiguous", "clone", "detach", "data"}
 SAME_SIZE = WRITERS | CONVERSIONS | {"eq", "ne", "flip", "roll", "rsub", "truediv"}
 DEFERRED = SAME_SIZE | {"getitem", "view", "reshape", "flatten", "squeeze", "unsqueeze", "permute", "transpose", "t"}
@@ -55,14 +58,12 @@ class DeferredBatch(Recorder):
         self.defer(call, [stand_in.slot for stand_in in stand_ins], structure)
         return unflatten(iter(stand_ins), structure)
 
-    def copy(self, stand_in: StandIn) -> Tensor:
-        slot = Slot(stand_in.slot.knows_size)
-        self.defer_copy(stand_in.slot, slot)
-        return self.make_stand_in(stand_in.template, slot)  # No operation writes to a template, so both can share it.
+    def copy(self, stand_in: StandIn) -> object:
+        return self.defer_copy(stand_in)
 
     def apply(self, call: Call) -> Any:
-        own = list(filter(self.owns, call.leaves))
-        others = [leaf for leaf in call.leaves if isinstance(leaf, Tensor) and not self.owns(leaf)]
+        own = list(filter(self.owns, call.tensors))
+        others = filterfalse(self.owns, call.tensors)
         if own and not call.unsafe_leaves and all(type(x) is Tensor and not x.requires_grad for x in others):
             with suppress(RuntimeError, IndexError):  # The arguments may not fit the earlier batch.
                 if (result := self._try_defer(call, own)) is not None:
@@ -88,7 +89,7 @@ class DeferredBatch(Recorder):
             return None
 
         # Run the operation on the templates to learn its result's dtype and shape.
-        if not isinstance(template := call.run(StandIn.peek), Tensor):
+        if not isinstance(template := _run_on_templates(call, own[0].template), Tensor):
             return None
         # A batch that already has the dtype and the device is returned as it is, unless its strides matter.
         if template is own[0].template and call.name in CASTS and "memory_format" not in call.kwargs:
@@ -98,9 +99,21 @@ class DeferredBatch(Recorder):
         return self.record(call, template, known if known is KnownSizes.ALL or keeps_length else KnownSizes.NONE)
 
 
+def _run_on_templates(call: Call, first: Tensor) -> Any:
+    """Return a tensor with the type and shape of a call's result, without a transfer between the host and a device."""
+    if call.name in TRANSFERS and len(call.tensors) == 1:
+        moved = call.run(lambda _: first.new_empty([0] * max(1, first.dim())))
+        if moved.device != first.device:
+            memory_format = call.kwargs.get("memory_format") or torch.preserve_format
+            return torch.empty_like(first, dtype=moved.dtype, device=moved.device, memory_format=memory_format)
+    return call.run(StandIn.peek)
+
+
 def count_samples(data: object) -> int:
     """Return the usual length of a batch's first tensor, or 0 if it is unknown. This never loads the batch."""
-    first = next((tensor for tensor in iter_tensors(data) if tensor.dim()), ())
-    if not isinstance(first, StandIn):
-        return len(first)
-    return len(first.peek()) if isinstance(first.recorder, DeferredBatch) and first.recorder.has_usual_length else 0
+    for tensor in iter_tensors(data):
+        known = tensor.peek() if isinstance(tensor, StandIn) else tensor
+        if known.dim():
+            is_usual = known is tensor or getattr(tensor.recorder, "has_usual_length", False)  # type: ignore[attr-defined]
+            return known.shape[0] if is_usual else 0
+    return 0

@@ -50,7 +50,7 @@ def derives_from(value: object, classes: set[tuple[str, str]]) -> bool:
 
 def is_dense_tensor(value: object) -> bool:
     """Return whether `value` is an ordinary tensor, to which the script has attached nothing."""
-    if type(value) is not Tensor or not all(name.startswith("_") for name in vars(value)):
+    if type(value) is not Tensor or (vars(value) and not all(name.startswith("_") for name in vars(value))):
         return False
     return value.layout is torch.strided and not (value.is_nested or value.is_quantized)
 
@@ -84,6 +84,8 @@ def _split_container(value: Any) -> tuple[tuple[Any, ...] | None, Iterable[Any]]
 
 def flatten(value: object) -> tuple[list[Any], Structure | None]:
     """Return the leaves of nested safe containers, and their structure. An unfamiliar container is a leaf."""
+    if isinstance(value, Tensor):
+        return [value], None
     leaves: list[Any] = []
     return leaves, _append_leaves(value, leaves)
 

@@ -11,17 +11,19 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext, suppress
-from functools import cached_property, partial
+from contextlib import nullcontext, suppress
+from functools import cache, lru_cache
+from itertools import repeat
+from operator import attrgetter
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
+from torch.nn import Parameter
 
 from loscar._attach.deferred.safe_types import (
     CONSTANTS,
     Structure,
-    describe_layout,
     flatten,
     flatten_arguments,
     flatten_like,
@@ -42,8 +44,16 @@ IN_PLACE_OPERATORS = {"setitem", "set", "iadd", "isub", "imul", "idiv", "itruedi
 
 ONE_ARGUMENT = flatten(((None,), {}))[1]
 
+_is_autocast_available = cache(torch.amp.is_autocast_available)
+
 MAX_COPIED_BYTES = 1 << 20
 """A deferred call copies its operands up to this size, and only refers to larger ones."""
+
+
+@lru_cache(maxsize=1024)
+def _describe_name(name: str) -> tuple[str, bool]:
+    """Return a function's name without surrounding underscores, and whether it changes its first argument."""
+    return name.strip("_"), name.strip("_") in IN_PLACE_OPERATORS or (name.endswith("_") and not name.endswith("__"))
 
 
 class Call:
@@ -52,6 +62,10 @@ class Call:
     Attributes:
         name: The name of the function or property, without surrounding underscores.
         leaves: The flattened arguments.
+        tensors: The tensors among the leaves.
+        constants: The immutable values among the leaves.
+        unsafe_leaves: The leaves with which the call cannot be deferred.
+        layout: A value that is equal for two calls if their arguments differ only in sizes and values.
         target: The argument that the call changes in place, or None.
     """
 
@@ -59,32 +73,39 @@ class Call:
         self.function, self.args, self.kwargs = function, args, kwargs or {}
         self.leaves, self.structure = flatten_arguments(args, self.kwargs)
         name = getattr(function, "__name__", "")
-        self.name = (getattr(function.__self__, "__name__", "") if name == "__get__" else name).strip("_")
-        is_in_place = self.name in IN_PLACE_OPERATORS or (name.endswith("_") and not name.endswith("__"))
+        self.name, is_in_place = _describe_name(
+            getattr(function.__self__, "__name__", "") if name == "__get__" else name
+        )
         self.target = args[0] if is_in_place and args else self.kwargs.get("out")
 
-    @cached_property
-    def layout(self) -> object:
+        # Each operation of a skipped pass needs all of these, so one loop collects them.
+        self.tensors: list[Any] = []
+        self.constants: list[object] = []
+        self.unsafe_leaves: list[Any] = []
+        types: list[object] = []
         with DisableTorchFunctionSubclass():
-            return describe_layout([x.peek() if isinstance(x, StandIn) else x for x in self.leaves], self.structure)
-
-    @property
-    def constants(self) -> list[object]:
-        return [leaf for leaf in self.leaves if isinstance(leaf, CONSTANTS)]
-
-    @cached_property
-    def unsafe_leaves(self) -> list[Any]:
-        """The arguments with which the call cannot be deferred."""
-        safe_classes = TrackedTensor, torch.nn.Parameter, *CONSTANTS
-        return [leaf for leaf in self.leaves if not (isinstance(leaf, safe_classes) or is_dense_tensor(leaf))]
+            for leaf in self.leaves:
+                if isinstance(leaf, Tensor):
+                    self.tensors.append(leaf)
+                    known = leaf.peek() if isinstance(leaf, StandIn) else leaf
+                    types.append((known.dtype, known.dim()))
+                    is_safe = isinstance(leaf, TrackedTensor) or is_dense_tensor(leaf) or isinstance(leaf, Parameter)
+                else:
+                    types.append(type(leaf))
+                    if is_safe := isinstance(leaf, CONSTANTS):
+                        self.constants.append(leaf)
+                if not is_safe:
+                    self.unsafe_leaves.append(leaf)
+        self.layout = self.structure, types
 
     def run(self, convert: Callable[[StandIn], Any]) -> Any:
         """Call the function, with the results of `convert` in place of the stand-ins."""
-        leaves = [convert(leaf) if isinstance(leaf, StandIn) else leaf for leaf in self.leaves]
-        if needs_dispatch := any(hasattr(leaf, "__torch_function__") for leaf in self.unsafe_leaves):
-            leaves = list(map(as_plain, leaves))
-        args, kwargs = unflatten(iter(leaves), self.structure)
-        with nullcontext() if needs_dispatch else DisableTorchFunctionSubclass(), script_clock.running():
+        args, kwargs = self.args, self.kwargs
+        needs_dispatch = any(map(hasattr, self.unsafe_leaves, repeat("__torch_function__")))
+        if needs_dispatch or any(map(isinstance, self.tensors, repeat(StandIn))):
+            leaves = [convert(leaf) if isinstance(leaf, StandIn) else leaf for leaf in self.leaves]
+            args, kwargs = unflatten(map(as_plain, leaves) if needs_dispatch else iter(leaves), self.structure)
+        with nullcontext() if needs_dispatch else DisableTorchFunctionSubclass(), script_clock.running:
             return self.function(*args, **kwargs)
 
 
@@ -111,15 +132,8 @@ class TrackedTensor(Tensor):
         if function in TYPE_READERS and not kwargs:
             with DisableTorchFunctionSubclass():
                 return function(args[0].peek() if isinstance(args[0], StandIn) else args[0], *args[1:])
-        call = Call(function, args, kwargs)
-        if call.name in SHAPE_READERS and _reads_known_sizes(call):
-            return call.run(StandIn.peek)
-        # Other code can create instances too, for example with `type(tensor)(values)`. Those have no recorder.
-        recorders = [x.recorder for x in call.leaves if isinstance(x, TrackedTensor) and hasattr(x, "recorder")]
-        if not recorders or function in torch.overrides.get_default_nowrap_functions():  # Such as `grad`.
-            return call.run(StandIn.load)
-        with script_clock.paused():
-            return max(recorders, key=lambda recorder: recorder.priority).apply(call)
+        recorder = vars(args[0]).get("recorder") if args and isinstance(args[0], TrackedTensor) else None
+        return (dispatch if recorder is None else recorder.dispatch)(function, args, kwargs or {})
 
     def backward(self, *args: Any, **kwargs: Any) -> None:
         """Call `backward` from the same frames as an ordinary tensor does, because they identify a training pass."""
@@ -170,6 +184,19 @@ class StandIn(TrackedTensor):
         return self.slot.value
 
 
+def dispatch(function: Any, args: Any, kwargs: Any) -> Any:
+    """Pass an operation on tracked tensors to the recorder that applies it, unless it only reads what is known."""
+    call = Call(function, args, kwargs)
+    if call.name in SHAPE_READERS and _reads_known_sizes(call):
+        return call.run(StandIn.peek)
+    # Other code can create instances too, for example with `type(tensor)(values)`. Those have no recorder.
+    recorders = [x.recorder for x in call.tensors if isinstance(x, TrackedTensor) and hasattr(x, "recorder")]
+    if not recorders or function in torch.overrides.get_default_nowrap_functions():  # Such as `grad`.
+        return call.run(StandIn.load)
+    with script_clock.paused:
+        return max(recorders, key=attrgetter("priority")).apply(call)
+
+
 def _reads_known_sizes(call: Call) -> bool:
     tensor, *dimensions = [*call.leaves, 0] if call.name == "len" else call.leaves
     if not is_pending(tensor):
@@ -206,16 +233,29 @@ class _BorrowedTensor:
         return self._tensor
 
 
-class _DeferredCall(NamedTuple):
+class _CopiedResult(NamedTuple):
+    """A result that another recorder computes once a deferred call needs it."""
+
+    recorder: Recorder
+    slot: Slot
+
+    @property
+    def value(self) -> Any:
+        if self.slot.value is None:
+            self.recorder.compute()
+        return self.slot.value
+
+
+class DeferredCall(NamedTuple):
     """A call whose `leaves` have slots in place of their stand-ins, with a slot for each leaf of its result."""
 
-    function: Callable[..., Any]
+    function: Any
     leaves: list[Any]
     structure: Structure | None
     slots: list[Slot]
     result_structure: Structure | None
     is_grad_enabled: bool
-    autocast: Callable[[], AbstractContextManager[Any]]
+    autocast: tuple[str, torch.dtype, bool] | None  # The arguments of `torch.autocast`.
 
 
 class Recorder:
@@ -223,12 +263,18 @@ class Recorder:
 
     Attributes:
         priority: Of the recorders of an operation's arguments, the one with the highest priority applies it.
+        dispatch: First receives the operations whose first argument is one of this recorder's tensors.
     """
 
     priority = 0
 
     def __init__(self) -> None:
-        self._calls: deque[_DeferredCall] = deque()
+        self.dispatch = dispatch
+        self._calls: deque[DeferredCall] = deque()
+
+    @property
+    def last_deferred(self) -> DeferredCall:
+        return self._calls[-1]
 
     def apply(self, call: Call) -> Any:
         """Defer or run an operation on this recorder's tensors, and return its result."""
@@ -242,59 +288,53 @@ class Recorder:
         vars(stand_in).update(recorder=self, slot=slot, template=template)
         return stand_in
 
-    def copy(self, stand_in: StandIn) -> Tensor:
-        """Return a tensor that keeps the values of one of this recorder's stand-ins if the script overwrites it."""
+    def copy(self, stand_in: StandIn) -> object:
+        """Return an operand that keeps the values of one of this recorder's stand-ins if the script overwrites it."""
         return stand_in if stand_in.requires_grad else stand_in.clone()
 
     def defer(self, call: Call, slots: list[Slot], structure: Structure | None = None) -> None:
         """Remember a call, whose result has the given `structure` and a leaf for each slot."""
-
-        def keep(leaf: Any) -> Any:
-            if self.owns(leaf):
-                return leaf.slot
-            if is_pending(leaf):
-                return leaf.recorder.copy(leaf)
-            leaf = as_plain(leaf)
-            # The script may overwrite an operand before the call runs. A copy would be useless to `autograd.grad`.
-            is_data = isinstance(leaf, Tensor) and not (leaf.requires_grad or isinstance(leaf, torch.nn.Parameter))
-            if not is_data:
-                return leaf
-            return leaf.clone() if leaf.nbytes <= MAX_COPIED_BYTES else _BorrowedTensor(leaf)
-
+        leaves = [self._keep(leaf) if isinstance(leaf, Tensor) else leaf for leaf in call.leaves]
         with DisableTorchFunctionSubclass():
-            device = next((leaf.device.type for leaf in call.leaves if isinstance(leaf, Tensor)), "cpu")
-        autocast: Callable[[], AbstractContextManager[Any]] = nullcontext
-        if torch.amp.is_autocast_available(device):
-            settings = torch.get_autocast_dtype(device), torch.is_autocast_enabled(device)
-            autocast = partial(torch.autocast, device, *settings, cache_enabled=False)
-        leaves, has_grad = list(map(keep, call.leaves)), torch.is_grad_enabled()
-        self._calls.append(_DeferredCall(call.function, leaves, call.structure, slots, structure, has_grad, autocast))
+            autocast = read_autocast(call.tensors[0] if call.tensors else None)
+        has_grad = torch.is_grad_enabled()
+        self._calls.append(DeferredCall(call.function, leaves, call.structure, slots, structure, has_grad, autocast))
 
-    def defer_copy(self, source: Slot, target: Slot) -> None:
-        """Remember to clone a result that has no gradient. Every skipped pass does so, and `defer` is too slow."""
-        self._calls.append(
-            _DeferredCall(
-                Tensor.clone,
-                [source],
-                ONE_ARGUMENT,
-                [target],
-                result_structure=None,
-                is_grad_enabled=False,
-                autocast=nullcontext,
-            )
-        )
+    def defer_like(self, model: DeferredCall, function: Any, leaves: list[Any], slot: Slot) -> None:
+        """Remember a call with one result, whose arguments have the structure and the modes of an earlier call's."""
+        leaves = [self._keep(leaf) if isinstance(leaf, Tensor) else leaf for leaf in leaves]
+        self._calls.append(DeferredCall(function, leaves, model.structure, [slot], None, *model[-2:]))
+
+    def _keep(self, tensor: Any) -> object:
+        """Return the operand with which a deferred call will see the values that `tensor` has now."""
+        if isinstance(tensor, StandIn) and tensor.slot.value is None:
+            return tensor.slot if tensor.recorder is self else tensor.recorder.copy(tensor)
+
+        # The script may overwrite an operand before the call runs. A copy would be useless to `autograd.grad`.
+        plain = as_plain(tensor)
+        if plain.requires_grad or isinstance(plain, Parameter):
+            return plain
+        return plain.clone() if plain.nbytes <= MAX_COPIED_BYTES else _BorrowedTensor(plain)
+
+    def defer_copy(self, stand_in: StandIn) -> object:
+        """Return an operand with a clone of a result without a gradient. `defer` is too slow for each skipped pass."""
+        slot = Slot(stand_in.slot.knows_size)
+        self._calls.append(DeferredCall(Tensor.clone, [stand_in.slot], ONE_ARGUMENT, [slot], None, False, None))
+        return _CopiedResult(self, slot)
 
     def compute(self) -> None:
         """Run the deferred calls. Raises ConfigError if an operand or the structure of a result has changed."""
         while self._calls:
             call = self._calls[0]
-            leaves = (x.value if isinstance(x, Slot | _BorrowedTensor) else as_plain(x) for x in call.leaves)
+            leaves = (
+                x.value if isinstance(x, Slot | _BorrowedTensor | _CopiedResult) else as_plain(x) for x in call.leaves
+            )
             args, kwargs = unflatten(leaves, call.structure)
             with (
                 torch.inference_mode(mode=False),
                 torch.set_grad_enabled(call.is_grad_enabled),
-                call.autocast(),
-                script_clock.running(),
+                nullcontext() if call.autocast is None else torch.autocast(*call.autocast, cache_enabled=False),
+                script_clock.running,
             ):
                 result = call.function(*args, **kwargs)
             try:
@@ -307,6 +347,14 @@ class Recorder:
             for slot, value in zip(call.slots, values, strict=False):
                 slot.value = value
             self._calls.popleft()
+
+
+def read_autocast(tensor: Tensor | None) -> tuple[str, torch.dtype, bool] | None:
+    """Return the current arguments of `torch.autocast` for the device of `tensor` or for the CPU, if it has any."""
+    device = "cpu" if tensor is None or tensor.is_cpu else tensor.device.type
+    if not _is_autocast_available(device):
+        return None
+    return device, torch.get_autocast_dtype(device), torch.is_autocast_enabled(device)
 
 
 def is_pending(value: object) -> bool:

@@ -9,22 +9,22 @@ The training thread owns these objects.
 
 from __future__ import annotations
 
-import random
 import secrets
 import threading
 import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Sized
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import chain
+from operator import attrgetter
 from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary, WeakValueDictionary
 
-import numpy as np
 import torch
-from torch.utils.data import BatchSampler, DataLoader, IterableDataset, RandomSampler
+from torch import Tensor
+from torch.utils.data import BatchSampler, DataLoader, IterableDataset, RandomSampler, TensorDataset, default_collate
 
 from loscar._attach.deferred.deferred_batch import DeferredBatch, KnownSizes, count_samples
 from loscar._attach.deferred.safe_types import describe_layout, describe_type, flatten, is_dense_tensor, unflatten
@@ -34,7 +34,7 @@ from loscar._attach.loops.interception import CallSite, call_site
 from loscar._attach.loops.loop import Loop
 from loscar._attach.loops.script_history import ScriptHistory
 from loscar._attach.loops.skipping_cost import Obstacle
-from loscar._attach.random_numbers import use_numpy_generator
+from loscar._attach.random_numbers import call_seeded, seed_generators
 from loscar._attach.splitting.batch_fingerprint import DatasetReader, SampleSelection, digest_indices, has_same_samples
 from loscar._torch.patches import Patches
 from loscar._torch.private_api import ExceptionWrapper, LoaderIterator, MapDatasetFetcher
@@ -52,30 +52,8 @@ MAX_PREFETCH_WINDOWS = 8
 MAX_READ_AHEAD = 256
 """Number of batches by which a script may read ahead of its passes before their samples count as unknown."""
 
-_spare_generators: list[np.random.MT19937] = []
 
-
-def _seed_generators(seed: int, result: object = None) -> object:
-    """Seed the global generators and return `result`, which an unpickled `_Request` thereby becomes."""
-    random.seed(seed)
-    np.random.seed(seed)
-    torch.default_generator.manual_seed(seed)
-    return result
-
-
-@contextmanager
-def _seeded(seed: int) -> Iterator[None]:
-    python_state, torch_state = random.getstate(), torch.get_rng_state()
-    # A dataset may read from another loader, and each level needs a generator of its own. Creating one is slow.
-    generator = _spare_generators.pop() if _spare_generators else np.random.MT19937(0)
-    try:
-        with use_numpy_generator(generator):
-            _seed_generators(seed)
-            yield
-    finally:
-        _spare_generators.append(generator)
-        random.setstate(python_state)
-        torch.set_rng_state(torch_state)
+_describe_tensor = attrgetter("shape", "dtype", "device", "requires_grad")
 
 
 class _Request(NamedTuple):
@@ -86,7 +64,7 @@ class _Request(NamedTuple):
     is_deferred: bool = False
 
     def __reduce__(self) -> Any:
-        return _seed_generators, (self.seed, self.indices)
+        return seed_generators, (self.seed, self.indices)
 
 
 @dataclass
@@ -95,14 +73,16 @@ class _Source:
 
     Attributes:
         is_training: Whether a training pass has followed one of the batches.
-        template: The latest batch of the usual `size`, or None.
+        template: A batch of the usual `size`, or None.
+        description: The structure, types and shapes of the latest batch. Another such batch shows nothing new.
         is_checked: Whether a batch was loaded twice, to see that its indices and its seed determine it.
         obstacle: Why all batches are loaded, or None.
-        unloaded: The deferred batches whose stand-ins the script still holds.
+        unloaded: The deferred batches of a loader with processes whose stand-ins the script still holds.
     """
 
     is_training: bool = False
     template: object = None
+    description: object = None
     size: int = 0
     known_sizes: KnownSizes = KnownSizes.ALL
     has_usual_length: bool = True
@@ -117,6 +97,11 @@ class _Source:
             return
 
         tensors, structure = flatten(batch)
+        is_dense = all(map(is_dense_tensor, tensors))
+        description = (structure, list(map(_describe_tensor, tensors))) if is_dense else None
+        if self.is_checked and description == self.description:
+            return
+        self.description = description
         if unsafe := [leaf for leaf in tensors if not is_dense_tensor(leaf) or leaf.requires_grad]:
             self.obstacle = Obstacle(f"the loader yields {describe_type(unsafe[0])}", TENSORS_REMEDY)
             return
@@ -144,17 +129,19 @@ class _Source:
         elif not has_same_samples(batch, reload(), self.template):
             self.obstacle = Obstacle("the dataset has a state or a generator of its own", "use the global generators")
 
-    def make_stand_in(self, load: Callable[[], object]) -> Any:
+    def make_stand_in(self, load: Callable[[], object], *, needs_processes: bool) -> Any:
         key = object()
 
         def load_late() -> object:
-            self.late_loads += self.unloaded.pop(key, None) is not None
+            self.late_loads += not needs_processes or self.unloaded.pop(key, None) is not None
             if self.late_loads > MAX_LATE_LOADS:
                 self.obstacle = Obstacle("their values or sizes are read outside of the skipped code")
             return load()
 
         self.late_loads = max(0.0, self.late_loads - LATE_LOADS_PER_STAND_IN)
-        batch = self.unloaded[key] = DeferredBatch(has_usual_length=self.has_usual_length)
+        batch = DeferredBatch(has_usual_length=self.has_usual_length)
+        if needs_processes:
+            self.unloaded[key] = batch
         return batch.record(Call(load_late), self.template, self.known_sizes)
 
     def release_processes(self, iterator: Any) -> None:
@@ -172,6 +159,8 @@ class _Epoch:
 
     Attributes:
         requests: The batches that have been drawn, but not yielded.
+        is_standard: Whether the iterator is one of PyTorch's own, and forms batches from lists of indices.
+        may_be_random: Whether loading may draw random numbers. Otherwise seeding would take longer than loading.
         stream: A number that distinguishes the random numbers of the training epochs that begin in the same step, or
             None before the first seeded batch.
         reader_id: The thread that has taken the latest batch, or None if it had turned gradients off.
@@ -182,6 +171,8 @@ class _Epoch:
     first_pass: int
     first_step: int
     requests: deque[_Request]
+    is_standard: bool
+    may_be_random: bool
     length: int | None = None
     stream: int | None = None
     reader_id: int | None = None
@@ -233,6 +224,11 @@ def _is_standard(iterator: object) -> bool:
     return type(iterator).__module__ == DataLoader.__module__
 
 
+def _call_for_script(load: Callable[[Any], Any], iterator: Any) -> Any:
+    with script_clock.running:
+        return load(iterator)
+
+
 def _can_load_samples(iterator: Any) -> bool:
     """Return whether `_load_batch` takes any list of indices, and loads it in a process that the dataset expects."""
     return iterator._auto_collation and (
@@ -269,8 +265,7 @@ def _load_batch(iterator: Any, indices: Any, seed: int = 0) -> Any:
         fetcher: Any = MapDatasetFetcher(
             iterator._dataset, iterator._auto_collation, iterator._collate_fn, drop_last=False
         )
-        with _seeded(seed):
-            return fetcher.fetch(indices)
+        return call_seeded(seed, fetcher.fetch, indices)
     own_task = -seed  # The iterator's tasks count up from 0.
     iterator._index_queues[0].put((own_task, _Request(indices, seed)))
     task, batch = iterator._get_data()
@@ -296,7 +291,6 @@ class BatchLoading:
         self._epochs: WeakKeyDictionary[Any, _Epoch] = WeakKeyDictionary()
         self._sources: WeakKeyDictionary[object, dict[CallSite, _Source]] = WeakKeyDictionary()  # By sampler.
         self._streams: defaultdict[int, dict[object, int]] = defaultdict(dict)  # By the first step of their epochs.
-        self._seeding = ExitStack()
         history.find_datasets = self._find_datasets
         patches.callback(self._request_deferred)
         patches.replace(LoaderIterator, "_next_index", self._on_next_indices)
@@ -317,59 +311,62 @@ class BatchLoading:
 
     def _find_epoch(self, iterator: Any) -> _Epoch | None:
         """Return the iterator's current epoch, or None if the indices do not tell what it will yield."""
+        epoch = self._epochs.get(iterator)
+        if epoch is not None and epoch.sampler is iterator._sampler_iter:  # Persistent workers reuse their iterator.
+            return epoch
         dataset = iterator._dataset
         is_map = isinstance(dataset, Sized) and not isinstance(dataset, IterableDataset)
         if not (is_map and getattr(iterator, "_in_order", True)):
             return None
-        epoch = self._epochs.get(iterator)
-        if epoch is None or epoch.sampler is not iterator._sampler_iter:  # Persistent workers reuse their iterator.
-            site = tuple(line for line in call_site() if line[0] != torch.utils.data.dataloader.__file__)
-            source = _Source()
-            with suppress(TypeError):  # The sampler may be a list.
-                source = self._sources.setdefault(iterator._index_sampler, {}).setdefault(site, source)
-            source.release_processes(iterator)  # The script may have left the previous epoch early.
-            # The epoch may be older than the patch.
-            first_pass = self._count_passes() - iterator._num_yielded
-            requests = deque([_Request()] * (getattr(iterator, "_send_idx", 0) - iterator._num_yielded))
-            loop = self._get_loop()
-            epoch = _Epoch(
-                iterator._sampler_iter, source, first_pass, loop.position.steps_taken if loop else 0, requests
-            )
-            self._epochs[iterator] = epoch
+
+        site = tuple(line for line in call_site() if line[0] != torch.utils.data.dataloader.__file__)
+        source = _Source()
+        with suppress(TypeError):  # The sampler may be a list.
+            source = self._sources.setdefault(iterator._index_sampler, {}).setdefault(site, source)
+        source.release_processes(iterator)  # The script may have left the previous epoch early.
+
+        # The epoch may be older than the patch.
+        first_pass = self._count_passes() - iterator._num_yielded
+        requests = deque([_Request()] * (getattr(iterator, "_send_idx", 0) - iterator._num_yielded))
+        first_step = loop.position.steps_taken if (loop := self._get_loop()) else 0
+        is_standard = _is_standard(iterator) and iterator._auto_collation
+        may_be_random = type(dataset) not in (Tensor, TensorDataset) or iterator._collate_fn is not default_collate
+        epoch = self._epochs[iterator] = _Epoch(
+            iterator._sampler_iter, source, first_pass, first_step, requests, is_standard, may_be_random
+        )
         return epoch
 
     def _on_next_indices(self, draw: Callable[[LoaderIterator], Any], iterator: Any) -> object:
         epoch = self._find_epoch(iterator)
         if epoch is None:
             return draw(iterator)
+        if epoch.requests and epoch.is_standard and not iterator._num_workers:  # `_load_here` has drawn them.
+            return epoch.requests[0].indices
         loop = self._get_loop()
         if not epoch.may_draw(iterator, loop):
             raise StopIteration  # The iterator then loads nothing, and `_load_unless_deferred` asks again.
 
-        # The sampler always runs, so that all workers see the same order of samples.
-        indices = draw(iterator)
-        number, source = iterator._num_yielded + len(epoch.requests), epoch.source
-        is_standard = _is_standard(iterator) and iterator._auto_collation
-        if not (source.is_training and is_standard and isinstance(indices, Sized)):
-            epoch.requests.append(_Request(indices))
-            return indices
-
-        seed = self._choose_seed(iterator, epoch, number, indices)
-        # The first batch shows whether the epoch has other shapes, and Lightning's loop may have to compute it.
-        can_defer = number > 0 and source.is_checked and not source.obstacle and len(indices) == source.size
-        is_deferred = (
-            can_defer and loop is not None and loop.will_skip(epoch.first_pass + number - loop.position.total_passes)
-        )
-        epoch.requests.append(_Request(indices, seed, is_deferred))
-        if is_deferred:
+        request = self._add_request(iterator, epoch, loop, draw(iterator))
+        if request.is_deferred:
             raise StopIteration
+        # A loader's process seeds its generators from the request.
+        return request if request.seed and iterator._num_workers else request.indices
 
-        # A loader's process seeds its own generators from the request. Without processes, they are seeded here.
-        if iterator._num_workers:
-            return epoch.requests[-1]
-        with script_clock.paused():
-            self._seeding.enter_context(_seeded(seed))
-        return indices
+    def _add_request(self, iterator: Any, epoch: _Epoch, loop: Loop | None, indices: Any) -> _Request:
+        """Decide how a batch is loaded. The sampler draws the indices of all batches, to keep their order."""
+        number, source = iterator._num_yielded + len(epoch.requests), epoch.source
+        request = _Request(indices)
+        if source.is_training and epoch.is_standard and hasattr(indices, "__len__"):
+            # The first batch shows whether the epoch has other shapes, and Lightning's loop may have to compute it.
+            can_defer = number > 0 and source.is_checked and not source.obstacle and len(indices) == source.size
+            is_deferred = (
+                can_defer
+                and loop is not None
+                and loop.will_skip(epoch.first_pass + number - loop.position.total_passes)
+            )
+            request = _Request(indices, self._choose_seed(iterator, epoch, number, indices), is_deferred)
+        epoch.requests.append(request)
+        return request
 
     def _choose_seed(self, iterator: Any, epoch: _Epoch, number: int, indices: Any) -> int:
         """Return the seed with which every machine loads the epoch's batch of this `number`."""
@@ -379,6 +376,8 @@ class BatchLoading:
             origin = iterator._base_seed if iterator._num_workers else object()
             streams = self._streams[epoch.first_step]
             epoch.stream = streams.setdefault(origin, len(streams))
+        if not epoch.may_be_random:
+            return 1
         batch_key = torch.initial_seed(), epoch.first_step, epoch.stream, number, digest_indices(indices)
         return 1 + hash(batch_key) % (2**32 - 1)  # NumPy takes 32 bits, and 0 stands for no seed.
 
@@ -388,7 +387,7 @@ class BatchLoading:
         if epoch is None:
             request, batch = _Request(), load(iterator)
         else:
-            with script_clock.paused():
+            with script_clock.paused:
                 request, batch = self._take_batch(load, iterator, epoch, loop)
             epoch.reader_id = threading.get_ident() if torch.is_grad_enabled() else None
         if loop is not None and torch.is_grad_enabled():
@@ -406,7 +405,7 @@ class BatchLoading:
                     next_indices,
                     begins_epoch=iterator._num_yielded == 1,
                 )
-                if length := epoch.count_batches(iterator):
+                if length := epoch.length or epoch.count_batches(iterator):
                     history.loader_position = iterator._num_yielded - 1, length
         return batch
 
@@ -414,35 +413,52 @@ class BatchLoading:
         self, load: Callable[[Any], Any], iterator: Any, epoch: _Epoch, loop: Loop | None
     ) -> tuple[_Request, Any]:
         """Return the epoch's next request, and its batch or a stand-in for that batch."""
-        if iterator._num_yielded:
-            epoch.source.is_training |= self._count_passes() > epoch.first_pass
-        if not epoch.requests:  # An iterator with processes draws ahead, so its epoch is over.
-            epoch.source.release_processes(iterator)
+        if iterator._num_yielded and not epoch.source.is_training:
+            epoch.source.is_training = self._count_passes() > epoch.first_pass
         started_s = time.perf_counter()
-        request, batch = self._load_unless_deferred(load, iterator, epoch)
+        if epoch.is_standard and not iterator._num_workers:
+            request, batch = self._load_here(load, iterator, epoch, loop)
+        else:
+            request, batch = self._load_unless_deferred(load, iterator, epoch)
         reload = partial(_load_batch, iterator, request.indices, request.seed)
         if request.is_deferred:
-            return request, epoch.source.make_stand_in(reload)
+            return request, epoch.source.make_stand_in(reload, needs_processes=iterator._num_workers > 0)
         if request.seed and loop is not None and loop.may_skip:
-            if loop.splitter is not None and not epoch.source.obstacle:
-                loop.splitter.timer.record_loading(time.perf_counter() - started_s)
+            if (splitter := loop.splitter) is not None and not epoch.source.obstacle:
+                splitter.timer.record_loading(time.perf_counter() - started_s)
             epoch.source.learn_from(iterator, batch, len(request.indices), reload)
             loop.skipping_cost.loading = epoch.source.obstacle or loop.skipping_cost.loading
         return request, batch
 
+    def _load_here(
+        self, load: Callable[[Any], Any], iterator: Any, epoch: _Epoch, loop: Loop | None
+    ) -> tuple[_Request, Any]:
+        """Return the next request of an iterator without processes, and its batch unless that is deferred."""
+        with script_clock.running:
+            indices = next(iterator._sampler_iter)
+        request = self._add_request(iterator, epoch, loop, indices)
+        try:
+            if request.is_deferred:
+                iterator._num_yielded += 1
+                return request, None
+            if request.seed and epoch.may_be_random:
+                return request, call_seeded(request.seed, partial(_call_for_script, load), iterator)
+            return request, _call_for_script(load, iterator)
+        finally:
+            epoch.requests.clear()
+
     def _load_unless_deferred(self, load: Callable[[Any], Any], iterator: Any, epoch: _Epoch) -> tuple[_Request, Any]:
         requests, batch = epoch.requests, None
+        if not requests:  # An iterator with processes draws ahead, so its epoch is over.
+            epoch.source.release_processes(iterator)
         try:
             if not (requests and requests[0].is_deferred):
-                with script_clock.running():
-                    batch = load(iterator)
+                batch = _call_for_script(load, iterator)
         except StopIteration:
             if not (requests and requests[0].is_deferred):
                 raise
         finally:
             request = requests.popleft() if requests else _Request()
-            if request.seed:
-                self._seeding.close()
             iterator._num_yielded += request.is_deferred
             num_drawn = -1
             while len(requests) > num_drawn and _count_free_slots(iterator):
@@ -459,3 +475,4 @@ class BatchLoading:
                 for _ in range(_count_free_slots(iterator)):
                     iterator._try_put_index()
         self._sources.clear()
+        self._get_loop = lambda: None  # The session keeps `find_datasets`, which must not keep the loop's model alive.

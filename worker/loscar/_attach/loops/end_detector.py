@@ -33,9 +33,6 @@ from loscar._torch.weight_files import MODEL_WRITERS
 
 log = logging.getLogger("loscar.worker")
 
-ESTIMATE_INTERVAL_STEPS = 16
-"""Steps between two estimates of the script's length, after the first ones."""
-
 NUM_RECURSIVE_ARGUMENTS = 4
 
 MODEL_READERS = "state_dict", "__getstate__", "load_state_dict", "eval", "named_modules", "named_children"
@@ -143,11 +140,11 @@ class EndDetector:
         """Extrapolate the script's length after `num_steps` steps, for the progress bar. It never ends the run.
 
         Returns:
-            The number of steps, 0 if it is unknown, or None if no new estimate is due.
+            The number of steps, 0 if it is unknown, or None before the first step.
         """
         first_step, step = self._splitter.settings.first_step, self._position.step
         own_steps = num_steps - first_step
-        if own_steps <= 0 or (own_steps > ESTIMATE_INTERVAL_STEPS and own_steps % ESTIMATE_INTERVAL_STEPS):
+        if own_steps <= 0:
             return None
         if fraction := self.loops.completed_fraction(self._history.loader_position):
             return first_step + round(own_steps / fraction)

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Callable, Iterable
+from operator import itemgetter
 from pathlib import Path
+from types import FrameType
 from typing import Any
 
 import torch
@@ -15,22 +18,31 @@ from loscar._torch.frames import iter_frames
 
 CallSite = tuple[tuple[str, int], ...]
 
-_OWN_DIRECTORY = str(Path(__file__).parents[1])
+_OWN_DIRECTORY = f"{Path(__file__).parents[2]}{os.sep}"
+_TORCH_DIRECTORY = f"{Path(torch.__file__).parent}{os.sep}"
 
 
 def call_site() -> CallSite:
     """Return a key that is equal for two calls if they come from the same line through the same chain of calls."""
     lines = []
-    for frame in iter_frames(sys._getframe(1)):
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None:  # Every step comes here several times, and `iter_frames` would double the cost.
         filename = frame.f_code.co_filename  # Each use of `f_code` runs the audit hook of `FileWatcher`.
         if not filename.startswith(_OWN_DIRECTORY):
             lines.append((filename, frame.f_lineno))
+        frame = frame.f_back
     return tuple(lines)
+
+
+def describe_site(site: CallSite) -> str:
+    """Return the innermost line of a call site outside of PyTorch, such as "train.py:12"."""
+    lines = (f"{Path(filename).name}:{line}" for filename, line in site if not filename.startswith(_TORCH_DIRECTORY))
+    return next(lines, "an unknown line")
 
 
 def module_depth(site: CallSite) -> int:
     """Return a number that grows with each call of a module that encloses `site`."""
-    return [filename for filename, _ in site].count(nn.modules.module.__file__)
+    return list(map(itemgetter(0), site)).count(nn.modules.module.__file__)
 
 
 def is_tuning() -> bool:
@@ -47,7 +59,7 @@ class ModuleInterceptor:
 
     def __init__(self, parameters: Iterable[Tensor], handler: Callable[[nn.Module, Any, Any, Any], Any]) -> None:
         self._trained_ids = set(map(id, parameters))
-        self._handler = handler
+        self.handler = handler
         self._original_calls: dict[nn.Module, Callable[..., Any] | None] = {}
         self._uncalled: set[nn.Module] = set()
         owners = list(filter(self._is_trained, live_instances(nn.Module)))
@@ -89,7 +101,7 @@ class ModuleInterceptor:
                 return call(*args, **kwargs)
             if torch.is_grad_enabled():
                 self._uncalled.discard(module)
-            return self._handler(module, call, args, kwargs)
+            return self.handler(module, call, args, kwargs)
 
         # Unlike a hook or a replaced `forward`, this attribute is left out of pickles and deep copies.
         # `setattr` would not do: wrappers, such as Lightning Fabric's, pass it on to the module that they call.

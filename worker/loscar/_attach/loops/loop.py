@@ -22,6 +22,7 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
 from loscar._attach.deferred.stand_in import has_stand_ins, load_stand_ins
 from loscar._attach.life_cycle import Phase
+from loscar._attach.loops.call_record import CallRecord
 from loscar._attach.loops.end_detector import EndDetector
 from loscar._attach.loops.interception import CallSite
 from loscar._attach.loops.loop_end import TrainingLoops
@@ -36,6 +37,7 @@ from loscar._attach.splitting.local_state import LocalState
 from loscar._attach.splitting.script_settings import describe_script
 from loscar._attach.splitting.work_splitting import ASK_REMEDY, LoopSettings, WorkSplitter, cannot_split_error
 from loscar._sync.worker import Worker
+from loscar._torch.optimizer_hooks import StepPath, set_path_chooser
 from loscar._torch.patches import Patches
 from loscar._torch.private_api import pytree
 from loscar._torch.script_clock import script_clock
@@ -73,6 +75,7 @@ class Loop:
         log_note: What to tell the user once about the numbers that the script logs while it shares its passes.
 
     Attributes:
+        call_record: Chooses the path of each step, while the run splits the work.
         is_skipping: Whether the latest pass was skipped, so that its outputs are missing or belong to another batch.
         has_run_model: Whether the model may have changed its buffers since the gate last reset this attribute.
         random_numbers: The generators for code that only some machines run.
@@ -92,6 +95,7 @@ class Loop:
         log_note: str,
     ) -> None:
         self.position = position
+        self.call_record = CallRecord()
         self.is_skipping = False
         self.has_run_model = True
         self.random_numbers = OwnRandomNumbers(1 + worker.status.slot, worker.flat_model.parameters[0].device)
@@ -121,6 +125,7 @@ class Loop:
             self._worker, self._history.life, LoopSettings(first_step, script), self._history.find_datasets
         )
         self._has_to_restore_files = True
+        self._patches.callback(set_path_chooser(self._choose_step_path))
         return self._splitter
 
     def start_splitting_plain_loop(self) -> WorkSplitter:
@@ -181,13 +186,13 @@ class Loop:
     @property
     def may_skip(self) -> bool:
         """Whether skipped passes are likely, because the run has finished, has other workers, or is ahead."""
-        return self.splitter is None or self.splitter.has_peers or not self.position.weight
+        return not self.position.weight or (splitter := self.splitter) is None or splitter.has_peers
 
     def will_skip(self, distance: int) -> bool:
         """Return whether the batch of a pass is expected to be unused. The next pass has the `distance` 0."""
-        if self.splitter is None:
+        if (splitter := self.splitter) is None:
             return True
-        return distance >= 0 and not self.splitter.needs_batch(*self.position.locate(distance), distance)
+        return distance >= 0 and not splitter.needs_batch(*self.position.locate(distance), distance)
 
     def refuse(self, reason: str, remedy: str = "") -> None:
         """Raise ConfigError, unless the run has finished so that nothing can go wrong anymore."""
@@ -202,11 +207,13 @@ class Loop:
         if self.end_detector is not None:
             self.end_detector.on_pass()
         self._is_training_mode = self._worker.flat_model.module.training
-        batch = self._describe_batch(inputs, num_samples)
 
         # After the end of the run, every pass is skipped.
         splitter = self.splitter
-        with script_clock.paused():
+        with script_clock.paused:
+            if splitter is not None and not position.index:
+                self.call_record.begin_step(position.step, splitter.may_compute)
+            batch = self._describe_batch(inputs, num_samples)
             position.count_pass(0.0 if splitter is None else splitter.begin_pass(batch))
             self._update_files()
         if position.weight:
@@ -248,12 +255,27 @@ class Loop:
         rate = 0.0 if self._restart is None else _read_learning_rate(self._optimizer)
         data = None if has_stand_ins(data) else data
         per_step = position.read_per_step()
-        return MicroBatch(position.step, position.index, per_step, data, num_samples, samples, rate, model_inputs)
+        is_audited = self.call_record.is_audited
+        return MicroBatch(
+            position.step, position.index, per_step, data, num_samples, samples, rate, model_inputs, is_audited
+        )
+
+    def wait_if_audited(self) -> None:
+        """Let the device finish its work if the current step is an audit, which is timed."""
+        if self.call_record.is_audited and (splitter := self.splitter) is not None:
+            splitter.timer.wait_for_device()
 
     def set_between_passes(self, is_between: bool) -> None:
         """Record whether the latest pass is complete. Only then can a plain loop have ended."""
         if self.end_detector is not None:
             self.end_detector.is_between_passes = is_between and not (self.position.is_first_step or self.has_ended)
+
+    def _choose_step_path(self, optimizer: Optimizer, has_closure: bool) -> StepPath:
+        """Return the path of the step that any optimizer is about to take. Its closure may still compute a pass."""
+        if not self.call_record.follow_step(optimizer):
+            return StepPath.GENERAL
+        is_skipped = self.position.num_pending and not (self.position.num_pending_computed or has_closure)
+        return StepPath.IDLE if is_skipped and not self._worker.may_synchronize else StepPath.GUARDED
 
     def on_step(self, optimizer: Optimizer) -> bool:
         """Account for a step of `optimizer` after its passes, and return whether it should change the parameters.
@@ -263,7 +285,7 @@ class Loop:
         """
         position = self.position
         self._follow_plain_loop()
-        if self.local_state is not None:
+        if not self.call_record.is_fast and self.local_state is not None:
             self.local_state.register(optimizer)
 
         # Without a new pass, this is a further optimizer of the same step, which follows the first one's decision.
@@ -284,7 +306,10 @@ class Loop:
         if position.is_first_step:
             applies = splitter.record_first_step(position.step, position.read_per_step())
             position.num_early_passes = position.read_per_step() * (1 + self._history.num_omitted_steps)
+        self.wait_if_audited()
         splitter.on_update(applies=applies)
+        if applies:
+            self.call_record.count_computed_step()
         return applies
 
     def _follow_plain_loop(self) -> None:
@@ -295,11 +320,14 @@ class Loop:
         assert self._restart is not None
         assert servers is not None
         detector.is_between_passes = False
-        detector.loops.record_step()
+        if not self.call_record.is_fast:
+            detector.loops.record_step()
         self._restart.on_step(detector.loops.may_stop_early)
+        if not (self.call_record.is_audited and self.splitter):
+            return
 
         work = servers.stats.work
-        if self.splitter and (total := detector.estimate_total_steps(work.position or 0, self.schedulers)) is not None:
+        if (total := detector.estimate_total_steps(work.position or 0, self.schedulers)) is not None:
             work.total_steps = total
 
     # --- The end --------------------------------------------------------------------------------------------
@@ -390,8 +418,7 @@ def _find_schedulers(worker: Worker) -> list[LRScheduler]:
 
 
 def _read_learning_rate(optimizer: Optimizer) -> float:
-    rates = (group.get("lr") for group in optimizer.param_groups)
-    return max((rate for rate in rates if isinstance(rate, float)), default=0.0)
+    return max([rate for group in optimizer.param_groups if isinstance(rate := group.get("lr"), float)], default=0.0)
 
 
 def scale_losses(tensors: Any, factor: float) -> Any:

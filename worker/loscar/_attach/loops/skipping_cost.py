@@ -42,15 +42,17 @@ class SkippingCost:
     def report_once(self, timer: PassTimer) -> None:
         """Log the cost if there is one. Loading alone causes no warning unless it is slow."""
         self._num_checks += 1
+        if self._has_reported or not (self.forward or self.loading or self._num_checks == TIMING_CHECK):
+            return
         skip_s, compute_s = timer.skipped.mean_s, timer.computed.mean_s
         is_slow = 2 * skip_s > compute_s
 
         # The forward pass needs the batch, so only an obstacle with a remedy of its own adds to that.
         loading = None if self.forward and not (self.loading and self.loading.remedy) else self.loading
         obstacles = {"repeats the others' forward passes": self.forward, "loads all batches": loading}
-        if not (self.forward or self.loading) and is_slow and self._num_checks == TIMING_CHECK:
+        if not (self.forward or self.loading) and is_slow:
             obstacles["runs the rest of the loop"] = Obstacle("only the model and a map-style DataLoader are skipped")
-        if self._has_reported or not any(obstacles.values()):
+        if not any(obstacles.values()):
             return
 
         self._has_reported = True

@@ -10,18 +10,18 @@ Operations are identified by their call stack. The training thread owns these ob
 from __future__ import annotations
 
 import re
-from collections import Counter, defaultdict
-from collections.abc import Callable, Hashable, Iterator
-from contextlib import contextmanager
+from collections import defaultdict
+from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from functools import partial
 from types import NoneType
 from typing import Any
-from weakref import WeakValueDictionary
+from weakref import ref
 
 import torch
 from torch import Tensor
+from typing_extensions import Self
 
 from loscar._attach.deferred.safe_types import describe_type, flatten, is_dense_tensor, unflatten
 from loscar._attach.deferred.stand_in import (
@@ -38,6 +38,7 @@ from loscar._attach.loops.interception import CallSite, call_site
 from loscar._attach.random_numbers import OwnRandomNumbers, unless_checkpointed
 from loscar._attach.replay.recording import Arguments, Recording, TensorRecord, sizes_depend_on_values
 from loscar._torch.backward_pass import release_saved_tensors
+from loscar._torch.private_api import DisableTorchFunctionSubclass
 
 REDUCTIONS = re.compile(r"(nan)?(sum|mean)|.*norm|std|var|all|any|is_all_true|.*(loss|entropy).*|kl_div|dot")
 DIVISIONS = {"div", "idiv", "truediv", "itruediv"}
@@ -89,6 +90,7 @@ class ReplayContext:
 
     Attributes:
         feature_sizes: The lengths of the model's parameters.
+        plannable_functions: The functions of the recorded operations, unless they work in place or split a tensor.
         draws_random_numbers: Whether an operation on the model's outputs is random, so that every pass must track them.
         is_suspended: Whether a module, a deferred call or a backward pass is running, in which nothing is recorded.
     """
@@ -96,16 +98,23 @@ class ReplayContext:
     random_numbers: OwnRandomNumbers
     feature_sizes: set[int]
     operations: defaultdict[Hashable, Recording] = field(default_factory=lambda: defaultdict(Recording))
+    plannable_functions: set[object] = field(default_factory=set)
     draws_random_numbers: bool = False
     is_suspended: bool = False
 
-    @contextmanager
-    def suspend(self) -> Iterator[None]:
-        previous, self.is_suspended = self.is_suspended, True
-        try:
-            yield
-        finally:
-            self.is_suspended = previous
+    def __post_init__(self) -> None:
+        self._were_suspended: list[bool] = []
+
+    def __enter__(self) -> None:
+        self._were_suspended.append(self.is_suspended)
+        self.is_suspended = True
+
+    def __exit__(self, *_: object) -> None:
+        self.is_suspended = self._were_suspended.pop()
+
+    def suspend(self) -> Self:
+        """Return a context in which nothing is recorded. Each pass enters it, and a generator would be slow."""
+        return self
 
 
 class PassPhase(Enum):
@@ -119,40 +128,47 @@ class ModelPass(Recorder):
 
     Attributes:
         priority: The number of the pass, from 1.
+        is_skipped: Whether another worker trains the pass.
         recorded_since: The pass whose outputs this one replays. Older recordings do not belong to them.
         reason_to_compute: Why a skipped pass has called the model, or an empty string.
+        repetitions: How often this pass has applied each function at each call site.
+        last_replayed: The recording that has served the latest replayed call, or None.
     """
 
-    def __init__(self, context: ReplayContext, number: int) -> None:
+    def __init__(self, context: ReplayContext, number: int, *, is_skipped: bool) -> None:
         super().__init__()
         self.priority = self.recorded_since = number
+        self.is_skipped = is_skipped
         self.phase = PassPhase.FORWARD
         self.reason_to_compute = ""
-        self._context = context
-        self._repetitions: Counter[Hashable] = Counter()
-        self._stand_ins: WeakValueDictionary[Slot, StandIn] = WeakValueDictionary()
+        self.last_replayed: Recording | None = None
+        self.context = context
+        self.repetitions: dict[Hashable, int] = {}
+        self._stand_ins: list[ref[StandIn]] = []
 
     def make_stand_in(self, template: Tensor, slot: Slot, cls: type[StandIn] = StandIn) -> StandIn:
-        stand_in = self._stand_ins[slot] = super().make_stand_in(template, slot, cls)
+        stand_in = super().make_stand_in(template, slot, cls)
+        self._stand_ins.append(ref(stand_in))
         return stand_in
 
     def apply(self, call: Call) -> Any:
-        tracked = [leaf for leaf in call.leaves if isinstance(leaf, TrackedTensor)]
-        has_only_numbers = all(_is_number(leaf) for leaf in call.leaves if leaf is not call.target or self.owns(leaf))
+        operands = [tensor for tensor in call.tensors if tensor is not call.target or self.owns(tensor)]
+        has_only_numbers = all(map(_is_number, operands))
         # Numbers enter running totals, which no recording describes. But an old sum needs the divisor of its own batch.
         needs_recording = not has_only_numbers or call.name in DIVISIONS
         is_log = self.phase is PassPhase.AFTER_BACKWARD and not needs_recording and call.target is None
 
         if call.function is torch.autograd.grad:
             self.compute(DIFFERENTIATES)
-        elif self._context.is_suspended or self.phase is PassPhase.SUPERSEDED or is_log:
+        elif self.context.is_suspended or self.phase is PassPhase.SUPERSEDED or is_log:
             return call.run(as_plain)
 
         # Find what the same operation has returned in a computed pass, and reuse that if possible.
         site = call_site()
-        self._repetitions[site, call.function] += 1
-        recording = self._context.operations[site, call.function, self._repetitions[site, call.function]]
-        own = list(filter(self.owns, tracked))
+        key = site, call.function
+        repetition = self.repetitions[key] = self.repetitions.get(key, 0) + 1
+        recording = self.context.operations[key, repetition]
+        own = list(filter(self.owns, call.tensors))
         has_only_metrics = has_only_numbers and all(isinstance(tensor, Metric) for tensor in own)
         if own:
             if (needs_recording or not has_only_metrics) and self._can_replay(call, recording):
@@ -162,7 +178,9 @@ class ModelPass(Recorder):
             self.compute(_explain_need_for_outputs(call))
 
         # Run the operation on true values.
-        load_stand_ins([tensor for tensor in tracked if isinstance(tensor, StandIn) and not tensor.recorder.priority])
+        for tensor in call.tensors:
+            if isinstance(tensor, StandIn) and not tensor.recorder.priority:
+                load_stand_ins(tensor)
         return self.track(self._run_and_record(call, recording, site), call)
 
     def _can_replay(self, call: Call, recording: Recording) -> bool:
@@ -188,37 +206,51 @@ class ModelPass(Recorder):
 
     def _run_and_record(self, call: Call, recording: Recording, site: CallSite = ()) -> Any:
         """Return the result of an operation, or the tensor that it has changed."""
-        context = self._context
+        context = self.context
         generators = context.random_numbers.torch_only
         states = generators.states
         arguments = Arguments.of(call)  # An operation in place may change them.
         with unless_checkpointed(generators, site):
             result = call.run(as_plain)
+        context.draws_random_numbers |= not all(map(torch.equal, states, generators.states))
         if recording.pass_number < 0:
-            context.draws_random_numbers |= not all(map(torch.equal, states, generators.states))
             recording.is_dynamic = sizes_depend_on_values(call)
         result = call.target if result is None else result
-        leaves = [] if call.name == "tolist" else flatten(result)[0]
-        if leaves and not call.unsafe_leaves and all(is_dense_tensor(as_plain(leaf)) for leaf in leaves):
-            recording.record(arguments, result, max(self.priority, recording.pass_number))
+        self.record(call, recording, arguments, result)
         return result
+
+    def run_late(self, function: Any, recording: Recording, /, *args: Any, **kwargs: Any) -> Any:
+        """Run and record a deferred operation."""
+        return self._run_and_record(Call(function, args, kwargs), recording)
+
+    def record(self, call: Call, recording: Recording, arguments: Arguments, result: object) -> None:
+        """Record the result of an operation, if a later pass can replay it."""
+        leaves, structure = flatten([] if call.name == "tolist" else result)
+        if leaves and not call.unsafe_leaves and all(map(is_dense_tensor, map(as_plain, leaves))):
+            recording.record(arguments, leaves, structure, max(self.priority, recording.pass_number))
+            if call.target is None and call.name not in SPLITS:
+                self.context.plannable_functions.add(call.function)
 
     def track(self, result: Any, call: Call) -> Any:
         """Return the true result of a call, with tensors whose operations are recorded."""
         if call.target is not None or call.name == "tolist":
             return result
         leaves, structure = flatten(result)
-        for index, leaf in enumerate(leaves):
-            if is_dense_tensor(leaf) and not (leaf.is_leaf and leaf.requires_grad and torch.is_grad_enabled()):
-                # Hooks need the tensor that is in the graph. Any other may be a buffer, which must keep its class.
-                leaves[index] = leaf if leaf.requires_grad else leaf.detach()
-                leaves[index].__class__ = TrackedTensor
-                leaves[index].recorder = self
-        return unflatten(iter(leaves), structure)
+        return unflatten((self.track_tensor(leaf) if is_dense_tensor(leaf) else leaf for leaf in leaves), structure)
+
+    def track_tensor(self, tensor: Any) -> Any:
+        """Return a dense result as a tensor whose operations are recorded, unless it is a leaf of the graph."""
+        if tensor.is_leaf and tensor.requires_grad and torch.is_grad_enabled():
+            return tensor
+        # Hooks need the tensor that is in the graph. Any other may be a buffer, which must keep its class.
+        tracked = tensor if tensor.requires_grad else tensor.detach()
+        tracked.__class__ = TrackedTensor
+        tracked.recorder = self
+        return tracked
 
     def replay(self, call: Call, recording: Recording, classify: Callable[[Tensor], type[StandIn]]) -> Any:
         """Defer a call, and return stand-ins for its result. `classify` chooses the class for each template."""
-        knows_size = recording.judge_sizes(call, self._context.feature_sizes)
+        knows_size = recording.judge_sizes(call, self.context.feature_sizes)
         slots, results = [], list[Any]()
         for index, leaf in enumerate(recording.leaves):
             slots.append(slot := Slot(partial(knows_size, index)))
@@ -228,9 +260,9 @@ class ModelPass(Recorder):
             else:
                 results.append(None if leaf is NoneType else DeferredObject(self, slot))
         if call.name:  # The call of a module records its result by itself.
-            function = call.function
-            call.function = lambda *args, **kwargs: self._run_and_record(Call(function, args, kwargs), recording)
+            call.function = partial(self.run_late, call.function, recording)
         self.defer(call, slots, recording.structure)
+        self.last_replayed = recording
         if call.target is None:
             return unflatten(iter(results), recording.structure)
         call.target.__class__ = type(results[0])
@@ -242,7 +274,7 @@ class ModelPass(Recorder):
             return
         self.reason_to_compute = self.reason_to_compute or reason
         slots = [slot for call in self._calls for slot in call.slots]
-        with self._context.suspend():
+        with self.context.suspend():
             super().compute()
         if self.phase is not PassPhase.FORWARD and reason != DIFFERENTIATES:
             release_saved_tensors([slot.value for slot in slots])
@@ -250,27 +282,28 @@ class ModelPass(Recorder):
     def close(self) -> None:
         """Compute the outputs that the script still holds, and release the batch."""
         self.phase = PassPhase.SUPERSEDED
-        held = list(self._stand_ins.values())
+        held = [tensor for reference in self._stand_ins if (tensor := reference()) is not None]
         self._stand_ins.clear()
-        if not all(isinstance(tensor, Metric) for tensor in filter(is_pending, held)):
+        if held and not all(isinstance(tensor, Metric) for tensor in filter(is_pending, held)):
             self.compute("the script keeps the model's outputs beyond their batch")
         for tensor in held:
             tensor.slot.knows_size = lambda _: True  # The old function refers to the batch.
-        load_stand_ins(held)
+            load_stand_ins(tensor)
         self._calls.clear()
-        self._repetitions.clear()
+        self.repetitions.clear()
 
 
-def _is_number(leaf: object) -> bool:
-    if isinstance(leaf, TrackedTensor):
-        return isinstance(leaf, Metric) or not leaf.dim()
-    return not isinstance(leaf, Tensor) or leaf.numel() == 1
+def _is_number(tensor: Tensor) -> bool:
+    if not isinstance(tensor, TrackedTensor):
+        return tensor.numel() == 1
+    with DisableTorchFunctionSubclass():
+        return isinstance(tensor, Metric) or not (tensor.peek() if isinstance(tensor, StandIn) else tensor).dim()
 
 
 def _classify(call: Call, template: Tensor) -> type[StandIn]:
     """Return the class for a result of an operation, by the arguments from which its values derive."""
     # Conversions and factories use only the dtype, device or shape of their other arguments.
-    sources = call.leaves[:1] if call.name == "to" or call.name.endswith("_as") else call.leaves
+    sources = call.leaves[:1] if call.name == "to" or call.name.endswith("_as") else call.tensors
     predictions = [leaf for leaf in sources if isinstance(leaf, Prediction)]
     if not predictions or call.name.endswith("_like") or call.name.startswith("new_"):
         return StandIn

@@ -10,12 +10,12 @@ from __future__ import annotations
 import time
 from collections import defaultdict, deque
 from collections.abc import Callable, Hashable
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from functools import partial
+from itertools import filterfalse, repeat
 from types import NoneType
 from typing import Any
 
-import torch
 from torch import Tensor, nn
 
 from loscar._attach.deferred.safe_types import (
@@ -29,6 +29,7 @@ from loscar._attach.deferred.safe_types import (
     unflatten,
 )
 from loscar._attach.deferred.stand_in import Call, StandIn, TrackedTensor, as_plain, load_stand_ins
+from loscar._attach.loops.call_record import CallRecord
 from loscar._attach.loops.interception import CallSite, call_site, module_depth
 from loscar._attach.loops.side_effects import ModuleState
 from loscar._attach.random_numbers import unless_checkpointed
@@ -39,8 +40,8 @@ from loscar._torch.buffers import keep_statistics
 from loscar._torch.module_wrappers import iter_wrapped_modules
 from loscar._torch.script_clock import script_clock
 
-FIRST_STATE_CHECKS, STATE_CHECK_INTERVAL = 4, 16
-"""A call's side effects are checked in its first computations, and then at this interval."""
+FIRST_STATE_CHECKS = 4
+"""A call's side effects are checked in this many first computations, and later in audits."""
 
 FREE_STATE_CHECK_S, MAX_STATE_CHECK_FRACTION = 0.05, 0.001
 """The checks visit every submodule, so they may take only these seconds plus this fraction of the elapsed time."""
@@ -54,7 +55,7 @@ NO_MODULE_CALL = (
 )
 
 
-class _ModelCall:
+class ModelCall:
     """What is known about the calls of a module from one call site.
 
     Attributes:
@@ -71,7 +72,7 @@ class _ModelCall:
         self.is_training = False
         self.obstacle = ""
         self.changed_attribute: str | None = None
-        self.num_computed = 0
+        self.num_checks = 0
         self._input_sizes: defaultdict[int, set[int]] = defaultdict(set)  # Of the first tensor, by dimension.
         self._num_rows: int | None = None  # If the output has a row for each row of the input.
 
@@ -85,7 +86,8 @@ class _ModelCall:
             return "the model's arguments differ between batches in other things than the values of their tensors"
 
         # A list may have an item for each row, token or chunk. Its length is known between sizes that have given it.
-        if any(s.cls is list or len(s.items) > MAX_FIXED_ITEMS for s in iter_sequences(self.recording.structure)):
+        structure = self.recording.structure
+        if structure and any(s.cls is list or len(s.items) > MAX_FIXED_ITEMS for s in iter_sequences(structure)):
             sizes = zip(_first_shape(call), self._input_sizes.values(), strict=False)
             if not all(min(seen) <= size <= max(seen) for size, seen in sizes):
                 return "the model returns a list, whose length may depend on the size of its input"
@@ -102,11 +104,15 @@ class _ModelCall:
         has_same_rows = self._num_rows in (None, first_length(call.leaves))  # Scripts divide their metrics by them.
         return Prediction if template.requires_grad and has_same_rows else StandIn
 
+    def check_arguments(self, identities: object, leaves: list[Any]) -> None:
+        """Rule out replay if a computed call has changed its arguments, in which the script may read its results."""
+        if identities != identify(leaves):
+            self.obstacle = self.obstacle or "the model's forward pass changes its arguments"
+
     def record(self, call: Call, output: object, pass_number: int) -> None:
         """Record a computed call, or the reason why it cannot be replayed."""
         leaves, structure = flatten(output)
-        unsafe = [x for x in leaves if not (is_dense_tensor(x) or type(x) in (NoneType, nn.Parameter))]
-        unsafe = [leaf for leaf in unsafe if not derives_from(leaf, LIBRARY_CACHES)]
+        unsafe = list(filterfalse(_is_safe_output, leaves))
         if call.unsafe_leaves:
             self.obstacle = f"the model receives {describe_type(call.unsafe_leaves[0])}"
         elif unsafe:
@@ -114,7 +120,7 @@ class _ModelCall:
         elif self._has_arguments(call) and structure != self.recording.structure:
             self.obstacle = "the structure of the model's output differs between batches"
         else:
-            self.recording.record(Arguments.of(call), output, pass_number)
+            self.recording.record(Arguments.of(call), leaves, structure, pass_number)
             for dimension, size in enumerate(_first_shape(call)):
                 self._input_sizes[dimension].add(size)
             num_rows = first_length(leaves)
@@ -122,10 +128,14 @@ class _ModelCall:
 
 
 def _first_shape(call: Call) -> tuple[int, ...]:
-    return next((leaf.shape for leaf in call.leaves if isinstance(leaf, Tensor)), ())
+    return call.tensors[0].shape if call.tensors else ()
 
 
-def _identify(leaves: list[Any]) -> list[tuple[int, int]]:
+def _is_safe_output(leaf: object) -> bool:
+    return is_dense_tensor(leaf) or type(leaf) in (NoneType, nn.Parameter) or derives_from(leaf, LIBRARY_CACHES)
+
+
+def identify(leaves: list[Any]) -> list[tuple[int, int]]:
     """Return a value that changes if a leaf is replaced, or a tensor is written to."""
     return [(id(x), x._version if isinstance(x, Tensor) and not x.is_inference() else 0) for x in leaves]
 
@@ -138,6 +148,7 @@ class OutputReplay:
         needs_recording: Returns whether a skipped pass may follow the current one. Recording takes time.
 
     Attributes:
+        calls: What is known about each call, by its site, the ID of its module and that module's mode.
         passes: The latest two passes. The loop's variables hold their tensors, whereas older ones are kept on purpose.
         has_called_model: Whether the script has called a trained module with gradients since the last backward call.
         num_computed_calls: Number of such calls that were not replayed.
@@ -148,6 +159,7 @@ class OutputReplay:
         self,
         model: nn.Module,
         context: ReplayContext,
+        call_record: CallRecord,
         *,
         should_skip: Callable[[object], bool],
         needs_recording: Callable[[], bool],
@@ -158,9 +170,10 @@ class OutputReplay:
         self.obstacle = NO_MODULE_CALL
         self._model = model
         self._context = context
+        self._call_record = call_record
         self._should_skip = should_skip
         self._needs_recording = needs_recording
-        self._calls: dict[Hashable, _ModelCall] = {}
+        self.calls: dict[Hashable, ModelCall] = {}
         self._has_unconfirmed_calls = False
         self._loop_depth = module_depth(call_site())  # A script may run its whole loop inside a module.
         self._check_due_s = time.perf_counter() - FREE_STATE_CHECK_S / MAX_STATE_CHECK_FRACTION
@@ -174,7 +187,7 @@ class OutputReplay:
         """End the forward phase before a backward call from `losses`, which is None if that does not train."""
         if self._has_unconfirmed_calls:
             for node in iter_graph(losses):
-                if (known := self._calls.get(node.metadata.get(__name__))) is not None:
+                if (known := self.calls.get(node.metadata.get(__name__))) is not None:
                     known.is_training = True
         if self.open_pass is not None:
             self.open_pass.phase = PassPhase.AFTER_BACKWARD
@@ -187,43 +200,48 @@ class OutputReplay:
     def close(self) -> None:
         """Stop recording, and release the modules and the recordings."""
         self._context.is_suspended = True
-        for collection in (self.passes, self._calls, self._context.operations):
+        for collection in (self.passes, self.calls, self._context.operations, self._context.plannable_functions):
             collection.clear()
 
-    def call_module(self, module: nn.Module, function: Callable[..., Any], args: Any, kwargs: Any) -> Any:
-        """Compute or replay a call of a trained module."""
-        if self._context.is_suspended or not torch.is_grad_enabled():
-            with script_clock.running():
+    def call_module(
+        self, module: nn.Module, function: Callable[..., Any], site: CallSite | None, args: Any, kwargs: Any
+    ) -> Any:
+        """Compute or replay a call of a trained module. The `site` is None if the call cannot be a training pass."""
+        if site is None or self._context.is_suspended:
+            with script_clock.running:
                 return function(*args, **kwargs)
-        site = call_site()
         if module_depth(site) > self._loop_depth + 1 and self._model not in iter_wrapped_modules(module):
-            with script_clock.running():
+            with script_clock.running:
                 return function(*args, **kwargs)  # An adapter inside of a frozen model.
         self.has_called_model = True
         key = site, id(module), module.training
-        known = self._calls.get(key) or self._calls.setdefault(key, _ModelCall(module, function))
+        known = self.calls.get(key) or self.calls.setdefault(key, ModelCall(module, function))
         if not known.is_training:
             return self._compute_unconfirmed(known, key, args, kwargs)
 
         is_skipped = self._should_skip((args, kwargs))
-        current = self.open_pass or self._begin_pass()
-        call = Call(partial(self._compute_late, known, current.priority), args, kwargs)
+        current = self.open_pass or self.begin_pass(is_skipped=is_skipped)
+        call = Call(partial(self.compute_late, known, current.priority), args, kwargs)
         if is_skipped and not (reason := known.find_reason_to_compute(call)):
             current.recorded_since = min(current.recorded_since, known.recording.pass_number)
             return current.replay(call, known.recording, partial(known.classify, call))
-        is_tracked = (
-            is_skipped or current.priority == 1 or self._context.draws_random_numbers or self._needs_recording()
-        )
-        with ExitStack() as undo:
-            if is_skipped:
-                current.reason_to_compute = current.reason_to_compute or reason
+        is_tracked = is_skipped or self.should_track(current)
+        if is_skipped:
+            current.reason_to_compute = current.reason_to_compute or reason
+            with ExitStack() as undo:
                 keep_statistics(known.modes, undo)
-            output = self._compute(known, site, current.priority if is_tracked else -1, args, kwargs)
+                output = self._compute(known, site, current.priority, call)
+        else:
+            output = self._compute(known, site, current.priority if is_tracked else -1, call)
         return current.track(output, call) if is_tracked and not known.obstacle else output
 
-    def _compute_unconfirmed(self, known: _ModelCall, key: tuple[CallSite, int, bool], args: Any, kwargs: Any) -> Any:
+    def should_track(self, computed: ModelPass) -> bool:
+        """Return whether the operations on the outputs of a computed pass have to be recorded."""
+        return computed.priority == 1 or self._context.draws_random_numbers or self._needs_recording()
+
+    def _compute_unconfirmed(self, known: ModelCall, key: tuple[CallSite, int, bool], args: Any, kwargs: Any) -> Any:
         """Compute a call that may not be training, and mark its outputs, so that a backward pass can confirm it."""
-        output = self._compute(known, key[0], -1, args, kwargs)
+        output = self._compute(known, key[0], -1, Call(known.function, args, kwargs))
         self._has_unconfirmed_calls = True
         self.obstacle = known.obstacle or self.obstacle
         for leaf in flatten(output)[0]:
@@ -231,15 +249,16 @@ class OutputReplay:
                 leaf.grad_fn.metadata[__name__] = key  # type: ignore[index]
         return output
 
-    def _begin_pass(self) -> ModelPass:
+    def begin_pass(self, *, is_skipped: bool) -> ModelPass:
+        """Begin the pass of a training call, and close the pass before the previous one."""
         number = 1 + (self.passes[-1].priority if self.passes else 0)
         for earlier in self.passes:
             earlier.phase = PassPhase.SUPERSEDED
         self.close_passes(num_remaining=1)
-        self.passes.append(ModelPass(self._context, number))
+        self.passes.append(ModelPass(self._context, number, is_skipped=is_skipped))
         return self.passes[-1]
 
-    def _compute_late(self, known: _ModelCall, pass_number: int, /, *args: Any, **kwargs: Any) -> Any:
+    def compute_late(self, known: ModelCall, pass_number: int, /, *args: Any, **kwargs: Any) -> Any:
         """Compute a replayed call. The script may have switched its model to evaluation by now."""
         with ExitStack() as undo:
             keep_statistics(known.modes, undo)
@@ -247,44 +266,55 @@ class OutputReplay:
                 for module, mode in known.modes.items():
                     undo.callback(setattr, module, "training", module.training)
                     module.training = mode
-            return self._compute(known, (), max(pass_number, known.recording.pass_number), args, kwargs)
+            call = Call(known.function, args, kwargs)
+            return self._compute(known, (), max(pass_number, known.recording.pass_number), call)
 
-    def _compute(self, known: _ModelCall, site: CallSite, pass_number: int, args: Any, kwargs: Any) -> Any:
-        """Call the module with true arguments, record its output, and check for side effects."""
+    def _compute(self, known: ModelCall, site: CallSite, pass_number: int, call: Call) -> Any:
+        """Call the module with the true values of its arguments, record its output, and check for side effects."""
         self.num_computed_calls += 1
-        load_stand_ins((args, kwargs))
-        call = Call(known.function, args, kwargs)
-        if not known.obstacle and any(isinstance(leaf, TrackedTensor | DeferredObject) for leaf in call.leaves):
-            leaves = (x.load_object() if isinstance(x, DeferredObject) else as_plain(x) for x in call.leaves)
-            call = Call(known.function, *unflatten(leaves, call.structure))
+        if call.unsafe_leaves or any(map(isinstance, call.tensors, repeat(TrackedTensor))):
+            call = _load_arguments(call, keeps_types=bool(known.obstacle))
+        identities = identify(call.leaves)
 
-        # Comparing the module's attributes before and after a call is slow, so only some calls are checked.
-        started_s, identities = time.perf_counter(), _identify(call.leaves)
-        is_due = known.num_computed < FIRST_STATE_CHECKS or known.num_computed % STATE_CHECK_INTERVAL == 0
-        is_due &= started_s >= self._check_due_s or known.num_computed < FIRST_STATE_CHECKS
-
-        generators = unless_checkpointed(self._context.random_numbers, site)
-        with self._context.suspend(), generators, ExitStack() as probing:
-            before = ModuleState(known.module, with_buffers=True) if is_due or known.changed_attribute else None
-            if is_due:
-                self._check_due_s += 2 * (time.perf_counter() - started_s) / MAX_STATE_CHECK_FRACTION
-            if not known.num_computed and not _is_compiled(known):  # The probe would cause another compilation.
-                probing.enter_context(ValueProbe(known.recording))
-            known.num_computed += 1
-            with script_clock.running():
-                output = known.function(*call.args, **call.kwargs)
-            probing.close()
-            if before is not None:
-                changes = ModuleState(known.module, with_buffers=True).changed_since(before)
-                known.changed_attribute = next(iter(changes), None)
+        with self._context.suspend(), unless_checkpointed(self._context.random_numbers, site):
+            is_new = known.num_checks < FIRST_STATE_CHECKS
+            is_due = is_new or (self._call_record.is_audited and time.perf_counter() >= self._check_due_s)
+            if is_due or known.changed_attribute:
+                output = self._compute_and_check(known, call, is_due=is_due)
+            else:
+                with script_clock.running:
+                    output = known.function(*call.args, **call.kwargs)
             known.record(call, output, pass_number)
 
-        # The script may read what the model has stored in its arguments, so such a call cannot be skipped.
-        if identities != _identify(flatten_arguments(call.args, call.kwargs)[0]):
-            known.obstacle = known.obstacle or "the model's forward pass changes its arguments"
+        known.check_arguments(identities, flatten_arguments(call.args, call.kwargs)[0])
+        return output
+
+    def _compute_and_check(self, known: ModelCall, call: Call, *, is_due: bool) -> Any:
+        """Call the module, and compare its attributes before and afterward, which is too slow for each pass."""
+        started_s = time.perf_counter()
+        before = ModuleState(known.module, with_buffers=True)
+        if is_due:
+            self._check_due_s += 2 * (time.perf_counter() - started_s) / MAX_STATE_CHECK_FRACTION
+
+        needs_probe = not known.num_checks and not _is_compiled(known)  # The probe would cause another compilation.
+        known.num_checks += 1
+        with ValueProbe(known.recording) if needs_probe else nullcontext(), script_clock.running:
+            output = known.function(*call.args, **call.kwargs)
+        changes = ModuleState(known.module, with_buffers=True).changed_since(before)
+        known.changed_attribute = next(iter(changes), None)
         return output
 
 
-def _is_compiled(known: _ModelCall) -> bool:
+def _load_arguments(call: Call, *, keeps_types: bool) -> Call:
+    """Return the call with ordinary tensors. With `keeps_types`, its containers stay the script's own objects."""
+    load_stand_ins((call.args, call.kwargs))
+    call = Call(call.function, call.args, call.kwargs)
+    if keeps_types or not any(isinstance(leaf, TrackedTensor | DeferredObject) for leaf in call.leaves):
+        return call
+    leaves = (leaf.load_object() if isinstance(leaf, DeferredObject) else as_plain(leaf) for leaf in call.leaves)
+    return Call(call.function, *unflatten(leaves, call.structure))
+
+
+def _is_compiled(known: ModelCall) -> bool:
     functions = (f for module in known.modes for f in (module.forward, module._compiled_call_impl))
     return any(hasattr(function, "_torchdynamo_orig_callable") for function in (known.function, *functions))

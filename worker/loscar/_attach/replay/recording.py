@@ -6,7 +6,7 @@ Only the values of single numbers are kept, so a recording holds no activations.
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import cache
+from operator import attrgetter
 from typing import Any, NamedTuple
 
 import torch
@@ -14,8 +14,9 @@ from torch import Tensor
 from torch.overrides import TorchFunctionMode
 
 from loscar._attach.deferred.deferred_batch import DeferredBatch
-from loscar._attach.deferred.safe_types import Structure, flatten
+from loscar._attach.deferred.safe_types import Structure, is_dense_tensor
 from loscar._attach.deferred.stand_in import Call, StandIn, as_plain, is_pending
+from loscar._torch.private_api import DisableTorchFunctionSubclass
 
 SELECTIONS = {"nonzero", "argwhere", "masked_select", "unique", "unique_consecutive", "bincount", "nms", "tolist"}
 SELECTIONS |= {"numpy", "pack_padded_sequence", "pad_packed_sequence"}
@@ -25,7 +26,7 @@ SIZE_TAKERS |= {"zeros", "ones", "empty", "full", "new_zeros", "new_ones", "new_
 
 def sizes_depend_on_values(call: Call) -> bool:
     """Return whether the values of an operation's tensors can decide the shape of its result, or of later ones."""
-    tensors = [leaf for leaf in call.leaves if isinstance(leaf, Tensor)]
+    tensors = call.tensors
     if call.name in ("where", "one_hot"):
         return len(call.leaves) == 1
     if call.name in ("repeat_interleave", "tensor_split"):
@@ -77,7 +78,13 @@ class Arguments(NamedTuple):
 
     @classmethod
     def of(cls, call: Call) -> Arguments:
-        return cls(call.layout, [as_plain(x).shape for x in call.leaves if isinstance(x, Tensor)], call.constants)
+        tensors = [tensor.load() if isinstance(tensor, StandIn) else tensor for tensor in call.tensors]
+        with DisableTorchFunctionSubclass():
+            return cls(call.layout, list(map(attrgetter("shape"), tensors)), call.constants)
+
+
+def _list_types(leaves: list[Any]) -> list[object]:
+    return [(leaf.shape, leaf.options) if isinstance(leaf, TensorRecord) else leaf for leaf in leaves]
 
 
 def _defer_sizes(tensor: Any) -> Callable[[int], int | None]:
@@ -97,9 +104,11 @@ class Recording:
         pass_number: The pass that has computed this result, or -1 if the later operations were not recorded.
         leaves: The flattened result, with a `TensorRecord` for each tensor and the type of any other value.
         is_dynamic: Whether anything but the sizes and constants of the arguments can decide the result's sizes.
+        plans: How the fast path repeats the call, by whether its pass is skipped. Another kind of result clears them.
     """
 
     def __init__(self) -> None:
+        self.plans: dict[bool, Any] = {}
         self.pass_number = -1
         self.arguments = Arguments(None, [], [])
         self.leaves: list[Any] = []
@@ -108,18 +117,42 @@ class Recording:
         self._varying: set[int] = set()  # The leaves whose last dimension has changed.
         self._detached: set[tuple[int, int]] = set()  # The leaves and ends that have differed from the first argument.
 
-    def record(self, arguments: Arguments, result: object, pass_number: int) -> None:
-        leaves, self.structure = flatten(result)
+    def record(self, arguments: Arguments, leaves: list[Any], structure: Structure | None, pass_number: int) -> None:
+        """Replace the result by the flattened result of a call with these arguments."""
         leaves = [TensorRecord.of(as_plain(x)) if isinstance(x, Tensor) else type(x) for x in leaves]
+        if self.plans and (arguments, structure, _list_types(leaves)) != (
+            self.arguments,
+            None,
+            _list_types(self.leaves),
+        ):
+            self.plans.clear()
+        self.structure = structure
         first = next(iter(arguments.shapes), ())
         for index, leaf in enumerate(leaves):
             shape = getattr(leaf, "shape", ())
             earlier = getattr(self.leaves[index], "shape", ()) if index < len(self.leaves) else shape
             self.is_dynamic |= shape != earlier and arguments == self.arguments
-            self._detached |= {(index, end) for end in (0, -1) if not (shape and first and shape[end] == first[end])}
+            for end in (0, -1):
+                if not (shape and first and shape[end] == first[end]):
+                    self._detached.add((index, end))
             if shape[-1:] != earlier[-1:]:
                 self._varying.add(index)
         self.pass_number, self.arguments, self.leaves = pass_number, arguments, leaves
+
+    def try_refresh(self, result: Any, pass_number: int) -> bool:
+        """Record a call with the recorded arguments and return True, if its result is like the one recorded tensor."""
+        [record] = self.leaves
+        if not is_dense_tensor(result):
+            return False
+        if (result.shape, result.dtype, result.device, result.requires_grad) != (
+            record.shape,
+            *record.options.values(),
+        ):
+            return False
+        if record.number is not None:
+            self.leaves = [TensorRecord(record.shape, record.options, result.detach().clone())]
+        self.pass_number = pass_number
+        return True
 
     def judge_sizes(self, call: Call, feature_sizes: set[int]) -> Callable[[int, int], bool]:
         """Return a function that decides whether a leaf and dimension of the result of `call` has its recorded size.
@@ -128,11 +161,16 @@ class Recording:
         and for any dimension if no size of the arguments has changed.
         """
         shapes, leaves = self.arguments.shapes, self.leaves
-        readers = [_defer_sizes(leaf) for leaf in call.leaves if isinstance(leaf, Tensor)]
+        readers = list(map(_defer_sizes, call.tensors))
         is_static = not self.is_dynamic and call.constants == self.arguments.constants
+        answers: dict[tuple[int, int], bool] = {}  # `functools.cache` would take longer to create than all the rest.
 
-        @cache
         def is_recorded_size(index: int, dimension: int) -> bool:
+            if (index, dimension) not in answers:
+                answers[index, dimension] = judge(index, dimension)
+            return answers[index, dimension]
+
+        def judge(index: int, dimension: int) -> bool:
             shape: torch.Size = leaves[index].shape
             end = -1 if 0 < dimension == len(shape) - 1 else dimension
 
@@ -152,5 +190,8 @@ class Recording:
 
 def first_length(leaves: list[Any]) -> int | None:
     """Return the length of the first tensor or template that has one."""
-    tensors = (leaf.peek() if isinstance(leaf, StandIn) else leaf for leaf in leaves if isinstance(leaf, Tensor))
-    return next((len(tensor) for tensor in tensors if tensor.dim()), None)
+    for leaf in leaves:
+        tensor = leaf.peek() if isinstance(leaf, StandIn) else leaf
+        if isinstance(tensor, Tensor) and tensor.dim():
+            return tensor.shape[0]
+    return None

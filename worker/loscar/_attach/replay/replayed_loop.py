@@ -7,9 +7,11 @@ those of an adversarial evaluation, always run.
 from __future__ import annotations
 
 import logging
-from collections import Counter, deque
+from collections import deque
 from collections.abc import Callable
-from typing import Any
+from operator import attrgetter
+from statistics import mode
+from typing import Any, NamedTuple
 from weakref import WeakSet
 
 import torch
@@ -17,13 +19,14 @@ from torch import nn
 from torch.optim import LBFGS, Optimizer
 
 from loscar._attach.deferred.deferred_batch import count_samples
-from loscar._attach.loops.interception import CallSite, ModuleInterceptor
+from loscar._attach.loops.interception import CallSite, ModuleInterceptor, call_site
 from loscar._attach.loops.loop import MIN_SKIPPED_PASSES, MIN_TURN_STEPS, BackwardCall, Loop, LoopAdapter
 from loscar._attach.loops.loop_end import find_loop_library
 from loscar._attach.loops.script_history import ScriptHistory
 from loscar._attach.loops.skipping_cost import Obstacle
 from loscar._attach.loops.step_position import StepPosition
 from loscar._attach.model_discovery import live_instances
+from loscar._attach.replay.fast_path import FastPath
 from loscar._attach.replay.model_pass import ModelPass, ReplayContext
 from loscar._attach.replay.output_replay import OutputReplay
 from loscar._attach.replay.zero_gradients import ZeroGradients
@@ -38,8 +41,11 @@ log = logging.getLogger("loscar.worker")
 NUM_DISCOVERY_PASSES = 3
 """Number of first passes in which the calls that are part of training are usually found."""
 
-WEIGHT_CHECK_INTERVAL = 32
-"""The weights' values are compared after each of this many first computed passes, and then after one in this many."""
+
+class _UnreplayedPass(NamedTuple):
+    """A skipped pass without a call that can be replayed."""
+
+    reason_to_compute: str
 
 
 class ReplayedLoop(LoopAdapter):
@@ -72,16 +78,19 @@ class ReplayedLoop(LoopAdapter):
         self._computed_calls_at_step = 0
         self._is_graph_retained = False  # By the latest backward call of the current step.
         self._calls_modules = False  # Whether training passes reach the weights through intercepted calls.
-        self._skipped: deque[ModelPass | None] = deque(maxlen=MIN_SKIPPED_PASSES)  # None without a replayable call.
+        self._skipped: deque[ModelPass | _UnreplayedPass] = deque(maxlen=MIN_SKIPPED_PASSES)
         model = worker.flat_model.module
         self._context = ReplayContext(self.loop.random_numbers, {len(p) for p in model.parameters() if p.dim()})
         self._replay = OutputReplay(
             model,
             self._context,
+            self.loop.call_record,
             should_skip=lambda inputs: not self._pass_weight(inputs),
             needs_recording=lambda: self.loop.splitter is None or not self.loop.splitter.owns_next_step,
         )
         patches.callback(self._replay.close)
+        fast_path = FastPath(self.loop.call_record, self._replay, self._context, self._call_module, self._pass_weight)
+        self._interceptor.handler = fast_path.call_module
         self._zero_gradients.watch(patches, worker.flat_model)
         self.loop.before_finish = self._replay.close_passes  # No further pass would close them.
         if self.loop.end_detector is not None:  # A deferred call uses the model too.
@@ -100,10 +109,13 @@ class ReplayedLoop(LoopAdapter):
         )
 
     def _call_module(self, module: nn.Module, call: Callable[..., Any], args: Any, kwargs: Any) -> Any:
-        with script_clock.paused():
+        with script_clock.paused:
+            site = None if self._context.is_suspended or not torch.is_grad_enabled() else call_site()
+            if site is not None:
+                self.loop.call_record.follow_call(site)
             if self.loop.end_detector is not None:
                 self.loop.end_detector.on_read()
-            return self._replay.call_module(module, call, args, kwargs)
+            return self._replay.call_module(module, call, site, args, kwargs)
 
     # --- Passes ---------------------------------------------------------------------------------------------
 
@@ -175,31 +187,26 @@ class ReplayedLoop(LoopAdapter):
         replay, weight = self._replay, self._pass_weight()
 
         # If most of the recently skipped passes had to be computed anyway, remember the most frequent reason.
-        if self._skipped:
-            reasons = Counter(replay.obstacle if done is None else done.reason_to_compute for done in self._skipped)
-            is_usual = 2 * reasons.pop("", 0) < len(self._skipped)
-            self.loop.skipping_cost.forward = Obstacle(reasons.most_common(1)[0][0]) if is_usual else None
+        reasons = list(filter(None, map(attrgetter("reason_to_compute"), self._skipped)))
+        is_usual = 2 * len(reasons) > len(self._skipped)
+        self.loop.skipping_cost.forward = Obstacle(mode(reasons)) if is_usual else None
         if not weight:
-            self._skipped.append(replay.open_pass)
+            self._skipped.append(replay.open_pass or _UnreplayedPass(replay.obstacle))
 
-        if (
-            self.loop.splitter is not None
-            and replay.open_pass is None
-            and self._position.num_passes <= NUM_DISCOVERY_PASSES
-        ):
+        is_first_pass = self._position.num_passes <= NUM_DISCOVERY_PASSES
+        if is_first_pass and replay.open_pass is None and self.loop.splitter is not None:
             self.loop.splitter.ignore_pass_duration()  # If the next pass is replayed, its time lacks the forward pass.
 
-        # Now and then, take checksums that reveal whether the script changes weights between two micro-batches.
-        num_computed = self._position.num_passes - self._position.num_skipped
-        is_due = num_computed < WEIGHT_CHECK_INTERVAL or num_computed % WEIGHT_CHECK_INTERVAL == 0
-        has_next_pass = self._position.index < self._per_step
-        self._weight_sums = self._sum_weights() if weight and is_due and has_next_pass else None
+        # An audit takes checksums that reveal whether the script changes weights between two micro-batches.
+        is_due = weight and self.loop.call_record.is_audited and self._position.index < self._per_step
+        self._weight_sums = self._sum_weights() if is_due else None
         self._version = self._parameters[0]._version
 
         self._is_decided = False
         self._calls_modules = replay.has_called_model
         replay.end_pass(losses)
-        self._interceptor.descend()
+        if not self.loop.call_record.is_fast:
+            self._interceptor.descend()
 
     # --- Optimizer steps ------------------------------------------------------------------------------------
 

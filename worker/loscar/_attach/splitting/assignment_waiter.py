@@ -33,16 +33,16 @@ class AssignmentWaiter:
 
     def ask(self, step: int, index: int, per_step: int) -> bool:
         """Return whether a micro-batch is this worker's. This waits only if the server has not said so yet."""
+        if (is_own := self._look_up(step, index, per_step)) is None:
+            self._wait_until(lambda: self._look_up(step, index, per_step) is not None)
+            is_own = self._look_up(step, index, per_step)
+        return bool(is_own)
+
+    def _look_up(self, step: int, index: int, per_step: int) -> bool | None:
         cursor = self._mailbox.cursor
-
-        def is_decided() -> bool:
-            if cursor.claim_early_report():
-                self._connection.call_soon(self._connection.schedule_report)
-            return cursor.is_own(step, index, per_step) is not None
-
-        if not is_decided():
-            self._wait_until(is_decided)
-        return bool(cursor.is_own(step, index, per_step))
+        if cursor.claim_early_report():
+            self._connection.call_soon(self._connection.schedule_report)
+        return cursor.is_own(step, index, per_step)
 
     def wait_for_first_assignment(self) -> None:
         """Report now, and wait until the server has compared this loop with the main worker's and planned for it."""

@@ -9,13 +9,14 @@ from __future__ import annotations
 import logging
 import math
 import time
+from array import array
 from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from dataclasses import replace
 from hashlib import blake2b
 from itertools import filterfalse, islice
-from typing import NamedTuple
+from typing import Any, NamedTuple
 from zlib import crc32
 
 import numpy as np
@@ -29,6 +30,7 @@ from loscar._torch.optimizer_hooks import parameters_of
 from loscar._torch.patches import Patches
 from loscar._torch.private_api import disable_dynamo
 from loscar_core.split_work.micro_batches import (
+    AUDIT_INTERVAL_STEPS,
     MAX_PROBED_BATCHES,
     MAX_REPORTED_STEPS,
     MAX_SAMPLED_STEPS,
@@ -52,9 +54,6 @@ NUM_RELOADS = 16
 
 NUM_REMEMBERED_BATCHES = 32
 """Number of a loop's first and of its latest sketched batches that are loaded again before a refusal."""
-
-COMPARISON_INTERVAL_STEPS = 48
-"""All machines load a batch in their first steps and at this interval, so that the server can compare their data."""
 
 PROBED_BATCH_SIZE, SAMPLES_PER_PROBED_BATCH = 4, 64
 """A probe has one batch of the first size for each so many samples of the dataset."""
@@ -137,6 +136,7 @@ class MicroBatch(NamedTuple):
         samples: Where a `DataLoader` has taken it from, or None.
         learning_rate: The script's learning rate, or 0 if it is not compared.
         inputs: What the model receives of a `DataLoader`'s batch in the loop's first passes, and otherwise None.
+        is_audited: Whether its step is an audit, which may wait for a GPU.
     """
 
     step: int
@@ -147,6 +147,7 @@ class MicroBatch(NamedTuple):
     samples: SampleSelection | None = None
     learning_rate: float = 0.0
     inputs: object = None
+    is_audited: bool = True
 
 
 class DataComparison:
@@ -196,7 +197,7 @@ class DataComparison:
 
     def needs_values(self, step: int, run_step: int) -> bool:
         """Return whether every machine loads the first batch of `step`, while the run is at `run_step`."""
-        is_due = step % COMPARISON_INTERVAL_STEPS == 0 and step > run_step - MAX_REPORTED_STEPS
+        is_due = step % AUDIT_INTERVAL_STEPS == 0 and step > run_step - MAX_REPORTED_STEPS
         return is_due or step < self._first_step + NUM_FIRST_STEPS
 
     def record(self, batch: MicroBatch) -> None:
@@ -219,7 +220,8 @@ class DataComparison:
             first_sample = digest_indices(samples.next_pass_indices, count=1)
             is_sketched |= samples.begins_epoch  # Each epoch may read another file.
             self._has_unchecked_epoch |= samples.begins_epoch
-        sketch = sketch_batch(batch.data) if is_sketched else b""
+        is_readable = is_sketched and (batch.is_audited or all(tensor.is_cpu for tensor in iter_tensors(batch.data)))
+        sketch = sketch_batch(batch.data) if is_readable else b""
         if sketch and samples is not None:
             is_early = len(self._first_batches) < NUM_REMEMBERED_BATCHES
             (self._first_batches if is_early else self._later_batches).append((samples.indices, sketch))
@@ -339,11 +341,15 @@ def _spread_indices(number: int, dataset_size: int) -> list[int]:
     return [(multiple * 0x9E3779B9 % 2**32) * dataset_size >> 32 for multiple in multiples]
 
 
-def digest_indices(indices: object, count: int | None = None) -> int:
+def digest_indices(indices: Any, count: int | None = None) -> int:
     """Return a 32-bit hash of a batch's indices or of the first `count` of them, or 0 if they are no numbers."""
-    with suppress(TypeError, ValueError, OverflowError):
-        return crc32(np.asarray(indices, "<i8").ravel()[:count].tobytes()) or 1
-    return 0
+    try:
+        # Every step comes here, and NumPy would take ten times as long for the usual list.
+        is_flat_list = type(indices) is list and type(indices[0]) is int
+        values: Any = array("q", indices) if is_flat_list else np.asarray(indices, "<i8").ravel()
+    except (TypeError, ValueError, OverflowError, IndexError):
+        return 0
+    return crc32(values[:count]) or 1
 
 
 def digest_weights(optimizer: Optimizer) -> str:

@@ -12,9 +12,6 @@ from loscar._torch.script_clock import script_clock
 from loscar_core.protocol.timeline import Activity
 from loscar_core.split_work.micro_batches import MAX_PASS_S, WINDOW_S
 
-TIMED_PASSES, TIMING_PERIOD_PASSES = 8, 61
-"""A host runs ahead of its GPU. To measure it, the worker waits for it during this share of its computed passes."""
-
 MIN_PAUSE_S, MIN_PAUSE_PASSES = 0.25, 3
 """A loop that needs this time plus that of so many micro-batches between two steps has evaluated or saved."""
 
@@ -28,21 +25,29 @@ class _Durations:
         self._min_timed = min_timed
         self.count = 0
         self.num_timed = 0
-        self.mean_s = default_s
+        self._default_s = default_s
         self._recent: deque[float] = deque(maxlen=32)
 
     def add(self, duration_s: float) -> None:
-        recent = self._recent
-        recent.append(duration_s)
+        self._recent.append(duration_s)
+        self.num_timed += 1
+
+    @property
+    def mean_s(self) -> float:
+        """The mean, or the default while too few passes are timed. Any thread may read it."""
+        if self.num_timed < self._min_timed:
+            return self._default_s
+        recent = self._recent.copy()
         while len(recent) > MIN_AVERAGED_PASSES and sum(recent) - max(recent) > WINDOW_S:
             recent.popleft()  # The next plan has to know if the machine is throttled.
-        self.num_timed += 1
-        if self.num_timed >= self._min_timed:
-            self.mean_s = min(fmean(sorted(recent)[:-1] or recent), MAX_PASS_S)
+        return min(fmean(sorted(recent)[:-1] or recent), MAX_PASS_S)
 
 
 class PassTimer:
-    """Times each pass up to the beginning of the next one, without the waits for the server."""
+    """Times each pass up to the beginning of the next one, without the waits for the server.
+
+    A host runs ahead of its GPU, so such a worker times only the passes of audits, which wait for the GPU.
+    """
 
     def __init__(self, model: FlatModel, stats: TrainingStats) -> None:
         self.computed = _Durations(default_s=0.1, min_timed=1)
@@ -69,16 +74,12 @@ class PassTimer:
     @property
     def has_paused(self) -> bool:
         """Whether the latest pass has lasted so long that the script must have evaluated or saved."""
-        usual_s = MIN_PAUSE_S + MIN_PAUSE_PASSES * self.computed.mean_s
-        return 0 < self._started_s < self._busy_s() - usual_s
+        excess_s = self._busy_s() - self._started_s - MIN_PAUSE_S
+        return self._started_s > 0 and excess_s > 0 and excess_s > MIN_PAUSE_PASSES * self.computed.mean_s
 
-    @property
-    def _times_next_pass(self) -> bool:
-        return self._is_synchronous or self.computed.count % TIMING_PERIOD_PASSES < TIMED_PASSES
-
-    def start(self, step: int, per_step: int, *, is_own: bool) -> None:
+    def start(self, step: int, per_step: int, *, is_own: bool, is_audited: bool = True) -> None:
         self._stats.work.on_pass(step, per_step, is_own=is_own)
-        self._stats.work.is_interval_exact = self._times_next_pass
+        self._stats.work.is_interval_exact = self._is_synchronous or is_audited
         self.running = self.computed if is_own else self.skipped
         self.running.count += 1
         self._started_s = self._busy_s()
@@ -91,7 +92,6 @@ class PassTimer:
     def _record_duration(self) -> None:
         if self.has_paused:  # An evaluation is no cost of skipping, although it may follow a skipped pass.
             self._stats.activity.current = Activity.COMPUTING
-        self._wait_for_device(is_needed=self._times_next_pass)
         if self.running is not None and self._stats.work.is_interval_exact:
             loading_s = self._loading_s if self.running is self.computed else 0.0
             self.running.add(self._busy_s() - self._started_s + loading_s)
@@ -107,14 +107,14 @@ class PassTimer:
             self._loading_s += duration_s
 
     def on_update(self, *, applies: bool) -> None:
-        self._wait_for_device()
         self._stats.work.on_update(applies=applies)
         if applies and self.running is self.skipped:
             self._record_duration()  # The update is no cost of skipping.
 
-    def _wait_for_device(self, *, is_needed: bool = False) -> None:
-        if not self._is_synchronous and (is_needed or self._stats.work.is_interval_exact):
-            with script_clock.running():
+    def wait_for_device(self) -> None:
+        """Let the device finish its work. An audited step does so before each pass, and before and after its update."""
+        if not self._is_synchronous:
+            with script_clock.running:
                 self._model.synchronize_devices()
 
     def _busy_s(self) -> float:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from contextlib import ExitStack
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import WeakKeyDictionary, ref
 
 from torch.optim import Optimizer
 
@@ -44,27 +44,33 @@ class SplitOptimizers:
         self._policy = TrainingPolicy.for_run(config)
         self._first_step = first_step
         self._scalers: WeakKeyDictionary[Optimizer, OptimizerScaler] = WeakKeyDictionary()
-        self._norm_layers = WeakSet(m for m in worker.flat_model.module.modules() if isinstance(m, NormBase))
+        self._norm_layers = [ref(m) for m in worker.flat_model.module.modules() if isinstance(m, NormBase)]
         self._scaled_statistics = ExitStack()
         self._sync.copies_sweeps = False  # `save_if_due` makes these copies, between two of the script's steps.
 
     def scale_statistics(self, stride: int) -> None:
         """Let each further batch count as `stride` batches in normalization layers. A stride of 1 undoes that."""
-        self._scaled_statistics.close()
-        if stride > 1:
-            scale_running_statistics(self._norm_layers, stride, self._scaled_statistics)
+        if self._norm_layers:
+            self._scaled_statistics.close()
+            layers = (layer for reference in self._norm_layers if (layer := reference()) is not None)
+            scale_running_statistics(layers, stride, self._scaled_statistics)
 
     def scale_step(self, optimizer: Optimizer, undo: ExitStack) -> None:
         """Let the optimizer make up for the steps that this worker omits, until `undo` is closed."""
-        if optimizer not in self._scalers:
+        if (scaler := self._scalers.get(optimizer)) is None:
             step = ceil_div(self._cursor.position, TICKS_PER_STEP) - 1
             self.local_state.restore_optimizer(optimizer, step, self._first_step)
             missed_steps = 0 if has_stepped(optimizer) else max(0, self._stats.script_steps[0] - 1)
-            self._scalers[optimizer] = OptimizerScaler(optimizer, missed_steps)
+            scaler = self._scalers[optimizer] = OptimizerScaler(optimizer, missed_steps)
         with self._connection.micro_batches.condition:
             assignment, stride = self._cursor.assignment, self._cursor.stride
-        self._scalers[optimizer].scale_to_share(optimizer, self._policy, assignment, stride, undo)
-        self._stats.momenta |= self._scalers[optimizer].momenta
+        scaler.scale_to_share(optimizer, self._policy, assignment, stride, undo)
+        self._stats.momenta |= scaler.momenta
+
+    @property
+    def may_save(self) -> bool:
+        """Whether `save_if_due` may have anything to do."""
+        return bool(self._sync.communicator.sweep_requests) or time.perf_counter() >= self.local_state.save_due_s
 
     def save_if_due(self, step: int) -> None:
         """Copy a lone worker's model and save the optimizers as far as that is due, after `step` complete steps."""

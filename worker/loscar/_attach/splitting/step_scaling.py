@@ -16,7 +16,8 @@ import math
 from collections import deque
 from collections.abc import Iterable
 from contextlib import ExitStack
-from itertools import islice
+from itertools import chain
+from operator import attrgetter, itemgetter
 from typing import Any
 
 import torch
@@ -59,9 +60,9 @@ class OptimizerScaler:
         self._num_updates = 0
         self._strength = 0.0  # The exponent of the scaling, from 0 for the script's own settings to 1.
         self._strength_per_update = 1 / FADE_IN_UPDATES
-        self._direction: Tensor | None = None
+        self._previous: tuple[Tensor, Tensor] | None = None  # A sample of the last gradient, and its squared norm.
         self._mean_norm = 0.0
-        self._cosines_and_norms: deque[HostCopy] = deque()
+        self._products: deque[HostCopy] = deque()
 
     @property
     def momenta(self) -> set[Momentum]:
@@ -145,19 +146,23 @@ class OptimizerScaler:
     def _back_off_if_unstable(self, optimizer: Optimizer) -> None:
         """Raise the scaling slowly and lower it quickly, so that a script that is stable alone stays stable."""
         sample = _sample_gradient(optimizer)
-        norm = sample.dot(sample).sqrt_()
-        previous, self._direction = self._direction, sample.div_(norm)
-        if previous is not None and previous.shape == sample.shape:
-            self._cosines_and_norms.append(copy_to_host(torch.stack([previous.dot(self._direction), norm])))
+        previous, self._previous = self._previous, (sample, square := sample.dot(sample))
+        if previous is not None and previous[0].shape == sample.shape:
+            products = previous[0].dot(sample), previous[1], square
+            if sample.is_cpu:
+                self._adapt_strength(*map(float, products))
+            else:
+                self._products.append(copy_to_host(torch.stack(products)))
 
-        # A GPU delivers these values some steps later. Each pair counts, so that it follows the same rule as a CPU.
-        while self._cosines_and_norms and self._cosines_and_norms[0].is_ready:
-            self._adapt_strength(*self._cosines_and_norms.popleft().values().tolist())
+        # A GPU delivers these values some steps later. Each of them counts, so that it follows the same rule as a CPU.
+        while self._products and self._products[0].is_ready:
+            self._adapt_strength(*self._products.popleft().values().tolist())
 
-    def _adapt_strength(self, cosine: float, norm: float) -> None:
-        """Adapt the scaling to a gradient's norm, and to its cosine with the previous gradient."""
+    def _adapt_strength(self, product: float, previous_square: float, square: float) -> None:
+        """Adapt the scaling to the product of two consecutive gradients, and to their squared norms."""
+        norm = math.sqrt(square)
         mean_norm = self._mean_norm or norm
-        if cosine < OSCILLATION_COSINE:
+        if product < OSCILLATION_COSINE * math.sqrt(previous_square) * norm:
             self._strength /= 4
             self._strength_per_update = max(self._strength_per_update / 2, 1 / FADE_IN_UPDATES**2)
         elif norm > SPIKE_FACTOR * mean_norm and Momentum.SUM in self.momenta:
@@ -176,14 +181,18 @@ def _round_factor(factor: float) -> float:
 
 def _sample_gradient(optimizer: Optimizer) -> Tensor:
     """Return evenly spaced values of the last dense gradients, as a new float32 vector."""
-    gradients = (p.grad for group in reversed(optimizer.param_groups) for p in reversed(group["params"]))
-    dense = (g for g in gradients if g is not None and g.numel() and g.is_floating_point() and not g.is_sparse)
-    samples = [gradient.flatten() for gradient in islice(dense, NUM_SAMPLED_TENSORS)] or [torch.zeros(1)]
-    device = samples[-1].device
-    for index, values in enumerate(samples):
-        if values.numel() > NUM_SAMPLED_VALUES or values.device != device:
-            samples[index] = values[:: ceil_div(values.numel(), NUM_SAMPLED_VALUES)].to(device)
-    return torch.cat(samples).detach().float()
+    samples: list[Tensor] = []
+    for parameter in chain.from_iterable(map(reversed, map(itemgetter("params"), reversed(optimizer.param_groups)))):
+        gradient = parameter.grad
+        if gradient is not None and gradient.numel() and gradient.is_floating_point() and not gradient.is_sparse:
+            values, stride = gradient.flatten(), ceil_div(gradient.numel(), NUM_SAMPLED_VALUES)
+            samples.append(values[::stride] if stride > 1 else values)
+            if len(samples) == NUM_SAMPLED_TENSORS:
+                break
+    if len(set(map(attrgetter("device"), samples))) > 1:
+        samples = [values.to(samples[-1].device) for values in samples]
+    sample = torch.cat(samples or [torch.zeros(1)])
+    return sample.detach().float() if sample.requires_grad or sample.dtype is not torch.float32 else sample
 
 
 def scale_running_statistics(layers: Iterable[nn.Module], stride: int, undo: ExitStack) -> None:

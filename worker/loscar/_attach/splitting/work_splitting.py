@@ -90,6 +90,7 @@ class WorkSplitter:
         self.optimizers = SplitOptimizers(worker, servers, run.config, settings.first_step)
         self.timer = PassTimer(worker.flat_model, servers.stats)
         self._worker = worker
+        self._servers = servers
         self._life = life
         self._find_datasets = find_datasets
         self._connection = servers.primary_connection
@@ -124,7 +125,7 @@ class WorkSplitter:
     @property
     def is_active(self) -> bool:
         """Whether anything is left to train, because neither the run nor the script's loop has ended."""
-        return not (self._worker.finished or self._life.has_ended)
+        return not (self._servers.finished or self._life.has_ended)
 
     @property
     def is_main(self) -> bool:
@@ -211,6 +212,8 @@ class WorkSplitter:
         Raises:
             LoscarError: If the session fails while it waits for the server.
         """
+        if batch.is_audited:
+            self.timer.wait_for_device()
         self.timer.stop()
         if not batch.index:
             if 0 < self._cursor.assignment.loop_end <= self._step * TICKS_PER_STEP:
@@ -238,13 +241,13 @@ class WorkSplitter:
             has_own_pass = is_own or any(self._step_weights[: batch.index])
             will_compute_again = stop > 0 and self.timer.computed.count > 0
             self._worker.flat_model.buffers.keeps_moving_averages = has_own_pass or will_compute_again
-        if self.is_main and 0 < self._next_pause <= self._cursor.position:
+        if 0 < self._next_pause <= self._cursor.position and self.is_main:
             self._next_pause = 0
             self._connection.request_heartbeat()  # The other workers may be waiting here.
 
         # This pass stands for the skipped passes around it.
         self.optimizers.scale_statistics(round(stride))
-        self.timer.start(batch.step, self._per_step, is_own=is_own)
+        self.timer.start(batch.step, self._per_step, is_own=is_own, is_audited=batch.is_audited)
         weight = is_own / self._step_share if self._step_share else stride
         weight = min(weight, 1.0 if self.settings.takes_whole_steps else float(self._cursor.assignment.cells_per_step))
         self._step_weights[batch.index :] = [weight]
@@ -277,8 +280,14 @@ class WorkSplitter:
             with self._mailbox.condition:
                 self._pauses.record(self._cursor.position)
             self._connection.request_heartbeat()  # The server assigns nothing to a loop that has stalled.
-        with self._sync.stats.count_overhead():
-            self.optimizers.save_if_due(step)
+        if self.optimizers.may_save:
+            with self._sync.stats.count_overhead():
+                self.optimizers.save_if_due(step)
+
+    def may_compute(self, step: int) -> bool:
+        """Return whether a micro-batch of the step that is about to begin is this worker's, or is not assigned yet."""
+        with self._mailbox.condition:
+            return not self._cursor.skips_until((step + 1) * TICKS_PER_STEP)
 
     def needs_batch(self, step: int, index: int, distance: int) -> bool:
         """Return whether to load a micro-batch that follows the next one after `distance` passes."""

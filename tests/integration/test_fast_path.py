@@ -1,0 +1,237 @@
+"""Tests that common loops take the fast path, and that a change between two audits is noticed as at a loop's start."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from typing import Any
+
+import pytest
+import torch
+from generated_scripts.runtime import OptimizerWrapper
+from processes import Processes
+from split_loop import assign_odd_steps
+from torch import Tensor, nn
+from torch.utils.data import DataLoader
+
+import loscar
+from loscar._attach.attach import AttachContext
+from loscar._sync.loop_reporter import LoopReporter
+from loscar_core.errors import ConfigError, ModelChangedError
+from loscar_core.split_work.micro_batches import AUDIT_INTERVAL_STEPS
+
+pytestmark = [pytest.mark.usefixtures("no_earlier_optimizers"), pytest.mark.timeout(150)]
+
+NUM_STEPS, CHANGE_STEP = 128, 75
+"""The change falls between two audits, on a step that the worker computes."""
+
+
+class Script:
+    """A plain loop, whose parts the tests replace."""
+
+    def __init__(self) -> None:
+        self.model = nn.Sequential(nn.Linear(4, 8), nn.BatchNorm1d(8), nn.Dropout(), nn.Linear(8, 1))
+        self.optimizer: Any = torch.optim.AdamW(self.model.parameters())
+        self.scaler = torch.amp.GradScaler("cpu", init_scale=4.0)
+        self.scheduler = torch.optim.lr_scheduler.LinearLR(self.optimizer)
+        self.fast_steps: list[int] = []
+        self.step = 0
+
+    def compute_loss(self, batch: Tensor) -> Any:
+        return nn.functional.mse_loss(self.model(batch), batch[:, :1])
+
+    def plain(self, batch: Tensor) -> None:
+        self.compute_loss(batch).backward()
+        self.optimizer.step()
+
+    def accumulation(self, batch: Tensor) -> None:
+        for half in (batch[:4], batch[4:]):
+            (self.compute_loss(half) / 2).backward()
+        nn.utils.clip_grad_norm_(self.model.parameters(), 1.0)
+        self.optimizer.step()
+        self.scheduler.step()
+
+    def mixed_precision(self, batch: Tensor) -> None:
+        with torch.autocast("cpu"):
+            loss = self.compute_loss(batch)
+        self.scaler.scale(loss).backward()
+        self.scaler.step(self.optimizer)
+        self.scaler.update()
+
+    def closure(self, batch: Tensor) -> None:
+        self.optimizer.step(lambda: self.compute_loss(batch).backward())
+
+    def asking(self, batch: Tensor) -> None:
+        if loscar.should_compute():
+            self.plain(batch)
+
+    def evaluation(self, batch: Tensor) -> None:
+        self.plain(batch)
+        if self.step % 10 == 0:
+            self.model.eval()
+            with torch.no_grad():
+                assert self.compute_loss(torch.ones(2, 4)).item() >= 0
+            self.model.train()
+
+    def train(self, run: AttachContext, take_step: Callable[[Script, Tensor], None], num_processes: int = 0) -> None:
+        samples: Any = list(torch.randn(8 * NUM_STEPS, 4))
+        for self.step, batch in enumerate(DataLoader(samples, 8, shuffle=True, num_workers=num_processes)):
+            take_step(self, batch)
+            self.optimizer.zero_grad()
+            if run.loop is not None and run.loop.call_record.is_fast:
+                self.fast_steps.append(self.step)
+
+
+@pytest.fixture
+def lone_run(processes: Processes) -> Iterator[AttachContext]:
+    """The open block of a run with one worker."""
+    with closing(loscar.attach(processes.server("--min-workers", "1", "--split-work").address).__enter__()) as run:
+        yield run
+
+
+@pytest.fixture
+def run(lone_run: AttachContext, monkeypatch: pytest.MonkeyPatch) -> AttachContext:
+    """The open block of a run in which this worker computes the odd steps."""
+    assign_odd_steps(monkeypatch, NUM_STEPS)
+    return lone_run
+
+
+def change_to(take_step: Callable[[Script, Tensor], None]) -> Callable[[Script, Tensor], None]:
+    """Return the step of a plain loop that is on the fast path when it changes to `take_step`."""
+
+    def step(script: Script, batch: Tensor) -> None:
+        assert script.step != CHANGE_STEP or CHANGE_STEP - 1 in script.fast_steps
+        (Script.plain if script.step < CHANGE_STEP else take_step)(script, batch)
+
+    return step
+
+
+@pytest.mark.parametrize("name", ["plain", "accumulation", "mixed_precision", "closure", "asking", "evaluation"])
+def test_common_loop_takes_the_fast_path_in_most_steps(name: str, run: AttachContext) -> None:
+    script = Script()
+    script.train(run, getattr(Script, name), num_processes=int(name == "evaluation"))
+    assert len([step for step in script.fast_steps if step >= AUDIT_INTERVAL_STEPS]) >= 90  # Of 96.
+
+
+def test_lone_worker_takes_the_fast_path(lone_run: AttachContext) -> None:
+    script = Script()
+    script.train(lone_run, Script.plain)
+    assert script.fast_steps[-90:] == [step for step in range(NUM_STEPS) if step % AUDIT_INTERVAL_STEPS][-90:]
+
+
+def test_step_counts_if_only_its_closure_is_computed(lone_run: AttachContext, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Lightning accumulates in this way, so a step can follow skipped passes and still change the weights."""
+
+    def take_step(script: Script, batch: Tensor) -> None:
+        script.compute_loss(batch).backward()
+        script.closure(batch)
+
+    assign_odd_steps(monkeypatch, NUM_STEPS, per_step=2)
+    script = Script()
+    script.train(lone_run, take_step)
+    assert CHANGE_STEP in script.fast_steps
+    assert lone_run.worker.steps >= NUM_STEPS - 2
+
+
+def test_stand_ins_of_the_fast_path_have_their_own_values_when_they_are_read(run: AttachContext) -> None:
+    """The model copies its input, so each output shows which batch it belongs to."""
+    model = nn.Embedding.from_pretrained(torch.arange(8.0 * NUM_STEPS).view(-1, 1), freeze=False)
+    optimizer = torch.optim.SGD(model.parameters(), 0.0)
+    kept = []
+    for step, batch in enumerate(DataLoader(torch.arange(8 * NUM_STEPS), 8)):
+        doubled = model(batch.clone()) * 2
+        loss = doubled.mean()
+        loss.backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        if step in (CHANGE_STEP + 1, CHANGE_STEP + 11):
+            assert run.loop.call_record.is_fast
+            assert loss.item() == 2 * (8 * (step - 1) + 3.5)  # A loss is that of the last computed step.
+            kept.append(doubled)
+    expected = [2.0 * (8 * step + index) for step in (CHANGE_STEP + 1, CHANGE_STEP + 11) for index in range(8)]
+    assert torch.cat(kept).flatten().tolist() == expected
+
+
+def test_wrapped_optimizer_is_told_once_why_it_stays_on_the_general_path(
+    lone_run: AttachContext, caplog: pytest.LogCaptureFixture
+) -> None:
+    script = Script()
+    script.optimizer = OptimizerWrapper(script.optimizer)
+    with caplog.at_level(logging.INFO, "loscar.worker"):
+        script.train(lone_run, Script.plain)
+    assert not script.fast_steps
+    assert caplog.text.count("because the script's optimizer calls the `step` of another optimizer") == 1
+
+
+@pytest.mark.parametrize(("through_data", "last_step"), [(False, CHANGE_STEP + 1), (True, CHANGE_STEP + 2)])
+def test_late_weight_change_between_two_passes_is_refused(
+    through_data: bool, last_step: int, run: AttachContext
+) -> None:
+    """New calls count as passes from their second step on. A write through `data` needs a computed step's audit."""
+
+    def sharpness_aware(script: Script, batch: Tensor) -> None:
+        weight = script.model[0].weight
+        script.compute_loss(batch).backward()
+        (weight.data if through_data else weight.detach()).add_(0.01)
+        script.plain(batch)
+
+    script = Script()
+    with pytest.raises(ConfigError, match="changes the weights between two backward passes"):
+        script.train(run, change_to(sharpness_aware))
+    assert script.step == last_step
+
+
+def test_parameter_added_on_the_fast_path_is_refused_before_its_step(lone_run: AttachContext) -> None:
+    def take_step(script: Script, batch: Tensor) -> None:
+        if script.step == CHANGE_STEP:
+            script.optimizer.add_param_group({"params": [nn.Parameter(torch.ones(1))]})
+        script.plain(batch)
+
+    script = Script()
+    with pytest.raises(ModelChangedError, match="frozen or missing when it joined"):
+        script.train(lone_run, take_step)
+    assert script.fast_steps[-1] == CHANGE_STEP - 1
+
+
+def test_optimizers_that_begin_to_take_turns_are_refused(run: AttachContext) -> None:
+    def take_turns(script: Script, batch: Tensor) -> None:
+        script.compute_loss(batch).backward()
+        optimizers[script.step % 2].step()
+
+    script = Script()
+    optimizers = script.optimizer, torch.optim.SGD(script.model.parameters())
+    with pytest.raises(ConfigError, match="take turns"):
+        script.train(run, change_to(take_turns))
+    assert script.step == CHANGE_STEP + 1
+
+
+@pytest.mark.parametrize("edit_step", [CHANGE_STEP, CHANGE_STEP + 1], ids=["computed", "skipped"])
+def test_edit_of_the_weights_on_the_fast_path_is_reported_before_the_next_update(
+    edit_step: int, run: AttachContext, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def take_step(script: Script, batch: Tensor) -> None:
+        if script.step == edit_step:
+            script.model[3].weight.detach().mul_(0.5)
+        script.plain(batch)
+
+    script, edits = Script(), []
+    monkeypatch.setattr(LoopReporter, "on_edit", lambda _, indices: edits.append((script.step, indices)))
+    script.train(run, take_step)
+    assert edit_step in script.fast_steps
+    [(reported_step, indices)] = edits
+    assert indices == [4]
+    assert edit_step <= reported_step <= edit_step | 1  # A skipped step looks for edits only if it synchronizes.
+
+
+def test_side_effect_that_begins_on_the_fast_path_ends_the_replay_at_the_next_audit(run: AttachContext) -> None:
+    def keep_activation(module: nn.Module, _: object, output: Tensor) -> None:
+        computed.add(script.step)
+        if script.step >= CHANGE_STEP:
+            module.activation = output.detach()
+
+    script, computed = Script(), set()
+    script.model[0].register_forward_hook(keep_activation)
+    script.train(run, Script.plain)
+    assert CHANGE_STEP - 1 not in computed
+    assert set(range(CHANGE_STEP + AUDIT_INTERVAL_STEPS, NUM_STEPS)) <= computed
