@@ -1,6 +1,6 @@
-"""A plain loop with as many tensors as GPT-2, for `step_cost.py`. A sleep stands for the model's passes.
+"""A plain loop for `step_cost.py`, in which a sleep stands for the model's passes.
 
-    python _skipping_script.py STEPS PASS_SECONDS
+    python _skipping_script.py mlp|transformer STEPS
 
 The script writes `steps.json`, with whether each step was computed, and the training thread's CPU ms in its parts.
 """
@@ -18,7 +18,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, TensorDataset
 
-NUM_LAYERS, WIDTH, BATCH_SIZE = 73, 16, 4
+WIDTH, BATCH_SIZE, PASS_S = 16, 4, 0.03
 
 
 class SleepingPasses(torch.autograd.Function):
@@ -28,29 +28,32 @@ class SleepingPasses(torch.autograd.Function):
     generator = torch.Generator()
 
     @staticmethod
-    def forward(_: Any, inputs: Tensor, *__: Tensor) -> Tensor:
+    def forward(context: Any, inputs: Tensor, *parameters: Tensor) -> Tensor:
+        context.shapes = [parameter.shape for parameter in parameters]
         SleepingPasses.count += 1
-        time.sleep(float(sys.argv[2]))
+        time.sleep(PASS_S)
         return inputs.clone()
 
     @staticmethod
-    def backward(_: Any, *__: Tensor) -> Any:
-        layers = torch.randn(NUM_LAYERS, WIDTH + 1, WIDTH, generator=SleepingPasses.generator)
-        return None, *(part for layer in layers for part in (layer[1:], layer[0]))
+    def backward(context: Any, *_: Tensor) -> Any:
+        sizes = [shape.numel() for shape in context.shapes]
+        values = torch.randn(sum(sizes), generator=SleepingPasses.generator)
+        return None, *map(Tensor.view, values.split(sizes), context.shapes)  # type: ignore[no-untyped-call]
 
 
 class Model(nn.Sequential):
-    def __init__(self) -> None:
-        super().__init__(*(nn.Sequential(nn.Linear(WIDTH, WIDTH)) for _ in range(NUM_LAYERS)))
+    def __init__(self, name: str) -> None:
+        blocks = [nn.TransformerEncoderLayer(WIDTH, 2, 2 * WIDTH) for _ in range(24 if name == "transformer" else 0)]
+        super().__init__(nn.Linear(WIDTH, WIDTH), *blocks, nn.Linear(WIDTH, WIDTH))
         self.tensors = tuple(self.parameters())
 
     def forward(self, inputs: Tensor) -> Any:
         return SleepingPasses.apply(inputs, *self.tensors)  # type: ignore[no-untyped-call]
 
 
-def main(num_steps: int) -> None:
+def main(name: str, num_steps: int) -> None:
     torch.manual_seed(0)
-    model = Model()
+    model = Model(name)
     data = TensorDataset(torch.randn(BATCH_SIZE * num_steps, WIDTH), torch.randint(WIDTH, (BATCH_SIZE * num_steps,)))
     optimizer = torch.optim.AdamW(model.parameters(), 1e-4, fused=True)
     scheduler = torch.optim.lr_scheduler.CosineAnnealingLR(optimizer, num_steps)
@@ -79,4 +82,4 @@ def main(num_steps: int) -> None:
 
 
 if __name__ == "__main__":
-    main(int(sys.argv[1]))
+    main(sys.argv[1], int(sys.argv[2]))
