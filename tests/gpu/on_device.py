@@ -221,19 +221,18 @@ def test_fast_path_adds_no_wait_and_a_skipped_step_uploads_nothing(
 
     fast_steps = []
     with loscar.attach(processes.server("--min-workers", "1", "--split-work").address) as run:
-        uploaded = gpu.uploaded_bytes()
         for step, batch in enumerate(batches):
             inputs = batch.to(FIRST, non_blocking=True)
             (model(inputs) - inputs[:, :1]).square().mean().backward()
             nn.utils.clip_grad_norm_(model.parameters(), 1.0)
             optimizer.step()
             optimizer.zero_grad()
+            num_uploaded = gpu.uploaded_bytes()  # Since the previous call.
             if run.loop.call_record.is_fast:
                 fast_steps.append(step)
                 assert [report for report in reports if report.where] == []  # The script's own copies may wait.
-                assert step % 2 or gpu.uploaded_bytes() == uploaded
+                assert step % 2 or num_uploaded == 0
             reports.clear()
-            uploaded = gpu.uploaded_bytes()
         run.session.close()
     assert len(fast_steps) > 64
 
