@@ -153,6 +153,31 @@ def test_stand_ins_of_the_fast_path_have_their_own_values_when_they_are_read(run
     assert torch.cat(kept).flatten().tolist() == expected
 
 
+def test_forward_pass_after_the_last_step_ends_the_run(lone_run: AttachContext) -> None:
+    """The same line has begun a training pass in every other iteration."""
+    script, batch = Script(), torch.randn(8, 4)
+    loss = script.compute_loss(batch)
+    for _ in range(CHANGE_STEP):
+        loss.backward()
+        script.optimizer.step()
+        loss = script.compute_loss(batch)
+    assert lone_run.finished
+
+
+def test_operation_that_begins_to_draw_leaves_the_scripts_generator_alone(run: AttachContext) -> None:
+    """PyTorch draws nothing for a Poisson rate of 0, so neither the call nor its shapes show the change."""
+
+    def take_step(script: Script, batch: Tensor) -> None:
+        state = torch.get_rng_state()
+        outputs = script.model(batch)
+        torch.poisson(outputs.detach().abs() * torch.full((8, 1), float(script.step >= CHANGE_STEP)))
+        outputs.sum().backward()
+        script.optimizer.step()
+        assert torch.equal(torch.get_rng_state(), state)
+
+    Script().train(run, take_step)
+
+
 def test_wrapped_optimizer_is_told_once_why_it_stays_on_the_general_path(
     lone_run: AttachContext, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -207,7 +232,7 @@ def test_optimizers_that_begin_to_take_turns_are_refused(run: AttachContext) -> 
 
 
 @pytest.mark.parametrize("edit_step", [CHANGE_STEP, CHANGE_STEP + 1], ids=["computed", "skipped"])
-def test_edit_of_the_weights_on_the_fast_path_is_reported_before_the_next_update(
+def test_edit_of_the_weights_on_the_fast_path_is_reported_in_its_step(
     edit_step: int, run: AttachContext, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def take_step(script: Script, batch: Tensor) -> None:
@@ -219,9 +244,7 @@ def test_edit_of_the_weights_on_the_fast_path_is_reported_before_the_next_update
     monkeypatch.setattr(LoopReporter, "on_edit", lambda _, indices: edits.append((script.step, indices)))
     script.train(run, take_step)
     assert edit_step in script.fast_steps
-    [(reported_step, indices)] = edits
-    assert indices == [4]
-    assert edit_step <= reported_step <= edit_step | 1  # A skipped step looks for edits only if it synchronizes.
+    assert edits == [(edit_step, [4])]
 
 
 def test_side_effect_that_begins_on_the_fast_path_ends_the_replay_at_the_next_audit(run: AttachContext) -> None:

@@ -33,7 +33,6 @@ from loscar._attach.replay.replayed_loop import ReplayedLoop
 from loscar._attach.splitting.work_splitting import cannot_split_error
 from loscar._sync.worker import Worker
 from loscar._torch.backward_pass import iter_graph
-from loscar._torch.optimizer_hooks import is_step_idle
 from loscar._torch.patches import Patches
 from loscar._torch.private_api import disable_dynamo, find_update_rule
 from loscar._torch.script_clock import script_clock
@@ -379,7 +378,6 @@ class LoopGate:
         if callable(closure):
             args, kwargs = ((run_closure, *args[1:]), kwargs) if args else (args, {**kwargs, "closure": run_closure})
         elif not self._begin_step(optimizer, undo):
-            self._end_if_idle(optimizer)
             return None
         self._is_in_step = True
         try:
@@ -429,12 +427,6 @@ class LoopGate:
             self._finished.append(ref(optimizer))
             self.adapter.loop.wait_if_audited()
             self.adapter.after_step()
-
-    @disable_dynamo
-    def _end_if_idle(self, optimizer: Optimizer) -> None:
-        """End a skipped step that reaches no listener, and therefore would not reach `_after_step` either."""
-        if is_step_idle():
-            self._after_step(optimizer)
 
 
 def should_compute(batch: object = None) -> bool:

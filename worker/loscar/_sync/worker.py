@@ -13,7 +13,6 @@ import os
 import sys
 from collections.abc import Callable, Iterator
 from functools import partial
-from operator import attrgetter
 from typing import TypeVar
 
 import torch
@@ -132,9 +131,8 @@ class Worker:
         self._merge_check.watch(patches)
         patches.after_step(self.step_counter.on_optimizer_step, is_guard=True)
         if self.servers is not None:
-            read_script_step = partial(getattr, self.servers.stats.work, "position")
             is_step_skipped = partial(getattr, self.step_counter, "is_step_skipped")
-            EditObserver(model, self.reporter.on_edit, is_step_skipped, read_script_step).watch(patches)
+            EditObserver(model, self.reporter.on_edit, is_step_skipped).watch(patches)
             ConstraintObserver(model, is_step_skipped).watch(patches)
         model.project = project
         if optimizer is not None:
@@ -185,11 +183,6 @@ class Worker:
     def progress(self) -> float | None:
         return self._servers.stats.progress if self.ranks is None else self.ranks.status.progress
 
-    @property
-    def may_synchronize(self) -> bool:
-        """Whether a skipped step would merge, copy or end anything."""
-        return self._servers.finished or any(map(attrgetter("has_work"), self._servers.model_syncs))
-
     # --- Training -------------------------------------------------------------------------------------------
 
     def sync(self) -> bool:
@@ -212,7 +205,7 @@ class Worker:
 
         # Another worker has computed this step, so it does not count here. The rounds must go on nevertheless.
         if self.step_counter.is_step_skipped:
-            if servers is not None and not self.finished and self.may_synchronize:
+            if servers is not None and not self.finished and any(sync.has_work for sync in servers.model_syncs):
                 with servers.stats.count_overhead():
                     self.synchronizer.require_local_model(visits_all=False)
                     self._synchronize_after_step()

@@ -135,21 +135,15 @@ class EditObserver:
         on_edit: Called before an optimizer step, after an edit. Its argument has the indices of the parameters that
             were written to only once, unlike those that the loop has swapped out and restored.
         is_step_skipped: Returns whether the latest step has left the model alone.
-        read_script_step: Returns the script's step if the run splits its work. This observer misses most skipped steps.
     """
 
     def __init__(
-        self,
-        model: FlatModel,
-        on_edit: Callable[[list[int]], None],
-        is_step_skipped: Callable[[], bool],
-        read_script_step: Callable[[], int | None],
+        self, model: FlatModel, on_edit: Callable[[list[int]], None], is_step_skipped: Callable[[], bool]
     ) -> None:
         self._parameters = model.parameters
         self._trains_model = model.shadow_weights.trains_model
         self._on_edit = on_edit
         self._is_step_skipped = is_step_skipped
-        self._read_script_step = read_script_step
         self._versions: list[int] | None = None
         self._steps = 0
         self._edited_at = [-MIN_STEPS_BETWEEN_EDITS] * len(model.parameters)
@@ -170,12 +164,12 @@ class EditObserver:
         versions = list(map(attrgetter("_version"), self._parameters))
         if versions == self._versions:
             return
-        edited, step = {}, self._read_script_step() or self._steps
+        edited = {}
         for index, (old, new) in enumerate(zip(self._versions, versions, strict=True)):
             if old != new:
-                if step - self._edited_at[index] >= MIN_STEPS_BETWEEN_EDITS:
+                if self._steps - self._edited_at[index] >= MIN_STEPS_BETWEEN_EDITS:
                     edited[index] = new - old
-                self._edited_at[index] = step
+                self._edited_at[index] = self._steps
         self._versions = versions
         if edited:
             self._on_edit([index for index, num_writes in edited.items() if num_writes == 1])

@@ -4,7 +4,7 @@ PyTorch fails if a global hook is added or removed while it iterates over its ho
 collector could cause. This module therefore registers one permanent hook of each kind and keeps its own listeners.
 
 Most listeners only need to see each optimizer once at each place in a script. A step on a loop's fast path therefore
-reaches only the *guards*, which must see each step that may change or send the weights.
+reaches only the *guards*, which are the listeners that need every step.
 """
 
 from __future__ import annotations
@@ -13,7 +13,6 @@ import sys
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from enum import IntEnum
 from typing import Any
 from weakref import ref
 
@@ -31,23 +30,16 @@ STEP_WRAPPER_LOCATION = "wrapper", Optimizer.profile_hook_step.__code__.co_filen
 StepListener = Callable[[Optimizer], object]
 
 
-class StepPath(IntEnum):
-    """The listeners that an optimizer's step reaches. Only a step on the general path can be a part of another."""
-
-    GENERAL = 0  # All listeners.
-    GUARDED = 1  # Only the guards.
-    IDLE = 2  # None, because the step neither changes the weights nor synchronizes them.
-
-
-PathChooser = Callable[[Optimizer, bool], StepPath]
-"""Receives an optimizer that is about to take a step, and whether that step has a closure."""
-
-
 class _ThreadState(threading.local):
-    """The function that chooses the path of the calling thread's steps, and its choice for the latest step."""
+    """The fast path of the calling thread.
 
-    choose_path: PathChooser | None = None
-    path = StepPath.GENERAL
+    Attributes:
+        follow_step: Returns whether the step that an optimizer is about to take is on the fast path.
+        is_fast: The answer for the latest step. It is False from the beginning of a step inside another step on.
+    """
+
+    follow_step: Callable[[Optimizer], bool] | None = None
+    is_fast = False
 
 
 _thread = _ThreadState()
@@ -64,17 +56,14 @@ class OptimizerStepHook:
     def __init__(self, register: Callable[[Callable[..., None]], object], *, begins_step: bool) -> None:
         self._listeners: dict[object, ref[StepListener]] = {}
         self._guards: dict[object, ref[StepListener]] = {}
-        listeners_by_path: list[dict[object, ref[StepListener]]] = [self._listeners, self._guards, {}]
 
         @disable_dynamo  # Otherwise torch.compile(optimizer.step) would trace the listeners.
-        def hook(optimizer: Optimizer, args: Sequence[Any], kwargs: dict[str, Any]) -> None:
+        def hook(optimizer: Optimizer, *_: Any) -> None:
             with script_clock.paused:
                 if begins_step:
-                    _thread.path = StepPath.GENERAL
-                    if _thread.choose_path is not None:
-                        has_closure = any(map(callable, (*args[1:], *kwargs.values())))
-                        _thread.path = _thread.choose_path(optimizer, has_closure)
-                references = listeners_by_path[_thread.path].copy().values()
+                    _thread.is_fast = False  # `follow_step` may have to search the call stack.
+                    _thread.is_fast = _thread.follow_step is not None and _thread.follow_step(optimizer)
+                references = (self._guards if _thread.is_fast else self._listeners).copy().values()
                 # PyTorch also runs the hooks for `super().step()` if the parent class has been instantiated before.
                 if references and optimizer not in find_enclosing_optimizers():
                     for listener in filter(None, list(map(ref.__call__, references))):
@@ -96,16 +85,11 @@ class OptimizerStepHook:
             self._guards.pop(key, None)
 
 
-def set_path_chooser(choose_path: PathChooser) -> Callable[[], None]:
-    """Let `choose_path` decide before each step of the calling thread, and return a function that ends this."""
+def set_fast_path(follow_step: Callable[[Optimizer], bool]) -> Callable[[], None]:
+    """Let `follow_step` choose the path of the calling thread's steps, and return a function that ends this."""
     state = vars(_thread)  # Another thread may call the result.
-    state["choose_path"] = choose_path
+    state["follow_step"] = follow_step
     return state.clear
-
-
-def is_step_idle() -> bool:
-    """Return whether the calling thread's current step reaches no listener."""
-    return _thread.path is StepPath.IDLE
 
 
 def parameters_of(optimizer: Optimizer) -> list[Tensor]:
@@ -117,7 +101,7 @@ def find_enclosing_optimizers() -> Sequence[Optimizer]:
 
     A counter of open steps would be wrong after a step that raised an exception, so this inspects the call stack.
     """
-    if _thread.path is not StepPath.GENERAL:
+    if _thread.is_fast:
         return ()
     frames = iter_frames(sys._getframe())
     steps = [frame for frame in frames if ((code := frame.f_code).co_name, code.co_filename) == STEP_WRAPPER_LOCATION]

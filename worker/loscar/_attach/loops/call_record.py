@@ -9,11 +9,11 @@ returns the step to the general path, before that call runs.
 Both paths share the loop's state and the code that assigns, skips, scales and counts a step, so a step can change its
 path at any call. On the fast path, `replay.fast_path` takes a plain loop's model calls and tensor operations. An
 optimizer's step reaches only the *guards*: the listeners that look for what no call shows, such as an edit of the
-weights. A step that neither changes the weights nor sends them reaches no listener.
+weights.
 
 Some checks read all weights or all modules, or wait for a GPU. They run only in *audits*, which take the general path:
 
-- the loop's first steps, and the step and the first computed steps that follow a new call
+- the loop's first steps, and after a new call, the next step that begins and the first computed ones
 - each step whose number is a multiple of `AUDIT_INTERVAL_STEPS`, so that all machines compare the same batches
 - a computed step after that many without an audit, because another machine may own all of those multiples
 
@@ -25,7 +25,6 @@ from __future__ import annotations
 import logging
 import weakref
 from collections.abc import Callable
-from operator import itemgetter
 from typing import Any
 
 from torch.optim import Optimizer
@@ -47,7 +46,7 @@ NUM_UNREPORTED_GENERAL_STEPS = 64
 
 
 _LoopCall = tuple[Any, ...]
-"""The site of a call of a trained module, of `backward` or of `step`. A step adds its optimizer and its size."""
+"""The site of a call of a trained module, of `backward` or of `step`. A step adds a reference to its optimizer."""
 
 
 class CallRecord:
@@ -96,7 +95,7 @@ class CallRecord:
         else:
             self._steps_until_audit = AUDIT_INTERVAL_STEPS - 1
 
-    def follow_call(self, site: CallSite, *optimizer: Any) -> bool:
+    def follow_call(self, site: CallSite, *optimizer: weakref.ref[Optimizer]) -> bool:
         """Compare the script's next call with the record, and return whether that call is on the fast path."""
         call = site, *optimizer
         pair, self._previous = (self._previous, call), call
@@ -113,8 +112,7 @@ class CallRecord:
 
     def follow_step(self, optimizer: Optimizer) -> bool:
         """Like `follow_call`, for a step of any optimizer that the training thread is about to take."""
-        num_parameters = sum(map(len, map(itemgetter("params"), optimizer.param_groups)))
-        return self.follow_call(call_site(), weakref.ref(optimizer), num_parameters)
+        return self.follow_call(call_site(), weakref.ref(optimizer))
 
     def _leave(self, pair: tuple[_LoopCall | None, _LoopCall]) -> None:
         """Return to the general path for the rest of the step, and record a new pair of calls if that is possible."""

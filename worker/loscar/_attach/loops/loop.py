@@ -37,7 +37,7 @@ from loscar._attach.splitting.local_state import LocalState
 from loscar._attach.splitting.script_settings import describe_script
 from loscar._attach.splitting.work_splitting import ASK_REMEDY, LoopSettings, WorkSplitter, cannot_split_error
 from loscar._sync.worker import Worker
-from loscar._torch.optimizer_hooks import StepPath, set_path_chooser
+from loscar._torch.optimizer_hooks import set_fast_path
 from loscar._torch.patches import Patches
 from loscar._torch.private_api import pytree
 from loscar._torch.script_clock import script_clock
@@ -125,7 +125,7 @@ class Loop:
             self._worker, self._history.life, LoopSettings(first_step, script), self._history.find_datasets
         )
         self._has_to_restore_files = True
-        self._patches.callback(set_path_chooser(self._choose_step_path))
+        self._patches.callback(set_fast_path(self.call_record.follow_step))
         return self._splitter
 
     def start_splitting_plain_loop(self) -> WorkSplitter:
@@ -269,13 +269,6 @@ class Loop:
         """Record whether the latest pass is complete. Only then can a plain loop have ended."""
         if self.end_detector is not None:
             self.end_detector.is_between_passes = is_between and not (self.position.is_first_step or self.has_ended)
-
-    def _choose_step_path(self, optimizer: Optimizer, has_closure: bool) -> StepPath:
-        """Return the path of the step that any optimizer is about to take. Its closure may still compute a pass."""
-        if not self.call_record.follow_step(optimizer):
-            return StepPath.GENERAL
-        is_skipped = self.position.num_pending and not (self.position.num_pending_computed or has_closure)
-        return StepPath.IDLE if is_skipped and not self._worker.may_synchronize else StepPath.GUARDED
 
     def on_step(self, optimizer: Optimizer) -> bool:
         """Account for a step of `optimizer` after its passes, and return whether it should change the parameters.

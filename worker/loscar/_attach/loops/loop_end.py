@@ -263,13 +263,16 @@ class TrainingLoops:
             fraction = (position[0] + fraction) / position[1]
         return fraction if loops else None
 
+    def is_before_step(self) -> bool:
+        """Return whether `may_step_again` is true at the caller's lines in every iteration of the script's loops."""
+        frames = [frame for frame in self._training_frames() if frame.f_code in self._last_lines]
+        return not self.has_source or (bool(frames) and frames[0].f_lineno <= self._last_lines[frames[0].f_code])
+
     def may_step_again(self) -> bool:
         """Return False if the lines that have taken optimizer steps cannot be reached from the caller anymore."""
-        if not self.has_source or sys.exc_info()[1] is not None:  # A failing script must not end the run.
+        if sys.exc_info()[1] is not None or self.is_before_step():  # A failing script must not end the run.
             return True
         frames = [frame for frame in self._training_frames() if frame.f_code in self._last_lines]
-        if frames and frames[0].f_lineno <= self._last_lines[frames[0].f_code]:
-            return True
         return any(
             _end_of_call(frame.f_code, frame.f_lineno) < self._last_lines[frame.f_code]
             or not all(loop.is_last_iteration(frame) for loop in self._enclosing_loops(frame))

@@ -12,7 +12,7 @@ and either path can take the next call. The training thread owns these objects.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Container, Iterable
 from functools import partial
 from operator import attrgetter
 from types import NoneType
@@ -44,6 +44,7 @@ class FastPath:
     """The hook for the calls of a plain loop's trained modules.
 
     Args:
+        sites_before_step: The call sites that an optimizer's step always follows, which the general path collects.
         general_call: The general path's hook.
         pass_weight: Begins the pass with the given inputs if necessary, and returns 0 if that pass is skipped.
     """
@@ -53,12 +54,14 @@ class FastPath:
         record: CallRecord,
         replay: OutputReplay,
         context: ReplayContext,
+        sites_before_step: Container[CallSite],
         general_call: Callable[[nn.Module, Any, Any, Any], Any],
         pass_weight: Callable[[object], float],
     ) -> None:
         self._record = record
         self._replay = replay
         self._context = context
+        self._sites_before_step = sites_before_step
         self._general_call = general_call
         self._pass_weight = pass_weight
 
@@ -69,10 +72,11 @@ class FastPath:
             return self._general_call(module, function, args, kwargs)
 
         with script_clock.paused:
-            # A call that has never reached a training loss may be the evaluation that ends the run.
+            # A call behind the loop's step may be the first use of the final model, which the general path awaits.
             site = call_site()
             known = replay.calls.get((site, id(module), module.training))
-            if known is None or not known.is_training or not record.try_follow(site):
+            is_before_step = site in self._sites_before_step
+            if known is None or not (known.is_training and is_before_step) or not record.try_follow(site):
                 return self._general_call(module, function, args, kwargs)
 
             # Find out whose pass this is. That may begin a step, and with it an audit.
@@ -122,7 +126,8 @@ def _apply_operation(function: Any, args: Any, kwargs: Any) -> Any:
         return dispatch(function, args, kwargs)
 
     with script_clock.paused:
-        key = call_site(), function
+        site = call_site()
+        key = site, function
         repetition = current.repetitions.get(key, 0) + 1
         if (recording := context.operations.get((key, repetition))) is None:
             return dispatch(function, args, kwargs)
@@ -137,7 +142,8 @@ def _apply_operation(function: Any, args: Any, kwargs: Any) -> Any:
         if current.is_skipped:
             return _defer(current, recording, partial(current.run_late, function, recording), leaves)
 
-        with DisableTorchFunctionSubclass(), script_clock.running:
+        generators = unless_checkpointed(context.random_numbers.torch_only, site)
+        with generators, DisableTorchFunctionSubclass(), script_clock.running:
             result = function(*args, **kwargs)
         if recording.try_refresh(result, current.priority):
             return current.track_tensor(result)

@@ -207,7 +207,7 @@ class OutputReplay:
         self, module: nn.Module, function: Callable[..., Any], site: CallSite | None, args: Any, kwargs: Any
     ) -> Any:
         """Compute or replay a call of a trained module. The `site` is None if the call cannot be a training pass."""
-        if site is None or self._context.is_suspended:
+        if site is None or self._context.is_suspended:  # The end of the run may have closed this object just now.
             with script_clock.running:
                 return function(*args, **kwargs)
         if module_depth(site) > self._loop_depth + 1 and self._model not in iter_wrapped_modules(module):

@@ -67,6 +67,7 @@ class ReplayedLoop(LoopAdapter):
         self._choose_advice()
         self._parameters = list(worker.flat_model.parameters)
         self._training_sites: set[CallSite] = set()
+        self._sites_before_step: set[CallSite] = set()  # Of the model's calls that cannot end the run.
         self._is_decided = False  # Whether `position.weight` belongs to the current pass.
         self._recent_lengths: deque[int] = deque(maxlen=2)  # The last step of an epoch may be short.
         self._version: int | None = None  # Of a parameter, at the end of the last pass of the current step.
@@ -89,7 +90,14 @@ class ReplayedLoop(LoopAdapter):
             needs_recording=lambda: self.loop.splitter is None or not self.loop.splitter.owns_next_step,
         )
         patches.callback(self._replay.close)
-        fast_path = FastPath(self.loop.call_record, self._replay, self._context, self._call_module, self._pass_weight)
+        fast_path = FastPath(
+            self.loop.call_record,
+            self._replay,
+            self._context,
+            self._sites_before_step,
+            self._call_module,
+            self._pass_weight,
+        )
         self._interceptor.handler = fast_path.call_module
         self._zero_gradients.watch(patches, worker.flat_model)
         self.loop.before_finish = self._replay.close_passes  # No further pass would close them.
@@ -113,8 +121,10 @@ class ReplayedLoop(LoopAdapter):
             site = None if self._context.is_suspended or not torch.is_grad_enabled() else call_site()
             if site is not None:
                 self.loop.call_record.follow_call(site)
-            if self.loop.end_detector is not None:
-                self.loop.end_detector.on_read()
+            if (detector := self.loop.end_detector) is not None:
+                if site is not None and site not in self._sites_before_step and detector.loops.is_before_step():
+                    self._sites_before_step.add(site)
+                detector.on_read()
             return self._replay.call_module(module, call, site, args, kwargs)
 
     # --- Passes ---------------------------------------------------------------------------------------------
