@@ -86,8 +86,12 @@ def change_step(label: str, runs: Runs, **fields: Any) -> Part:
     return change(label, runs, OuterStep, at_level=lambda step, level: _at_level(replace(step, **fields), level))
 
 
+def _perturb_step(step: OuterStep, level: float) -> OuterStep:
+    return _at_level(replace(step, momentum_rate=1.001 * step.momentum_rate), level)
+
+
 PARTS = {
-    "noise": change("Nothing (the noise)", Runs.ALL, outer_step, MOMENTUM_RATE=1.001 * outer_step.MOMENTUM_RATE),
+    "noise": change("Nothing (the noise)", Runs.ALL, OuterStep, at_level=_perturb_step),
     "speeds": change("Aggregation: all of it", Runs.OWN_PACE, WorkerStepTracker, recent_work=lambda *_: None),
     "direction": change("Aggregation: the weights √s", Runs.OWN_PACE, update_rule, DIRECTION_EXPONENT=0),
     "norm": change("Aggregation: the powers in L", Runs.OWN_PACE, update_rule, weighting, UPDATE_NORM_EXPONENT=1),

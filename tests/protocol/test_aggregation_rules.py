@@ -41,7 +41,7 @@ RULES: dict[str, tuple[Callable[[], None], object, str, object]] = {
     "rare rows": (partial(own_rows, "default"), rare_rows, "MAX_UNTRAINED_RATIO", -1.0),
     "decaying rows": (partial(own_rows, "weight decay"), rare_rows, "MIN_DECAYING_ROW", 10**9),
     "fade-in": (outage, weighting, "SHORT_UPDATE_STEPS", 10**9),
-    "momentum": (outer.test_server_moves_at_least_by_the_sum_of_updates_that_persist, outer_step, "MOMENTUM_RATE", 0),
+    "momentum": (outer.test_server_moves_at_least_by_the_sum_of_updates_that_persist, weighting, "MAX_FLEET_GAIN", 1),
     "momentum of one worker": (one_worker, weighting, "MIN_MOMENTUM_GAIN", 1.0),
     "noise gain": (low_rank, outer_step, "MAX_NOISE_GAIN", 1e9),
 }

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -32,6 +33,16 @@ def test_loss_exceeds_the_recorded_one_by_at_most_the_range_of_the_seeds(case: s
     losses = record["losses"][case]
     tolerance = max(max(losses) - min(losses), MIN_TOLERANCE * losses[0])
     assert CASES[case](record["seeds"][0]) <= losses[0] + tolerance
+
+
+@pytest.mark.long
+@pytest.mark.timeout(1200)
+def test_long_run_with_many_steps_in_each_update_ends_near_the_script_alone() -> None:
+    """The regression's long case takes ten times as long for the same steps, so its updates hold fewer of them."""
+    make_recipe = partial(_scripts.make_recipe, "long_mlp", Path())
+    alone = train_data_parallel(make_recipe, num_machines=1, seed=0)
+    # Seeds end up to 2% above the script alone, and up to 5% with a slower moving average in the outer momentum.
+    assert simulate(make_recipe, [1, 1, 1], seed=0, run_s=300)["loss"] <= 1.03 * alone
 
 
 @pytest.mark.extended

@@ -72,7 +72,13 @@ SHORT_UPDATE_STEPS = 2
 """An update of this many steps per worker needs no fade-in, and a longer one skips a proportionally smaller part."""
 
 MOMENTUM_RATE = 0.2
-"""Weight of an aggregate in the moving average (r)."""
+"""Weight of an aggregate in the moving average (r), for workers at their own pace."""
+
+MAX_SPLIT_MOMENTUM_RATE, MIN_MOMENTUM_STEPS = 0.4, 12
+"""The largest r for split work, and the fewest steps that its moving average covers.
+
+Over fewer steps, an optimizer's own momentum looks like progress. With a smaller r, long runs with rare rounds suffer.
+"""
 
 SPLIT_WORK_SLOPE = 1.5
 """The constant q for workers that split a script's work."""
@@ -114,6 +120,7 @@ class OuterStep:
         max_gain: Largest factor by which a row is amplified (b), at least 1.
         strength: Weight of the whitened update, in [0, 1]. The rest of the weight goes to the unchanged update.
         momentum_gain: Factor for the moving average (D). With 0, the step only whitens.
+        momentum_rate: Weight of the aggregate in the moving average (r), in [0, 1].
         noise_cosine: Cosine up to which an aggregate shows no steady progress (A₀), in [0, 1).
         steady_cosine: Cosine that an update which stays the same reaches despite quantization noise (A₁), in (0, 1].
             With infinity, the momentum never replaces the whitened update.
@@ -126,6 +133,7 @@ class OuterStep:
     max_gain: float
     strength: float = 1.0
     momentum_gain: float = 0.0
+    momentum_rate: float = MOMENTUM_RATE
     noise_cosine: float = 0.0
     steady_cosine: float = inf
     slope: float = 1.0
@@ -151,7 +159,7 @@ class OuterStep:
         with np.errstate(over="ignore", invalid="ignore"):
             cosines = np.fmax(safe_ratio(block_products(update, momentum), lengths * old_lengths), 0).clip(max=1)
             extra = update - momentum
-            extra *= np.float32(MOMENTUM_RATE)
+            extra *= np.float32(self.momentum_rate)
             momentum += extra
             shortening = _find_shortening(momentum, lengths)
             has_momentum = _have_same_sign(update, momentum, scratch=extra)

@@ -83,7 +83,7 @@ def test_option_that_contradicts_the_paper_is_rejected_before_any_file_is_writte
 def test_steady_update_moves_the_model_as_far_as_on_one_machine(selection: str, stride: int) -> None:
     """Like all shards but the first, this server gets no reports about micro-batches."""
     server = start_split_run(f"--selection {selection} --density 0.5 --wire-dtype float32")
-    for _ in range(40):  # The moving average needs 16 sweeps to come within 3% of the update.
+    for _ in range(24):
         change = play_round(server, np.ones((2, SIZE)), stride=stride)
     rate_factor = TrainingPolicy.for_run(server.machine.config).learning_rate_factor(num_workers=2, stride=stride)
     assert rate_factor * change.max() == pytest.approx(stride, rel=0.03)
