@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from functools import partial
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -26,52 +28,41 @@ late_update = partial(weights.test_late_progress_is_not_applied_on_top_of_the_pr
 own_rows = rows.test_rows_of_a_slow_worker_learn_as_if_it_trained_them_alone
 one_worker = outer.test_whitening_does_not_slow_the_steady_progress_of_one_worker
 low_rank = partial(outer.test_update_of_low_rank_is_kept_and_gets_no_new_directions, 2)
+persisting_updates = outer.test_server_moves_at_least_by_the_sum_of_updates_that_persist
+stable_sgd = partial(scaling.test_sgd_that_is_stable_alone_stays_stable, lr=1.9, momentum=0.0, stride=4)
+gradient_spike = scaling.test_gradient_spike_lowers_the_scaled_rate_only_of_sgd_and_only_briefly
+steady_update = partial(policy.test_steady_update_moves_the_model_as_far_as_on_one_machine, "range", stride=2)
+shared_steps = policy.test_outer_momentum_does_not_amplify_the_noise_of_workers_that_share_each_step
 
 
 def false_count() -> None:
     assert weights.Workers(3).play((100, 1.0), (100, 1.0), (2**63, -0.3)) > -0.5
 
 
-RULES: dict[str, tuple[Callable[[], None], object, str, object]] = {
-    "speeds": (slow_worker, WorkerStepTracker, "recent_steps", lambda *_: None),
-    "batch sizes": (small_batches, WorkerStepTracker, "step_size", lambda *_: 1.0),
-    "late updates": (late_update, WorkerStepTracker, "stale_update_discount", lambda *_: 1.0),
-    "reserved weight": (late_update, step_tracker, "RESERVED_SWEEPS", 0.0),
-    "lowest speed": (false_count, weighting, "MIN_RELATIVE_WORKER_SPEED", 0.0),
-    "rare rows": (partial(own_rows, "default"), rare_rows, "MAX_UNTRAINED_RATIO", -1.0),
-    "decaying rows": (partial(own_rows, "weight decay"), rare_rows, "MIN_DECAYING_ROW", 10**9),
-    "fade-in": (outage, weighting, "SHORT_UPDATE_STEPS", 10**9),
-    "momentum": (outer.test_server_moves_at_least_by_the_sum_of_updates_that_persist, weighting, "MAX_FLEET_GAIN", 1),
-    "momentum of one worker": (one_worker, weighting, "MIN_MOMENTUM_GAIN", 1.0),
-    "noise gain": (low_rank, outer_step, "MAX_NOISE_GAIN", 1e9),
+RULES: dict[str, tuple[Callable[[], None], AbstractContextManager[object]]] = {
+    "speeds": (slow_worker, patch.object(WorkerStepTracker, "recent_steps", lambda *_: None)),
+    "batch sizes": (small_batches, patch.object(WorkerStepTracker, "step_size", lambda *_: 1.0)),
+    "late updates": (late_update, patch.object(WorkerStepTracker, "stale_update_discount", lambda *_: 1.0)),
+    "reserved weight": (late_update, patch.object(step_tracker, "RESERVED_SWEEPS", 0.0)),
+    "lowest speed": (false_count, patch.object(weighting, "MIN_RELATIVE_WORKER_SPEED", 0.0)),
+    "rare rows": (partial(own_rows, "default"), patch.object(rare_rows, "MAX_UNTRAINED_RATIO", -1.0)),
+    "decaying rows": (partial(own_rows, "weight decay"), patch.object(rare_rows, "MIN_DECAYING_ROW", 10**9)),
+    "fade-in": (outage, patch.object(weighting, "SHORT_UPDATE_STEPS", 10**9)),
+    "momentum": (persisting_updates, patch.object(weighting, "MAX_FLEET_GAIN", 1)),
+    "momentum of one worker": (one_worker, patch.object(weighting, "MIN_MOMENTUM_GAIN", 1.0)),
+    "noise gain": (low_rank, patch.object(outer_step, "MAX_NOISE_GAIN", 1e9)),
+    "oscillation": (stable_sgd, without("oscillation")),
+    "spike": (partial(gradient_spike, torch.optim.SGD, 2**0.5, 1.0), without("spike")),
+    "steady updates": (steady_update, without("steady")),
+    "noise threshold": (shared_steps, without("floor")),
 }
-"""The test of each rule, and the attribute and value that disable the rule."""
+"""The test of each rule, and a context that disables the rule."""
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("rule", RULES)
-def test_case_fails_without_its_rule(rule: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    case, owner, name, value = RULES[rule]
+def test_case_fails_without_its_rule(rule: str) -> None:
+    case, disabled = RULES[rule]
     case()  # This also caches the case's reference losses while the rule still applies.
-    monkeypatch.setattr(owner, name, value)
-    with pytest.raises(AssertionError):
+    with disabled, pytest.raises(AssertionError):
         case()
-
-
-ABLATION_CASES: dict[str, Callable[[], None]] = {
-    "oscillation": partial(scaling.test_sgd_that_is_stable_alone_stays_stable, lr=1.9, momentum=0.0, stride=4),
-    "spike": partial(
-        scaling.test_gradient_spike_lowers_the_scaled_rate_only_of_sgd_and_only_briefly, torch.optim.SGD, 2**0.5, 1.0
-    ),
-    "steady": partial(policy.test_steady_update_moves_the_model_as_far_as_on_one_machine, "range", stride=2),
-    "floor": policy.test_outer_momentum_does_not_amplify_the_noise_of_workers_that_share_each_step,
-}
-"""The test that needs each of these parts of the ablation benchmark."""
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("part", ABLATION_CASES)
-def test_case_fails_without_its_part_of_the_ablation(part: str) -> None:
-    ABLATION_CASES[part]()
-    with without(part), pytest.raises(AssertionError):
-        ABLATION_CASES[part]()

@@ -20,7 +20,6 @@ from loscar_core.protocol.shard import Shard
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server import effects as fx
-from loscar_core.server.aggregation import weighting
 from loscar_core.server.aggregation.gain_control import GainController
 from loscar_core.server.aggregation.outer_step import MAX_GAIN, WARMUP_SWEEPS, MatrixIndex, MatrixSpan, OuterStep
 
@@ -153,13 +152,13 @@ def test_gain_grows_with_the_steps_between_averages() -> None:
 
 
 class MatrixRun(ScriptedServer):
-    """A server whose model is one matrix, with two workers."""
+    """A server whose model is one matrix."""
 
-    def __init__(self, shape: tuple[int, int] = (32, 256), **config: Any) -> None:
+    def __init__(self, shape: tuple[int, int] = (32, 256), num_workers: int = 2, **config: Any) -> None:
         super().__init__(num_parameters=shape[0] * shape[1], config=config)
         self.layout = layout_of(shape)
         self.vector[:] = 0
-        self.start(0, 1)
+        self.start(*range(num_workers))
         self.gain_controller: Any = self.machine.handler.aggregator.weighting.gain_controller
         self.has_unknown_momentum = False
         self.adam_peers: set[int] = set()
@@ -246,12 +245,9 @@ def test_server_moves_at_least_by_the_sum_of_updates_that_persist() -> None:
 
 def test_whitening_does_not_slow_the_steady_progress_of_one_worker() -> None:
     update = typical_update()
-    step = OuterStep((MatrixSpan(0, update.size, 256),), 1.0, momentum_gain=weighting.MIN_MOMENTUM_GAIN)
-    momentum = np.zeros(update.size, np.float32)
-    for _ in range(5):
-        result = update.copy()
-        step.apply(result.reshape(-1), momentum)
-    assert remaining_dominant_part(result, update) > 1
+    run = MatrixRun(num_workers=1, outer_step="on")
+    *_, last = (run.play(update) for _ in range(6))
+    assert remaining_dominant_part(last, update) > 1
 
 
 @pytest.mark.parametrize(("noise_cosine", "steady_cosine"), [(0.0, math.inf), (0.0, 0.8), (0.5, 1.0)])
