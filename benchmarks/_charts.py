@@ -83,7 +83,7 @@ def headline(result: Result) -> Figure:
         "alone": SINGLE_MACHINE | {"label": "One machine"},
         "ddp": STREAMING_DILOCO | {"label": "DDP, second at half speed"},
     }
-    curves = {run["setup"]: run["curve"] for run in result["runs"] if "curve" in run}
+    curves = {run["setup"]: run["curve"] for run in result["runs"] if "curve" in run and run["setup"] in styles}
     figure = _plots.new_figure(3.4)
     axes = figure.subplots()
     for setup, curve in curves.items():

@@ -14,6 +14,7 @@ command to the exit of the last. The saved models are evaluated afterward, on te
 
     equal   two equal machines.
     half    the second machine at half speed.
+    copies  two independent copies of the script. This control shows how much two busy cores slow each other down.
     ddp     `torchrun` with DDP, and the second machine at half speed. This needs a script with `Trainer`.
 
 Each run is paired with the script alone. If their CPU times per computed micro-batch differ by more than 3 %, and a
@@ -25,7 +26,7 @@ that loss is interpolated between the two lengths, and gives the speedup to an e
 
 The benchmark needs Linux, root and two idle cores, and downloads the models, tiny Shakespeare and CIFAR-10.
 
-    sudo python benchmarks/speedup/headline.py --setups equal half      about an hour
+    sudo python benchmarks/speedup/headline.py --setups equal half copies      about an hour
     sudo python benchmarks/speedup/headline.py --workload images --seeds 0 --steps 30 --output FILE      three minutes
 
 With only a few steps, the run ends before the slower machine has joined, and the benchmark fails.
@@ -118,6 +119,7 @@ SETUPS = {
     "alone": Setup("One machine", "alone", (1,)),
     "equal": Setup("LOSCAR, two equal machines", "loscar", (1, 1)),
     "half": Setup("LOSCAR, second at half speed", "loscar", (1, 2)),
+    "copies": Setup("Two independent copies", "alone", (1, 1)),
     "ddp": Setup("DDP, second at half speed", "ddp", (1, 2)),
 }
 
@@ -169,7 +171,8 @@ class Machines:
         """Start a script with its arguments on each machine, as a user of the setup's system would."""
         address = self._network.address(1)
         if setup.system == "alone":
-            yield self.start(0, [sys.executable, *script])
+            for machine in range(len(setup.slowdowns)):
+                yield self.start(machine, [sys.executable, *script])
         elif setup.system == "ddp":
             torchrun = [sys.executable, "-m", "torch.distributed.run", "--nnodes", "2", "--master-addr", address]
             for machine in range(2):
@@ -294,7 +297,8 @@ def measure_pair(measure: Callable[[str], Run], setup: str, max_repeats: int, ba
         is_disturbed = abs(change) > MAX_CPU_TIME_CHANGE and host_change / change > 0.5
         run |= {"speedup": alone["seconds"] / run["seconds"], "repeats": num_repeats, "is_disturbed": is_disturbed}
         print(json.dumps([alone, run]), file=sys.stderr, flush=True)
-        if not is_disturbed or setup == "ddp":  # The micro-batches of DDP include its communication.
+        # The micro-batches of DDP include its communication, and the control is there to show a disturbance.
+        if not is_disturbed or SETUPS[setup].system != "loscar":
             break
     return [alone, run]
 
@@ -414,7 +418,7 @@ def main() -> int:
                 saved.write_text(json.dumps(pair), encoding="utf-8")
             alone, shared = pair = json.loads(saved.read_text(encoding="utf-8"))
             runs += [run for run in pair if run not in runs]
-            if shared["loss"] > alone["loss"] and setup != "ddp":  # DDP computes the steps of one machine.
+            if shared["loss"] > alone["loss"] and SETUPS[setup].system == "loscar":  # The others omit no step.
                 saved = arguments.runs / f"{workload}-short-{seed}-{arguments.steps}.json"
                 if not saved.exists():
                     short = measure(seed, "alone", arguments.steps // 2)
