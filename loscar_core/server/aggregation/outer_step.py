@@ -72,12 +72,12 @@ SHORT_UPDATE_STEPS = 2
 """An update of this many steps per worker needs no fade-in, and a longer one skips a proportionally smaller part."""
 
 MOMENTUM_RATE = 0.2
-"""Weight of an aggregate in the moving average (r), for workers at their own pace."""
+"""Weight of an aggregate in the moving average (r), unless the updates of split work are long."""
 
-MAX_SPLIT_MOMENTUM_RATE, MIN_MOMENTUM_STEPS = 0.4, 12
-"""The largest r for split work, and the fewest steps that its moving average covers.
+MAX_MOMENTUM_RATE, MOMENTUM_STEPS = 0.4, 12
+"""The largest r, and the number of steps that the moving average of long updates covers until r reaches that limit.
 
-Over fewer steps, an optimizer's own momentum looks like progress. With a smaller r, long runs with rare rounds suffer.
+If the average lags further behind the updates, long runs end higher.
 """
 
 SPLIT_WORK_SLOPE = 1.5
