@@ -36,7 +36,10 @@ MAX_TIMELINES = 8
 """Number of workers whose timeline a status contains."""
 
 JOIN_AND_LEAVE_S = 0.7
-"""Least time that a script needs to join and leave a run. The run's duration omits it, but the speedup must not."""
+"""Usual time that a script needs to join and leave a run. The run's duration omits it, but the speedup must not.
+
+On a fast machine and link, this time is almost 0, so the highest possible speedup leaves it out.
+"""
 
 
 def status_field(default: T, text: str, heading: str = "") -> T:
@@ -480,7 +483,7 @@ def _with_account(status: RunStatus, machine: ServerStateMachine) -> RunStatus:
         alone_eta_s=alone_eta_s,
         speedup=gain.alone_s and gain.alone_s / total_s,
         min_speedup=None if gain.alone_range_s is None else gain.alone_range_s[0] / total_s,
-        max_speedup=None if gain.alone_range_s is None else gain.alone_range_s[1] / total_s,
+        max_speedup=None if gain.alone_range_s is None else gain.alone_range_s[1] / duration_s,
         shares=tuple(sorted(shares, key=lambda share: -share.share_fraction)),
     )
 

@@ -109,6 +109,18 @@ def report_step(server: ScriptedServer, peer: int, step: int, own_steps: int) ->
     server.send(peer, Heartbeat(0, 0, report, micro_batches=loop))
 
 
+def test_range_of_a_short_runs_speedup_allows_for_a_join_that_takes_no_time() -> None:
+    server = ScriptedServer(limits={"round_timeout_s": 1e4}).start(1, 2)
+    for second in range(1, 4):
+        server.tick(server.now + 1)
+        report_step(server, 1, 2 * second, second)
+        report_step(server, 2, 2 * second, second)
+    status = build_status(server.machine, server.now)
+    assert status.min_speedup is not None
+    assert status.min_speedup < 1.7
+    assert status.max_speedup == pytest.approx(2)
+
+
 def test_time_left_follows_the_recent_speed_and_the_scripts_own_total() -> None:
     server = ScriptedServer(limits={"round_timeout_s": 1e4}, config={"steps": 50}).start(1, 2)
     for second in range(1, 101):  # The script takes more steps than --steps says.
