@@ -23,10 +23,10 @@ import psutil
 from benchmarks import _bench
 from benchmarks.server.load import run_load_test
 from loscar_cli.link_spec import LinkSpec
+from loscar_cli.netem.proxy import LinkProxy
 from loscar_core.server.status import RunStatus
 from loscar_core.system import event_loops
 from loscar_lab.loadtest.options import LoadTestOptions
-from loscar_lab.netem.proxy import LinkProxy
 from loscar_proto.rpc.address import format_address, parse_address
 from loscar_proto.rpc.admin_client import AdminClient
 from loscar_proto.rpc.auth import ClientSecurity

@@ -34,8 +34,8 @@ from typing import Any, TypeVar
 from benchmarks import _bench
 from loscar_cli.launch.local_server import find_free_port
 from loscar_cli.link_spec import LinkSpec
+from loscar_cli.netem.proxy import LinkProxy
 from loscar_core.errors import IncompleteRunError
-from loscar_lab.netem.proxy import LinkProxy
 
 T = TypeVar("T")
 

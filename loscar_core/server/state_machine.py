@@ -41,11 +41,9 @@ from loscar_core.server import effects as fx
 from loscar_core.server.accounting import Accountant
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
 from loscar_core.server.config import ServerLimits
-from loscar_core.server.membership.member import CallerIdentity, Member, OneTimeWarning
-from loscar_core.server.membership.terms import TermTracker
-from loscar_core.server.phases.base import TURNED_AWAY, PhaseHandler, ServerPhase, ServerState
-from loscar_core.server.phases.heartbeats import reply_to_heartbeat
-from loscar_core.server.phases.join_decision import (
+from loscar_core.server.coordination import link_verdict
+from loscar_core.server.coordination.heartbeats import reply_to_heartbeat
+from loscar_core.server.coordination.join_decision import (
     Accept,
     Recover,
     Refuse,
@@ -54,12 +52,15 @@ from loscar_core.server.phases.join_decision import (
     decide_join,
     without_straggler_replica,
 )
+from loscar_core.server.coordination.loop_reports import plan_if_due
+from loscar_core.server.coordination.worker_warnings import warn_about_buffers
+from loscar_core.server.membership.member import CallerIdentity, Member, OneTimeWarning
+from loscar_core.server.membership.terms import TermTracker
+from loscar_core.server.phases.base import PhaseHandler
 from loscar_core.server.phases.recovery import Recovery
-from loscar_core.server.phases.worker_warnings import warn_about_buffers
 from loscar_core.server.run_termination import RunEndState
-from loscar_core.split_work import link_verdict
+from loscar_core.server.state import TURNED_AWAY, ServerPhase, ServerState
 from loscar_core.split_work.link_record import Admission, LinkSpeed
-from loscar_core.split_work.loop_reports import plan_if_due
 from loscar_core.split_work.micro_batch_schedule import MicroBatchScheduler
 from loscar_core.split_work.micro_batches import TICKS_PER_STEP
 from loscar_core.split_work.split_run import SplitRun

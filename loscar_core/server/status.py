@@ -20,10 +20,10 @@ from loscar_core.protocol.messages import WorkerReport
 from loscar_core.protocol.round_plan import resolve_num_coordinates, resolve_selection
 from loscar_core.protocol.training_policy import TrainingPolicy
 from loscar_core.selection.selectors import SelectionKind
+from loscar_core.server.ending.run_ending import ALL_WORKERS_DONE, LOOP_HAS_ENDED
 from loscar_core.server.membership.member import Member
-from loscar_core.server.phases.base import ServerPhase
-from loscar_core.server.phases.run_ending import ALL_WORKERS_DONE, LOOP_HAS_ENDED
 from loscar_core.server.rounds.sync_aggregator import SyncAggregator
+from loscar_core.server.state import ServerPhase
 from loscar_core.server.state_machine import ServerStateMachine
 from loscar_core.split_work.ledger import ESTIMATE_NOTE
 from loscar_core.split_work.micro_batches import TICKS_PER_STEP

@@ -13,6 +13,9 @@ from loscar_core.split_work.micro_batches import MAX_TICK, TICKS_PER_STEP
 from loscar_core.split_work.ranges import subtract_ranges, total_length
 from loscar_core.split_work.scheduled_worker import ScheduledWorker
 
+MAX_SPENT_SAVINGS = 0.5
+"""Fraction of the time that a worker has saved for which the end of the run may wait for it."""
+
 MIN_COMPLETED_FRACTION = 0.95
 """Only the main worker can end a run before this fraction of its expected steps, which may be an estimate."""
 

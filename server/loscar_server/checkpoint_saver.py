@@ -10,7 +10,7 @@ import time
 
 from loscar_core.protocol.term_history import Position
 from loscar_core.server import effects as fx
-from loscar_core.server.phases.base import ServerPhase
+from loscar_core.server.state import ServerPhase
 from loscar_core.server.state_machine import ServerStateMachine
 from loscar_server.checkpoint import CheckpointStore
 from loscar_server.nonblocking_model_copy import copy_state

@@ -25,7 +25,7 @@ from loscar_core.protocol.messages import LeaveReason
 from loscar_core.protocol.round_plan import RoundKind
 from loscar_core.server import effects as fx
 from loscar_core.server.membership.member import MemberState
-from loscar_core.server.phases.base import ServerPhase
+from loscar_core.server.state import ServerPhase
 from loscar_core.server.status import QUARANTINED, MemberStatus, RunStatus, is_fraction, numeric_fields
 from loscar_server.service import ParameterService
 

@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.global_model_replica import Floats
-from loscar_core.server.phases.base import ServerPhase
+from loscar_core.server.state import ServerPhase
 from loscar_core.server.state_machine import ServerStateMachine
 
 CopyAllocator = Callable[[int], Floats | None]

@@ -22,7 +22,7 @@ from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.config import run_id_from_name
 from loscar_core.server import effects as fx
 from loscar_core.server.membership.member_table import Departure
-from loscar_core.server.phases.base import ServerPhase
+from loscar_core.server.state import ServerPhase
 from loscar_core.server.state_machine import ServerStateMachine
 from loscar_core.server.status import config_to_dict
 from loscar_core.system.memory import allocate_in_temp_file

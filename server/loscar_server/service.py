@@ -31,12 +31,12 @@ from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.messages import Hello, StopRun
 from loscar_core.protocol.model_size_policy import MemoryPolicy
 from loscar_core.server import effects as fx
+from loscar_core.server.coordination.link_verdict import harmless_rate
 from loscar_core.server.membership.member import CallerIdentity
-from loscar_core.server.phases.base import ServerPhase
+from loscar_core.server.state import ServerPhase
 from loscar_core.server.state_machine import ServerStateMachine
 from loscar_core.server.status import HostStatus, RunStatus, build_status
 from loscar_core.split_work.link_record import LinkSpeed
-from loscar_core.split_work.link_verdict import harmless_rate
 from loscar_core.system.kernel_loader import start_loading_kernels
 from loscar_core.system.memory import release_freed_memory
 from loscar_core.system.processes import read_usage

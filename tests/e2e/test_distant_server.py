@@ -8,7 +8,7 @@ import pytest
 from processes import Processes
 
 from loscar_cli.link_spec import LinkSpec
-from loscar_lab.netem.proxy import LinkProxyGroup
+from loscar_cli.netem.proxy import LinkProxyGroup
 from loscar_proto.rpc.address import parse_address
 from loscar_proto.rpc.admin_client import AdminClient
 from loscar_proto.rpc.auth import ClientSecurity

@@ -250,7 +250,7 @@ sys.exit(main())
 @pytest.mark.parametrize(
     ("module", "command"),
     [
-        ("loscar_lab.netem.proxy", "run"),
+        ("loscar_cli.netem.proxy", "run"),
         ("uvloop", "run"),
         ("torch", "run --task tiny_task:Tiny"),
         ("torch", "simulate --task tiny_task:Tiny"),

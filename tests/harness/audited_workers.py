@@ -21,8 +21,8 @@ from session_engine import engine_of
 import loscar
 from loscar._join import internal_join_options
 from loscar_cli.link_spec import LinkSpec
+from loscar_cli.netem.proxy import LinkProxy
 from loscar_core.protocol.config import FinalRound, RunConfig
-from loscar_lab.netem.proxy import LinkProxy
 from loscar_lab.tasks.models import mlp
 from loscar_proto.rpc.address import parse_address
 

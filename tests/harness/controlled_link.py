@@ -7,7 +7,7 @@ import time
 from typing_extensions import Self
 
 from loscar_cli.link_spec import LinkSpec
-from loscar_lab.netem.proxy import LinkProxy
+from loscar_cli.netem.proxy import LinkProxy
 
 
 class ControlledLink(LinkProxy):

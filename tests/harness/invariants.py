@@ -18,7 +18,7 @@ from loscar_core.selection.selectors import as_indices
 from loscar_core.server import effects as fx
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
 from loscar_core.server.membership.member import MemberState
-from loscar_core.server.phases.base import ServerPhase
+from loscar_core.server.state import ServerPhase
 from loscar_core.server.state_machine import ServerStateMachine
 
 

@@ -32,9 +32,9 @@ from loscar_core.protocol.round_plan import ends_with_async_round
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits
-from loscar_core.server.phases.base import ServerPhase
+from loscar_core.server.coordination.link_verdict import ensure_record
+from loscar_core.server.state import ServerPhase
 from loscar_core.split_work.link_record import Admission, ThinLink
-from loscar_core.split_work.link_verdict import ensure_record
 from loscar_core.worker.replica import ReplicaStatus
 from loscar_core.worker.state_machine import WorkerStateMachine
 

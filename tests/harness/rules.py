@@ -18,12 +18,12 @@ from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.protocol.term_history import TermHistory
 from loscar_core.selection.selectors import as_indices
 from loscar_core.server.aggregation.autotune import AutoTuner, WorkerSpeedEstimator
+from loscar_core.server.coordination.run_start import RunStart
 from loscar_core.server.membership.disconnected_workers import DisconnectedWorkers
 from loscar_core.server.membership.member import Member
 from loscar_core.server.membership.member_table import NameRegistry
 from loscar_core.server.membership.terms import TermTracker
 from loscar_core.server.phases.recovery import Recovery
-from loscar_core.server.phases.run_start import RunStart
 from loscar_core.server.rounds.straggler_aggregator import StragglerAggregator
 from loscar_core.server.rounds.sync_aggregator import SyncAggregator
 from loscar_core.worker import reconcile_contributions

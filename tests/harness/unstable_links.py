@@ -12,7 +12,7 @@ from slow_link import FAST_S, SlowLink
 from loscar_core.errors import RejectedError, RoundMismatchError
 from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.transfer_sizes import TransferSizes
-from loscar_core.server.phases.base import ServerPhase
+from loscar_core.server.state import ServerPhase
 from loscar_core.server.state_machine import ServerStateMachine
 
 

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 from typing import Any
 from unittest.mock import patch
 
-from loscar_lab.netem import proxy
+from loscar_cli.netem import proxy
 
 DELIVERY_WAIT_S = 0.001
 """Real time that the kernel gets to deliver loopback packets before the clock advances."""

@@ -29,7 +29,7 @@ from loscar_core.protocol.messages import Commit, LeaveReason, Ready, SnapshotCh
 from loscar_core.protocol.model_layout import Layout
 from loscar_core.protocol.term_history import Position
 from loscar_core.server.effects import StreamRejected
-from loscar_core.server.phases.base import ServerPhase
+from loscar_core.server.state import ServerPhase
 
 HELLOS: dict[str, tuple[dict[str, Any], type[LoscarError], str]] = {
     "version": ({"protocol_version": 99}, VersionMismatchError, "protocol 99"),

@@ -14,7 +14,7 @@ from loscar_core.protocol.messages import (
     SnapshotKind,
     SnapshotRequest,
 )
-from loscar_core.server.phases.base import ServerPhase
+from loscar_core.server.state import ServerPhase
 
 INITIAL = SnapshotKind.INITIAL_MODEL
 

@@ -15,7 +15,7 @@ from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol.gradient_blocks import GRADIENT_DTYPE
 from loscar_core.protocol.messages import GradientBlock
 from loscar_core.server import effects as fx
-from loscar_core.server.phases.gradient_exchange import CORRECTION_STARTED
+from loscar_core.server.coordination.gradient_exchange import CORRECTION_STARTED
 from loscar_lab.commands.simulate import simulation_plan
 from loscar_lab.simulator.result import summarize
 from loscar_lab.simulator.simulator import Simulation

@@ -32,8 +32,8 @@ from loscar_core.protocol.config import OuterStepMode
 from loscar_core.protocol.term_history import Position
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.server.config import ServerLimits
+from loscar_core.server.coordination.straggler_table import StragglerTable
 from loscar_core.server.membership.member import Member
-from loscar_core.server.phases.straggler_table import StragglerTable
 from loscar_core.worker import state_machine
 from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_core.worker.sync_schedule import SyncSchedule

@@ -15,7 +15,7 @@ from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.messages import SnapshotRequest
 from loscar_core.protocol.round_plan import RoundKind
 from loscar_core.server.config import ServerLimits
-from loscar_core.server.phases.base import ServerPhase
+from loscar_core.server.state import ServerPhase
 
 LIMITS = ServerLimits(
     min_workers=5, worker_timeout_s=1e6, round_timeout_s=1e6, recovery_timeout_s=30.0, start_delay_s=0.5

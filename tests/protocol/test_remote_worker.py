@@ -13,7 +13,7 @@ from loscar_cli.link_spec import LinkSpec
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.protocol.config import RunConfig
 from loscar_core.server.config import ServerLimits
-from loscar_core.split_work.loop_reports import on_micro_batch_report
+from loscar_core.server.coordination.loop_reports import on_micro_batch_report
 from loscar_core.split_work.micro_batches import MicroBatchReport
 from loscar_lab.simulator.result import SimulationPlan
 from loscar_lab.simulator.worker_state import SimulatedWorker

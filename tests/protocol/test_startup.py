@@ -31,7 +31,7 @@ from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.effects import LogLine
-from loscar_core.server.phases.base import ServerPhase
+from loscar_core.server.state import ServerPhase
 
 
 def pending_workers(server: ScriptedServer) -> int:

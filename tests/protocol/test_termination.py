@@ -31,7 +31,7 @@ from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server import effects as fx
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.membership.member import Member
-from loscar_core.server.phases.base import ServerPhase
+from loscar_core.server.state import ServerPhase
 from loscar_core.split_work.micro_batches import MicroBatchReport
 
 

@@ -25,7 +25,7 @@ from loscar_core.protocol.messages import (
 from loscar_core.protocol.term_history import Position, TermHistory
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.effects import SteppedDown
-from loscar_core.server.phases.base import ServerPhase
+from loscar_core.server.state import ServerPhase
 from loscar_core.server.state_machine import ServerStateMachine
 
 

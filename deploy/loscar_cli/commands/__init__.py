@@ -188,7 +188,7 @@ COMMAND_GROUPS = {
 }
 """The commands by group and name. A command's name is also the name of its module."""
 
-LAB_COMMANDS = frozenset({"run", "simulate", "compare", "report", "link", "loadtest", "evaluate", "doctor"})
+LAB_COMMANDS = frozenset({"run", "simulate", "compare", "loadtest", "evaluate", "doctor"})
 """The commands whose modules are in `loscar_lab.commands`."""
 
 UNIX_COMMANDS = frozenset({"launch", "server", "run", "loadtest", "link"})

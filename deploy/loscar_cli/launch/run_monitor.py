@@ -18,7 +18,7 @@ from loscar_cli.monitor.progress_log import ProgressLog
 from loscar_cli.monitor.status_text import format_summary
 from loscar_cli.monitor.traffic_log import TrafficLog
 from loscar_core.errors import LoscarError
-from loscar_core.server.phases.base import ServerPhase
+from loscar_core.server.state import ServerPhase
 from loscar_core.server.status import RunStatus
 from loscar_core.system.claims import try_claim
 from loscar_proto.rpc.admin_client import AdminClient

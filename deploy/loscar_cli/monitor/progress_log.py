@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection
 from loscar_cli.log_format import WarningLine
 from loscar_cli.monitor.status_text import advise_on_main_worker, describe_departure, format_progress, format_summary
 from loscar_core.protocol.messages import LeaveReason
-from loscar_core.server.phases.base import ServerPhase
+from loscar_core.server.state import ServerPhase
 from loscar_core.server.status import RunStatus
 
 log = logging.getLogger("loscar.server")

@@ -6,7 +6,7 @@ from collections.abc import Collection
 from typing import NamedTuple
 
 from loscar_core.server.membership.member import MemberState
-from loscar_core.server.phases.base import ServerPhase
+from loscar_core.server.state import ServerPhase
 from loscar_core.server.status import RunStatus
 from loscar_core.units import format_bytes
 

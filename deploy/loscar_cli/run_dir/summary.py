@@ -13,7 +13,7 @@ from loscar_cli.run_dir.writer import RunDirectory
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.round_plan import num_final_rounds
 from loscar_core.protocol.transfer_sizes import TransferSizes
-from loscar_core.server.phases.missing_final_updates import describe_missing_final_update
+from loscar_core.server.ending.missing_final_updates import describe_missing_final_update
 from loscar_core.server.status import MemberStatus, RunStatus
 from loscar_core.system.plugins import load_method
 

@@ -27,7 +27,7 @@ from loscar_lab.emulated_machines import EmulatedMachines, read_machines
 
 if TYPE_CHECKING:
     from loscar_cli.launch.supervisor import Outcome
-    from loscar_lab.netem.proxy import LinkProxyGroup
+    from loscar_cli.netem.proxy import LinkProxyGroup
 
 HOST = "127.0.0.1"
 
@@ -49,7 +49,7 @@ def run(args: Namespace) -> int:
         require_torch()
         silence_grpc_log()
         from loscar_cli.monitor.trackers import check_trackers
-        from loscar_lab.netem.proxy import LinkProxyGroup
+        from loscar_cli.netem.proxy import LinkProxyGroup
         from loscar_lab.tasks import load_task, task_names
 
         machines = read_machines(args)

@@ -7,8 +7,8 @@ import json
 
 from loscar_cli.launch.processes import init_child_process
 from loscar_cli.link_spec import LinkSpec
+from loscar_cli.netem.proxy import LinkProxy, LinkProxyGroup
 from loscar_core.system import event_loops
-from loscar_lab.netem.proxy import LinkProxy, LinkProxyGroup
 
 
 async def _serve(servers: list[tuple[str, int]], links: list[str], server_link: str) -> None:

@@ -21,16 +21,16 @@ import numpy as np
 from loscar.client.retry_policy import may_retry
 from loscar.round_record import RoundRecord
 from loscar.simulation import DriftCorrection, FlatModel, SimulatedLoop, SimulatedSync, SyncScheduleOverrides
+from loscar_cli.netem.link_model import OneWayLinkModel, OrderedChannel
 from loscar_cli.run_dir.writer import RunDirectory
 from loscar_core.errors import ConfigError, LoscarError
 from loscar_core.protocol.round_plan import RoundKind
 from loscar_core.server import effects as fx
-from loscar_core.server.phases.base import ServerPhase
+from loscar_core.server.state import ServerPhase
 from loscar_core.server.state_machine import ServerStateMachine
 from loscar_core.server.status import RunStatus, build_status
 from loscar_core.system.plugins import load_method
 from loscar_core.worker.state_machine import WorkerStateMachine
-from loscar_lab.netem.link_model import OneWayLinkModel, OrderedChannel
 from loscar_lab.simulator.cpu import Processor
 from loscar_lab.simulator.evaluator import Evaluator
 from loscar_lab.simulator.events import EventQueue

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from loscar.simulation import DriftCorrection, SimulatedLoop, SimulatedSync
-from loscar_lab.netem.link_model import OrderedChannel
+from loscar_cli.netem.link_model import OrderedChannel
 from loscar_lab.simulator.cpu import Processor
 from loscar_lab.trainer import Trainer
 

@@ -32,9 +32,10 @@ from loscar_core.protocol.term_history import Position
 from loscar_core.selection.selectors import rounds_to_cover_model
 from loscar_core.server import effects as fx
 from loscar_core.server.membership.member import Member
-from loscar_core.server.phases.base import PhaseHandler, ServerPhase, ServerState
+from loscar_core.server.phases.base import PhaseHandler
 from loscar_core.server.phases.training import Training
 from loscar_core.server.replication.snapshot_receiver import IncomingWorkerSnapshot
+from loscar_core.server.state import ServerPhase, ServerState
 
 MAX_LISTED_WORKERS = 8
 

@@ -30,20 +30,21 @@ from loscar_core.server import effects as fx
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
 from loscar_core.server.aggregation.drift import GradientAverager
 from loscar_core.server.aggregation.round_planner import Pace
+from loscar_core.server.coordination import link_verdict
+from loscar_core.server.coordination.discarded_updates import handle_faulty_workers, report_dropped_steps
+from loscar_core.server.coordination.gradient_exchange import on_gradient_block
+from loscar_core.server.coordination.run_start import RunStart
+from loscar_core.server.coordination.stopped_workers import StoppedWorkers
+from loscar_core.server.coordination.straggler_table import StragglerTable
+from loscar_core.server.ending.run_ending import RunEnding
 from loscar_core.server.membership.member import Member
-from loscar_core.server.phases.base import PhaseHandler, ServerPhase, ServerState
-from loscar_core.server.phases.discarded_updates import handle_faulty_workers, report_dropped_steps
-from loscar_core.server.phases.gradient_exchange import on_gradient_block
-from loscar_core.server.phases.run_ending import RunEnding
-from loscar_core.server.phases.run_start import RunStart
-from loscar_core.server.phases.stopped_workers import StoppedWorkers
-from loscar_core.server.phases.straggler_table import StragglerTable
+from loscar_core.server.phases.base import PhaseHandler
 from loscar_core.server.phases.unconfirmed_run import UnconfirmedRun
 from loscar_core.server.replication.catch_up import CatchUpSender
 from loscar_core.server.rounds.barrier import AggregateBuckets, NoWorkers, RestartRound, RoundBarrier, WaitForWorkers
 from loscar_core.server.rounds.sync_aggregator import SyncAggregator
 from loscar_core.server.run_clock import RunClock
-from loscar_core.split_work import link_verdict
+from loscar_core.server.state import ServerPhase, ServerState
 
 MAX_VALUES_PER_EVENT = 1 << 18
 """Number of values after which the server stops aggregating buckets until the next tick, to answer heartbeats.

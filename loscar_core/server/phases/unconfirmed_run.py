@@ -8,7 +8,7 @@ from loscar_core.protocol.global_model_replica import GlobalModelReplica
 from loscar_core.protocol.messages import (
     Hello,
 )
-from loscar_core.server.phases.base import ServerPhase, ServerState
+from loscar_core.server.state import ServerPhase, ServerState
 
 
 class UnconfirmedRun:

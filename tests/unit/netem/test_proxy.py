@@ -29,9 +29,9 @@ from processes import free_port
 from virtual_time import run_in_virtual_time
 
 from loscar_cli.link_spec import LinkSpec, OneWayLinkSpec
+from loscar_cli.netem.link_model import OneWayLinkModel
+from loscar_cli.netem.proxy import LinkProxyGroup
 from loscar_core.errors import PortInUseError
-from loscar_lab.netem.link_model import OneWayLinkModel
-from loscar_lab.netem.proxy import LinkProxyGroup
 
 T = TypeVar("T")
 Loop = Callable[[], asyncio.AbstractEventLoop]

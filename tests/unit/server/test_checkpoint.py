@@ -40,7 +40,7 @@ from loscar_core.protocol.term_history import Position
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits
-from loscar_core.server.phases.base import ServerPhase
+from loscar_core.server.state import ServerPhase
 from loscar_core.server.state_machine import ServerStateMachine
 from loscar_proto.formats.checkpoint import encode_server_state
 from loscar_proto.rpc.admin_client import AdminClient

@@ -17,8 +17,8 @@ from loscar_core.server.config import ServerLimits
 from loscar_core.server.membership.member import Member, MemberState, SnapshotTransfer
 from loscar_core.server.membership.member_table import MemberTable
 from loscar_core.server.membership.terms import TermTracker
-from loscar_core.server.phases.base import PHASE_TRANSITIONS, ServerPhase
 from loscar_core.server.run_clock import RunClock
+from loscar_core.server.state import PHASE_TRANSITIONS, ServerPhase
 
 LIMITS = ServerLimits(recovery_timeout_s=60.0, heartbeat_s=2.0, worker_timeout_s=15.0)
 

@@ -15,11 +15,11 @@ from loscar_core.protocol.messages import CatchUp, Commit, Contribution, Heartbe
 from loscar_core.protocol.round_plan import HistoryEntry, RoundKind, RoundPlan
 from loscar_core.protocol.term_history import Position
 from loscar_core.selection.selectors import SelectionKind
+from loscar_core.server.coordination.link_verdict import Verdict
 from loscar_core.server.effects import AsyncUpdateApplied, LogLine
-from loscar_core.server.phases.base import ServerPhase
+from loscar_core.server.state import ServerPhase
 from loscar_core.server.state_machine import ServerStateMachine
 from loscar_core.split_work.link_record import LinkSpeed
-from loscar_core.split_work.link_verdict import Verdict
 from loscar_core.split_work.micro_batches import TICKS_PER_STEP, MicroBatchReport
 from loscar_proto.convert.fields import CONVERTER
 

@@ -32,8 +32,8 @@ from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.effects import LogLine
 from loscar_core.server.membership.member import CallerIdentity, MemberStats
-from loscar_core.server.phases.base import ServerPhase
 from loscar_core.server.phases.training import Training
+from loscar_core.server.state import ServerPhase
 from loscar_core.server.state_machine import ServerStateMachine
 from loscar_core.server.status import build_status
 from loscar_core.split_work.micro_batches import (

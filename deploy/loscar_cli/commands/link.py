@@ -27,8 +27,8 @@ def run(args: Namespace) -> int:
     import asyncio
 
     from loscar_cli.link_spec import LinkSpec
+    from loscar_cli.netem.proxy import LinkProxy
     from loscar_core.system import event_loops
-    from loscar_lab.netem.proxy import LinkProxy
     from loscar_proto.rpc.address import format_address, parse_address
 
     log_format.set_context(role="link")

@@ -8,8 +8,8 @@ from loscar_core.protocol.messages import (
     LogMessage,
 )
 from loscar_core.server.membership.member import Member
-from loscar_core.server.phases.base import ServerState
 from loscar_core.server.rounds.sync_aggregator import SyncAggregator
+from loscar_core.server.state import ServerState
 
 MIN_LOGGED_DROP_FRACTION = 0.1
 """Dropped steps are logged if they are this fraction of the worker's total, so that a bad link cannot flood the log."""

@@ -27,11 +27,11 @@ from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.aggregation.autotune import AutoTuner
 from loscar_core.server.effects import CloseStream
 from loscar_core.server.membership.member import Member
-from loscar_core.server.phases.base import ServerPhase, ServerState
 from loscar_core.server.rounds.straggler_aggregator import TOP_K_REPLY_FACTOR, StragglerAggregator
+from loscar_core.server.state import ServerPhase, ServerState
 from loscar_core.split_work.link_record import Admission, LinkRecord, LinkSpeed, ThinLink
+from loscar_core.split_work.loop_end import MAX_SPENT_SAVINGS
 from loscar_core.split_work.scheduled_worker import ScheduledWorker
-from loscar_core.split_work.split_run_end import MAX_SPENT_SAVINGS
 from loscar_core.units import format_duration, format_rate
 
 MIN_AVERAGES_TO_JOIN, MIN_AVERAGES_TO_STAY = 16, 8

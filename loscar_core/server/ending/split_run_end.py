@@ -10,8 +10,9 @@ from __future__ import annotations
 import math
 
 from loscar_core.server.membership.member import Member
-from loscar_core.server.phases.base import ServerState
 from loscar_core.server.rounds.sync_aggregator import SyncAggregator
+from loscar_core.server.state import ServerState
+from loscar_core.split_work.loop_end import MAX_SPENT_SAVINGS
 from loscar_core.split_work.scheduled_worker import ScheduledWorker
 from loscar_core.split_work.window_planner import SLOW_PASS_FACTOR
 
@@ -20,9 +21,6 @@ GRACE_HEARTBEATS, GRACE_RUN_FRACTION = 1.25, 0.025
 
 MINOR_SHARE, MINOR_GRACE_FRACTION = 0.1, 0.25
 """A worker with less than this share of the work delays the end by only this fraction of that time."""
-
-MAX_SPENT_SAVINGS = 0.5
-"""Fraction of the time that a worker has saved for which the end of the run may wait beyond that."""
 
 MIN_DELIVERY_S = 1.5
 """Seconds that every worker gets to receive the final model, even if it has saved no time."""

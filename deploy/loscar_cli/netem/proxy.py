@@ -27,7 +27,7 @@ from functools import partial
 from itertools import groupby
 
 from loscar_cli.link_spec import LinkSpec, OneWayLinkSpec
-from loscar_lab.netem.link_model import PACKET_BYTES, OneWayLinkModel, OrderedChannel
+from loscar_cli.netem.link_model import PACKET_BYTES, OneWayLinkModel, OrderedChannel
 from loscar_proto.rpc.address import format_address, make_listen_error
 
 _READ_BYTES = 128 << 10

@@ -13,9 +13,9 @@ from loscar_core.protocol.round_plan import (
 )
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server import effects as fx
-from loscar_core.server.phases.base import ServerPhase, ServerState
 from loscar_core.server.replication.catch_up import CatchUpSender
 from loscar_core.server.rounds.sync_aggregator import SyncAggregator
+from loscar_core.server.state import ServerPhase, ServerState
 
 MIN_LATE_WORKER_WAIT_S = 10.0
 """Minimum seconds that round 1 waits for the remaining workers once a majority is ready."""

@@ -10,7 +10,7 @@ from loscar_core.server import effects as fx
 from loscar_core.server.aggregation.drift import GradientAverager
 from loscar_core.server.aggregation.weighting import ContributionWeighting
 from loscar_core.server.membership.member import Member
-from loscar_core.server.phases.base import ServerState
+from loscar_core.server.state import ServerState
 
 CORRECTION_STARTED = (
     "drift correction is active, because the workers' gradients differ. Meanwhile, the outer step has no momentum, and "

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from loscar_core.protocol.model_layout import differing_buffers
 from loscar_core.server.membership.member import Member, OneTimeWarning
-from loscar_core.server.phases.base import ServerState
+from loscar_core.server.state import ServerState
 
 MAX_NAMED_WORKERS = 4
 

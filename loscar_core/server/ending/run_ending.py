@@ -10,12 +10,12 @@ from loscar_core.protocol.messages import (
 )
 from loscar_core.protocol.round_plan import RoundKind
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
+from loscar_core.server.coordination import loop_reports
+from loscar_core.server.ending.missing_final_updates import MissingFinalUpdateTracker, describe_missing_final_update
+from loscar_core.server.ending.split_run_end import EndDeadlines
 from loscar_core.server.membership.member import Member
-from loscar_core.server.phases.base import ServerPhase, ServerState
-from loscar_core.server.phases.missing_final_updates import MissingFinalUpdateTracker, describe_missing_final_update
 from loscar_core.server.rounds.sync_aggregator import SyncAggregator
-from loscar_core.split_work import loop_reports
-from loscar_core.split_work.split_run_end import EndDeadlines
+from loscar_core.server.state import ServerPhase, ServerState
 
 ALL_WORKERS_DONE, LOOP_HAS_ENDED = "all workers have finished training", "the script's loop has ended"
 """The stop reasons of a run that has ended with its script."""

@@ -12,7 +12,6 @@ from loscar_core.protocol.messages import (
 )
 from loscar_core.server import effects as fx
 from loscar_core.server.membership.member import Member, MemberState, OneTimeWarning
-from loscar_core.server.phases.base import ServerState
 from loscar_core.server.replication.catch_up import CatchUpSender
 from loscar_core.server.rounds.barrier import RoundBarrier
 from loscar_core.server.rounds.straggler_aggregator import (
@@ -22,6 +21,7 @@ from loscar_core.server.rounds.straggler_aggregator import (
 )
 from loscar_core.server.rounds.sync_aggregator import SyncAggregator
 from loscar_core.server.run_clock import RunClock
+from loscar_core.server.state import ServerState
 from loscar_core.split_work.link_record import ThinLink
 
 

@@ -9,10 +9,10 @@ from loscar_core.protocol.messages import (
     HeartbeatReply,
     WorkerReport,
 )
+from loscar_core.server.coordination.loop_reports import on_micro_batch_report
+from loscar_core.server.coordination.worker_warnings import warn_about_batches
 from loscar_core.server.membership.member import Member
-from loscar_core.server.phases.base import ServerPhase, ServerState
-from loscar_core.server.phases.worker_warnings import warn_about_batches
-from loscar_core.split_work.loop_reports import on_micro_batch_report
+from loscar_core.server.state import ServerPhase, ServerState
 
 
 def reply_to_heartbeat(server: ServerState, member: Member, heartbeat: Heartbeat) -> None:

@@ -8,9 +8,9 @@ from itertools import takewhile
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.messages import LogMessage
 from loscar_core.protocol.training_policy import MAX_SCALED_WORKERS
+from loscar_core.server.coordination import link_verdict
 from loscar_core.server.membership.member import Member, OneTimeWarning
-from loscar_core.server.phases.base import ServerPhase, ServerState
-from loscar_core.split_work import link_verdict
+from loscar_core.server.state import ServerPhase, ServerState
 from loscar_core.split_work.micro_batch_schedule import MicroBatchScheduler
 from loscar_core.split_work.micro_batches import (
     TICKS_PER_STEP,

@@ -21,8 +21,8 @@ from loscar_core.protocol.messages import (
 )
 from loscar_core.protocol.model_layout import Layout, require_same_layout, require_same_metadata
 from loscar_core.server.config import ServerLimits
-from loscar_core.server.phases.base import ServerPhase, ServerState, other_start_error
-from loscar_core.split_work import link_verdict
+from loscar_core.server.coordination import link_verdict
+from loscar_core.server.state import ServerPhase, ServerState, other_start_error
 
 
 @dataclass(frozen=True)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from loscar_core.server.phases.base import ServerState
+from loscar_core.server.state import ServerState
 
 MIN_MISSED_STEPS = 64
 """Number of the run's steps after which a worker's absence is reported. Equal loops never end at exactly one time."""
