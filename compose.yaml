@@ -4,11 +4,11 @@
 
 x-project: &project
   type: bind
-  source: ${LOSCAR_PROJECT:-./deploy/demo}
+  source: ${LOSCAR_PROJECT:-./deploy/compose/demo}
   target: /project
 
 x-worker: &worker
-  extends: {file: deploy/compose.base.yaml, service: further-worker}
+  extends: {file: deploy/compose/compose.base.yaml, service: further-worker}
   depends_on: [worker]
   volumes:
     - *project
@@ -26,14 +26,14 @@ x-worker-settings: &worker-settings
 
 services:
   prepare:
-    extends: {file: deploy/compose.base.yaml, service: prepare}
+    extends: {file: deploy/compose/compose.base.yaml, service: prepare}
     command: prepare --project /project --compose --with-workers
     volumes: [*project]
     environment:
       LOSCAR_ADVERTISE: server
 
   server:
-    extends: {file: deploy/compose.base.yaml, service: server}
+    extends: {file: deploy/compose/compose.base.yaml, service: server}
     command: server --project /project --compose --with-workers
     depends_on:
       prepare: {condition: service_completed_successfully}
@@ -51,7 +51,7 @@ services:
   # The first container of this service is the main worker.
   worker:
     <<: *worker
-    extends: {file: deploy/compose.base.yaml, service: worker}
+    extends: {file: deploy/compose/compose.base.yaml, service: worker}
     command: join --project /project --compose
     depends_on: [server]
     cpus: ${LOSCAR_CPUS:-1}

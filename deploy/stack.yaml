@@ -31,7 +31,7 @@ x-deploy: &deploy
 x-worker: &worker
   <<: *contained
   image: ${LOSCAR_WORKER_IMAGE:-loscar-worker}
-  env_file: options/worker.env
+  env_file: compose/options/worker.env
   environment:
     LOSCAR_JOIN: "@/run/secrets/join-url"
     LOSCAR_MAIN_WORKER: worker-1
@@ -46,7 +46,7 @@ services:
     <<: *contained
     image: ${LOSCAR_SERVER_IMAGE:-loscar-server}
     command: server --project /project --project-port 50052 --idle-after-failure
-    env_file: options/server.env
+    env_file: compose/options/server.env
     environment:
       LOSCAR_ADVERTISE: server
       LOSCAR_MAIN_WORKER: worker-1

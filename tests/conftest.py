@@ -47,7 +47,7 @@ settings.load_profile("reproducible")
 for _name in ("MAKEFLAGS", "ARGS"):
     os.environ.pop(_name, None)
 # A developer's settings for `make up` would become options of the tests' servers and workers.
-for _file in Path(__file__).parents[1].glob("deploy/options/*.env"):
+for _file in Path(__file__).parents[1].glob("deploy/compose/options/*.env"):
     for _name in _file.read_text().split():
         if _name.startswith("LOSCAR_"):
             os.environ.pop(_name, None)

@@ -65,7 +65,7 @@ class KubernetesDeployment(Deployment):
         overlays = sorted(path.name for path in (MANIFESTS / "overlays").iterdir())
         if overlay not in overlays:
             raise DeploymentError(f"OVERLAY must be one of {', '.join(overlays)}, got {overlay!r}")
-        used = find_used_settings(["deploy/options/server.env", "deploy/options/worker.env"])
+        used = find_used_settings(["deploy/compose/options/server.env", "deploy/compose/options/worker.env"])
         # A pod has one slot, and publishes no port.
         reject_unused_settings(used - {"WORKERS", "DASHBOARD_PORT"}, "deploy/kubernetes")
         self._project = resolve_project("runs/kubernetes")

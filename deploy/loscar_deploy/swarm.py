@@ -17,7 +17,7 @@ from loscar_deploy.programs import DeploymentError, announce, call, try_call
 from loscar_deploy.settings import PREFIX, find_used_settings, read_settings, reject_unused_settings
 
 STACK_FILE = "deploy/stack.yaml"
-SERVER_OPTIONS = "deploy/options/server.env"
+SERVER_OPTIONS = "deploy/compose/options/server.env"
 REMOVAL_TIMEOUT_S = 180.0
 
 MAX_FAILED_STARTS = 3
@@ -57,7 +57,7 @@ class SwarmDeployment(DockerDeployment):
     advice_for_stopped = "The swarm restarts it when its node is available."
 
     def __init__(self) -> None:
-        used = find_used_settings([STACK_FILE, SERVER_OPTIONS, "deploy/options/worker.env"])
+        used = find_used_settings([STACK_FILE, SERVER_OPTIONS, "deploy/compose/options/worker.env"])
         reject_unused_settings({"BASE_IMAGE", "REGISTRY", *used}, STACK_FILE)
         super().__init__()
         swarm = self.engine["Swarm"]

@@ -40,7 +40,7 @@ def services() -> dict[str, dict[str, Any]]:
     inherited = {name: value for name, value in os.environ.items() if not name.startswith(("LOSCAR_", "COMPOSE_"))}
     resolved = {}
     for name, settings in MACHINES.items():
-        command = [*candidates[0], "-f", str(DEPLOY / f"compose.{name}.yaml"), "config"]
+        command = [*candidates[0], "-f", str(DEPLOY / f"compose/compose.{name}.yaml"), "config"]
         missing = subprocess.run(command, env=inherited, capture_output=True, text=True, timeout=60, check=False)
         assert missing.returncode != 0
         assert any(variable in missing.stderr for variable in settings)
@@ -113,11 +113,12 @@ def test_worker_name_is_the_same_for_every_compose_version_and_project(container
 
 def test_stack_confines_its_containers_as_compose_does() -> None:
     base, stack = (
-        yaml.safe_load((DEPLOY / f"{file}.yaml").read_text())["services"] for file in ("compose.base", "stack")
+        yaml.safe_load((DEPLOY / f"{file}.yaml").read_text())["services"] for file in ("compose/compose.base", "stack")
     )
     for name, service in stack.items():
         other = base["server" if name == "server" else "worker"]
-        for key in ("image", "env_file", "read_only", "cap_drop", "stop_grace_period", "logging"):
+        for key in ("image", "read_only", "cap_drop", "stop_grace_period", "logging"):
             assert service[key] == other[key]
+        assert service["env_file"] == f"compose/{other['env_file']}"
         assert not service.keys() & {"restart", "tmpfs", "shm_size", "cpus", "mem_limit"}, "a swarm ignores these"
         assert service["healthcheck"] == {"disable": True}, "a swarm kills unhealthy containers"

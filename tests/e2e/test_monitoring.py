@@ -21,7 +21,7 @@ from raw_client import RawStream
 
 from loscar_server.metrics import ServerMetrics
 
-MONITORING = Path(__file__).parents[2] / "deploy" / "monitoring"
+MONITORING = Path(__file__).parents[2] / "deploy" / "compose" / "monitoring"
 DASHBOARD = MONITORING / "grafana" / "boards" / "loscar.json"
 OVERLAY = MONITORING.parent / "compose.monitoring.yaml"
 INTERVAL = "20s"
@@ -148,7 +148,7 @@ def test_every_dashboard_query_returns_data(
 
 def test_dashboard_panels_are_well_formed(tmp_path: Path) -> None:
     """Panels have titles and units, do not overlap, and use only existing metrics."""
-    page = (MONITORING.parents[1] / "docs" / "reference" / "metrics.md").read_text("utf-8")
+    page = (MONITORING.parents[2] / "docs" / "reference" / "metrics.md").read_text("utf-8")
     known = set(re.findall(r"`((?:loscar|process)_\w+)`", page)) | {family.name for family in ServerMetrics().collect()}
     occupied = set()
     for panel in panels():

@@ -184,7 +184,7 @@ class Stack(Deployment):
         self.settings = {"LOSCAR_PROJECT": self._directory, "LOSCAR_TASK": "digits", **self.settings}
 
     def compose(self, *arguments: str, check: bool = True) -> subprocess.CompletedProcess[str]:
-        files = ["compose.yaml", *(f"deploy/compose.{name}.yaml" for name in self.overlays)]
+        files = ["compose.yaml", *(f"deploy/compose/compose.{name}.yaml" for name in self.overlays)]
         words = [word for name in files for word in ("-f", str(ROOT / name))]
         # Override any settings in the environment of the user who runs the tests.
         cleared = {key: "" for key in os.environ if key.startswith(("LOSCAR_", "COMPOSE_"))}

@@ -50,6 +50,6 @@ def test_overlay_combination_is_consistent(chosen: tuple[str, ...], engine: Engi
         assert bool(settings.get("LOSCAR_LINK")) == ("links" in chosen)
         assert settings["LOSCAR_JOIN"].split(";") == [f"{name}:50051" for name in sorted(servers)]
     if "monitoring" in chosen:
-        scraped = yaml.safe_load((ROOT / "deploy/monitoring/prometheus.yml").read_text(encoding="utf-8"))
+        scraped = yaml.safe_load((ROOT / "deploy/compose/monitoring/prometheus.yml").read_text(encoding="utf-8"))
         names = {name for job in scraped["scrape_configs"] for name in job["dns_sd_configs"][0]["names"]}
         assert set(servers) <= names

@@ -22,7 +22,7 @@ for host in sorted({found[4][0] for found in socket.getaddrinfo(sys.argv[1], Non
 def metric_values(stack: Stack, service: str, metric: str) -> list[float]:
     """Return a metric's value in every container of a service.
 
-    The port is the one that deploy/monitoring/prometheus.yml scrapes. Prometheus and Grafana are not started,
+    The port is the one that deploy/compose/monitoring/prometheus.yml scrapes. Prometheus and Grafana are not started,
     because their images are not part of this project.
     """
     result = stack.execute(stack.containers("worker")[0], "python3", "-c", SCRAPE_SCRIPT, service, "9500")

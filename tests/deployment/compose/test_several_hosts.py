@@ -25,7 +25,7 @@ pytestmark = pytest.mark.timeout(1500, method="signal")
 
 OUTAGE_S = 30
 IMAGES = {"LOSCAR_SERVER_IMAGE": SERVER_IMAGE, "LOSCAR_WORKER_IMAGE": WORKER_IMAGE}
-HUB_STATE = "loscar/deploy/demo/.loscar"
+HUB_STATE = "loscar/deploy/compose/demo/.loscar"
 OLD_CPU = "ATEN_CPU_CAPABILITY=default ONEDNN_MAX_CPU_ISA=SSE41 MKL_ENABLE_INSTRUCTIONS=SSE4_2"
 """Variables that restrict PyTorch and its math libraries to SSE instructions."""
 
@@ -178,7 +178,7 @@ def test_guide_trains_on_three_engines_across_outages(cut: str, hosts: Hosts, pr
         (project / "slow").unlink()
     for output in [output_of(process) for process in workers]:
         assert_true_summary(output, projects)
-    wait_until(lambda: "report are in deploy/demo/.loscar/run-1" in hub.logs(), "the server names its results")
+    wait_until(lambda: "report are in deploy/compose/demo/.loscar/run-1" in hub.logs(), "the server names its results")
     assert_one_model(hub.home / HUB_STATE / "run-1", list(projects.values()))
     assert not hosts.network.leaked
 

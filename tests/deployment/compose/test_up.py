@@ -83,7 +83,7 @@ def test_plain_command_builds_the_images_and_trains_the_demo(host: Host, engine:
     with pytest.raises(urllib.error.HTTPError, match="401") as denied:
         urllib.request.urlopen(request.full_url)
     denied.value.close()
-    assert token not in (host.clone / "deploy/demo/.loscar/join-url").read_text()
+    assert token not in (host.clone / "deploy/compose/demo/.loscar/join-url").read_text()
     host.stack.wait_until_healthy("server")
 
     output = output_of(up)
@@ -175,6 +175,6 @@ def test_main_worker_gets_the_model_after_its_crash(host: Host) -> None:
 
 def test_make_targets_pass_their_arguments_to_compose(host: Host) -> None:
     settings = f"LOSCAR_SERVER_IMAGE={SERVER_IMAGE}", f"LOSCAR_WORKER_IMAGE={WORKER_IMAGE}", "LOSCAR_ROUNDS=20"
-    assert "Report: deploy/demo/" in output_of(host.start("make", "up", *settings, f"ARGS={ONE_WORKER}"))
+    assert "Report: deploy/compose/demo/" in output_of(host.start("make", "up", *settings, f"ARGS={ONE_WORKER}"))
     output_of(host.start("make", "down"))
     assert not host.stack.containers()

@@ -7,7 +7,7 @@ services:
       service: worker
     image: ${LOSCAR_WORKER_IMAGE:-loscar-worker-cuda}
     build:
-      context: ..
+      context: ../..
       args:
         - TORCH_INDEX_URL=${TORCH_INDEX_URL:-https://download.pytorch.org/whl/cu126}
     environment:

@@ -11,11 +11,11 @@ services:
 
   shard:
     # An overlay's paths are relative to compose.yaml.
-    extends: {file: deploy/compose.base.yaml, service: server}
+    extends: {file: deploy/compose/compose.base.yaml, service: server}
     command: server --project /project --compose --with-workers
     depends_on: [server]
     volumes:
-      - {type: bind, source: "${LOSCAR_PROJECT:-./deploy/demo}", target: /project}
+      - {type: bind, source: "${LOSCAR_PROJECT:-./deploy/compose/demo}", target: /project}
     environment:
       LOSCAR_NAME: shard
       LOSCAR_ADVERTISE: shard

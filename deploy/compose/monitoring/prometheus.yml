@@ -1,4 +1,4 @@
-# Scrape targets for deploy/compose.monitoring.yaml. Containers are discovered by their service names, so scaling a
+# Scrape targets for ../compose.monitoring.yaml. Containers are discovered by their service names, so scaling a
 # service needs no change here.
 
 global:

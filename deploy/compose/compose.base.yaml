@@ -2,7 +2,7 @@
 # `loscar server` and `loscar join`. To change anything else, list a file of your own in COMPOSE_FILE.
 
 x-build: &build
-  context: ..
+  context: ../..
   dockerfile: deploy/docker/Dockerfile
   args:
     - BASE_IMAGE=${LOSCAR_BASE_IMAGE:-python:3.11-slim-bookworm}
@@ -29,7 +29,7 @@ x-contained: &contained
   environment:
     BECOME_PROJECT_OWNER: "true"
     # Messages give the host's path of each file.
-    LOSCAR_PATH_MAP: /project=${LOSCAR_PROJECT:-deploy/demo}
+    LOSCAR_PATH_MAP: /project=${LOSCAR_PROJECT:-deploy/compose/demo}
   # Without a limit, a script with an error would restart forever. `docker compose up` starts it again.
   restart: on-failure:3
   mem_limit: ${LOSCAR_MEMORY:-0}

@@ -25,8 +25,8 @@ services:
     ports:
       - "${LOSCAR_PROMETHEUS_PORT:-127.0.0.1:9090}:9090"
     volumes:
-      - {type: bind, source: ./deploy/monitoring/prometheus.yml, target: /etc/prometheus/prometheus.yml, read_only: true}
-      - {type: bind, source: ./deploy/monitoring/alerts.yml, target: /etc/prometheus/alerts.yml, read_only: true}
+      - {type: bind, source: ./deploy/compose/monitoring/prometheus.yml, target: /etc/prometheus/prometheus.yml, read_only: true}
+      - {type: bind, source: ./deploy/compose/monitoring/alerts.yml, target: /etc/prometheus/alerts.yml, read_only: true}
       - prometheus:/prometheus
 
   grafana:
@@ -46,8 +46,8 @@ services:
     ports:
       - "${LOSCAR_GRAFANA_PORT:-127.0.0.1:3000}:3000"
     volumes:
-      - {type: bind, source: ./deploy/monitoring/grafana/provisioning, target: /etc/grafana/provisioning, read_only: true}
-      - {type: bind, source: ./deploy/monitoring/grafana/boards, target: /var/lib/grafana/boards, read_only: true}
+      - {type: bind, source: ./deploy/compose/monitoring/grafana/provisioning, target: /etc/grafana/provisioning, read_only: true}
+      - {type: bind, source: ./deploy/compose/monitoring/grafana/boards, target: /var/lib/grafana/boards, read_only: true}
       - grafana:/var/lib/grafana/data
 
 volumes:
