@@ -1,6 +1,6 @@
 """Declares command-line options as dataclass fields with help texts and bounds.
 
-The command line, its completion, configuration files and its reference are generated from these fields. The suffix of a
+The command line, its completion, its variables and its reference are generated from these fields. The suffix of a
 field's name gives its unit: `_s` is a duration in seconds, and `_bytes` is a size.
 """
 

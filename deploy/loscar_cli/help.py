@@ -11,7 +11,7 @@ from typing import Any, NoReturn
 
 from loscar_cli.commands import COMMAND_GROUPS, Command
 from loscar_cli.environment import name_variables, read_environment
-from loscar_cli.options import read_config_file, to_arguments
+from loscar_cli.options import to_arguments
 from loscar_core.redaction import redact_command
 
 _MIN_SIMILARITY = 0.75
@@ -114,7 +114,7 @@ class CommandParser(_Parser):
         super().error(name_variables(message, self._from_environment))
 
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
-        """Parse `args`, with defaults from the environment and then from the file of `--config`.
+        """Parse `args`, with defaults from the environment.
 
         In the result, `command` holds the words after `--`, and `from_environment` the options that variables set.
         """
@@ -127,17 +127,13 @@ class CommandParser(_Parser):
             command = args[separator + 1 :]
             args = args[:separator]
 
-        # Turn variables and the file into leading arguments, which those on the command line then override.
+        # Turn variables into leading arguments, which those on the command line then override.
         if self._reads_environment:
             # The server of `launch` or `run` gets all of its options from that command, which reads no variables.
             self._from_environment = {} if "--exit-with-parent" in args else read_environment(self, args)
             self.set_defaults(from_environment=frozenset(self._from_environment))
-        in_file = read_config_file([*to_arguments(self._from_environment), *args])
-        settings = {name.replace("-", "_"): value for name, value in in_file.items()} | self._from_environment
-        if "server" in positionals and "server" in settings:
-            self.set_defaults(server=str(settings.pop("server")))
 
-        parsed, unknown = super().parse_known_args([*to_arguments(settings), *args], namespace)
+        parsed, unknown = super().parse_known_args([*to_arguments(self._from_environment), *args], namespace)
         if "command" in positionals:
             if parsed.command and not command:
                 self.error(f"put `--` before the training command, as in `{self.prog} ... -- python train.py`")

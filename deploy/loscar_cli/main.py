@@ -73,7 +73,6 @@ def build_parser(command: str | None = None) -> ArgumentParser:
             subparser.set_defaults(handler=module.run)
             levels = ["debug", "info", "warning", "error"]
             subparser.add_argument("--log-level", default="info", choices=levels, help="lowest level that is logged")
-            subparser.add_argument("--config", metavar="FILE", type=Path, help="TOML file with default options")
             subparser.add_argument("--exit-with-parent", action="store_true", help=SUPPRESS)
             module.add_arguments(subparser)
     return parser

@@ -1,7 +1,7 @@
 """Declares and parses command-line options, mostly from the fields of configuration dataclasses.
 
 `add_dataclass_options` declares the options of a dataclass (see `loscar_core.options`), `read_dataclass_options` parses
-their values, and `to_settings` converts them back for a configuration file. argparse keeps the values as strings and
+their values, and `to_settings` converts them back for a child process. argparse keeps the values as strings and
 this module parses them, so that an invalid value produces one line and a specific exit code instead of the usage text.
 
 All parsers raise a ConfigError that names the option. Their `option` argument is that name, such as "--workers".
@@ -24,7 +24,6 @@ from typing import TYPE_CHECKING, Any, TypeAlias
 from loscar_cli.extras import require_package
 from loscar_cli.log_format import LOG_FORMATS
 from loscar_cli.worker_options import TaskOptions
-from loscar_core.backports import tomllib
 from loscar_core.errors import ConfigError
 from loscar_core.options import Option, iter_options
 from loscar_core.redaction import redact_command
@@ -221,7 +220,7 @@ def explicit_options(cls: type, args: Namespace) -> dict[str, Any]:
 
 
 def to_settings(config: Any) -> dict[str, Any]:
-    """Return the non-default options of a dataclass instance as TOML-compatible values, by option name."""
+    """Return the non-default options of a dataclass instance as numbers and strings, by option name."""
     settings = {}
     for name, field, _ in iter_options(config):
         value = getattr(config, field.name)
@@ -252,21 +251,6 @@ SERVER_ONLY_OPTIONS = ("shard", "steps", "split_work")
 """Options of a run that commands with their own server and built-in tasks do not offer."""
 
 TASK_OPTIONS = ("task", "data_dir", "lr", "partition")
-
-
-def read_config_file(arguments: Sequence[str]) -> dict[str, Any]:
-    """Return the settings in the file that `--config` names in `arguments`, or no settings without that option.
-
-    Raises:
-        ConfigError: If the file cannot be read or is not valid TOML.
-    """
-    finder = ArgumentParser(add_help=False, allow_abbrev=False)
-    finder.add_argument("--config", type=Path, nargs="?")  # The command's parser reports a missing value.
-    path = finder.parse_known_args(arguments)[0].config
-    try:
-        return {} if path is None else tomllib.loads(read_user_text(path))
-    except (OSError, ValueError) as error:
-        raise ConfigError(f"--config {path}: {getattr(error, 'strerror', None) or error}") from None
 
 
 def add_run_config(parser: ArgumentParser, *exclude: str) -> None:

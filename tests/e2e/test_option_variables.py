@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -31,15 +30,12 @@ def test_each_documented_option_equals_its_variable(command: str, monkeypatch: p
             assert parse(command) == expected, name
 
 
-def test_command_line_overrides_variables_which_override_the_file(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    (tmp_path / "options.toml").write_text("seed = 1\nrounds = 1\nlinger = 1\nsplit-work = true")
-    variables = {"CONFIG": f"{tmp_path}/options.toml", "SEED": "", "ROUNDS": "2", "LINGER": "2", "SPLIT_WORK": "False"}
+def test_command_line_overrides_variables(monkeypatch: pytest.MonkeyPatch) -> None:
+    variables = {"SEED": "", "ROUNDS": "2", "LINGER": "2", "SPLIT_WORK": "False"}
     for name, value in (variables | {"REPORT_TO": "wandb,tensorboard", "RESUME": "1"}).items():
         monkeypatch.setenv(f"LOSCAR_{name}", value)
     args = parse("server", "--linger", "3")
-    assert [args[name] for name in ("seed", "rounds", "linger", "split_work")] == ["1", "2", "3", False]
+    assert [args[name] for name in ("seed", "rounds", "linger", "split_work")] == ["0", "2", "3", False]
     assert args["resume"] is True, "the run would be rolled back to round 1"
     assert args["report_to"] == ["wandb", "tensorboard"]
     assert parse("server", "--report-to=wandb")["report_to"] == ["wandb"]

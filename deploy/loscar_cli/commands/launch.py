@@ -61,7 +61,6 @@ _OWN_OPTIONS = frozenset(
         "workers",
         "output",
         "no_split_work",
-        "config",
         "handler",
         "hosts",
         "main_worker",

@@ -32,8 +32,8 @@ async def start_link(stack: AsyncExitStack, link: LinkSpec, servers: str, direct
             hint = f"run `loscar link SPEC --to {server}`, and join the address that it prints"
             raise ConfigError(f"--link needs a join URL, got the address {server}").with_hint(hint)
         address, _ = await find_server(server)
-        program, settings = f"loscar_cli link {link}", {"to": address, "json": True}
-        child = await start_child(stack, program, settings, directory / "link.log", read_stdout=True)
+        arguments = [str(link), f"--to={address}", "--json"]
+        child = await start_child(stack, "loscar_cli link", arguments, directory / "link.log", read_stdout=True)
         address = (await child.read_announcement())["listening"]
         targets.append(f"{SCHEME}{address}/{server.fingerprint}.{server.token}")
     (directory / ADDRESS_FILE).write_text(";".join(targets), encoding="utf-8")

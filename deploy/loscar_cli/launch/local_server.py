@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from loscar_cli.launch.processes import ChildProcess, start_child
+from loscar_cli.options import to_arguments
 from loscar_core.errors import PortInUseError
 from loscar_core.system.log_rotation import rotate_if_large
 from loscar_proto.rpc.address import check_port_free, is_loopback
@@ -65,7 +66,7 @@ class LocalServer:
     _child: ChildProcess
 
     def __init__(self, settings: Mapping[str, Any], log_file: Path) -> None:
-        self._settings = {**settings, "json": True}
+        self._arguments = [*to_arguments(settings), "--json"]
         self._log_file = log_file
         self._stack = AsyncExitStack()
         self._is_stopping = False
@@ -73,7 +74,7 @@ class LocalServer:
     async def start(self) -> Any:
         """Start the server, and return the addresses that `loscar server --json` announces when it is ready."""
         self._child = await start_child(
-            self._stack, "loscar_cli server", self._settings, self._log_file, read_stdout=True
+            self._stack, "loscar_cli server", self._arguments, self._log_file, read_stdout=True
         )
         return await self._child.read_announcement()
 

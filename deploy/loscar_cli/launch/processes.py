@@ -2,7 +2,7 @@
 
 Each child runs in its own POSIX session, so that Ctrl+C reaches only the parent, which then stops the run gracefully.
 A child's standard input is a pipe that the parent never writes to. When the parent dies, the pipe closes and the child
-terminates itself. A child receives its settings in a TOML file.
+terminates itself.
 """
 
 from __future__ import annotations
@@ -13,17 +13,13 @@ import json
 import os
 import sys
 import threading
-from collections.abc import Mapping
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-import tomli_w
-
 from loscar_cli.log_format import FORMAT_ENV_VAR
-from loscar_core.backports import tomllib
 from loscar_core.errors import LoscarError, WorkerFailedError, all_errors
-from loscar_core.system.atomic_files import write_atomic
 from loscar_core.system.processes import terminate_self
 
 TERMINATE_TIMEOUT_S = 10.0
@@ -95,26 +91,24 @@ def child_error(text: str, status: int | None) -> LoscarError:
 
 
 async def start_child(
-    stack: contextlib.AsyncExitStack, program: str, settings: Mapping[str, Any], log: Path, *, read_stdout: bool = False
+    stack: contextlib.AsyncExitStack, program: str, arguments: Sequence[str], log: Path, *, read_stdout: bool = False
 ) -> ChildProcess:
-    """Start `python -m PROGRAM --exit-with-parent --config FILE`. The child is named after its log file.
+    """Start `python -m PROGRAM --exit-with-parent ARGUMENTS`. The child is named after its log file.
 
     Args:
         stack: Stops the child when it is closed.
         program: Module name and leading arguments, such as "loscar_cli server".
-        settings: Contents of the configuration file, which is written next to the log.
+        arguments: Further arguments. Other users of this machine can read them, so they must hold no secret.
         log: File that receives the child's output.
         read_stdout: If true, standard output goes to a pipe instead of the log.
     """
     log.parent.mkdir(parents=True, exist_ok=True)
-    config = log.with_suffix(".toml")
-    write_atomic(config, tomli_w.dumps(settings))
     # The children share this machine's cores, so each gets one compute thread by default.
     environment = dict(os.environ, PYTHONUNBUFFERED="1", OMP_NUM_THREADS=os.environ.get("OMP_NUM_THREADS", "1"))
     environment[FORMAT_ENV_VAR] = "text"  # A person reads this log, although it is no terminal.
     with log.open("ab") as file:
         process = await asyncio.create_subprocess_exec(
-            *module_command(*program.split(), "--exit-with-parent", "--config", str(config)),
+            *module_command(*program.split(), "--exit-with-parent", *arguments),
             stdin=asyncio.subprocess.PIPE,
             stdout=asyncio.subprocess.PIPE if read_stdout else file,
             stderr=file,
@@ -127,9 +121,10 @@ async def start_child(
 
 
 def init_child_process() -> dict[str, Any]:
-    """Make this child process exit with its parent, and return its settings. For children other than `loscar`."""
+    """Make a child other than `loscar` exit with its parent, and return the JSON object in its last argument."""
     exit_with_parent()
-    return tomllib.loads(Path(sys.argv[-1]).read_text(encoding="utf-8"))
+    settings: dict[str, Any] = json.loads(sys.argv[-1])
+    return settings
 
 
 def exit_with_parent() -> None:

@@ -32,7 +32,6 @@ OPTIONS_EXCLUDED_FROM_CONFIG = {
     "exit_with_parent",
     "log_level",
     "json",
-    "config",
     "output",
     "server",
 }
@@ -81,7 +80,7 @@ class RunDirectory:
         return self.path / "workers" / f"{name}.rounds.jsonl"
 
     def write_options(self, args: Namespace) -> None:
-        """Write the parsed command line to config.toml, in a form that `--config` can read.
+        """Write the parsed command line to config.toml.
 
         Options without a value are omitted, because TOML has no null. So are the run defaults if another method
         supplies its own.

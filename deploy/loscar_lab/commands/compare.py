@@ -325,7 +325,7 @@ def _execute(plan: Namespace) -> dict[str, Any]:
     """Perform one run as `loscar simulate` would, and return its summary."""
     from loscar_lab.simulator.simulator import execute
 
-    # The run's config.toml must have only the options of the command that repeats it.
+    # The run's config.toml must have only the options of `loscar simulate`.
     values = {name: value for name, value in vars(plan).items() if name != "seeds"}
     args = Namespace(**values, churn="0", keep_models=False)
     summary = execute(simulation_plan(args), args)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import ipaddress
+import json
 import os
 import socket
 import statistics
@@ -21,6 +22,7 @@ from loscar.client.connection import ConnectionOptions
 from loscar_cli.launch.local_server import make_launch_settings
 from loscar_cli.launch.processes import start_child
 from loscar_cli.link_spec import LinkSpec
+from loscar_cli.options import to_arguments
 from loscar_core.errors import ConfigError, ConnectError, LimitMissedError, RunMismatchError
 from loscar_core.protocol.messages import LeaveReason
 from loscar_core.protocol.model_layout import Layout, TensorSpec
@@ -177,7 +179,9 @@ class LoadTest:
             "min_workers": self._options.stages[0],
         }
         log_file = run_dir.parent / "server.log"
-        child = await start_child(self._children, "loscar_cli server", settings, log_file, read_stdout=True)
+        child = await start_child(
+            self._children, "loscar_cli server", to_arguments(settings), log_file, read_stdout=True
+        )
         return JoinUrl.parse((await child.read_announcement())["join"])
 
     def _check_server(self, server: str, shard: Shard, status: RunStatus) -> None:
@@ -207,7 +211,8 @@ class LoadTest:
             "server_link": str(self._options.server_link),
         }
         program = "loscar_lab.loadtest.link_emulator_process"
-        child = await start_child(self._children, program, settings, directory / "links.log", read_stdout=True)
+        log_file = directory / "links.log"
+        child = await start_child(self._children, program, [json.dumps(settings)], log_file, read_stdout=True)
         self._generator_pids.append(child.process.pid)
         targets = []
         for server, ports in zip(servers, await child.read_announcement(), strict=True):

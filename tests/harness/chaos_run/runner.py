@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 import logging
 import os
 import signal
@@ -13,7 +14,6 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Any
 
 import psutil
 from controlled_link import ControlledLink
@@ -23,7 +23,7 @@ from chaos_run.options import ChaosOptions
 from loscar.client.retry_policy import MAX_BACKOFF_S
 from loscar_cli.launch.processes import ChildProcess, start_child
 from loscar_cli.link_spec import LinkSpec
-from loscar_cli.options import to_settings
+from loscar_cli.options import to_arguments, to_settings
 from loscar_core.errors import LoscarError, WorkerFailedError
 from loscar_core.server.status import RunStatus
 from loscar_proto.rpc.admin_client import AdminClient
@@ -162,8 +162,8 @@ class ChaosRun:
 
     # --- processes ------------------------------------------------------------------------------------------
 
-    def _command(self, process: Process) -> tuple[str, dict[str, Any]]:
-        """Return the program and settings of a process. The server uses checkpoints only on every second start."""
+    def _command(self, process: Process) -> tuple[str, list[str]]:
+        """Return the program and arguments of a process. The server uses checkpoints only on every second start."""
         options, directory = self._options, self.directory
         if process is self.server:
             settings = {
@@ -180,7 +180,7 @@ class ChaosRun:
             }
             if process.starts % 2 == 0:
                 settings |= {"checkpoint_dir": str(directory / "checkpoints"), "checkpoint_every": "1s", "resume": True}
-            return "loscar_cli server", settings
+            return "loscar_cli server", to_arguments(settings)
         slot = self.workers.index(process)
         host, port = self._links[slot].address
         settings = {
@@ -195,16 +195,16 @@ class ChaosRun:
             "server_timeout": "2m",
             "folder": str(directory),
         }
-        if self.config.split_work:
-            return "chaos_run.script_worker", settings
-        return "chaos_run.worker", settings
+        return "chaos_run.script_worker" if self.config.split_work else "chaos_run.worker", [json.dumps(settings)]
 
     async def _supervise(self, process: Process) -> None:
         """Keep a process running, and record a failure if it dies without an injected fault."""
         while True:
             process.killed = False
-            program, settings = self._command(process)
-            process.child = await start_child(self._children, program, settings, self.directory / f"{process.name}.log")
+            program, arguments = self._command(process)
+            process.child = await start_child(
+                self._children, program, arguments, self.directory / f"{process.name}.log"
+            )
             process.starts += 1
             status = await process.child.process.wait()
             if self._ending or (status == 0 and not process.killed):

@@ -45,7 +45,7 @@ def main() -> int:
     parser.add_argument("--folder", type=Path, required=True)
     log_format.configure("info", "text")
     try:
-        train(parser.parse_args(to_arguments(init_child_process()) if "--config" in sys.argv else None))
+        train(parser.parse_args(to_arguments(init_child_process()) if "--exit-with-parent" in sys.argv else None))
     except loscar.LoscarError as error:
         log_format.report_error(error)
         return error.exit_code

@@ -72,7 +72,7 @@ def test_help_all_lists_every_option(name: str, capsys: Capture) -> None:
         ("sever", "unknown command 'sever' (did you mean server?)", "loscar"),
         ("server --port 50051", "unrecognized arguments: --port (did you mean --listen?)", "loscar server"),
         ("run --log-level x", "--log-level must be one of debug, info, warning, error, got 'x'", "loscar run"),
-        ("run --config", "argument --config: expected one argument", "loscar run"),
+        ("run --density", "argument --density: expected one argument", "loscar run"),
         ("link", "the following arguments are required: --to", "loscar link"),
     ],
 )

@@ -18,8 +18,8 @@ from status_schema import build_json_schema
 
 from loscar_cli.main import main
 from loscar_cli.options import DefaultOptionValue
+from loscar_cli.run_dir.reader import load_options
 from loscar_cli.strict_json import dumps
-from loscar_core.backports import tomllib
 from loscar_core.errors import MalformedMessageError
 from loscar_proto.convert.status_json import from_json
 
@@ -107,7 +107,7 @@ def _run_with_killed_worker(processes: Processes, out: Path) -> RunOutput:
         return bool(last["departures"]) and len(last["members"]) == 1
 
     wait_until(noticed, "the departure is recorded")
-    address = tomllib.loads((out / "logs/server.toml").read_text())["listen"]
+    address = load_options(out)["listen"]
     assert processes.loscar("stop", address).wait() == 0
     assert process.wait(150) == 0, process.err
     return _read("killed", out)

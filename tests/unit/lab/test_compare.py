@@ -229,11 +229,6 @@ def test_baseline_is_plain_training_whatever_the_fleet_uses(tmp_path: Path, caps
     for name, parameter in model.named_parameters():
         np.testing.assert_allclose(saved[name], parameter.detach().numpy(), atol=1e-5)
 
-    for name in ("dppf", "alone"):
-        again = ["--config", str(tmp_path / name / ONLY_RUN / "config.toml"), "--json"]
-        assert main(["simulate", *again]) == 0
-        assert json.loads(capsys.readouterr().out)["loss"] == result[name]["loss"]
-
 
 def test_interrupted_run_ends_the_comparison(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
