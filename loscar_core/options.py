@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import Field, dataclass, field, fields
+from enum import Enum
 from typing import Any, TypeVar
 
 from loscar_core.errors import ConfigError
@@ -32,6 +33,7 @@ class Option:
         exclusive_minimum: Exclusive lower bound.
         maximum: Inclusive upper bound.
         allows_auto: Whether "auto" is accepted. It is stored as None, unless the field is a string.
+        choices: The members of an enum that the command line accepts. If empty, it accepts all of them.
         parse: Custom parser for the option's text, which raises ConfigError if the text is invalid.
     """
 
@@ -42,6 +44,7 @@ class Option:
     exclusive_minimum: float | None = None
     maximum: float | None = None
     allows_auto: bool = False
+    choices: tuple[Enum, ...] = ()
     parse: Callable[[str], Any] | None = None
 
     def allows(self, number: float) -> bool:

@@ -184,11 +184,10 @@ def _parse_field(flag: str, field: str, spec: Option, types: tuple[Any, ...], te
 
     if types[-1] is str:
         return reject_empty(flag, text)
-    try:
-        return types[0](text)  # Only enums are left.
-    except ValueError:
-        choices = ", ".join(str(member.value) for member in types[0])
-        raise ConfigError(f"{flag} must be one of {choices}, got {text!r}") from None
+    members = {member.value: member for member in spec.choices or types[0]}  # Only enums are left.
+    if text not in members:
+        raise ConfigError(f"{flag} must be one of {', '.join(members)}, got {text!r}")
+    return members[text]
 
 
 @cache

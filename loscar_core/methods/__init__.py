@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from loscar_core.errors import ConfigError
 from loscar_core.methods.base import Merge, MergeInput, Method, apply_method_config, parse_options
-from loscar_core.methods.baselines import Blend, LocalSgd
 from loscar_core.methods.dppf import Dppf
+from loscar_core.methods.local_sgd import LocalSgd
 from loscar_core.methods.loscar_sgd import LoscarSgd, PaperLoscarSgd
 from loscar_core.methods.mixvr import MixVr
 
 METHODS: dict[str, type[Method]] = {
-    method_class.name: method_class for method_class in (LoscarSgd, PaperLoscarSgd, Dppf, MixVr, LocalSgd, Blend)
+    method_class.name: method_class for method_class in (LoscarSgd, PaperLoscarSgd, Dppf, MixVr, LocalSgd)
 }
 
 

@@ -80,9 +80,10 @@ class RunConfig:
     )
     selection: SelectionKind | None = option(
         None,
-        "which weights a round sends: auto, topk (largest changes with their indices), range, sweep, random or all",
+        "which weights a round sends: auto, topk (largest changes with their indices), range, random or all",
         "KIND",
         allows_auto=True,
+        choices=(SelectionKind.TOPK, SelectionKind.RANGE, SelectionKind.RANDOM, SelectionKind.ALL),
     )
     wire_dtype: WireDtype | None = option(
         None,

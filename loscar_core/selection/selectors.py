@@ -46,7 +46,10 @@ class SelectionKind(Enum):
     RANDOM = "random"
     """Uniformly random coordinates in each round, as in the LOSCAR-SGD paper."""
     SWEEP = "sweep"
-    """One coordinate from each block of L adjacent ones, so that L rounds cover the model."""
+    """One coordinate from each block of L adjacent ones, so that L rounds cover the model.
+
+    `--selection` does not accept it, but `auto` chooses it for small models without an outer step.
+    """
     RANGE = "range"
     """Nearly equal contiguous ranges of the model, in turn."""
     TOPK = "topk"

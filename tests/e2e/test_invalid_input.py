@@ -96,7 +96,7 @@ def run_failing(capsys: pytest.CaptureFixture[str]) -> RunFailing:
             "--wire-dtype must be one of float32, bfloat16, int8, int4, int2, got 'float8'",
         ),
         ("--selection topk --method dppf", "--selection topk is not for method dppf"),
-        ("--selection tail", "--selection must be one of"),
+        ("--selection sweep", "--selection must be one of topk, range, random, all, got 'sweep'"),
         ("--merge blend", "--merge must be one of delay-corrected, overwrite, got 'blend'"),
         ("--method dpf", "method must be one of loscar, paper, dppf, mixvr"),
         ("--method dppf:alpha=2", "method dppf: alpha must be in (0, 1], got 2"),

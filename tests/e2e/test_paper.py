@@ -75,7 +75,6 @@ METHOD_CASES = [
     Case(0.1, "", "random", *OVERLAPPED, method="dppf:alpha=0.3,lambda=0.5"),
     Case(1, "", "sweep", *OVERLAPPED, method="dppf:alpha=0.2,lambda=0.4,schedule=increasing"),
     Case(1, "", "sweep", *BLOCKING, method="local-sgd"),
-    Case(0.1, "", "sweep", *OVERLAPPED, method="blend:keep=0.3"),
     Case(
         1, "", "all", (3, 3, 3), (0, 0, 0), method="mixvr:budget=5,sync_fraction=0.3,schedule=fixed,gamma=0.8,beta=0.3"
     ),
@@ -141,9 +140,6 @@ def merged(
             return z + (mean - y) * (float(given["alpha"]) - push / r)
         case "local-sgd":
             return mean
-        case "blend":
-            keep = float(given["keep"])
-            return keep * z + (1 - keep) * mean
         case _:
             raise AssertionError(name)
 
@@ -152,7 +148,7 @@ def server_flags(case: Case) -> list[str]:
     flags = {
         "--density": str(case.density),
         "--method": case.method,
-        "--selection": case.selection,
+        "--selection": "auto" if case.selection == "sweep" else case.selection,  # These runs have no outer step.
         "--wire-dtype": "float32",
         "--rounds": str(2 * ROUNDS if case.method.startswith("mixvr") else ROUNDS),
         "--final-round": "none",

@@ -42,10 +42,10 @@ def _global_model_bytes(result: SimulationResult) -> bytes:
 @pytest.mark.parametrize(
     ("dtype", "selection"),
     [
-        (WireDtype.FLOAT32, SelectionKind.SWEEP),
-        (WireDtype.BFLOAT16, SelectionKind.SWEEP),
+        (WireDtype.FLOAT32, SelectionKind.RANDOM),
+        (WireDtype.BFLOAT16, SelectionKind.RANDOM),
         (WireDtype.INT8, SelectionKind.TOPK),
-        (WireDtype.INT4, SelectionKind.SWEEP),
+        (WireDtype.INT4, SelectionKind.RANDOM),
     ],
 )
 def test_simulation_matches_real_processes_bitwise(tmp_path: Path, dtype: WireDtype, selection: SelectionKind) -> None:

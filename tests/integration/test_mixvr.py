@@ -184,14 +184,13 @@ def test_parameters_that_are_not_float32_are_rejected() -> None:
 # --- Methods whose workers keep their own weights -----------------------------------------------------------
 
 
-@pytest.mark.parametrize("text", ["dppf", "blend"])
-def test_corrections_do_not_move_a_worker_that_ignores_catch_up(text: str) -> None:
+def test_corrections_do_not_move_a_worker_that_ignores_catch_up() -> None:
     """The abandoned term never moved such a worker, so there is nothing to undo."""
     model = nn.Linear(3, 1, bias=False)
     view = FlatModel(model)
     engine = WorkerStateMachine("w", b"w" * 16, view.layout, view.read_parameters(), view.read_buffers())
     session = SimulatedSync(view, engine, lambda _: None, clock=lambda: 0.0)
-    engine.run.config = RunConfig(method=text)
+    engine.run.config = RunConfig(method="dppf")
     [model_sync] = session.model_syncs
     before, replica, correction = view.read_parameters(), np.zeros(3, np.float32), np.ones(3, np.float32)
     for update in (

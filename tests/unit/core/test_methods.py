@@ -54,7 +54,6 @@ def test_dppf_options_round_trip_through_the_spec(alpha: float, push: float, sch
         ("dppf:schedule=up", "schedule must be one of constant, increasing, decreasing, got 'up'"),
         ("dppf:alpha=.1,alpha=.2", "given twice"),
         ("loscar:kind=overwrite", "it has none"),
-        ("blend:keep=1", "nothing would ever be averaged"),
     ],
 )
 def test_invalid_options_are_rejected(spec: str, message: str) -> None:

@@ -78,7 +78,7 @@ def test_option_that_contradicts_the_paper_is_rejected_before_any_file_is_writte
     assert not list(tmp_path.iterdir())
 
 
-@pytest.mark.parametrize("selection", ["range", "topk", "random", "sweep"])
+@pytest.mark.parametrize("selection", ["range", "topk", "random"])
 @pytest.mark.parametrize("stride", [1, 2], ids=["accumulation", "whole steps"])
 def test_steady_update_moves_the_model_as_far_as_on_one_machine(selection: str, stride: int) -> None:
     """Like all shards but the first, this server gets no reports about micro-batches."""
@@ -88,7 +88,7 @@ def test_steady_update_moves_the_model_as_far_as_on_one_machine(selection: str, 
     rate_factor = TrainingPolicy.for_run(server.machine.config).learning_rate_factor(num_workers=2, stride=stride)
     assert rate_factor * change.max() == pytest.approx(stride, rel=0.03)
     line = f"the outer step has momentum but no whitening because of --selection {selection}"
-    assert (line in [logged.text for logged in server.logged(LogLine)]) == (selection in ("random", "sweep"))
+    assert (line in [logged.text for logged in server.logged(LogLine)]) == (selection == "random")
 
 
 def test_outer_momentum_does_not_amplify_the_noise_of_workers_that_share_each_step() -> None:

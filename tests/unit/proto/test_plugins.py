@@ -11,6 +11,7 @@ import pytest
 
 from loscar.methods import Method
 from loscar_core.errors import ConfigError
+from loscar_core.methods.dppf import Dppf
 from loscar_core.system.plugins import load_method
 
 METHOD = """
@@ -32,7 +33,7 @@ def directory(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     (package / "other.py").write_text("class Other: pass")
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", [*sys.path])
-    for name in ("packed", "packed.method", "packed.other", "blend"):
+    for name in ("packed", "packed.method", "packed.other", "dppf"):
         monkeypatch.delitem(sys.modules, name, raising=False)
     return tmp_path
 
@@ -45,11 +46,11 @@ def test_method_is_loaded_from_package(directory: Path) -> None:
 
 
 def test_module_may_share_name_with_built_in_method(directory: Path) -> None:
-    (directory / "blend.py").write_text(METHOD)
-    method = load_method("blend:Still")
-    assert method.to_spec() == "blend:Still"
+    (directory / "dppf.py").write_text(METHOD)
+    method = load_method("dppf:Still")
+    assert method.to_spec() == "dppf:Still"
     assert load_method(method.to_spec()) == method
-    assert load_method("blend:keep=0.3").to_spec() == "blend:keep=0.3"
+    assert load_method("dppf:alpha=0.3") == Dppf(alpha=0.3)
 
 
 @pytest.mark.parametrize("text", ["packed.other:Other", "packed:Still", "antigravity:fly"])
@@ -70,7 +71,7 @@ def test_module_that_is_not_plugin_is_not_imported(text: str, directory: Path) -
         ("packed.method:Still:speed=1", "method packed.method:Still: 'speed=1' is not one of its options: it has none"),
         ("../packed:Still", "not of the form package.module:name"),
         ("still", "method must be one of loscar, "),
-        ("blend:Still", "method blend: 'Still' is not one of its options"),
+        ("dppf:Still", "method dppf: 'Still' is not one of its options"),
     ],
 )
 def test_invalid_method_spec_has_specific_error(text: str, message: str) -> None:
