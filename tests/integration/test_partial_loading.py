@@ -31,6 +31,7 @@ from loscar._attach.deferred.stand_in import Call
 from loscar._attach.loading.batch_loading import _load_batch
 from loscar._attach.splitting.batch_fingerprint import DataComparison
 from loscar._attach.splitting.work_splitting import WorkSplitter
+from loscar._sync.training_stats import TrainingStats
 from loscar_core.split_work.micro_batches import MicroBatchCursor
 
 pytestmark = pytest.mark.usefixtures("no_earlier_optimizers")
@@ -188,8 +189,8 @@ def test_sampler_uses_its_generator_in_the_same_steps_as_alone(kind: str, run: A
 def test_loading_counts_toward_computed_passes(run: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     dataset, splitters = Numbers(), []
     clock = SimpleNamespace(perf_counter=lambda: 100.0 * dataset.loads.sum().item())
-    for module in ("loading.batch_loading", "splitting.pass_timing"):
-        monkeypatch.setattr(f"loscar._attach.{module}.time", clock)
+    monkeypatch.setattr("loscar._attach.loading.batch_loading.time", clock)
+    monkeypatch.setattr(TrainingStats, "read_busy_s", lambda stats: clock.perf_counter() - stats.idle_s)
     train(run, epochs(DataLoader(dataset, BATCH_SIZE)), lambda *_: splitters.append(run.loop.splitter))
     timer = splitters[0].timer
     assert timer.computed.mean_s > 100 > 10 * timer.skipped.mean_s

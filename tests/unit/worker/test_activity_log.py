@@ -52,9 +52,8 @@ def test_every_moment_of_training_counts_for_one_activity() -> None:
     assert loop.pop_spans() == []
 
 
-def test_loading_and_evaluating_after_skipped_pass_count_as_computing(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_loading_and_evaluating_after_skipped_pass_count_as_computing() -> None:
     loop = Loop()
-    monkeypatch.setattr("loscar._attach.splitting.pass_timing.time", SimpleNamespace(perf_counter=loop.stats.clock))
     model: Any = SimpleNamespace(storages=[])
     timer = PassTimer(model, loop.stats)
     timer.start(0, 1, is_own=False)

@@ -110,7 +110,8 @@ class TrainingStats:
         is_leaving: Whether the worker has stopped training and sends its last steps without a final round.
         losses: The recent training losses.
         pass_weights: In a run that splits work, the factor for the loss of each pass of the last step; 0 if skipped.
-        work: Measures the worker's share of the run. The default measures it by `clock`.
+        work: Measures the worker's share of the run. The default suits a virtual `clock`, by which LOSCAR's
+            own code takes no time.
         num_edits: How often the training loop has changed the weights on purpose, outside of its steps.
         momenta: The optimizers' kinds of momentum. Only a worker that omits steps measures those of unusual classes.
         batch_fingerprint: A hash of the worker's first batches, or 0 if it is unknown.
@@ -127,7 +128,7 @@ class TrainingStats:
         self.is_leaving = False
         self.losses = LossMeter()
         self.pass_weights: tuple[float, ...] = ()
-        self.work = work or WorkMeter(lambda: clock() - self.idle_s - self.overhead_s)
+        self.work = work or WorkMeter(self.read_busy_s)
         self.activity = ActivityLog(clock)
         self.work.on_activity = self.activity.switch
         self.num_edits = 0
@@ -173,6 +174,10 @@ class TrainingStats:
         if not self.started:
             return 0.0
         return self.clock() - self._clock_at_run_start_s if self._ended_s is None else self._ended_s
+
+    def read_busy_s(self) -> float:
+        """Return the reading of a clock that stands still while the training thread waits for a server."""
+        return self.clock() - self.idle_s
 
     def elapsed_at(self, clock_s: float) -> float:
         """Convert a reading of `clock` to seconds since the start of the run."""

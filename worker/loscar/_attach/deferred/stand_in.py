@@ -205,16 +205,18 @@ def _reads_known_sizes(call: Call) -> bool:
     return all(tensor.slot.knows_size(indices[dimension]) for dimension in dimensions or indices)
 
 
+def identify(leaves: list[Any]) -> list[tuple[int, int]]:
+    """Return a value that changes if a leaf is replaced, or a tensor is written to."""
+    return [(id(x), x._version if isinstance(x, Tensor) and not x.is_inference() else 0) for x in leaves]
+
+
 class _BorrowedTensor:
     """A large operand of a deferred call, such as a graph's features, whose copies could exhaust the GPU's memory."""
 
     def __init__(self, tensor: Tensor) -> None:
         self._tensor = tensor.detach()
-        self._version = self._read_version()
+        self._identity = identify([self._tensor])
         self._sample = self._read_sample().clone()
-
-    def _read_version(self) -> int:
-        return 0 if self._tensor.is_inference() else self._tensor._version
 
     def _read_sample(self) -> Tensor:
         """Return a few values of each dimension. The version counter misses a write through NumPy or `.data`."""
@@ -224,7 +226,7 @@ class _BorrowedTensor:
     def value(self) -> Tensor:
         """The operand. Raises ConfigError if the script has overwritten it."""
         has_same_sample = torch.allclose(self._sample, self._read_sample(), rtol=0, atol=0, equal_nan=True)
-        if self._version != self._read_version() or not has_same_sample:
+        if self._identity != identify([self._tensor]) or not has_same_sample:
             raise cannot_split_error(
                 f"it overwrites a tensor of shape {tuple(self._tensor.shape)}, and then uses a result that a skipped "
                 "micro-batch would have computed from the old values",

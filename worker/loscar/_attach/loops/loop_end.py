@@ -92,6 +92,11 @@ def _nodes_around(code: CodeType, line: int) -> list[ast.AST]:
     return list(_walk_scope(scopes[-1] if scopes else tree))
 
 
+def _loops_around(code: CodeType, line: int) -> list[LoopNode]:
+    """Return the loops in `code` that contain `line`, outermost first."""
+    return [node for node in _nodes_around(code, line) if isinstance(node, LoopNode) and _contains(node, line)]
+
+
 def is_library_code(code: CodeType) -> bool:
     """Return whether `code` belongs to an installed package or to Python itself, so that the user cannot edit it."""
     return "-packages" in code.co_filename or code.co_filename.startswith(sysconfig.get_path("stdlib"))
@@ -100,8 +105,7 @@ def is_library_code(code: CodeType) -> bool:
 def find_loop_library() -> str | None:
     """Return the name of the library that runs the loop around the caller, or None if the user has written its body."""
     for frame in takewhile(lambda frame: is_library_code(frame.f_code), script_frames()):
-        nodes = _nodes_around(frame.f_code, frame.f_lineno)
-        if any(isinstance(node, LoopNode) and _contains(node, frame.f_lineno) for node in nodes):
+        if _loops_around(frame.f_code, frame.f_lineno):
             return str(frame.f_globals.get("__package__") or frame.f_globals["__name__"]).partition(".")[0]
     return None
 
@@ -219,8 +223,7 @@ class TrainingLoops:
 
     def _add_training_line(self, code: CodeType, line: int) -> None:
         self._last_lines[code] = max(self._last_lines.get(code, 0), _end_of_call(code, line))
-        loops = (node for node in _nodes_around(code, line) if isinstance(node, LoopNode) and _contains(node, line))
-        for loop in loops:
+        for loop in _loops_around(code, line):
             setup_lines = (number for stack in self._setup_stacks for other, number in stack if other is code)
             if not any(_contains(loop, number) for number in setup_lines):
                 self._loops.setdefault(code, {})[loop] = _TrainingLoop(loop)

@@ -22,12 +22,21 @@ import torch
 from torch import Tensor, nn
 
 from loscar._attach.deferred.deferred_batch import DeferredBatch, KnownSizes
-from loscar._attach.deferred.stand_in import Call, DeferredCall, Slot, StandIn, TrackedTensor, dispatch, read_autocast
+from loscar._attach.deferred.stand_in import (
+    Call,
+    DeferredCall,
+    Slot,
+    StandIn,
+    TrackedTensor,
+    dispatch,
+    identify,
+    read_autocast,
+)
 from loscar._attach.loops.call_record import CallRecord
 from loscar._attach.loops.interception import CallSite, call_site
 from loscar._attach.random_numbers import unless_checkpointed
 from loscar._attach.replay.model_pass import ModelPass, PassPhase, ReplayContext
-from loscar._attach.replay.output_replay import ModelCall, OutputReplay, identify
+from loscar._attach.replay.output_replay import ModelCall, OutputReplay
 from loscar._attach.replay.recording import Arguments, Recording
 from loscar._torch.private_api import DisableTorchFunctionSubclass
 from loscar._torch.script_clock import script_clock

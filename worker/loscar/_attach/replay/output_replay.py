@@ -28,7 +28,7 @@ from loscar._attach.deferred.safe_types import (
     iter_sequences,
     unflatten,
 )
-from loscar._attach.deferred.stand_in import Call, StandIn, TrackedTensor, as_plain, load_stand_ins
+from loscar._attach.deferred.stand_in import Call, StandIn, TrackedTensor, as_plain, identify, load_stand_ins
 from loscar._attach.loops.call_record import CallRecord
 from loscar._attach.loops.interception import CallSite, call_site, module_depth
 from loscar._attach.loops.side_effects import ModuleState
@@ -75,6 +75,11 @@ class ModelCall:
         self.num_checks = 0
         self._input_sizes: defaultdict[int, set[int]] = defaultdict(set)  # Of the first tensor, by dimension.
         self._num_rows: int | None = None  # If the output has a row for each row of the input.
+
+    def compute(self, args: Any, kwargs: Any) -> Any:
+        """Call the module, and count the time as the script's own work."""
+        with script_clock.running:
+            return self.function(*args, **kwargs)
 
     def find_reason_to_compute(self, call: Call) -> str:
         """Return why the recording cannot stand for `call`, or an empty string."""
@@ -133,11 +138,6 @@ def _first_shape(call: Call) -> tuple[int, ...]:
 
 def _is_safe_output(leaf: object) -> bool:
     return is_dense_tensor(leaf) or type(leaf) in (NoneType, nn.Parameter) or derives_from(leaf, LIBRARY_CACHES)
-
-
-def identify(leaves: list[Any]) -> list[tuple[int, int]]:
-    """Return a value that changes if a leaf is replaced, or a tensor is written to."""
-    return [(id(x), x._version if isinstance(x, Tensor) and not x.is_inference() else 0) for x in leaves]
 
 
 class OutputReplay:
@@ -207,12 +207,10 @@ class OutputReplay:
         self, module: nn.Module, function: Callable[..., Any], site: CallSite | None, args: Any, kwargs: Any
     ) -> Any:
         """Compute or replay a call of a trained module. The `site` is None if the call cannot be a training pass."""
-        if site is None or self._context.is_suspended:  # The end of the run may have closed this object just now.
+        # The end of the run may have closed this object just now, which suspends the context.
+        if site is None or self._context.is_suspended or self._is_adapter_in_frozen_model(module, site):
             with script_clock.running:
                 return function(*args, **kwargs)
-        if module_depth(site) > self._loop_depth + 1 and self._model not in iter_wrapped_modules(module):
-            with script_clock.running:
-                return function(*args, **kwargs)  # An adapter inside of a frozen model.
         self.has_called_model = True
         key = site, id(module), module.training
         known = self.calls.get(key) or self.calls.setdefault(key, ModelCall(module, function))
@@ -234,6 +232,9 @@ class OutputReplay:
         else:
             output = self._compute(known, site, current.priority if is_tracked else -1, call)
         return current.track(output, call) if is_tracked and not known.obstacle else output
+
+    def _is_adapter_in_frozen_model(self, module: nn.Module, site: CallSite) -> bool:
+        return module_depth(site) > self._loop_depth + 1 and self._model not in iter_wrapped_modules(module)
 
     def should_track(self, computed: ModelPass) -> bool:
         """Return whether the operations on the outputs of a computed pass have to be recorded."""
@@ -282,8 +283,7 @@ class OutputReplay:
             if is_due or known.changed_attribute:
                 output = self._compute_and_check(known, call, is_due=is_due)
             else:
-                with script_clock.running:
-                    output = known.function(*call.args, **call.kwargs)
+                output = known.compute(call.args, call.kwargs)
             known.record(call, output, pass_number)
 
         known.check_arguments(identities, flatten_arguments(call.args, call.kwargs)[0])
@@ -298,8 +298,8 @@ class OutputReplay:
 
         needs_probe = not known.num_checks and not _is_compiled(known)  # The probe would cause another compilation.
         known.num_checks += 1
-        with ValueProbe(known.recording) if needs_probe else nullcontext(), script_clock.running:
-            output = known.function(*call.args, **call.kwargs)
+        with ValueProbe(known.recording) if needs_probe else nullcontext():
+            output = known.compute(call.args, call.kwargs)
         changes = ModuleState(known.module, with_buffers=True).changed_since(before)
         known.changed_attribute = next(iter(changes), None)
         return output

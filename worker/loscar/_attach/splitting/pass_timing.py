@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections import deque
 from statistics import fmean
 
@@ -63,7 +62,7 @@ class PassTimer:
     @property
     def current_pass_s(self) -> float:
         """Seconds since the current pass began, or 0 between two passes. Any thread may read it."""
-        return self._is_in_pass * max(0.0, min(self._busy_s() - self._started_s, MAX_PASS_S))
+        return self._is_in_pass * max(0.0, min(self._stats.read_busy_s() - self._started_s, MAX_PASS_S))
 
     @property
     def compute_s(self) -> float:
@@ -74,7 +73,7 @@ class PassTimer:
     @property
     def has_paused(self) -> bool:
         """Whether the latest pass has lasted so long that the script must have evaluated or saved."""
-        excess_s = self._busy_s() - self._started_s - MIN_PAUSE_S
+        excess_s = self._stats.read_busy_s() - self._started_s - MIN_PAUSE_S
         return self._started_s > 0 and excess_s > 0 and excess_s > MIN_PAUSE_PASSES * self.computed.mean_s
 
     def start(self, step: int, per_step: int, *, is_own: bool, is_audited: bool = True) -> None:
@@ -82,7 +81,7 @@ class PassTimer:
         self._stats.work.is_interval_exact = self._is_synchronous or is_audited
         self.running = self.computed if is_own else self.skipped
         self.running.count += 1
-        self._started_s = self._busy_s()
+        self._started_s = self._stats.read_busy_s()
         self._is_in_pass = True
 
     def stop(self) -> None:
@@ -94,7 +93,7 @@ class PassTimer:
             self._stats.activity.current = Activity.COMPUTING
         if self.running is not None and self._stats.work.is_interval_exact:
             loading_s = self._loading_s if self.running is self.computed else 0.0
-            self.running.add(self._busy_s() - self._started_s + loading_s)
+            self.running.add(self._stats.read_busy_s() - self._started_s + loading_s)
         if self.running is self.computed:
             self._loading_s = 0.0
         self.running = None
@@ -116,6 +115,3 @@ class PassTimer:
         if not self._is_synchronous:
             with script_clock.running:
                 self._model.synchronize_devices()
-
-    def _busy_s(self) -> float:
-        return time.perf_counter() - self._stats.idle_s
