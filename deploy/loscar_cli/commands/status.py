@@ -18,6 +18,7 @@ from loscar_cli.strict_json import print_json_text
 from loscar_core.errors import ConnectError, JoinUrlError
 from loscar_core.server.status import RunStatus
 from loscar_core.system import event_loops
+from loscar_core.system.file_search import find_modification_times
 from loscar_proto.convert.status_json import to_json
 from loscar_proto.rpc.address import LAUNCH_DIR, parse_server
 
@@ -54,7 +55,8 @@ def run(args: Namespace) -> int:
 
 def _print_finished_run(*, as_json: bool) -> bool:
     """Print the result of the latest run in this directory. Return False if there is none, or it has not finished."""
-    latest = max(LAUNCH_DIR.glob("*/metrics.jsonl"), key=os.path.getmtime, default=None)
+    times = find_modification_times(LAUNCH_DIR, "*/metrics.jsonl", ".*/metrics.jsonl")
+    latest = max(times, key=times.__getitem__, default=None)
     if latest is None or not (statuses := read_statuses(latest.parent)) or statuses[-1].phase != "finished":
         return False
     if as_json:

@@ -59,10 +59,12 @@ def state_root() -> Path:
 
 def find_saved_position(optimizer: Optimizer) -> str | None:
     """Return what `LocalState.record_position` has recorded for the current weights, if the script has loaded them."""
-    if not find_modification_times(state_root(), "state-*/weights-*"):
+    times = find_modification_times(state_root(), "state-*/weights-*")
+    if not times:  # The digest reads all weights.
         return None
-    times = find_modification_times(state_root(), f"state-*/weights-{digest_weights(optimizer)}")
-    for path in sorted(times, key=times.__getitem__, reverse=True):  # An earlier run may have had the same weights.
+    name = f"weights-{digest_weights(optimizer)}"
+    paths = (path for path in times if path.name == name)
+    for path in sorted(paths, key=times.__getitem__, reverse=True):  # An earlier run may have had the same weights.
         with suppress(FileNotFoundError):
             return path.read_text(encoding="ascii")
     return None
@@ -181,7 +183,7 @@ class LocalState:
         pattern = re.compile(rf"(?P<kind>{re.escape(self.register(optimizer))}-(?P<step>\d+))-")
         return sorted(
             _SavedState(int(match["step"]), is_own=path == self._path(match["kind"]), path=path)
-            for path in self._directory.glob("*.pt")
+            for path in find_modification_times(self._directory, "*.pt")
             if (match := pattern.match(path.name))
         )
 
