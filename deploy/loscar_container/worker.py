@@ -15,8 +15,7 @@ from pathlib import Path
 
 from loscar_cli import log_format, options
 from loscar_cli.launch.gpus import VISIBLE_DEVICES
-from loscar_cli.launch.processes import RUN_MODULE
-from loscar_cli.launch.virtual_environment import activate
+from loscar_cli.launch.virtual_environment import RUN_MODULE, activate
 from loscar_cli.run_dir.writer import RunDirectory
 from loscar_container.project import Project, unpack, wait_for_file
 from loscar_container.settings import CommandSettings, read_training_command

@@ -27,6 +27,7 @@ from loscar_cli.launch.worker_names import find_machine
 from loscar_cli.log_format import announce
 from loscar_cli.options import to_arguments
 from loscar_cli.run_dir.writer import RunDirectory
+from loscar_cli.tls.join_urls import user_state_dir
 from loscar_core.errors import ConfigError
 from loscar_core.system.atomic_files import write_atomic
 from loscar_core.system.used_files import UsedFiles
@@ -151,7 +152,7 @@ class FleetPlan:
 
 def _read_machine_id() -> str:
     """Return a lasting identifier of this machine. A laptop's host name may change with its network."""
-    file = Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state", "loscar/machine-id")
+    file = user_state_dir() / "machine-id"
     if not file.exists():
         file.parent.mkdir(parents=True, exist_ok=True)
         write_atomic(file, uuid.uuid4().hex)

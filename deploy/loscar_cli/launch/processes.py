@@ -18,19 +18,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from loscar_cli.launch.virtual_environment import RUN_MODULE
 from loscar_cli.log_format import FORMAT_ENV_VAR
 from loscar_core.errors import LoscarError, WorkerFailedError, all_errors
 from loscar_core.system.processes import terminate_self
 
 TERMINATE_TIMEOUT_S = 10.0
-
-RUN_MODULE = """
-import sys
-sys.path = [entry for entry in sys.path if entry]
-import runpy
-runpy.run_module(sys.argv.pop(1), run_name="__main__", alter_sys=True)
-"""
-"""Acts as `python -m`, but the user's files in the working directory cannot hide a library. `-P` needs Python 3.11."""
 
 
 def module_command(module: str, *arguments: str) -> list[str]:

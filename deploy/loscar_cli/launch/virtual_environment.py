@@ -14,6 +14,14 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
+RUN_MODULE = """
+import sys
+sys.path = [entry for entry in sys.path if entry]
+import runpy
+runpy.run_module(sys.argv.pop(1), run_name="__main__", alter_sys=True)
+"""
+"""Acts as `python -m`, but the user's files in the working directory cannot hide a library. `-P` needs Python 3.11."""
+
 
 class VirtualEnvironment:
     """An environment for the running interpreter. Only one process may update it at a time.

@@ -58,9 +58,14 @@ def enable_join_urls(
     return replace(options, security=ServerSecurity(issuer, issuer.identity_path, issuer.identity_path))
 
 
+def user_state_dir() -> Path:
+    """Return the directory in which LOSCAR keeps this user's files that belong to no project."""
+    return Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local" / "state") / "loscar"
+
+
 def default_state_dir(port: int) -> Path:
     """Return the directory in which a server without a checkpoint directory keeps its certificate."""
-    return Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local" / "state") / "loscar" / str(port)
+    return user_state_dir() / str(port)
 
 
 def load_join_url_issuer(directory: Path, *, make: bool = False) -> JoinUrlIssuer:

@@ -32,7 +32,7 @@ from loscar_cli.hosts.remote.workspace import (
     read_json,
     write_json,
 )
-from loscar_cli.launch.virtual_environment import activate
+from loscar_cli.launch.virtual_environment import RUN_MODULE, activate
 
 assert sys.platform != "win32"
 
@@ -41,12 +41,6 @@ NUM_KEPT_LINES = 25
 
 STOP_TIMEOUT_S = 60.0
 """Time for which an interrupted script may send its last steps and save its files, before it is killed."""
-
-RUN_JOIN = (
-    "import sys; sys.path = list(filter(None, sys.path)); import runpy; "
-    "runpy.run_module('loscar_cli.deferred_join', run_name='__main__')"
-)
-"""Acts as `python -m`, but the project's files cannot hide a library."""
 
 
 class Job:
@@ -127,7 +121,7 @@ class Job:
             "LOSCAR_SAVE_MODEL": str(workspace.job / "model.safetensors"),
             "LOSCAR_PATH_MAP": f"{workspace.job}={spec.run_dir}",
         }
-        command = [python, "-c", RUN_JOIN, str(workspace.lock), str(workspace.outputs[2])]
+        command = [python, "-c", RUN_MODULE, "loscar_cli.deferred_join", str(workspace.lock), str(workspace.outputs[2])]
         command += [f"--failure-dir={workspace.job}", *spec.join_arguments]
         with subprocess.Popen(command, env=environment, stdin=subprocess.PIPE, start_new_session=True) as process:
             assert process.stdin is not None
