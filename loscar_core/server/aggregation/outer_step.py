@@ -207,6 +207,11 @@ def _find_shortening(momentum: Floats, lengths: Floats) -> np.ndarray:
     return factors
 
 
+def choose_split_momentum_rate(num_steps: float) -> float:
+    """Return r for workers that split a script's work, if an update holds `num_steps` steps of one worker."""
+    return min(max(MOMENTUM_RATE, num_steps / MOMENTUM_STEPS), MAX_MOMENTUM_RATE)
+
+
 def estimate_noise_cosine(num_workers: float, stride: float, steps: float) -> float:
     """Return the cosine between consecutive aggregates that the outer momentum should ignore (A₀).
 

@@ -19,10 +19,7 @@ from loscar_core.protocol.training_policy import MAX_SCALED_WORKERS, TrainingPol
 from loscar_core.server.aggregation.divergence_guard import DivergenceGuard, Verdict
 from loscar_core.server.aggregation.gain_control import GainController
 from loscar_core.server.aggregation.outer_step import (
-    MAX_MOMENTUM_RATE,
     MIN_LONG_ROW_SPLIT_WORK,
-    MOMENTUM_RATE,
-    MOMENTUM_STEPS,
     SHORT_UPDATE_STEPS,
     SPLIT_WORK_SLOPE,
     UNKNOWN_MOMENTUM_COSINE,
@@ -30,6 +27,7 @@ from loscar_core.server.aggregation.outer_step import (
     MatrixIndex,
     MatrixSpan,
     OuterStep,
+    choose_split_momentum_rate,
     estimate_noise_cosine,
 )
 from loscar_core.server.aggregation.step_tracker import WorkerStepTracker
@@ -271,7 +269,7 @@ class ContributionWeighting:
             outer_step,
             max_gain=outer_step.max_gain * math.sqrt(min(num_workers, MAX_SCALED_WORKERS)),
             momentum_gain=max(min(1.0, steady_gain), sync_share * steady_gain),
-            momentum_rate=min(max(MOMENTUM_RATE, outer_step.num_steps / MOMENTUM_STEPS), MAX_MOMENTUM_RATE),
+            momentum_rate=choose_split_momentum_rate(outer_step.num_steps),
             noise_cosine=estimate_noise_cosine(num_workers, stride, outer_step.num_steps),
             # With error feedback, an update holds the rounding errors of two rounds.
             steady_cosine=1 / math.sqrt(1 + 2 * NOISE_FRACTION.get(plan.wire_dtype, 0.0)),
