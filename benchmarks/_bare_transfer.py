@@ -11,8 +11,6 @@ both.
 from __future__ import annotations
 
 import argparse
-import asyncio
-import sys
 import time
 from typing import Any
 
@@ -20,7 +18,8 @@ import grpc
 import numpy as np
 import uvloop
 
-from loscar_proto.rpc.channel import CLIENT_OPTIONS, SERVER_OPTIONS
+from benchmarks._echo import serve_method
+from loscar_proto.rpc.channel import CLIENT_OPTIONS
 
 METHOD = "/bare.Transfer/Down"
 MESSAGE_BYTES = 1 << 20
@@ -35,14 +34,7 @@ async def serve() -> None:
             await context.write(payload[:remaining] if remaining < MESSAGE_BYTES else payload)
             remaining -= MESSAGE_BYTES
 
-    server = grpc.aio.server(options=SERVER_OPTIONS)
-    handlers = {"Down": grpc.unary_stream_rpc_method_handler(down)}
-    server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("bare.Transfer", handlers),))
-    port = server.add_insecure_port("127.0.0.1:0")
-    await server.start()
-    print(port, flush=True)
-    await asyncio.to_thread(sys.stdin.read)
-    await server.stop(grace=None)
+    await serve_method(METHOD, grpc.unary_stream_rpc_method_handler(down))
 
 
 async def fetch(port: int, size: int) -> float:

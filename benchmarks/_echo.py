@@ -19,11 +19,11 @@ async def _echo(_: Any, context: Any) -> None:
         await context.write(data)
 
 
-async def _serve() -> None:
-    """Print the port, and serve `METHOD` until standard input closes."""
-    handlers = {"Echo": grpc.stream_stream_rpc_method_handler(_echo)}
+async def serve_method(method: str, handler: Any) -> None:
+    """Print the port, and serve the `method`, such as "/package.Service/Name", until standard input closes."""
+    _, service, name = method.split("/")
     server = grpc.aio.server(options=SERVER_OPTIONS)
-    server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("loscar.v1.Echo", handlers),))
+    server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler(service, {name: handler}),))
     port = server.add_insecure_port("127.0.0.1:0")
     await server.start()
     print(port, flush=True)
@@ -32,4 +32,4 @@ async def _serve() -> None:
 
 
 if __name__ == "__main__":
-    event_loops.run(_serve())
+    event_loops.run(serve_method(METHOD, grpc.stream_stream_rpc_method_handler(_echo)))

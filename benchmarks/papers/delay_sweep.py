@@ -15,24 +15,23 @@ import tempfile
 from pathlib import Path
 
 from benchmarks import _bench
+from loscar_lab.delay_sweep import tabulate_sweep
 
 DELAYS = "0,250ms,500ms,1s,2s"
-METHODS = {"paper": "Delay-corrected", "overwrite": "Overwriting", "blocking": "Blocking"}
+METHODS = "paper,overwrite,blocking"
 
 
 def main() -> int:
     arguments = _bench.parser(__doc__).parse_args()
     chart = arguments.output.with_suffix(".png") if arguments.output else _bench.PLOT_DIR / "delay_sweep.png"
     with tempfile.TemporaryDirectory() as directory:
-        flags = ["--delays", DELAYS, "--method", ",".join(METHODS), "--json", "--output", directory]
+        flags = ["--delays", DELAYS, "--method", METHODS, "--json", "--output", directory]
         result = json.loads(subprocess.check_output(_bench.loscar(["compare", *flags])))
         shutil.copyfile(Path(directory, "comparison.png"), chart)
 
-    rows: dict[float, list[str]] = {}
-    for run in result["runs"]:
-        cell = "not reached" if run["seconds"] is None else f"{run['seconds']:.1f} s (rate {run['lr']:g})"
-        rows.setdefault(run["rtt_s"], [f"{run['rtt_s']:g} s"]).append(cell)
-    return _bench.finish("delay_sweep", arguments, result, ["Round trip", *METHODS.values()], list(rows.values()))
+    rows = tabulate_sweep(result["runs"])
+    headings = [heading.capitalize() for heading in rows[0]]
+    return _bench.finish("delay_sweep", arguments, result, headings, [list(row.values()) for row in rows])
 
 
 if __name__ == "__main__":

@@ -100,6 +100,10 @@ class Setup:
     system: str
     slowdowns: tuple[int, ...]
 
+    @property
+    def uses_loscar(self) -> bool:
+        return self.system == "loscar"
+
 
 WORKLOADS = {
     "lora": Workload("SmolLM2-135M, LoRA", "HuggingFaceTB/SmolLM2-135M", True, 7e-3, 1, "rtt=50ms,rate=20mbit"),
@@ -298,7 +302,7 @@ def measure_pair(measure: Callable[[str], Run], setup: str, max_repeats: int, ba
         run |= {"speedup": alone["seconds"] / run["seconds"], "repeats": num_repeats, "is_disturbed": is_disturbed}
         print(json.dumps([alone, run]), file=sys.stderr, flush=True)
         # The micro-batches of DDP include its communication, and the control is there to show a disturbance.
-        if not is_disturbed or SETUPS[setup].system != "loscar":
+        if not is_disturbed or not SETUPS[setup].uses_loscar:
             break
     return [alone, run]
 
@@ -418,7 +422,7 @@ def main() -> int:
                 saved.write_text(json.dumps(pair), encoding="utf-8")
             alone, shared = pair = json.loads(saved.read_text(encoding="utf-8"))
             runs += [run for run in pair if run not in runs]
-            if shared["loss"] > alone["loss"] and SETUPS[setup].system == "loscar":  # The others omit no step.
+            if shared["loss"] > alone["loss"] and SETUPS[setup].uses_loscar:  # The others omit no step.
                 saved = arguments.runs / f"{workload}-short-{seed}-{arguments.steps}.json"
                 if not saved.exists():
                     short = measure(seed, "alone", arguments.steps // 2)

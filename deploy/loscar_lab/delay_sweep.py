@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
+from typing import Any
 
 from loscar_core.units import format_duration
 from loscar_lab.comparison import Trial
-from loscar_lab.output import format_table, open_chart
+from loscar_lab.output import open_chart
 
 Sweep = Mapping[str, Mapping[float, Trial]]
 """The trial with the best learning rate, by method and by round-trip time in seconds."""
@@ -16,15 +17,14 @@ Sweep = Mapping[str, Mapping[float, Trial]]
 LABELS = {"paper": "delay-corrected", "overwrite": "overwriting"}
 
 
-def format_sweep(sweep: Sweep, level: float) -> str:
-    """Return a table of the mean times to the loss `level`, with a row for each delay."""
+def tabulate_sweep(runs: Iterable[Mapping[str, Any]]) -> list[dict[str, str]]:
+    """Return a row of cells for each delay, with each method's time. `runs` are those of comparison.json."""
     rows: dict[float, dict[str, str]] = {}
-    for method, trials in sweep.items():
-        for delay_s, trial in trials.items():
-            seconds = trial.seconds_to(level)
-            cell = "not reached" if seconds is None else f"{seconds:.1f} s (lr {trial.lr:g})"
-            rows.setdefault(delay_s, {"round trip": format_duration(delay_s)})[LABELS.get(method, method)] = cell
-    return format_table(list(rows.values()))
+    for run in runs:
+        cell = "not reached" if run["seconds"] is None else f"{run['seconds']:.1f} s (lr {run['lr']:g})"
+        row = rows.setdefault(run["rtt_s"], {"round trip": format_duration(run["rtt_s"])})
+        row[LABELS.get(run["method"], run["method"])] = cell
+    return list(rows.values())
 
 
 def draw_sweep(sweep: Sweep, level: float, title: str, path: Path) -> None:

@@ -30,10 +30,10 @@ from loscar_core.system.plugins import load_method
 from loscar_core.units import read_duration
 from loscar_lab.commands.simulate import simulation_plan
 from loscar_lab.comparison import BASELINE, RunResult, Trial, draw_comparison, format_comparison, make_row
-from loscar_lab.delay_sweep import draw_sweep, format_sweep
+from loscar_lab.delay_sweep import draw_sweep, tabulate_sweep
 from loscar_lab.emulated_machines import read_machines
 from loscar_lab.lr_search import GRID_FACTOR, LrSearch, initial_grid
-from loscar_lab.output import can_draw_charts
+from loscar_lab.output import can_draw_charts, format_table
 
 log = logging.getLogger("loscar")
 
@@ -269,7 +269,8 @@ def _sweep_delays(args: Namespace, plans: dict[str, Namespace], grid: list[float
     if args.json:
         print_json(result)
     else:
-        print(format_sweep(sweep, level), f"\nMean time to a test loss of {level:g}. Results: {output}", sep="\n")
+        print(format_table(tabulate_sweep(runs)))
+        print(f"\nMean time to a test loss of {level:g}. Results: {output}")
     _raise_if_diverged([trial for trials in sweep.values() for trial in trials.values()])
     return 0
 
