@@ -35,7 +35,7 @@ def markdown_table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> st
 
 
 def overview() -> str:
-    """Return a table of the speedups of two machines that are equal, unequal, or connected by a thin link."""
+    """Return a table of the speedups of two machines that are equal, unequal, or connected by a slow link."""
     labels = {"lora equal": "Equal speeds", "lora half": "The second at half speed"}
     cases = {label: load("headline_lora")["cases"][key] for key, label in labels.items()}
     rows = [
@@ -43,7 +43,7 @@ def overview() -> str:
         for label, case in cases.items()
     ]
     thin_speedup = f"{load('thin_link')['means']['two']:.2f}× without overhead"
-    rows.append(["The second on a thin link", "Mean of four small scripts", "not measured", thin_speedup])
+    rows.append(["The second on a slow link", "Mean of four small scripts", "not measured", thin_speedup])
     return markdown_table(["Two machines", "Script", "Throughput", "Speedup to an equal loss"], rows)
 
 
