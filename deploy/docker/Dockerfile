@@ -22,7 +22,7 @@ RUN useradd --uid 10001 --user-group --no-create-home --home-dir /tmp --shell /u
     && python3 -m venv --without-pip /opt/loscar
 WORKDIR /build
 COPY pyproject.toml constraints.txt deploy/docker/requirements.py wheels* /build/
-RUN python3 requirements.py metrics > requirements.txt \
+RUN python3 requirements.py container metrics > requirements.txt \
     && python3 -m pip --python /opt/loscar/bin/python install --find-links /build -c constraints.txt -r requirements.txt
 ENV PATH=/opt/loscar/bin:$PATH
 LABEL org.opencontainers.image.version=0.1.0 org.opencontainers.image.licenses=Apache-2.0

@@ -10,6 +10,8 @@ import subprocess
 import threading
 from typing import Any
 
+import dns.message
+import dns.rrset
 import pytest
 import yaml
 from paths import ROOT
@@ -81,16 +83,16 @@ def test_every_stage_that_downloads_declares_the_package_index() -> None:
 
 
 def test_container_name_is_resolved_by_reverse_dns() -> None:
-    """The fake DNS server replies like the engine's: the question, a pointer to it, and the container's name."""
+    """The DNS server replies like the engine's: with the names of the container and of its network."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as service:
         service.bind(("127.0.0.1", 0))
 
         def reply() -> None:
-            question, client = service.recvfrom(512)
-            assert question[12:].startswith(b"\x012\x010\x0218\x03172\x07in-addr\x04arpa\0")
-            name = b"\x0floscar_worker_2\x0aloscar_run\0"
-            record = b"\xc0\x0c\0\x0c\0\x01\0\0\x02\x58" + len(name).to_bytes(2, "big") + name
-            service.sendto(question[:2] + b"\x81\x80\0\x01\0\x01\0\0\0\0" + question[12:] + record, client)
+            query, client = service.recvfrom(512)
+            response = dns.message.make_response(dns.message.from_wire(query))
+            record = dns.rrset.from_text("2.0.18.172.in-addr.arpa.", 600, "IN", "PTR", "loscar_worker_2.loscar_run.")
+            response.answer.append(record)
+            service.sendto(response.to_wire(), client)
 
         thread = threading.Thread(target=reply)
         thread.start()

@@ -18,11 +18,13 @@ import contextlib
 import os
 import re
 import socket
-import struct
 import sys
 import threading
 from pathlib import Path
 
+import dns.message
+import dns.rdatatype
+import dns.rrset
 from aiohttp import web
 
 CHALLENGE, AUTHENTICATED, PING, PONG = 0, 2, 9, 10
@@ -39,7 +41,6 @@ UPNP_ACTIONS = (
     "<scpd><actionList><action><name>AddAnyPortMapping</name><argumentList><argument><name>NewInternalPort</name>"
     "<direction>in</direction></argument></argumentList></action></actionList></scpd>"
 )
-DNS_TYPE_TXT = 16
 
 
 def serve_http(routes: list[web.RouteDef], host: str, port: int) -> None:
@@ -116,13 +117,12 @@ def run_lookup(host: str, relay_file: str) -> None:
     print(host, flush=True)
     while True:
         query, sender = queries.recvfrom(2048)
-        question = query[12 : query.index(0, 12) + 5]  # The name, its type and its class.
-        answer = b""
-        if int.from_bytes(question[-4:-2], "big") == DNS_TYPE_TXT:
-            text = b"relay=" + Path(relay_file).read_bytes()
-            answer = struct.pack("!HHHIHB", 0xC00C, DNS_TYPE_TXT, 1, 0, len(text) + 1, len(text)) + text
-        header = query[:2] + struct.pack("!5H", 0x8180, 1, bool(answer), 0, 0)
-        queries.sendto(header + question + answer, sender)
+        reply = dns.message.make_response(dns.message.from_wire(query), recursion_available=True)
+        [question] = reply.question
+        if question.rdtype == dns.rdatatype.TXT:
+            text = f'"relay={Path(relay_file).read_text(encoding="utf-8")}"'
+            reply.answer.append(dns.rrset.from_text(question.name, 0, "IN", "TXT", text))
+        queries.sendto(reply.to_wire(), sender)
 
 
 if __name__ == "__main__":
