@@ -13,130 +13,112 @@ import random
 import statistics
 import sys
 import time
+from collections.abc import Callable
 from dataclasses import replace
-from functools import partial
+from typing import Any
 
 from benchmarks import _bench
 from loscar_core.split_work.micro_batch_schedule import MicroBatchScheduler
 from loscar_core.split_work.micro_batches import (
     TICKS_PER_STEP,
     MicroBatchAssignment,
-    MicroBatchCursor,
-    MicroBatchReceipt,
     MicroBatchReport,
 )
-from loscar_lab.simulator.events import EventQueue
 from loscar_proto.convert.fields import CONVERTER
+from tests.harness.scheduled_fleet import ScheduledFleet, SimulatedLoop
 
-PASS_S, DELAY_S, RUN_S = 0.1, 0.1, 40.0
+PASS_S, RTT_S, RUN_S = 0.1, 0.2, 40.0
 
 
-class Server:
+class TimedScheduler(MicroBatchScheduler):
     """The real scheduler, with a stopwatch around its calls."""
 
-    def __init__(self, size: int) -> None:
-        self.events = EventQueue()
-        self.random = random.Random(size)
-        self.scheduler = MicroBatchScheduler(heartbeat_s=2.0)
+    def __init__(self) -> None:
+        super().__init__(heartbeat_s=2.0)
         self.cpu_s = 0.0
         self.report_bytes: list[int] = []
-        self.assignment_bytes: list[int] = []
-        self._timer_s = math.inf
-        speeds = [1.0] + [4 ** -self.random.random() for _ in range(size - 1)]
-        self.workers = [Worker(self, index, speed) for index, speed in enumerate(speeds)]
-        mean_speed = sum(worker.speed * (0.75 if worker.is_throttled else 1) for worker in self.workers)
-        self.scheduler.end.expected_steps = round(mean_speed * RUN_S / PASS_S)
 
-    def on_report(self, worker: Worker, report: MicroBatchReport) -> None:
-        name, started_s = str(worker.index), time.process_time()
-        record = self.scheduler.record(name.encode(), name, report, self.events.now, is_main=not worker.index)
-        self.cpu_s += time.process_time() - started_s
-        record.rtt_s = 2 * DELAY_S
+    def record(self, worker_id: bytes, name: str, report: MicroBatchReport, *args: Any, **kwargs: Any) -> Any:
         self.report_bytes.append(CONVERTER.to_pb(report).ByteSize())
-        self.events.call_later(
-            DELAY_S, partial(setattr, worker.cursor, "receipt", MicroBatchReceipt(record.num_trained))
-        )
-        if self.scheduler.plan_due_s < self._timer_s:
-            self._timer_s = self.scheduler.plan_due_s
-            self.events.call_at(max(self.events.now, self._timer_s), self._plan_if_due)
+        return self._time(super().record, worker_id, name, report, *args, **kwargs)
 
-    def _plan_if_due(self) -> None:
-        if self.events.now < self.scheduler.plan_due_s:
-            return
-        self._timer_s = math.inf
+    def plan(self, now: float) -> Any:
+        return self._time(super().plan, now)
+
+    def make_assignment(self, record: Any) -> Any:
+        return self._time(super().make_assignment, record)
+
+    def _time(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
         started_s = time.process_time()
-        self.scheduler.plan(self.events.now)
-        assignments = {record.name: self.scheduler.make_assignment(record) for record in self.scheduler.shares}
+        result = method(*args, **kwargs)
         self.cpu_s += time.process_time() - started_s
-        for name, assignment in assignments.items():
-            self.assignment_bytes.append(CONVERTER.to_pb(assignment).ByteSize())
-            self.events.call_later(DELAY_S, partial(self.workers[int(name)].on_assignment, assignment))
+        return result
 
 
-class Worker:
-    """A loop with the real cursor, whose passes only take time."""
+class Worker(SimulatedLoop):
+    """A loop whose passes only take time."""
 
-    def __init__(self, server: Server, index: int, speed: float) -> None:
-        self.index = index
+    def __init__(self, fleet: ScheduledFleet, index: int, speed: float, generator: random.Random) -> None:
+        super().__init__()
         self.speed = speed
         self.is_throttled = index % 3 == 1
-        self.cursor = MicroBatchCursor()
         self.last_pass_s = 0.0
-        self._server = server
-        self._events = server.events
+        self._index = index
+        self._fleet = fleet
+        self._events = fleet.events
+        self._random = generator
         self._pass_s = PASS_S / speed
-        self._began_s = math.inf
-        self._num_reports = 0
         self._num_timed = 1  # The loop knows its speed from the start.
         self._events.call_later(0.0, self._advance)
 
+    def report(self) -> MicroBatchReport:
+        return replace(self.cursor.make_report(1), compute_s=self._pass_s, num_timed=self._num_timed)
+
     def on_assignment(self, assignment: MicroBatchAssignment) -> None:
-        self.cursor.on_assignment(assignment)
-        if self._began_s == math.inf:
+        super().on_assignment(assignment)
+        if self.began_s == math.inf:
             self._advance()
 
     def _advance(self) -> None:
-        if self.cursor.claim_early_report():
-            self._report(self._num_reports)
-        if self.cursor.begin_next_own(self._server.scheduler.end.expected_steps * TICKS_PER_STEP):
-            self._began_s = self._events.now
-            slowdown = 2 if self.is_throttled and self._began_s > RUN_S / 2 else 1
-            self._events.call_later(slowdown * PASS_S / self.speed * self._server.random.gauss(1, 0.2), self._end_pass)
+        self._fleet.report_early(self._index)
+        if self.cursor.begin_next_own(self._fleet.scheduler.end.expected_steps * TICKS_PER_STEP):
+            self.began_s = self._events.now
+            slowdown = 2 if self.is_throttled and self.began_s > RUN_S / 2 else 1
+            self._events.call_later(slowdown * PASS_S / self.speed * self._random.gauss(1, 0.2), self._end_pass)
 
     def _end_pass(self) -> None:
         self.cursor.on_update(applies=True)
         self._num_timed += 1
         self.last_pass_s = self._events.now
-        self._pass_s += 0.2 * (self.last_pass_s - self._began_s - self._pass_s)
-        self._began_s = math.inf
+        self._pass_s += 0.2 * (self.last_pass_s - self.began_s - self._pass_s)
+        self.began_s = math.inf
         self._advance()
-
-    def _report(self, number: int) -> None:
-        if number == self._num_reports:  # Otherwise an early report has taken the place of this one.
-            self._num_reports += 1
-            busy_s = max(0.0, self._events.now - self._began_s)
-            report = replace(
-                self.cursor.make_report(1), compute_s=self._pass_s, busy_s=busy_s, num_timed=self._num_timed
-            )
-            self._events.call_later(DELAY_S, partial(self._server.on_report, self, report))
-            self._events.call_later(self.cursor.assignment.window_s, partial(self._report, number + 1))
 
 
 def measure(size: int) -> dict[str, str]:
-    server = Server(size)
-    events, total = server.events, server.scheduler.end.expected_steps
-    while server.scheduler.ledger.num_trained < total and events.now < 2 * RUN_S:
+    scheduler, generator = TimedScheduler(), random.Random(size)
+    workers: list[Worker] = []
+    fleet = ScheduledFleet(scheduler, workers, RTT_S)
+    speeds = [1.0] + [4 ** -generator.random() for _ in range(size - 1)]
+    workers += [Worker(fleet, index, speed, generator) for index, speed in enumerate(speeds)]
+    mean_speed = sum(worker.speed * (0.75 if worker.is_throttled else 1) for worker in workers)
+    total = scheduler.end.expected_steps = round(mean_speed * RUN_S / PASS_S)
+
+    events = fleet.events
+    while scheduler.ledger.num_trained < total and events.now < 2 * RUN_S:
         events.advance()()
+
+    assignment_bytes = [CONVERTER.to_pb(sent).ByteSize() for worker in workers for _, sent in worker.assignments]
     return {
         "Workers": str(size),
-        "Efficiency": f"{RUN_S / max(worker.last_pass_s for worker in server.workers):.3f}",
-        "Missed or repeated": str(total - server.scheduler.counts.trained + server.scheduler.counts.repeated),
-        "Reports/s each": f"{len(server.report_bytes) / size / events.now:.1f}",
-        "Plans/s": f"{len(server.assignment_bytes) / size / events.now:.1f}",
-        "Report (B)": f"{statistics.fmean(server.report_bytes):.0f}",
-        "Assignment (B)": f"{statistics.fmean(server.assignment_bytes):.0f}",
-        "Share of a core": f"{server.cpu_s / events.now:.2%}",
-        "Per worker": f"{server.cpu_s / events.now / size:.3%}",
+        "Efficiency": f"{RUN_S / max(worker.last_pass_s for worker in workers):.3f}",
+        "Missed or repeated": str(total - scheduler.counts.trained + scheduler.counts.repeated),
+        "Reports/s each": f"{len(scheduler.report_bytes) / size / events.now:.1f}",
+        "Plans/s": f"{len(assignment_bytes) / size / events.now:.1f}",
+        "Report (B)": f"{statistics.fmean(scheduler.report_bytes):.0f}",
+        "Assignment (B)": f"{statistics.fmean(assignment_bytes):.0f}",
+        "Share of a core": f"{scheduler.cpu_s / events.now:.2%}",
+        "Per worker": f"{scheduler.cpu_s / events.now / size:.3%}",
     }
 
 

@@ -5,13 +5,13 @@ from __future__ import annotations
 import math
 import random
 from collections import Counter
-from collections.abc import Callable
 from dataclasses import replace
 from fractions import Fraction
 from functools import partial
 from itertools import pairwise
 
 import pytest
+from scheduled_fleet import ScheduledFleet, SimulatedLoop
 
 from loscar_core.errors import MalformedMessageError
 from loscar_core.split_work.ledger import MAX_OLD_GAPS, MicroBatchCounts
@@ -21,8 +21,6 @@ from loscar_core.split_work.micro_batches import (
     TICKS_PER_STEP,
     WINDOW_S,
     MicroBatchAssignment,
-    MicroBatchCursor,
-    MicroBatchReceipt,
     MicroBatchReport,
     PauseForecast,
     StepFingerprint,
@@ -36,7 +34,6 @@ from loscar_core.split_work.ranges import (
     subtract_ranges,
     total_length,
 )
-from loscar_lab.simulator.events import EventQueue
 
 STEPS = 400
 EVALUATION_STEPS = 50
@@ -45,7 +42,7 @@ GUESSED_PASS_S = 0.1
 HEARTBEAT_S = 2.0
 
 
-class SimulatedWorker:
+class SimulatedWorker(SimulatedLoop):
     """A loop of `STEPS` steps. `lengths` gives the numbers of micro-batches of the steps that have no `per_step`."""
 
     def __init__(
@@ -59,19 +56,15 @@ class SimulatedWorker:
         evaluation_s: float = 0.0,
         skip_s: float = SKIP_S,
     ) -> None:
+        super().__init__()
         self.compute_s = compute_s
         self.per_step = per_step
         self.skip_s = skip_s
         self.joins_s = joins_s
         self.fails_s = fails_s
-        self.cursor = MicroBatchCursor()
         self.trained: list[tuple[int, int]] = []
         self.wait_times: list[float] = []
-        self.finished_s: float | None = None
         self.step_times = [0.0]
-        self.report_times: list[float] = []
-        self.assignments: list[tuple[float, MicroBatchAssignment]] = []
-        self.began_s = math.inf
         self.num_timed = 0
         self._evaluation_s = evaluation_s
         self._pauses = PauseForecast()
@@ -120,44 +113,16 @@ def simulate(
     *workers: SimulatedWorker, restart_s: float = math.inf, seed: int = 0, expected_steps: int = 0, rtt_s: float = 1.0
 ) -> MicroBatchScheduler:
     """Run the workers' loops to their end. The first one is the main worker."""
-    scheduler = MicroBatchScheduler(HEARTBEAT_S)
-    scheduler.end.expected_steps = expected_steps
-    events, generator = EventQueue(), random.Random(seed)
-
-    def transmit(deliver: Callable[[], None]) -> None:
-        server = scheduler  # A restart loses the messages in flight.
-        events.call_later(rtt_s / 2, lambda: deliver() if server is scheduler else None)
-
-    def plan_if_due() -> None:
-        if events.now >= scheduler.plan_due_s:
-            scheduler.release_departed(events.now)
-            scheduler.plan(events.now)
-            for record in scheduler.shares:
-                worker, assignment = workers[int(record.name)], scheduler.make_assignment(record)
-                worker.assignments.append((events.now, assignment))
-                transmit(partial(worker.cursor.on_assignment, assignment))
-
-    def receive(index: int, report: MicroBatchReport) -> None:
-        record = scheduler.record(bytes([index]), str(index), report, events.now, is_main=index == 0)
-        record.rtt_s = rtt_s
-        transmit(partial(setattr, workers[index].cursor, "receipt", MicroBatchReceipt(record.num_trained)))
-        events.call_at(max(events.now, scheduler.plan_due_s), plan_if_due)
-
-    def send_report(index: int, number: int) -> None:
-        worker = workers[index]
-        if number == len(worker.report_times) and events.now < worker.fails_s:
-            worker.report_times.append(events.now)
-            transmit(partial(receive, index, replace(worker.report(), busy_s=max(0.0, events.now - worker.began_s))))
-            if worker.finished_s is None:
-                events.call_later(worker.cursor.assignment.window_s, partial(send_report, index, number + 1))
+    fleet = ScheduledFleet(MicroBatchScheduler(HEARTBEAT_S), workers, rtt_s)
+    fleet.scheduler.end.expected_steps = expected_steps
+    events, generator = fleet.events, random.Random(seed)
 
     def advance(index: int) -> None:
         worker = workers[index]
         if events.now >= worker.fails_s:
-            transmit(lambda: scheduler.on_leave(bytes([index]), events.now, may_return=False))
+            fleet.transmit(lambda: fleet.scheduler.on_leave(str(index).encode(), events.now, may_return=False))
             return
-        if worker.cursor.claim_early_report():
-            send_report(index, len(worker.report_times))
+        fleet.report_early(index)
         if (duration_s := worker.advance(events.now)) < math.inf:
             events.call_later(duration_s, partial(advance, index))
 
@@ -167,10 +132,10 @@ def simulate(
         events.advance()()
         assert events.now < 10_000, "the loops do not end"
         if events.now >= restart_s:
-            scheduler, restart_s = MicroBatchScheduler(HEARTBEAT_S), math.inf
+            fleet.scheduler, restart_s = MicroBatchScheduler(HEARTBEAT_S), math.inf
             for worker in workers:
                 worker.cursor.on_disconnect()
-    return scheduler
+    return fleet.scheduler
 
 
 def count_trained(*workers: SimulatedWorker) -> Counter[tuple[int, int]]:
