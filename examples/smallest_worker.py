@@ -23,7 +23,7 @@ import numpy as np
 from loscar_proto._generated import parameter_server_pb2 as pb
 
 MAX_CHUNK_SIZE = 1 << 18  # Limits the values in a message of a snapshot.
-RECONNECT_REASONS = {"server-stopped", "stepped-down", "lease-expired", "stream-closed"}
+RECONNECT_REASONS = {"server-stopped", "lease-expired", "stream-closed"}
 RETRIABLE = {"RejectedError", "RoundMismatchError"}
 INPUTS = 64
 LAYOUT = pb.Layout(
@@ -239,7 +239,7 @@ class Member:
         self.caught_up = self.finished = False
         self.steps = 0
         self.plan: pb.Plan | None = None
-        hello = pb.Hello(protocol_version=10, name=name, incarnation=self.incarnation, layout=LAYOUT)
+        hello = pb.Hello(protocol_version=11, name=name, incarnation=self.incarnation, layout=LAYOUT)
         hello.vector_checksum = zlib.crc32(x.tobytes())
         self.send(hello=hello)
 
@@ -265,12 +265,7 @@ class Member:
             self.on_message(following)
 
     def on_welcome(self, m: pb.Welcome) -> None:  # May arrive twice; the last one applies.
-        self.term, self.slot, self.config, self.roster = m.term, m.slot, m.config, list(m.roster)
-
-    def on_roster_change(self, m: pb.RosterChange) -> None:
-        for entry in m.slots:
-            self.roster += [b""] * (entry.slot + 1 - len(self.roster))
-            self.roster[entry.slot] = entry.incarnation
+        self.term, self.slot, self.config = m.term, m.slot, m.config
 
     def on_snapshot_request(self, m: pb.SnapshotRequest) -> None:  # the initial model
         for i in range(m.offset, self.x.size, MAX_CHUNK_SIZE):
@@ -300,10 +295,11 @@ class Member:
             self.contribute()
 
     def on_open_round(self, m: pb.OpenRound) -> None:
-        self.open_round(m.plan)
+        self.open_round(m.plan, m.slot if m.HasField("slot") else None)
 
-    def open_round(self, plan: pb.Plan) -> None:
+    def open_round(self, plan: pb.Plan, bit: int | None) -> None:
         previous, self.plan = self.plan, plan
+        self.bit = bit  # It stands for this worker in the round's bitmaps.
         if plan.kind == pb.ROUND_KIND_END:
             if previous is not None and previous.kind == pb.ROUND_KIND_FINAL:
                 self.x[:] = self.replica  # All workers drop the last round's rounding error.
@@ -336,7 +332,7 @@ class Member:
             values = self.encode(self.sent[start : start + size], plan.wire_dtype)
             # Only the quantized value counts as sent. The error stays in x - replica.
             self.sent[start : start + size] = self.decode(values, plan.wire_dtype, min(size, self.sent.size - start))
-            message = pb.Contribution(term=self.term, round=plan.round, bucket=bucket, values=values, checksum=checksum)
+            message = pb.Contribution(round=plan.round, bucket=bucket, values=values, checksum=checksum)
             if bucket == 0:
                 message.total_steps, message.update_steps = self.steps, unsent_steps
                 message.run_steps = self.steps  # A worker that may join late would add the steps that it has missed.
@@ -348,10 +344,8 @@ class Member:
         if m.values:  # empty if the snapshot that is being received will cover this bucket
             count = min(size, self.sent.size - start)
             self.average[start : start + count] = self.decode(m.values, self.plan.wire_dtype, count)
-        # The slot's bit refers to this worker only if the roster assigns it the slot.
         bits = np.unpackbits(np.frombuffer(m.included, np.uint8), bitorder="little")
-        owns_slot = self.slot < len(self.roster) and self.roster[self.slot] == self.incarnation
-        self.included[start : start + size] = owns_slot and self.slot < bits.size and bits[self.slot]
+        self.included[start : start + size] = self.bit is not None and self.bit < bits.size and bits[self.bit]
 
     def on_commit(self, m: pb.Commit) -> None:
         s, old = self.indices, self.replica[self.indices]
@@ -367,7 +361,7 @@ class Member:
         if self.caught_up and not self.included.all():
             self.send(ready=pb.Ready(position=self.position))
         m.plan.round = m.round + 1
-        self.open_round(m.plan)
+        self.open_round(m.plan, self.slot)
 
     def on_goodbye(self, m: pb.Goodbye) -> None:
         self.outgoing.put(None)

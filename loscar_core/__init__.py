@@ -7,5 +7,5 @@ schedules of failures. The subpackage `system` is for the processes around them,
 
 __all__ = ["PROTOCOL_VERSION"]
 
-PROTOCOL_VERSION = 10
+PROTOCOL_VERSION = 11
 """Version of the wire protocol. Increase it with every change that a released worker or server would misunderstand."""

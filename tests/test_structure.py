@@ -56,7 +56,6 @@ def test_constants_of_other_modules_are_not_patched() -> None:
     allowed = {
         "MAX_ASSEMBLED_BYTES",
         "MIN_FREE_DISK_BYTES",
-        "MIN_INCLUSION_TABLE_CAPACITY",
         "MIN_SWEEPS_FOR_INT4_FINAL_LARGE_MODEL",
         "PROTOCOL_VERSION",
         "MAX_DOWNLOAD_RETRIES",

@@ -119,8 +119,6 @@ def add_dataclass_options(group: Group, cls: type, *names: str, exclude: Collect
         kwargs: dict[str, Any]
         if types == (bool,):
             kwargs = {"action": "store_true"}
-        elif types == (bool, str):  # A flag with an optional value.
-            kwargs = {"nargs": "?", "const": True, "default": False, "metavar": spec.metavar}
         else:
             default = "auto" if spec.allows_auto and str not in types else _format_default(field.name, field.default)
             kwargs = {"default": None if default is None else DefaultOptionValue(default), "metavar": spec.metavar}

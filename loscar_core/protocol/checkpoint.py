@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 
 from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.global_model_replica import Floats, GlobalModelReplica
 from loscar_core.protocol.messages import Validation, WorkReport
 from loscar_core.protocol.model_layout import Layout
-from loscar_core.split_work.micro_batches import TICKS_PER_STEP, MicroBatchLedger, MicroBatchReport
+from loscar_core.split_work.micro_batches import MicroBatchLedger, MicroBatchReport
 
 MAX_BATCHES = 1 << 62
 MAX_ALONE_S = 1e9
@@ -72,11 +72,10 @@ class SavedState:
     Attributes:
         run_id: ID of the run, 16 bytes.
         term: Term of the server that saved the state.
-        replica: The global model with its term, round, checksum, history and each worker's last included update.
+        replica: The global model with its term, round, checksum and history.
         residual: The error-feedback residual, float32 of shape (num_parameters,); None if the server had none.
         elapsed_s: Run time in seconds.
         finish_reason: Reason why the run finished; empty if it has not.
-        residual_lost_round: Last round whose residual was lost in a recovery from a worker's replica; 0 if none was.
         pending_stop_reason: Reason of a stop request that has not ended the run yet; otherwise empty.
         lost_progress: Reason, by worker name, why a worker's last local training is missing from the final model.
         micro_batches: What has been trained, if the run splits a script's work.
@@ -95,7 +94,6 @@ class SavedState:
     residual: Floats | None
     elapsed_s: float
     finish_reason: str = ""
-    residual_lost_round: int = 0
     pending_stop_reason: str = ""
     lost_progress: dict[str, str] = field(default_factory=dict)
     micro_batches: MicroBatchLedger = MicroBatchLedger()
@@ -116,27 +114,3 @@ class SavedState:
     def run_name(self) -> str:
         """Name of the run, or its ID in hexadecimal if it has no name."""
         return self.config.name or self.run_id.hex()
-
-    def is_continued_by_higher_limit(self, config: RunConfig) -> bool:
-        """Return whether a server with this configuration asks the finished run to continue.
-
-        That is so if it sets other limits for the run's length, and the run has reached none of them.
-        """
-        reached = {
-            "--rounds": self.replica.position.round,
-            "--duration": self.elapsed_s,
-            "--max-steps": self.replica.steps,
-            "--steps": self.micro_batches.end // TICKS_PER_STEP,
-        }
-        limits = {flag: limit for flag, limit in config.run_length_limits.items() if limit is not None}
-        has_changed = bool(limits) and config.run_length_limits != self.config.run_length_limits
-        return bool(self.finish_reason) and has_changed and all(limit > reached[flag] for flag, limit in limits.items())
-
-    def with_restart_generation(self, generation: int) -> SavedState:
-        """Return this state as the start of a rolled-back or extended run, with the restart counter `generation`.
-
-        Workers discard any state with a lower counter.
-        """
-        config = replace(self.config, generation=generation, generation_round=self.replica.position.round)
-        account = replace(self.account, validation=None, warnings=(), loop=None)  # They concern the former run.
-        return replace(self, config=config, finish_reason="", pending_stop_reason="", lost_progress={}, account=account)

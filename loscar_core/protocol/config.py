@@ -63,9 +63,6 @@ class RunConfig:
         name: Name of the run as the user gave it; empty if the run has only an ID.
         start_id: A random number from the server on which the run started. A server that has lost its state can start
             a run again under the same name, and this number tells the replicas of the two apart.
-        generation: Increases with each rollback or extension of the run. A state of an earlier generation never
-            replaces one of a later generation, even if it has more rounds.
-        generation_round: Round of the state from which this generation started.
         main_worker: With `split_work`, the name of the worker whose loop, evaluations and files are the run's. It is
             empty until a worker joins, unless the server's options name one.
     """
@@ -141,8 +138,6 @@ class RunConfig:
     shard: Shard = option(Shard(), "serve range K of N ranges of the model, counted from 0", "K/N", parse=parse_shard)
     name: str = ""
     start_id: int = 0
-    generation: int = 0
-    generation_round: int = 0
     main_worker: str = ""
 
     def __post_init__(self) -> None:

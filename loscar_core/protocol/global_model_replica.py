@@ -8,7 +8,6 @@ values' bit patterns, which take a fraction of the time of a CRC.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
 import numpy as np
@@ -18,10 +17,9 @@ from loscar_core.compression.checksum import crc32
 from loscar_core.compression.codecs import Floats as Floats
 from loscar_core.compression.codecs import as_bytes as as_bytes
 from loscar_core.protocol.config import RunConfig
-from loscar_core.protocol.inclusion_table import InclusionTable
 from loscar_core.protocol.messages import SnapshotHeader
+from loscar_core.protocol.position import Position
 from loscar_core.protocol.round_plan import HistoryEntry, RoundHistory, RoundPlan
-from loscar_core.protocol.term_history import Position, TermHistory
 from loscar_core.selection.selectors import Indexer
 
 MAX_UNSUMMED_DIGEST_VALUES = 1 << 16
@@ -66,8 +64,6 @@ class GlobalModelReplica:
         buffers: The buffers as a flat float32 vector; empty if the model has none.
         position: Number of committed rounds, and the term of the last one.
         digest: Chained checksum of the initial model and all committed rounds.
-        term_history: Which term committed which rounds.
-        inclusion: Each member's last included contribution.
         history: Plans and digests of the latest rounds.
         members: Number of members that the last committed round was opened for.
         mutable_buffer_size: Length of the prefix of `buffers` outside of which no value ever changed; None if unknown.
@@ -78,8 +74,6 @@ class GlobalModelReplica:
     buffers: Floats
     position: Position = Position()
     digest: int = 0
-    term_history: TermHistory = TermHistory()
-    inclusion: InclusionTable = field(default_factory=InclusionTable)
     history: RoundHistory = field(default_factory=RoundHistory)
     members: int = 0
     mutable_buffer_size: int | None = None
@@ -93,28 +87,14 @@ class GlobalModelReplica:
     @classmethod
     def from_snapshot(cls, header: SnapshotHeader, vector: Floats, buffers: Floats) -> Self:
         """Create a replica from transferred metadata, parameters and buffers, sharing the arrays."""
-        table = InclusionTable(header.inclusion)
-        replica = cls(
-            vector, buffers, header.position, header.digest, header.term_history, table, members=header.members
-        )
-        replica.steps = header.steps
-        replica.history.entries.extend(header.recent_rounds)
-        return replica
+        history = RoundHistory(header.recent_rounds)
+        return cls(vector, buffers, header.position, header.digest, history, header.members, steps=header.steps)
 
     def snapshot_header(self, config: RunConfig, elapsed_s: float, num_recent_rounds: int) -> SnapshotHeader:
         """Return the metadata that is sent along with this model, including its last `num_recent_rounds` rounds."""
-        inclusion, history = self.inclusion.entries(), self.history.last(num_recent_rounds)
-        elapsed_s = max(0.0, elapsed_s)
+        history = self.history.last(num_recent_rounds)
         return SnapshotHeader(
-            self.position,
-            self.digest,
-            self.term_history,
-            inclusion,
-            history,
-            self.members,
-            config,
-            elapsed_s,
-            self.steps,
+            self.position, self.digest, history, self.members, config, max(0.0, elapsed_s), self.steps
         )
 
     def copy(self, vector: Floats | None = None) -> GlobalModelReplica:
@@ -123,7 +103,6 @@ class GlobalModelReplica:
             self,
             vector=self.vector.copy() if vector is None else vector,
             buffers=self.buffers.copy(),
-            inclusion=self.inclusion.copy(),
             history=RoundHistory(self.history.entries),
         )
 
@@ -139,8 +118,6 @@ class GlobalModelReplica:
         values: Floats,
         buffers: Floats | None,
         digest: int,
-        bitmaps: Sequence[bytes],
-        roster: Sequence[bytes | None],
         members: int,
     ) -> None:
         """Write the result of a complete round into this replica.
@@ -151,8 +128,6 @@ class GlobalModelReplica:
             values: New float32 values of those coordinates.
             buffers: New buffer vector, which is not copied, or None if the buffers are unchanged.
             digest: Result of `next_digest` for this round.
-            bitmaps: One bitmap per bucket; bit i is set if slot i contributed.
-            roster: Incarnation in each slot, or None for an unused slot.
         """
         if plan.round != self.position.round + 1:
             raise AssertionError(f"round {plan.round} committed on top of {self.position}")
@@ -161,9 +136,7 @@ class GlobalModelReplica:
             self.buffers = buffers
         self.digest = digest
         self.position = Position(term, plan.round)
-        self.term_history = self.term_history.with_commit(self.position)
         self.history.entries.append(HistoryEntry(self.position, plan, digest))
-        self.inclusion.record_round(plan.round, bitmaps, roster)
         self.members = members
 
     def digest_at_position(self, position: Position) -> int | None:
@@ -173,10 +146,10 @@ class GlobalModelReplica:
         return next((entry.digest for entry in reversed(self.history.entries) if entry.position == position), None)
 
     def has_reached_position(self, position: Position) -> bool:
-        """Return whether this model is at `position` or has passed it, ignoring checksums."""
+        """Return whether this model is at `position` or has recently passed it, ignoring checksums."""
         if position.round == 0:
             return self.position.round > 0 or self.position == position
-        return position.round <= self.position.round and self.term_history.term_of(position.round) == position.term
+        return self.digest_at_position(position) is not None
 
     def next_digest(self, values: Floats, buffers: Floats | None) -> int:
         """Return the model's chained checksum after a round writes `values` at its coordinates.

@@ -18,14 +18,19 @@ from loscar_core.compression.dtypes import Payload
 from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol.blocks import Blocks, count_values, merge_blocks
 from loscar_core.protocol.config import RunConfig
-from loscar_core.protocol.inclusion_table import INCARNATION_ID_BYTES, InclusionEntry
 from loscar_core.protocol.model_layout import Layout
 from loscar_core.protocol.model_size_policy import MAX_FINAL_ROUNDS
+from loscar_core.protocol.position import Position
 from loscar_core.protocol.round_plan import HistoryEntry, RoundPlan
 from loscar_core.protocol.shard import Shard
-from loscar_core.protocol.term_history import Position, TermHistory
 from loscar_core.split_work.link_record import LinkSpeed
 from loscar_core.split_work.micro_batches import MicroBatchAssignment, MicroBatchReceipt, MicroBatchReport
+
+INCARNATION_ID_BYTES = 16
+"""Length of an incarnation, which is the ID of one worker process. A restarted worker has a new one."""
+
+MAX_SLOTS = 1 << 20
+"""Maximum number of slots in a run."""
 
 PROTECTED_NAME_PREFIX = b"\xf0OWN"
 """Prefix of the incarnations whose name no other process can take while they are connected."""
@@ -45,6 +50,8 @@ class LeaveReason(StrEnum):
     """The run has finished."""
     LEFT = "left"
     """The worker left deliberately."""
+    RESTARTING = "restarting"
+    """The worker received a termination signal, after which a service manager usually starts it again."""
     SUPERSEDED = "superseded"
     """A newer process took over the name, which the worker had not protected."""
     LEASE_EXPIRED = "lease-expired"
@@ -59,18 +66,9 @@ class LeaveReason(StrEnum):
     """The worker reported a local error."""
     SERVER_STOPPED = "server-stopped"
     """The server is shutting down before the run's end."""
-    STEPPED_DOWN = "stepped-down"
-    """The server learned of a later term, or of a conflicting replica of its run."""
 
 
-RECONNECT_REASONS = frozenset(
-    (
-        LeaveReason.SERVER_STOPPED,
-        LeaveReason.STEPPED_DOWN,
-        LeaveReason.LEASE_EXPIRED,
-        LeaveReason.STREAM_CLOSED,
-    )
-)
+RECONNECT_REASONS = frozenset((LeaveReason.SERVER_STOPPED, LeaveReason.LEASE_EXPIRED, LeaveReason.STREAM_CLOSED))
 """The reasons after which a worker reconnects."""
 
 
@@ -120,11 +118,9 @@ class Hello:
         incarnation: 16-byte ID of this worker process.
         slot: The requested slot, or None for the lowest free one.
         vector_checksum: CRC-32 of the replica's parameters followed by its buffers.
-        term: Highest term that the worker has seen; 0 for a new worker.
-        members: Number of members of the last round that the worker committed.
+        term: Term of the last welcome that the worker has received; 0 for a new worker.
         position: Term and round of the replica; (0, 0) for a new worker.
         digest: Chained checksum of the replica.
-        term_history: Which term committed which of the replica's rounds.
         recent_rounds: The last rounds that the worker committed, oldest first.
         any_run: Whether the worker may join a run other than `run_id`, because it holds no round of that run.
         partial_snapshot: The snapshot transfer that was interrupted when the last stream broke, if any.
@@ -134,6 +130,8 @@ class Hello:
         trains_all_batches: Whether the worker's loop cannot skip batches, so that a run that it begins splits no work.
         measures_link: Whether the worker can measure its link and wait for a verdict before it joins.
         link: An earlier measurement of the link, with which the worker may join at once if it suffices.
+        num_contributions: The `number` of the worker's latest contribution, or 0.
+        steps: The run's step count in the replica.
     """
 
     protocol_version: int
@@ -144,10 +142,8 @@ class Hello:
     layout: Layout
     vector_checksum: int
     term: int = 0
-    members: int = 0
     position: Position = Position()
     digest: int = 0
-    term_history: TermHistory = TermHistory()
     recent_rounds: tuple[HistoryEntry, ...] = ()
     any_run: bool = False
     partial_snapshot: PartialSnapshot | None = None
@@ -157,6 +153,8 @@ class Hello:
     trains_all_batches: bool = False
     measures_link: bool = False
     link: LinkSpeed | None = None
+    num_contributions: int = 0
+    steps: int = 0
 
     @property
     def has_model_state(self) -> bool:
@@ -168,29 +166,17 @@ class Hello:
         """Whether the worker knows that its replica differs from the global model, which it marks in its digest."""
         return bool(self.recent_rounds) and self.recent_rounds[-1].digest != self.digest
 
-    @property
-    def generation(self) -> int:
-        """The `RunConfig.generation` of the worker's replica."""
-        return 0 if self.config is None else self.config.generation
-
     def is_from_another_start(self, config: RunConfig) -> bool:
         """Return whether the worker's replica has rounds of a run that shares only its name with that of `config`."""
         return self.position.round > 0 and self.config is not None and self.config.start_id != config.start_id
 
     def without_state(self) -> Hello:
         """Return this hello as if the worker had no replica, but still knew the run's term."""
-        return replace(
-            self,
-            position=Position(self.position.term),
-            members=0,
-            digest=0,
-            term_history=TermHistory(),
-            recent_rounds=(),
-        )
+        return replace(self, position=Position(self.position.term), digest=0, recent_rounds=())
 
     def as_new_worker(self) -> Hello:
         """Return this hello as if the worker had never joined the run."""
-        return replace(self.without_state(), position=Position(), term=0)
+        return replace(self.without_state(), position=Position(), term=0, steps=0)
 
 
 LOSS_WINDOW_STEPS = 16
@@ -204,7 +190,7 @@ class Contribution:
     The counts of steps and samples are set only in bucket 0.
 
     Attributes:
-        term: Term of the server that the message is meant for. A server ignores messages of earlier terms.
+        number: Count of the worker's contributions, including this one. A `CatchUp` refers to the update by it.
         round: Number of the round.
         bucket: Index of the bucket, a range of the round's values that is averaged as a unit.
         values: Values in the round's wire dtype, with their indices in a top-k round, or float32 for buffers.
@@ -222,9 +208,10 @@ class Contribution:
         first_loss: The first loss of the worker's process, or None if unknown.
         is_leaving: Whether the worker takes no more steps, and no final round will collect a deferred update.
         has_averaged_momentum: Whether the worker's optimizers average their gradients, as Adam does.
+        is_quarantined: Whether a server has discarded the worker's recent updates, so that its successor does so too.
     """
 
-    term: int
+    number: int
     round: int
     bucket: int
     values: Payload
@@ -242,6 +229,7 @@ class Contribution:
     first_loss: float | None = None
     is_leaving: bool = False
     has_averaged_momentum: bool = False
+    is_quarantined: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -434,8 +422,6 @@ class SnapshotHeader:
     Attributes:
         position: Term and number of the model's last round.
         digest: Chained checksum of the model.
-        term_history: Which term committed which rounds.
-        inclusion: The last update that the model includes from each worker process, by incarnation.
         recent_rounds: The last committed rounds, oldest first.
         members: Number of members of the last committed round.
         config: Configuration of the run.
@@ -445,8 +431,6 @@ class SnapshotHeader:
 
     position: Position
     digest: int
-    term_history: TermHistory
-    inclusion: dict[bytes, InclusionEntry]
     recent_rounds: tuple[HistoryEntry, ...]
     members: int
     config: RunConfig
@@ -495,12 +479,12 @@ class Welcome:
         config: Configuration of the run.
         heartbeat_s: Seconds between two heartbeats.
         lease_s: Seconds without a message after which the server drops the worker.
-        roster: ID of the worker process in each slot, or empty bytes for a free slot.
         elapsed_s: Run time in seconds; negative before round 1 opens.
         pending_workers: Number of workers that the start of the run still waits for; 0 once it has started.
         recovering: Whether the server is still recovering its state from the workers. If so, another welcome follows.
         steps: The run's step count, including the steps that the members have not sent yet.
         stop_denied: Whether the worker's join URL lacks the permission to stop the run.
+        server_id: A random number that identifies this server process. Two servers may have chosen the same term.
     """
 
     run_id: bytes
@@ -509,12 +493,12 @@ class Welcome:
     config: RunConfig
     heartbeat_s: float
     lease_s: float
-    roster: tuple[bytes, ...]
     elapsed_s: float
     pending_workers: int = 0
     recovering: bool = False
     steps: int = 0
     stop_denied: bool = False
+    server_id: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -539,15 +523,11 @@ class CatchUp:
     Attributes:
         position: Term and round of the server's replica.
         digest: Chained checksum of the server's replica.
-        term_history: Term history of the server's replica.
-        inclusion: The last update that the model includes from each worker process, by incarnation.
         recent_rounds: The server's last committed rounds, oldest first.
         members: Number of members of the last committed round.
         steps: The run's step count in the server's replica.
-        base_round: Last round that the two replicas have in common.
-        residual_lost_round: Last round whose error-feedback residual was lost because a server recovered from a
-            worker's replica; 0 if none was. A straggler's update that was applied before then survives only on the
-            coordinates that a round up to this one covered.
+        last_included: The `number` of the worker's last contribution that counts as included in this state.
+        excluded_buckets: Bitmap of the buckets of that contribution that the state does not include.
         resumes: Whether the catch-up builds on the worker's interrupted catch-up, rather than on its replica.
         num_replayed: Number of rounds, the last of `recent_rounds`, whose `AggregateChunk` messages follow.
         stale: The blocks whose values follow in `SnapshotChunk` messages.
@@ -555,13 +535,11 @@ class CatchUp:
 
     position: Position
     digest: int
-    term_history: TermHistory
-    inclusion: dict[bytes, InclusionEntry]
     recent_rounds: tuple[HistoryEntry, ...]
     members: int
     steps: int = 0
-    base_round: int = 0
-    residual_lost_round: int = 0
+    last_included: int = 0
+    excluded_buckets: bytes = b""
     resumes: bool = False
     num_replayed: int = 0
     stale: Blocks = ()
@@ -584,26 +562,14 @@ class OpenRound:
         plan: Plan of the open round.
         elapsed_s: Run time in seconds.
         pause_ms: Milliseconds from the opening of a round until the workers contribute.
+        slot: The bit of `AggregateChunk.included` that stands for the recipient in this round; None if the round was
+            opened without it. The slot in `Welcome` may have had another holder then, and applies from the next round.
     """
 
     plan: RoundPlan
     elapsed_s: float
     pause_ms: int = 0
-
-
-@dataclass(frozen=True, slots=True)
-class SlotAssignment:
-    """Assigns a slot to an incarnation. An empty incarnation frees the slot."""
-
-    slot: int
-    incarnation: bytes
-
-
-@dataclass(frozen=True, slots=True)
-class RosterChange:
-    """The slots that were reassigned since the previous round. It is sent before the next round's results."""
-
-    slots: tuple[SlotAssignment, ...]
+    slot: int | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -634,7 +600,7 @@ class Commit:
         plan: Plan of the next round.
         elapsed_ms: Run time in milliseconds.
         pause_ms: Milliseconds until workers without fixed local steps contribute to the next round.
-        async_applied: The stragglers' updates that were applied since the last commit, by incarnation.
+        sync_round: For a straggler, the last committed synchronous round; otherwise 0.
         steps: The run's step count in the global model after the round.
     """
 
@@ -644,7 +610,7 @@ class Commit:
     plan: RoundPlan
     elapsed_ms: int
     pause_ms: int = 0
-    async_applied: dict[bytes, InclusionEntry] = field(default_factory=dict)
+    sync_round: int = 0
     steps: int = 0
 
 
@@ -696,7 +662,6 @@ ServerMessage = (
     | SnapshotRequest
     | CatchUp
     | OpenRound
-    | RosterChange
     | AggregateChunk
     | Commit
     | HeartbeatReply

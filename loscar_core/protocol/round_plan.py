@@ -19,7 +19,7 @@ from loscar_core.compression.sparse import estimate_payload_size
 from loscar_core.protocol.buckets import Bucket, make_buckets
 from loscar_core.protocol.config import FinalRound, RunConfig
 from loscar_core.protocol.model_size_policy import MemoryPolicy
-from loscar_core.protocol.term_history import Position
+from loscar_core.protocol.position import Position
 from loscar_core.protocol.training_policy import TrainingPolicy
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import (

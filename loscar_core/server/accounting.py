@@ -115,7 +115,6 @@ class Accountant:
     Attributes:
         account: The account, without its `workers`.
         workers: The account of each worker that has trained, by name, including those that have left.
-        saved_names: The names of the workers in the checkpoint from which this server has started, by incarnation.
         progress_rate: The recent growth of the run's completed fraction.
         batch_rates: The recent batches per second of each connected worker in `workers`.
     """
@@ -124,7 +123,6 @@ class Accountant:
         self._max_outage_s = saved.outage_s + MAX_SPLIT_OUTAGE_S if splits_work else math.inf
         self.account = replace(saved, workers=())
         self.workers = {worker.name: worker for worker in saved.workers}
-        self.saved_names = {worker.incarnation: worker.name for worker in saved.workers}
         self.progress_rate = RecentRate()
         self.batch_rates: dict[str, RecentRate] = {}
         self._shared: dict[str, _SharedTime] = {}

@@ -22,9 +22,14 @@ def _parse_divergence_factor(text: str) -> float:
 
 
 class InitialModelSource(Protocol):
-    """A source of the initial model other than a worker."""
+    """A source of the initial model other than a worker.
+
+    Attributes:
+        start_id: If the model is a checkpoint, the `RunConfig.start_id` of its run; otherwise None.
+    """
 
     name: str
+    start_id: int | None
 
     def check(self, layout: Layout) -> None:
         """Raise ModelMismatchError if the initial model does not match `layout`."""
@@ -55,7 +60,9 @@ class ServerLimits:
     main_worker: str | None = option(
         None, "the worker whose loop, evaluations and files are the run's (default: the first to join)", "NAME"
     )
-    start_delay_s: float = option(5.0, "without --min-workers, start this long after the last join", "TIME", minimum=0)
+    start_delay_s: float = option(
+        5.0, "wait this long for further workers: without --min-workers, and after a restart", "TIME", minimum=0
+    )
     worker_timeout_s: float = option(15.0, "remove a worker that is silent for this long", "TIME", exclusive_minimum=0)
     round_timeout_s: float = option(
         120.0,

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass
 
 from loscar_core.errors import LoscarError
 from loscar_core.protocol.messages import Goodbye, ServerMessage
+from loscar_core.protocol.position import Position
 from loscar_core.protocol.round_plan import RoundPlan
-from loscar_core.protocol.term_history import Position
 from loscar_core.server.aggregation.update_rule import BucketWeights
 from loscar_core.server.membership.member import CallerIdentity
 from loscar_core.server.membership.member_table import Departure
@@ -54,16 +54,13 @@ class RunStarted:
         position: Term and round of the global model from which the run starts or resumes.
         members: Number of connected workers.
         elapsed_s: Run time on earlier servers, in seconds.
-        has_residual: Whether the error-feedback residual was recovered too, as it is from a checkpoint.
-        async_applied: The last asynchronous round of each straggler whose update was applied after the global
-            model's last round, by the ID of the worker's process.
+        residual_checksum: CRC-32 of the error-feedback residual that a checkpoint has supplied, or None.
     """
 
     position: Position
     members: int
     elapsed_s: float
-    has_residual: bool
-    async_applied: Mapping[bytes, int]
+    residual_checksum: int | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -99,7 +96,7 @@ class RoundCommitted:
         digest: Digest of the global model after the round.
         previous_digest: Digest of the global model before the round.
         bitmaps: Bitmap of the contributing slots, one per bucket.
-        roster: The incarnation that held each slot.
+        slots: The incarnation that held each slot.
     """
 
     position: Position
@@ -111,7 +108,7 @@ class RoundCommitted:
     digest: int
     previous_digest: int
     bitmaps: tuple[bytes, ...]
-    roster: Sequence[bytes | None]
+    slots: Mapping[int, bytes]
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,13 +116,6 @@ class RunFinished:
     """The run has ended, and its final model can be fetched."""
 
     reason: str
-
-
-@dataclass(frozen=True, slots=True)
-class SteppedDown:
-    """Another server has opened a later term, so this process must stop serving workers."""
-
-    detail: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,6 +137,5 @@ ServerEffect = (
     | AsyncUpdateApplied
     | RoundCommitted
     | RunFinished
-    | SteppedDown
     | LogLine
 )

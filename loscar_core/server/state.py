@@ -27,7 +27,6 @@ from loscar_core.server.aggregation.divergence_guard import Verdict
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.membership.member import Member
 from loscar_core.server.membership.member_table import MemberTable
-from loscar_core.server.membership.terms import TermTracker
 from loscar_core.server.run_termination import RunEndState
 from loscar_core.split_work.link_record import Admission, LinkRecord
 from loscar_core.split_work.micro_batch_schedule import MicroBatchScheduler
@@ -72,11 +71,10 @@ PHASE_TRANSITIONS: dict[ServerPhase, dict[ServerPhase, str]] = {
     },
     ServerPhase.SYNCING: {
         ServerPhase.RUNNING: "enough members are ready",
-        ServerPhase.RECOVERING: "a worker joins with a later replica while the run is unconfirmed",
+        ServerPhase.RECOVERING: "a worker joins with a replica of a run that this server was about to start",
         ServerPhase.FINISHED: "the run is stopped before it starts, or while no worker is connected",
     },
     ServerPhase.RUNNING: {
-        ServerPhase.RECOVERING: "a worker joins with a later replica while the run is unconfirmed",
         ServerPhase.FINISHED: "the last round is committed, or no worker is left for it",
     },
     ServerPhase.FINISHED: {},
@@ -96,8 +94,9 @@ class ServerState:
     """The state that the server has in every phase, and the operations that phase handlers may perform on it.
 
     Attributes:
-        own_start_id: The `start_id` that the run has if it starts on this server.
         adopts_run: Whether `run_id` is arbitrary, so that the unnamed run of a returning worker may replace it.
+        term: This server's term. It exceeds all terms that the server has seen by the time it has the global model.
+        highest_seen_term: The latest term that a worker or the checkpoint has reported.
         layout: The names and shapes of the model's tensors; None until a worker joins.
         ending: The reasons for the end of the run and of this process.
         split_run: The scheduler and the verdicts on the workers' links, which are empty unless the run splits work.
@@ -115,7 +114,7 @@ class ServerState:
         self.config = self.with_named_main_worker(config)
         self.run_id = run_id
         self.adopts_run = False
-        self.own_start_id = config.start_id
+        self._server_id = config.start_id  # The configuration of a recovered run has the number of its first server.
         self.phase = ServerPhase.WAITING
         self.layout: Layout | None = None
         self.ending = RunEndState()
@@ -123,7 +122,8 @@ class ServerState:
         self.checkpoint_step = 0
         self.accountant = Accountant()
         self.members = MemberTable(limits, now)
-        self.terms = TermTracker()
+        self.term = 1
+        self.highest_seen_term = 0
         self.split_run = SplitRun(MicroBatchScheduler(limits.heartbeat_s))
         self.now = now
         self.effects: list[fx.ServerEffect] = []
@@ -264,36 +264,27 @@ class ServerState:
         self.effects.append(fx.SendToPeers((member.peer,), message))
 
     def send_welcome(self, member: Member) -> None:
-        if self.phase is ServerPhase.SYNCING:  # Only this phase has to distinguish its own term from another server's.
-            self.terms.announced_to.add(member.incarnation)
         hello = member.hello
-        expects_recovery = self.handler.is_recovering or hello.term > self.terms.current or hello.position.term > 0
+        expects_recovery = self.handler.is_recovering or hello.term > self.term or hello.position.term > 0
         self.send(
             member,
             Welcome(
                 run_id=self.run_id,
-                term=self.terms.current,
+                term=self.term,
                 slot=member.slot,
                 config=self.config,
                 heartbeat_s=self.limits.heartbeat_s,
                 lease_s=self.limits.worker_timeout_s,
-                roster=tuple(incarnation or b"" for incarnation in self.members.slots.roster),
                 elapsed_s=self.handler.elapsed_s(self.now),
                 pending_workers=self.num_workers_awaited_at_start,
                 recovering=self.replica is None and expects_recovery,
                 steps=self.run_steps,
                 stop_denied=not member.caller.may_stop,
+                server_id=self._server_id,
             ),
         )
         if self.ending.stop_request is not None:
             self.send(member, self.ending.stop_request)
-
-    def must_discard(self, hello: Hello) -> bool:
-        """Return whether a worker's replica precedes a rollback, or is from a run that this server has abandoned."""
-        if hello.config is None:
-            return False
-        was_abandoned = hello.is_from_another_start(self.config) and hello.config.start_id == self.own_start_id
-        return was_abandoned or hello.generation < self.config.generation
 
     def check_same_start(self, hello: Hello) -> None:
         """Raise RoundMismatchError if a catch-up would replace a worker's replica by an unrelated model."""
@@ -367,11 +358,9 @@ class ServerState:
         With `--min-workers`, round 1 waits indefinitely until that many workers have joined. Workers that leave
         afterwards delay it only for a limited time, however often they reconnect.
         """
-        may_recover = self.phase is ServerPhase.WAITING and self.terms.highest_seen > 0
+        may_recover = self.phase is ServerPhase.WAITING and self.highest_seen_term > 0
         grace_s = max(self.limits.start_delay_s, self.limits.recovery_timeout_s if may_recover else 0.0)
         after_join_s = self.members.join_wait_start_s + grace_s
-        if self.has_committed_model:
-            return after_join_s
         first_loss_s = self.members.first_loss_s
         latest_s = math.inf if first_loss_s is None else first_loss_s + max(grace_s, self.limits.round_timeout_s)
         return latest_s if self.limits.min_workers is not None else min(after_join_s, latest_s)

@@ -55,7 +55,6 @@ from loscar_core.server.coordination.join_decision import (
 from loscar_core.server.coordination.loop_reports import plan_if_due
 from loscar_core.server.coordination.worker_warnings import warn_about_buffers
 from loscar_core.server.membership.member import CallerIdentity, Member, OneTimeWarning
-from loscar_core.server.membership.terms import TermTracker
 from loscar_core.server.phases.base import PhaseHandler
 from loscar_core.server.phases.recovery import Recovery
 from loscar_core.server.run_termination import RunEndState
@@ -103,13 +102,14 @@ class ServerStateMachine(ServerState):
         self.run_id = saved.run_id
         self.layout = saved.layout
         self.checkpoint_step = saved.replica.steps
-        self.terms = TermTracker(saved.term)
+        self.highest_seen_term = saved.term
+        self.term = saved.term + 1
         self.split_run = SplitRun(MicroBatchScheduler(self.limits.heartbeat_s, saved.micro_batches, saved.account.loop))
         self.accountant = Accountant(saved.account, splits_work=saved.config.split_work)
         self.enter_phase(ServerPhase.RECOVERING)
         self.handler = Recovery(self, is_recovering=True, checkpoint=saved)
         saved_config = self.with_named_main_worker(saved.config)
-        self.config = replace(self.config, generation=saved_config.generation, main_worker=saved_config.main_worker)
+        self.config = replace(self.config, main_worker=saved_config.main_worker)
         self.ending = RunEndState.from_checkpoint(saved)
         if saved.finish_reason:
             self.config = saved_config
@@ -176,14 +176,13 @@ class ServerStateMachine(ServerState):
                 ledger = scheduler.ledger.save_at(replica.steps * TICKS_PER_STEP, is_alone=len(scheduler.workers) == 1)
             yield SavedState(
                 run_id=self.run_id,
-                term=self.terms.current,
+                term=self.term,
                 config=self.config,
                 layout=layout,
                 replica=replica,
                 residual=residual if aggregator.needs_to_save_residual else None,
                 elapsed_s=max(0.0, self.handler.elapsed_s(self.now)),
                 finish_reason=finish_reason,
-                residual_lost_round=aggregator.residual_lost_round,
                 pending_stop_reason=pending_stop_reason,
                 lost_progress=dict(self.ending.lost_progress),
                 dropped_steps=dict(self.ending.dropped_steps),
@@ -339,7 +338,6 @@ class ServerStateMachine(ServerState):
                 self.dismiss(member, message.reason, message.detail)
                 self._advance()
             case Contribution() | Ready() | ResyncRequest() | SnapshotHeader() | SnapshotChunk() | GradientBlock():
-                self.terms.check_message(message)
                 if self.handler.on_message(member, message):
                     self._advance()
             case _:
@@ -353,7 +351,7 @@ class ServerStateMachine(ServerState):
         """Stop the run if the member may ask for that, or if it only reports an end that was decided otherwise."""
         max_steps = self.config.max_steps
         has_reached_limit = max_steps is not None and member.stats.report.run_steps >= max_steps
-        was_accepted_elsewhere = request.relayed and (self.terms.current > 1 or self.config.shard.index > 0)
+        was_accepted_elsewhere = request.relayed and (self.term > 1 or self.config.shard.index > 0)
 
         if member.caller.may_stop or self.ending.stop_reason is not None or has_reached_limit or was_accepted_elsewhere:
             member.stop_acked = True
@@ -372,12 +370,9 @@ class ServerStateMachine(ServerState):
         hello = self.members.admit(hello, self.now, insists_on_slot=is_first_join)
 
         match decide_join(self, hello):
-            case Refuse(error, is_shown, steps_down):
+            case Refuse(error, is_shown):
                 if is_shown:
                     self._show_until_return(hello.name, str(error))
-                if steps_down:
-                    self.ending.shutdown_reason = str(error)
-                    self.emit(fx.SteppedDown(str(error)))
                 raise error
             case Wait(hello):
                 link_verdict.ensure_record(self, hello, Admission.WAITING)
@@ -393,18 +388,14 @@ class ServerStateMachine(ServerState):
         hello = without_straggler_replica(self, decision.hello)
         self._supersede(hello)
         if isinstance(decision, Recover):
-            self._recover()
+            self.log("the workers hold this run's model; recovering it")
+            self.enter_phase(ServerPhase.RECOVERING)
+            self._switch_handler(Recovery(self, is_recovering=True))
         self._complete_config(decision.hello)
 
-        # The worker may have seen this server's term at another server. Before round 1, a new term is still possible.
-        if self.terms.on_hello(hello) and self.phase is ServerPhase.SYNCING and self.replica is not None:
-            self.terms.start_term(self.replica)
-            for member in self.members.by_peer.values():
-                self.send_welcome(member)
+        self.highest_seen_term = max(self.highest_seen_term, hello.term, hello.position.term)
 
         member = self.members.add(peer, hello, self.now, caller)
-        if self.replica is not None and self.replica.inclusion.entry_for(member.incarnation).round > 0:
-            member.is_contributing = True
         self.effects.append(fx.MemberJoined(member.name, member.slot, caller))
         self.send_welcome(member)
         self.accountant.end_condition((TURNED_AWAY, member.name))
@@ -441,22 +432,6 @@ class ServerStateMachine(ServerState):
         text = f"a newer worker named {hello.name!r} has taken over"
         self.remove(previous, LeaveReason.SUPERSEDED, text)
         self.effects.append(fx.CloseStream(previous.peer, error=SupersededError(text)))
-
-    def _recover(self) -> None:
-        """Abandon this server's global model, if it has one, and recover the run that the workers hold."""
-        self.log("the workers hold this run's model; recovering it")
-        abandoned = None
-        if self.has_committed_model:
-            *_, abandoned = self.iter_saved_state()
-        if self.replica is not None:
-            self.terms.retire_current_term()
-        self.enter_phase(ServerPhase.RECOVERING)
-        self._switch_handler(Recovery(self, is_recovering=True, abandoned=abandoned))
-        if abandoned is not None:
-            for member in list(self.members.by_peer.values()):  # They rejoin with reports of their replicas.
-                self.dismiss(
-                    member, LeaveReason.STEPPED_DOWN, "a worker has joined with a conflicting model of this run"
-                )
 
     def _stop(self, reason: str) -> None:
         if self.ending.stop_reason is None:

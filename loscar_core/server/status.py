@@ -370,7 +370,7 @@ def build_status(
         step=machine.run_steps,
         total_steps=machine.total_steps,
         elapsed_s=machine.handler.elapsed_s(now),
-        term=machine.terms.current,
+        term=machine.term,
         num_parameters=machine.layout.num_parameters if machine.layout else 0,
         bytes_in=bytes_in,
         bytes_out=bytes_out,

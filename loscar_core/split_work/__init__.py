@@ -4,5 +4,5 @@
 scheduler and the records of the links, and checks each loop with `loop_comparison`. The scheduler keeps a
 `scheduled_worker` for each loop, the `ledger` and the `loop_end`, and calls the pure `window_planner`.
 
-These modules know no server. `loop_reports`, `link_verdict` and `split_run_end` connect them to its members and rounds.
+These modules know no server. The package `server.coordination` connects them to its members and rounds.
 """

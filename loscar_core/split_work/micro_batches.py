@@ -194,7 +194,6 @@ class MicroBatchReport:
         per_step: Number of micro-batches in the loop's current steps.
         total_steps: Number of optimizer steps that the script is expected to take, or 0 if it is unknown.
         takes_whole_steps: Whether the loop can only compute or skip all micro-batches of a step together.
-        generation: The run's generation when the loop joined.
         position: The loop has begun all micro-batches before this tick.
         frontier: The `frontier` of the last assignment that the worker has received.
         held: The assigned ticks that the optimizer has not trained yet.
@@ -221,7 +220,6 @@ class MicroBatchReport:
     per_step: int
     total_steps: int = 0
     takes_whole_steps: bool = False
-    generation: int = 0
     position: int = 0
     frontier: int = 0
     held: tuple[TickRange, ...] = ()

@@ -191,7 +191,7 @@ def _walk_project(project: Path, state_root: Path) -> Iterator[Path]:
         is_internal = directory.name in TOOL_DIRECTORIES or "pyvenv.cfg" in files or directory == state_root
         # The server and the `Trainer` of Transformers remember their checkpoints, and delete old ones on purpose.
         is_managed = "trainer_state.json" in files and directory.name.startswith("checkpoint-")
-        is_managed |= "latest.json" in files and any(file.startswith("state-") for file in files)
+        is_managed |= "lock" in files and any(file.startswith("state-") for file in files)
         if directory != project and (is_repeated or is_internal or is_managed):
             subdirectories.clear()
         else:

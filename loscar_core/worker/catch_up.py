@@ -8,7 +8,7 @@ blocks that are not stale always equal the global model at one position, from wh
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import replace
 
 from loscar_core.errors import MalformedMessageError
@@ -19,10 +19,9 @@ from loscar_core.protocol.global_model_replica import (
     selection_offsets_within,
     slice_indexer,
 )
-from loscar_core.protocol.inclusion_table import InclusionTable
 from loscar_core.protocol.messages import AggregateChunk, CatchUp, Commit, PartialSnapshot, SnapshotChunk
+from loscar_core.protocol.position import Position
 from loscar_core.protocol.round_plan import HISTORY_ROUNDS, HistoryEntry, RoundPlan
-from loscar_core.protocol.term_history import Position
 from loscar_core.selection.selectors import coordinate_span
 from loscar_core.worker.current_round import WorkerRound
 
@@ -127,7 +126,7 @@ class IncomingSnapshot(BlockReceiver):
             self._apply(replayed, self._missed_rounds.popleft())
             self._replayed_round = None
 
-    def apply_round(self, term: int, open_round: WorkerRound, commit: Commit, roster: Sequence[bytes | None]) -> None:
+    def apply_round(self, term: int, open_round: WorkerRound, commit: Commit) -> None:
         """Apply a round that was committed during the catch-up. The blocks that arrive later already include it.
 
         The digest is not verified, since that needs all values.
@@ -135,18 +134,10 @@ class IncomingSnapshot(BlockReceiver):
         entry = HistoryEntry(Position(term, open_round.plan.round), open_round.plan, commit.digest)
         self._apply(open_round, entry)
         catch_up = self.catch_up
-        table = InclusionTable(catch_up.inclusion)
-        # `async_applied` describes this round if it is asynchronous, and otherwise updates that preceded it.
-        is_async = open_round.plan.kind.is_async
-        table.record_async({} if is_async else commit.async_applied)
-        table.record_round(entry.position.round, open_round.included, roster)
-        table.record_async(commit.async_applied if is_async else {})
         self.catch_up = replace(
             catch_up,
             position=entry.position,
             digest=commit.digest,
-            term_history=catch_up.term_history.with_commit(entry.position),
-            inclusion=table.entries(),
             recent_rounds=(*catch_up.recent_rounds, entry)[-HISTORY_ROUNDS:],
             members=commit.members,
             steps=commit.steps,

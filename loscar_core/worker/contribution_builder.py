@@ -75,7 +75,7 @@ class ContributionBuilder:
         unsent_steps: Counts the optimizer steps that a contribution contains.
         run_steps: Places the worker's steps in the run's step count.
         bytes_up: Payload bytes of all contributions.
-        loss, first_loss, num_edits, is_leaving: These fields of the next contribution.
+        loss, first_loss, num_edits, is_leaving, is_quarantined: These fields of the next contribution.
         has_unknown_momentum, has_averaged_momentum: Its fields that describe the optimizers.
         script_steps: In a run that splits work, the script's step count after each of the worker's own steps.
     """
@@ -93,6 +93,7 @@ class ContributionBuilder:
         self.has_unknown_momentum = False
         self.has_averaged_momentum = False
         self.is_leaving = False
+        self.is_quarantined = False
         self.script_steps: list[int] = []
 
     def build(
@@ -102,7 +103,7 @@ class ContributionBuilder:
         values: Floats | None,
         buffers: Floats,
         *,
-        term: int,
+        number: int,
         local_steps: int,
         overlap_steps: int,
         total_steps: int,
@@ -124,7 +125,7 @@ class ContributionBuilder:
         buffers = self._statistics.without_resets(buffers, replica.buffers)
         buffer_changes = _buffer_changes(plan, self._without_rounding(buffers, replica.buffers), replica.buffers)
         try:
-            record = open_round.contribute(values, buffer_changes, term)
+            record = open_round.contribute(values, buffer_changes, number)
         except NonFiniteError as error:
             raise NonFiniteError(f"round {plan.round}: {error}; nothing was sent") from None
         first = replace(
@@ -142,6 +143,7 @@ class ContributionBuilder:
             first_loss=self.first_loss,
             has_averaged_momentum=self.has_averaged_momentum,
             is_leaving=self.is_leaving,
+            is_quarantined=self.is_quarantined,
         )
         record.messages = (first, *record.messages[1:])
         self.bytes_up += sum(len(message.values) for message in record.messages)

@@ -9,6 +9,7 @@ import numpy as np
 from loscar_core.compression.dtypes import Payload, encode, require_finite
 from loscar_core.compression.sparse import encode_sparse, select_largest
 from loscar_core.errors import MalformedMessageError, NonFiniteError
+from loscar_core.protocol.bitmaps import has_bit
 from loscar_core.protocol.buckets import Bucket
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.messages import AggregateChunk, Contribution
@@ -32,6 +33,7 @@ class WorkerRound:
         aggregate: The parameters' aggregate at the coordinates `indexer`, as far as it has arrived.
         included: For each bucket, a bitmap of the workers that its aggregate includes.
         received: Indices of the buckets whose aggregate has arrived.
+        slot: The bit of `included` that stands for this worker, or None if the round was opened without it.
     """
 
     def __init__(
@@ -53,6 +55,7 @@ class WorkerRound:
         self._skipped_buckets: list[Bucket] = []
         self.included = [b""] * len(self.buckets)
         self.received: set[int] = set()
+        self.slot: int | None = None
 
     def request_capture(self, *, contributed: bool, pause_s: float) -> RoundOpened:
         """Return a request that the training thread copy its model for this round. Earlier requests become invalid."""
@@ -61,24 +64,24 @@ class WorkerRound:
 
     # --- Contribution ---------------------------------------------------------------------------------------
 
-    def contribute(self, delta: Floats | None, buffers: Floats | None, term: int = 0) -> ContributionRecord:
+    def contribute(self, delta: Floats | None, buffers: Floats | None, number: int = 0) -> ContributionRecord:
         """Encode this worker's contribution as one message per bucket, and return its record.
 
         Args:
             delta: Local minus global model at `indexer`, which the messages may share; None for no progress.
             buffers: Changed buffer values from `diff_buffers`, or None to send none.
+            number: Count of the worker's contributions, including this one.
 
         Raises:
             NonFiniteError: If `delta` contains NaN or infinity.
         """
-        template = Contribution(term, self.plan.round, 0, b"", self.checksum)
+        template = Contribution(number, self.plan.round, 0, b"", self.checksum)
         try:
             record = self._encode(delta, template)
         except NonFiniteError:  # Describe the entire update in the error, and not only one message.
             assert delta is not None
             require_finite(delta, "the model's progress")
             raise
-        record.terms = {term}
         for bucket in self.buckets[len(self.parameter_buckets) :]:
             changes = None if buffers is None else buffers[bucket.start : bucket.stop]
             values = b"" if changes is None or np.isnan(changes).all() else to_bytes(changes)
@@ -106,9 +109,11 @@ class WorkerRound:
         return len(self.received) == len(self.buckets)
 
     @property
-    def min_contributors(self) -> int:
-        """Smallest number of workers whose updates were averaged in any part of this round."""
-        return min(int.from_bytes(bitmap, "little").bit_count() for bitmap in self.included)
+    def own_included_mask(self) -> int:
+        """Bit mask of the buckets whose aggregate includes this worker's contribution."""
+        if self.slot is None:
+            return 0
+        return sum(has_bit(bitmap, self.slot) << index for index, bitmap in enumerate(self.included))
 
     def add_chunk(self, chunk: AggregateChunk, *, may_be_empty: bool = False) -> None:
         """Store one bucket of the aggregate. With `may_be_empty`, a message without values stands for zeros.

@@ -111,7 +111,7 @@ class CatchUpUpdate:
 
 @dataclass(frozen=True, slots=True)
 class CorrectionUpdate:
-    """Correct the local model because a new global model includes other contributions than the worker assumed.
+    """Subtract from the local model a contribution that counts as included, although no aggregate has reported it.
 
     Attributes:
         indices: Coordinates to correct, as K ascending int64 indices or a slice; None for all coordinates.
@@ -129,20 +129,7 @@ class ContributionsResolved:
     round: int
 
 
-@dataclass(frozen=True, slots=True)
-class ResetUpdate:
-    """Overwrite the local model with the global model, which may already include changes that count as unsent.
-
-    Attributes:
-        replica: All parameters of the global model, flat float32.
-        buffers: After a rollback of the run, the values that replace the model's buffers, float32; otherwise None.
-    """
-
-    replica: Floats
-    buffers: Floats | None = None
-
-
-ModelUpdate = AggregateUpdate | CatchUpUpdate | CorrectionUpdate | ContributionsResolved | ResetUpdate
+ModelUpdate = AggregateUpdate | CatchUpUpdate | CorrectionUpdate | ContributionsResolved
 """An update that the training thread applies to the local model between two steps. The order must be kept."""
 
 

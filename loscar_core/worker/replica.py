@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import Enum
 
@@ -12,13 +12,11 @@ from loscar_core.array_pool import ArrayPool
 from loscar_core.compression.checksum import crc32
 from loscar_core.errors import ReplicaDivergedError
 from loscar_core.protocol.global_model_replica import Floats, GlobalModelReplica, as_bytes, state_checksum
-from loscar_core.protocol.inclusion_table import InclusionTable
 from loscar_core.protocol.messages import Commit
+from loscar_core.protocol.position import Position
 from loscar_core.protocol.round_plan import RoundHistory
-from loscar_core.protocol.term_history import Position
 from loscar_core.worker.catch_up import IncomingSnapshot
 from loscar_core.worker.current_round import WorkerRound
-from loscar_core.worker.roster import EMPTY_ROSTER, Roster
 
 
 class ReplicaStatus(Enum):
@@ -53,14 +51,10 @@ class WorkerReplica(GlobalModelReplica):
 
     Attributes:
         status: Whether the replica can be trusted to equal the global model.
-        roster: ID of the worker process in each slot. Bit s of a round's bitmaps refers to the worker in slot s.
-        local_slots: Slots in which the roster lists this worker. A reconnection may have added a slot.
         unread: The worker's own parameters while `vector` is only a placeholder for them; otherwise None.
     """
 
     status: ReplicaStatus = ReplicaStatus.IN_SYNC
-    roster: Roster = EMPTY_ROSTER
-    local_slots: tuple[int, ...] = ()
     unread: UnreadParameters | None = None
     _checksum: tuple[Position, int, int] | None = field(default=None, repr=False)
 
@@ -95,25 +89,6 @@ class WorkerReplica(GlobalModelReplica):
             self._checksum = self.position, self.digest, state_checksum(self.vector, self.buffers)
         return self._checksum[2]
 
-    # --- Slots ----------------------------------------------------------------------------------------------
-
-    def set_roster(self, roster: Roster, incarnation: bytes) -> None:
-        """Store the roster, and look up the slots of this worker, whose ID is `incarnation`."""
-        self.roster = roster
-        self.local_slots = roster.slots_by_incarnation.get(incarnation, ())
-
-    def mask_of_own_included_buckets(self, included: Sequence[bytes]) -> int:
-        """Return a bit mask of the buckets whose bitmap in `included` has one of this worker's slots."""
-        mask = 0
-        for slot in self.local_slots:
-            byte, bit = divmod(slot, 8)
-            for index, bitmap in enumerate(included):
-                if byte < len(bitmap) and bitmap[byte] >> bit & 1:
-                    mask |= 1 << index
-        return mask
-
-    # --- Updates --------------------------------------------------------------------------------------------
-
     def apply_round(
         self, term: int, open_round: WorkerRound, commit: Commit, array_pool: ArrayPool
     ) -> tuple[Floats, Floats] | None:
@@ -144,12 +119,8 @@ class WorkerReplica(GlobalModelReplica):
             self.status = ReplicaStatus.RESYNCING
             return None
         self.status = ReplicaStatus.IN_SYNC
-        # `async_applied` describes this round if it is asynchronous, and otherwise updates that preceded it.
-        is_async = plan.kind.is_async
-        self.inclusion.record_async({} if is_async else commit.async_applied)
-        self.commit(term, plan, indexer, after, buffers, digest, open_round.included, self.roster, commit.members)
+        self.commit(term, plan, indexer, after, buffers, digest, commit.members)
         self.steps = commit.steps
-        self.inclusion.record_async(commit.async_applied if is_async else {})
         return before, after
 
     def replace_vector(self, vector: Floats, status: ReplicaStatus = ReplicaStatus.IN_SYNC) -> None:
@@ -178,8 +149,6 @@ class WorkerReplica(GlobalModelReplica):
         self.buffers = snapshot.buffers.copy()
         self.position = catch_up.position
         self.digest = catch_up.digest
-        self.term_history = catch_up.term_history
-        self.inclusion = InclusionTable(catch_up.inclusion)
         self.members = catch_up.members
         self.steps = catch_up.steps
         self.history = RoundHistory(catch_up.recent_rounds)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from loscar_core.errors import MalformedMessageError, RoundMismatchError
+from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.messages import HeartbeatReply, StopRun, Welcome
 
@@ -30,12 +30,6 @@ class JoinedRun:
         self.config: RunConfig | None = None
         self.initialized = False
         self.stop_request: StopRun | None = None
-        self._next_config: RunConfig | None = None  # Replaces `config` once the new generation's snapshot has arrived.
-
-    @property
-    def was_restarted(self) -> bool:
-        """Whether the run was rolled back, extended or replaced, and the worker still has the state from before."""
-        return self._next_config is not None
 
     def require_config(self) -> RunConfig:
         """Return the run's configuration, or raise MalformedMessageError if the server has sent no welcome."""
@@ -43,33 +37,12 @@ class JoinedRun:
             raise MalformedMessageError("the first message of a server must be a welcome")
         return self.config
 
-    def detect_restart(self, welcome: Welcome, *, has_rounds: bool) -> None:
-        """Set `was_restarted` if the welcome makes the worker's state obsolete, and drop any older stop request.
-
-        Args:
-            has_rounds: Whether the worker's replica has a committed round, which ties it to one start of the run.
-        """
-        self._next_config = None
-        if self.config is None or not self.initialized or welcome.recovering:
-            return
-        was_replaced = has_rounds and welcome.config.start_id != self.config.start_id
-        if was_replaced or welcome.config.generation > self.config.generation:
-            self._next_config = welcome.config
-            self.stop_request = None
-
-    def accept_restart(self) -> RunConfig:
-        """Switch to the configuration of the rolled-back or extended run, whose model has arrived, and return it."""
-        self.config = self._next_config
-        self._next_config = None
-        return self.require_config()
-
     def trusts_config_of(self, welcome: Welcome) -> bool:
         """Return whether the configuration and the run time in `welcome` replace the worker's own.
 
-        They do not if the server is still recovering both from the workers, or if the run was rolled back or
-        extended and its model has not arrived yet.
+        They do not if the server is still recovering both from the workers.
         """
-        return not (welcome.recovering and self.initialized) and not self.was_restarted
+        return not (welcome.recovering and self.initialized)
 
     def on_welcome(self, welcome: Welcome) -> None:
         self.run_id = welcome.run_id
@@ -83,37 +56,31 @@ class RunProgress:
     """The progress of the run, as last reported by a server.
 
     Attributes:
-        term: Latest term in which this worker has seen a round open.
-        highest_seen_term: Latest term that any server has announced, even if no round opened in it.
+        term: Term of the last welcome.
+        server_id: ID of the server process that has sent that welcome.
         elapsed_s: Run time in seconds at which the current round opened; negative before the run has started.
         sync_interval_s: Seconds from the opening of the current round until the workers should contribute.
         pending_workers: Number of workers that the start or the end of the run is waiting for.
         global_steps: The run's step count, including the steps that the members have not sent yet.
         global_round: Last known round of the run while this worker is a straggler, whose asynchronous rounds are
             numbered separately; otherwise 0.
+        is_discarded: Whether the divergence guard discards this worker's updates.
     """
 
     term: int = 0
-    highest_seen_term: int = 0
+    server_id: int = 0
     elapsed_s: float = -1.0
     sync_interval_s: float = 0.0
     pending_workers: int = 0
     global_steps: int = 0
     global_round: int = 0
-
-    def forget_terms(self) -> None:
-        """Reset the terms, because the worker moves to a run with a history of its own."""
-        self.term = self.highest_seen_term = 0
-
-    def check_term(self, welcome: Welcome) -> None:
-        """Raise RoundMismatchError if the server is stale, because this worker has seen a later term."""
-        if welcome.term < self.term and not welcome.recovering:
-            raise RoundMismatchError("this server is outdated: the worker has been connected to a newer one")
+    is_discarded: bool = False
 
     def on_welcome(self, welcome: Welcome, *, use_run_time: bool) -> None:
         self.pending_workers = welcome.pending_workers
         self.global_steps = max(self.global_steps, welcome.steps)
-        self.highest_seen_term = max(self.highest_seen_term, welcome.term)
+        self.term = welcome.term
+        self.server_id = welcome.server_id
         if use_run_time:
             self.elapsed_s = welcome.elapsed_s
 
@@ -121,12 +88,8 @@ class RunProgress:
         self.pending_workers = reply.pending_workers
         self.global_steps = max(self.global_steps, reply.steps)
         self.global_round = reply.round or self.global_round
+        self.is_discarded = reply.is_discarded
 
-    def on_round_opened(self, server_term: int, elapsed_s: float, sync_interval_s: float) -> None:
-        """Record the round's timing and enter the server's term.
-
-        A worker enters a term only when a round opens, because a server may start a term and never use it.
-        """
-        self.term = max(self.term, server_term)
+    def on_round_opened(self, elapsed_s: float, sync_interval_s: float) -> None:
         self.elapsed_s = elapsed_s
         self.sync_interval_s = sync_interval_s

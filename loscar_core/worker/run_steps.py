@@ -15,8 +15,8 @@ class RunSteps:
     """The relation between a worker's own step count and that of the run.
 
     Attributes:
-        offset: The run's step count in the local model, minus the worker's own step count. It is None from when the
-            local model is to be replaced until the next call of `align`.
+        offset: The run's step count in the local model, minus the worker's own step count. It is None from a call of
+            `reset` until the next call of `align`.
         missed: Steps that the global model has gained in rounds without this worker, while the worker had new steps.
     """
 
@@ -26,7 +26,7 @@ class RunSteps:
     _sent_steps: int | None = None  # The worker's own step count when it last had nothing to send.
 
     def reset(self) -> None:
-        """Forget the worker's steps, because the global model replaces the local model."""
+        """Forget the worker's steps, because the server discards its updates."""
         self.offset = self._sent_steps = None
 
     def align(self, model_steps: int, own_steps: int) -> None:

@@ -11,7 +11,7 @@ The engine coordinates these components, none of which calls it back:
     WorkerReplica         the worker's replica of the global model
     WorkerRound           the open round and its aggregate
     ContributionBuilder   encodes the captured values
-    ContributionLog       tracks which contributions the global model includes
+    ContributionLog       tracks the contribution in flight
     IncomingSnapshot      receives the global model during a catch-up
 """
 
@@ -42,7 +42,6 @@ from loscar_core.protocol.messages import (
     OpenRound,
     Ready,
     ResyncRequest,
-    RosterChange,
     ServerMessage,
     SnapshotChunk,
     SnapshotKind,
@@ -54,35 +53,30 @@ from loscar_core.protocol.messages import (
 )
 from loscar_core.protocol.model_layout import Layout
 from loscar_core.protocol.model_size_policy import MemoryPolicy
+from loscar_core.protocol.position import Position
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan, ends_with_async_round
 from loscar_core.protocol.shard import Shard
-from loscar_core.protocol.term_history import Position
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.split_work.micro_batches import MicroBatchAssignment
 from loscar_core.units import ceil_div
 from loscar_core.worker.catch_up import IncomingSnapshot
 from loscar_core.worker.contribution_builder import ContributionBuilder
-from loscar_core.worker.contribution_log import ContributionLog, ContributionRecord
+from loscar_core.worker.contribution_log import ContributionLog
 from loscar_core.worker.current_round import WorkerRound
 from loscar_core.worker.effects import (
     AggregateUpdate,
     CatchUpUpdate,
     ContributionsResolved,
+    CorrectionUpdate,
     InitializeModel,
     InitialModelRequested,
     LogWarning,
-    ResetUpdate,
     RoundOpened,
     RunEnded,
     SendMessage,
     WorkerEffect,
 )
-from loscar_core.worker.reconcile_contributions import (
-    discard_local_progress,
-    reconcile,
-)
 from loscar_core.worker.replica import ReplicaStatus, UnreadParameters, WorkerReplica
-from loscar_core.worker.roster import EMPTY_ROSTER, Roster
 from loscar_core.worker.run_state import JoinedRun, RunProgress
 
 
@@ -236,16 +230,16 @@ class WorkerStateMachine:
             slot=self.membership.preferred_slot,
             layout=self.layout,
             vector_checksum=replica.checksum(),
-            term=max(self.progress.term, self.progress.highest_seen_term),
-            members=replica.members,
+            term=self.progress.term,
             position=replica.position if self.run.initialized else Position(),
             digest=replica.reported_digest,
-            term_history=replica.term_history,
             recent_rounds=replica.history.last(NUM_RECENT_ROUNDS),
             any_run=self._may_switch_run,
             partial_snapshot=None if self._interrupted_snapshot is None else self._interrupted_snapshot.describe(),
             shard=self.shard,
             config=self.run.config if self.run.initialized else None,
+            num_contributions=self.contribution_log.sent,
+            steps=replica.steps,
         )
 
     def on_disconnect(self) -> None:
@@ -261,7 +255,7 @@ class WorkerStateMachine:
 
     def align_steps(self, own_steps: int) -> None:
         """Relate the worker's own step count to the replica's. Call this whenever the replica may have changed."""
-        if self.run.initialized and not self.run.was_restarted:
+        if self.run.initialized:
             self.builder.run_steps.align(self.replica.steps, own_steps)
 
     def request_stop(self, reason: str, *, relayed: bool = False) -> list[WorkerMessage]:
@@ -281,7 +275,6 @@ class WorkerStateMachine:
 
         Raises:
             ProtocolError: If the server violates the protocol.
-            RoundMismatchError: If the server is stale, because this worker has seen a later term.
             RunMismatchError: If the server serves another shard.
             ReplicaDivergedError: If the worker's replica diverges twice in a row.
         """
@@ -297,7 +290,7 @@ class WorkerStateMachine:
             case SnapshotChunk():
                 return self._on_snapshot_chunk(message)
             case OpenRound():
-                return self._open_round(message.plan, message.elapsed_s, message.pause_ms)
+                return self._open_round(message.plan, message.elapsed_s, message.pause_ms, message.slot)
 
             case HeartbeatReply():
                 self.progress.on_heartbeat_reply(message)
@@ -306,8 +299,6 @@ class WorkerStateMachine:
                 return [message]
 
             # These concern membership and recovery.
-            case RosterChange():
-                self._on_roster_change(message)
             case Welcome():
                 self._on_welcome(message)
             case CatchUp():
@@ -330,51 +321,34 @@ class WorkerStateMachine:
     # --- Membership -----------------------------------------------------------------------------------------
 
     def _on_welcome(self, welcome: Welcome) -> None:
-        if self.run.run_id and welcome.run_id != self.run.run_id:
-            if not self._may_switch_run:
-                raise ProtocolError(
-                    f"the server is in another run: {welcome.run_id.hex()}, not {self.run.run_id.hex()}"
-                )
-            self.progress.forget_terms()
-        self.run.detect_restart(welcome, has_rounds=self.replica.position.round > 0)
-        if self.run.was_restarted:  # The terms and the step count belong to an abandoned history.
-            self.progress.forget_terms()
-            self.progress.global_steps = 0
-            self.builder.run_steps.reset()
-        self.progress.check_term(welcome)
+        if self.run.run_id not in (b"", welcome.run_id) and not self._may_switch_run:
+            raise ProtocolError(f"the server is in another run: {welcome.run_id.hex()}, not {self.run.run_id.hex()}")
         if welcome.config.shard != self.shard:  # A server without shards accepts every worker, so the worker checks.
             raise RunMismatchError(f"the server is shard {welcome.config.shard} of the run, not {self.shard}")
         self.membership.slot = welcome.slot
         self.progress.on_welcome(welcome, use_run_time=self.run.trusts_config_of(welcome))
         self.run.on_welcome(welcome)
-        roster = Roster(holder or None for holder in welcome.roster) if welcome.roster else EMPTY_ROSTER
-        self.replica.set_roster(roster, self.membership.incarnation)
-
-    def _on_roster_change(self, change: RosterChange) -> None:
-        self.replica.set_roster(self.replica.roster.with_change(change), self.membership.incarnation)
 
     def _send_ready(self) -> list[WorkerEffect]:
         return [SendMessage(message) for message in self.membership.ready_messages(self.replica.position)]
 
     # --- Rounds ---------------------------------------------------------------------------------------------
 
-    def _open_round(self, plan: RoundPlan, elapsed_s: float, pause_ms: int) -> list[WorkerEffect]:
+    def _open_round(self, plan: RoundPlan, elapsed_s: float, pause_ms: int, slot: int | None) -> list[WorkerEffect]:
         self.run.require_config()
         snapshot = self.snapshot
         position = self.replica.position if snapshot is None else snapshot.position
         if plan.round != position.round + 1:
             raise MalformedMessageError(f"the server opened round {plan.round}, but the worker is at {position}")
-        welcome = self.run.welcome
-        self.progress.on_round_opened(0 if welcome is None else welcome.term, elapsed_s, pause_ms / 1000)
+        self.progress.on_round_opened(elapsed_s, pause_ms / 1000)
         self.plan = plan
         self.open_round = None
         effects: list[WorkerEffect] = []
         if self.run.stop_request is not None:  # Repeat the request, in case the server has lost it.
             effects.append(SendMessage(self.run.stop_request))
-        if self.contribution_log.on_round_opened(plan):  # A recovery changed the plan; the progress is sent later.
-            effects.append(ContributionsResolved(plan.round))
         if plan.kind is not RoundKind.END:
             self.open_round = self._make_round(plan)
+            self.open_round.slot = slot
         if snapshot is None:
             effects += self._enter_round()
         return effects
@@ -387,23 +361,33 @@ class WorkerStateMachine:
 
     def _enter_round(self) -> list[WorkerEffect]:
         """Take part in the open round, or end the run, now that the worker has the previous round's global model."""
-        open_round = self.open_round
+        effects = self._resolve_missed_contribution()
+        open_round, record = self.open_round, self.contribution_log.record
         if open_round is None:
-            return [] if self.plan is None else self._end_run()
-        plan = open_round.plan
-        effects: list[WorkerEffect] = []
-        if self.contribution_log.supersede_if_outdated(plan.round, self.progress.term):
-            effects.append(ContributionsResolved(plan.round))
-        record = self.contribution_log.in_flight_record(plan.round)
+            return effects if self.plan is None else effects + self._end_run()
         if record is not None:  # Send the same values again instead of capturing new ones.
-            effects += map(SendMessage, record.resend(self.progress.term))
-        elif (later_round := self.contribution_log.last_in_flight_round_after(plan.round)) is not None:
-            # The run was recovered from an earlier state, so training must not wait for that round's aggregate.
-            effects.append(ContributionsResolved(later_round))
+            effects += map(SendMessage, record.messages)
         effects.append(
             open_round.request_capture(contributed=record is not None, pause_s=self.progress.sync_interval_s)
         )
         return effects
+
+    def _resolve_missed_contribution(self) -> list[WorkerEffect]:
+        """Return the updates that settle the contribution in flight, unless its round can still include it."""
+        record = self.contribution_log.record
+        if record is None:
+            return []
+
+        # Every state of the run has only one round with this number, so even a restarted server may get the same
+        # contribution again. Asynchronous rounds reuse numbers, and a restarted server may have the update already.
+        is_next = record.plan.round == self.replica.position.round + 1 and self.plan in (None, record.plan)
+        if is_next and not (record.plan.kind.is_async and record.included_mask):
+            return []
+
+        self.contribution_log.resolve()
+        resolved = ContributionsResolved(record.plan.round)
+        included = record.included_values()
+        return [resolved] if included is None else [CorrectionUpdate(record.indexer, -included.decode()), resolved]
 
     def _end_run(self) -> list[WorkerEffect]:
         self.array_pool.clear()
@@ -449,20 +433,21 @@ class WorkerStateMachine:
         open_round = self.open_round
         if open_round is None or open_round.announcement is not opened:
             return None
-        if opened.plan.round in self.contribution_log.records:
+        if self.contribution_log.record is not None:
             return []  # A worker takes at most one contribution per round.
         record = self.builder.build(
             open_round,
             self.replica,
             values,
             buffers,
-            term=self.progress.term,
+            number=self.contribution_log.sent + 1,
             local_steps=local_steps,
             overlap_steps=overlap_steps,
             total_steps=total_steps,
             samples_per_step=samples_per_step,
         )
-        self.contribution_log.add(record)
+        record.server_id = self.progress.server_id
+        self.contribution_log.record = record
         return record.messages
 
     def _on_aggregate_chunk(self, chunk: AggregateChunk) -> list[WorkerEffect]:
@@ -491,36 +476,37 @@ class WorkerStateMachine:
             if self._awaits_resync:
                 return effects
         else:
-            snapshot.apply_round(self.progress.term, open_round, commit, self.replica.roster)
+            snapshot.apply_round(self.progress.term, open_round, commit)
+            self.contribution_log.on_commit(open_round.plan, open_round.own_included_mask)
             effects = []
-        return effects + self._open_round(commit.plan, commit.elapsed_ms / 1000, commit.pause_ms)
+        return effects + self._open_round(commit.plan, commit.elapsed_ms / 1000, commit.pause_ms, self.membership.slot)
 
     def _apply_round(self, open_round: WorkerRound, commit: Commit) -> list[WorkerEffect]:
         """Apply a committed round to the worker's replica, and return updates for the local model."""
         replica = self.replica
-        plan = open_round.plan
-        if plan.kind.is_async and self.membership.incarnation not in commit.async_applied:
-            raise MalformedMessageError(f"asynchronous round {plan.round} was committed without this worker's update")
-        record = self.contribution_log.in_flight_record(plan.round)
-        mask = replica.mask_of_own_included_buckets(open_round.included)
-        all_included = mask == (1 << len(open_round.buckets)) - 1
-        sent = record.encoded_values(mask) if record is not None and record.buckets_in_mask(mask) else None
-
         old_buffers = replica.buffers
         change = replica.apply_round(self.progress.term, open_round, commit, self.array_pool)
         if change is None:
             self.plan = self.open_round = None
             return [SendMessage(ResyncRequest(commit.round))]
-        self._log_outcome(open_round, commit, record, mask)
+
+        mask = open_round.own_included_mask
+        all_included = mask == (1 << len(open_round.buckets)) - 1
+        self.progress.global_round = commit.sync_round or self.progress.global_round
+        self.builder.is_quarantined = self.progress.is_discarded  # A restarted server's earlier replies know nothing.
+        self.contribution_log.on_commit(open_round.plan, mask)
+        record = self.contribution_log.resolve()
+        if record is not None and record.included_mask:
+            self.builder.on_contribution_included(record, open_round, commit.steps)
 
         before, after = change
         update = AggregateUpdate(
-            plan=plan,
+            plan=open_round.plan,
             indices=open_round.indexer,
             replica=before,
             new_replica=read_only_view(after),
             aggregate=open_round.aggregate,
-            sent=sent,
+            sent=None if record is None else record.included_values(),
             buffers=None if replica.buffers is old_buffers else replica.buffers,
             contributed=record is not None,
             fully_included=all_included and record is not None,
@@ -529,26 +515,6 @@ class WorkerStateMachine:
         if not all_included:
             effects += self._send_ready()  # The server may have stopped waiting for this worker.
         return effects
-
-    def _log_outcome(
-        self, open_round: WorkerRound, commit: Commit, record: ContributionRecord | None, mask: int
-    ) -> None:
-        """Record which ranges (the bits of `mask`) of this worker's update were averaged, and prune older records."""
-        is_async = open_round.plan.kind.is_async
-        run_round = commit.round
-        if is_async:
-            run_round = commit.async_applied[self.membership.incarnation].round
-            self.progress.global_round = run_round
-        if record is not None:
-            record.async_applied = run_round if is_async else 0
-            self.contribution_log.record_outcome(record, mask, self.progress.term)
-            if mask:
-                self.builder.on_contribution_included(record, open_round, commit.steps)
-        # If a majority contributed to this round, it has committed the previous one. As in Raft, that makes a round
-        # durable only if it is of the current term, because a recovery prefers the replica with the latest term.
-        has_majority = 2 * open_round.min_contributors > commit.members
-        if has_majority and self.replica.term_history.term_of(commit.round - 1) == self.progress.term:
-            self.contribution_log.prune_before(run_round)
 
     # --- Snapshots of the global model ----------------------------------------------------------------------
 
@@ -561,6 +527,7 @@ class WorkerStateMachine:
             raise MalformedMessageError("the server resumes a catch-up, but none was interrupted")
         snapshot = self._interrupted_snapshot or self._allocate_snapshot(catch_up)
         snapshot.begin(catch_up)
+        self.contribution_log.on_catch_up(catch_up, self.progress.server_id)
         self.snapshot, self._interrupted_snapshot = snapshot, None
         if snapshot.previous is None:  # The replica receives the download, so that no second copy is needed.
             self.replica.replace_vector(snapshot.parameters, ReplicaStatus.RECEIVING)
@@ -595,24 +562,11 @@ class WorkerStateMachine:
         effects: list[WorkerEffect] = []
         if not self.run.initialized:
             effects += self._initialize_model(weights_differ=after.size > 0)
-        elif self.run.was_restarted:
-            effects += self._enter_next_generation()
-        else:
-            corrections = reconcile(
-                self.contribution_log,
-                replica,
-                self.membership.incarnation,
-                seed=self.run.require_config().seed,
-                residual_lost_round=catch_up.residual_lost_round,
-            )
-            if any(isinstance(update, ResetUpdate) for update in corrections):
-                self.builder.run_steps.reset()
-            elif not catch_up.is_empty:
-                min_count = min((entry.plan.count for entry in catch_up.recent_rounds if entry.plan.count), default=1)
-                long_absence = missed_rounds > ceil_div(replica.vector.size, min_count)
-                indices = None if after.size == replica.vector.size else snapshot.changed
-                effects.append(CatchUpUpdate(indices, before, after, replica.buffers, long_absence))
-            effects += corrections
+        elif not catch_up.is_empty:
+            min_count = min((entry.plan.count for entry in catch_up.recent_rounds if entry.plan.count), default=1)
+            long_absence = missed_rounds > ceil_div(replica.vector.size, min_count)
+            indices = None if after.size == replica.vector.size else snapshot.changed
+            effects.append(CatchUpUpdate(indices, before, after, replica.buffers, long_absence))
 
         if self._awaits_resync:  # The snapshot was partial, but a diverged replica needs a full one.
             return [*effects, SendMessage(ResyncRequest(replica.position.round))]
@@ -627,17 +581,6 @@ class WorkerStateMachine:
             text = f"{self.membership.name} starts from the run's initial model in place of its own weights"
             effects.append(LogWarning(text, is_informational=True))
         return effects
-
-    def _enter_next_generation(self) -> list[WorkerEffect]:
-        """Return the actions that reset the local model after the run was rolled back, extended or replaced."""
-        previous, config = self.run.require_config(), self.run.accept_restart()
-        event = f"the run was restarted from round {config.generation_round}"
-        if config.generation == previous.generation:
-            event = "other workers have returned with the original run"
-        warning = LogWarning(
-            f"{event}: worker {self.membership.name} discards its own state and takes the global model"
-        )
-        return [*discard_local_progress(self.contribution_log, self.replica, self.replica.buffers), warning]
 
     def _on_snapshot_request(self, request: SnapshotRequest) -> list[WorkerEffect]:
         """Upload the worker's replica, either as the run's initial model or to a recovering server."""

@@ -3,9 +3,6 @@
 A checkpoint is a safetensors file with the arrays of `loscar_proto.formats.checkpoint`, and their CRCs in its metadata.
 It is written under a temporary name, synced and renamed, so a crash never damages earlier checkpoints. A truncated or
 corrupt file is detected when it is read, and the previous checkpoint is used instead.
-
-The newest checkpoints are kept, and older ones at intervals that grow with their age, so that a run can be rolled back
-to before a problem that was noticed late.
 """
 
 from __future__ import annotations
@@ -17,7 +14,6 @@ import logging
 import os
 import re
 import shutil
-import time
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -30,7 +26,7 @@ from loscar_core.compression.checksum import crc32
 from loscar_core.errors import ConfigError, LoscarError, ResourceError
 from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.global_model_replica import Floats, as_bytes
-from loscar_core.system.atomic_files import open_atomic, write_json
+from loscar_core.system.atomic_files import open_atomic
 from loscar_core.system.files import lock_exclusively, sync_directory
 from loscar_core.system.memory import allocate_file_backed
 from loscar_proto.formats.checkpoint import NamedArrays, decode_server_state, encode_server_state
@@ -46,13 +42,7 @@ _DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
 
 DEFAULT_MAX_CHECKPOINTS = 10
 NUM_RECENT_CHECKPOINTS = 3
-"""Number of newest checkpoints that pruning spares as long as there are older ones."""
-
-LATEST_FILE = "latest.json"
-"""Names the newest checkpoint. If the user deletes that checkpoint, the run is rolled back."""
-
-ROLLED_BACK_DIR = "abandoned"
-"""Subdirectory that receives the checkpoints undone by the last rollback."""
+"""Number of checkpoints that are kept even if the disk has little free space."""
 
 
 class CheckpointStore:
@@ -77,7 +67,7 @@ class CheckpointStore:
             self.close()
             raise ConfigError(f"checkpoints in {directory}: another server uses this directory") from None
         # Remove the temporary files of a process that was killed while writing.
-        for temp_path in (*directory.glob("state-*.part"), directory / f"{LATEST_FILE}.part"):
+        for temp_path in directory.glob("state-*.part"):
             with contextlib.suppress(OSError):
                 temp_path.unlink()
 
@@ -124,18 +114,11 @@ class CheckpointStore:
         Raises:
             OSError: The checkpoint cannot be written. The last intact checkpoint is preserved.
         """
-        path = self._write_file(state)
-        self._prune(path)
-        return path
-
-    def _write_file(self, state: SavedState) -> Path:
-        arrays = encode_server_state(state)
         path = self.directory / f"state-{state.term:06d}-{state.replica.position.round:012d}.safetensors"
-        self._write_making_space(path, arrays)
+        self._write_making_space(path, encode_server_state(state))
         sync_directory(self.directory)
         self._last_intact = path
-        with contextlib.suppress(OSError):  # An outdated record only names an older checkpoint.
-            write_json(self.directory / LATEST_FILE, {"name": path.name, "generation": state.config.generation})
+        self._prune(path)
         return path
 
     def _write_making_space(self, path: Path, arrays: NamedArrays) -> None:
@@ -162,8 +145,7 @@ class CheckpointStore:
         while len(paths) > self.max_checkpoints or (
             len(paths) > NUM_RECENT_CHECKPOINTS and shutil.disk_usage(self.directory).free < needed_bytes
         ):
-            index = choose_checkpoint_to_prune([_term_and_round(path)[1] for path in paths])
-            paths.pop(index).unlink(missing_ok=True)
+            paths.pop().unlink(missing_ok=True)
 
     def list_paths(self) -> list[Path]:
         """Return the paths of the checkpoints, newest first."""
@@ -186,90 +168,6 @@ class CheckpointStore:
             self._last_intact = path
             return replace(saved, term=max(saved.term, _term_and_round(paths[0])[0]))
         return None
-
-    def load_selected(self, choice: str) -> SavedState:
-        """Read the checkpoint that `--resume` names.
-
-        Args:
-            choice: A path, a file name in the directory, or a round number, which selects the last checkpoint up to
-                that round.
-
-        Raises:
-            ConfigError: There is no such checkpoint, or it is damaged.
-        """
-        paths = self.list_paths()
-        if choice.isdecimal():
-            candidates = [path for path in paths if _term_and_round(path)[1] <= int(choice)]
-        else:
-            candidates = [path for path in (self.directory / choice, Path(choice)) if path.is_file()]
-        if not candidates:
-            available = ", ".join(f"{_term_and_round(path)[1]} ({time.ctime(path.stat().st_mtime)})" for path in paths)
-            raise ConfigError(f"--resume {choice}: there is no such checkpoint in {self.directory}").with_hint(
-                f"give a file, or one of the rounds {available}" if paths else "give the path of a checkpoint"
-            )
-        try:
-            saved = read_checkpoint(candidates[0])
-        except (LoscarError, OSError) as error:
-            raise ConfigError(f"--resume {choice}: {candidates[0]} cannot be used: {error}") from None
-        self._last_intact = candidates[0]
-        return saved
-
-    def _read_latest(self) -> tuple[Path | None, int]:
-        """Return the path and generation of the checkpoint that was written last, or None and 0 if unknown.
-
-        The generation is a number that increases whenever the run is rolled back or extended.
-        """
-        with contextlib.suppress(OSError, ValueError, LookupError, TypeError):
-            record = json.loads((self.directory / LATEST_FILE).read_bytes())
-            if _FILE_NAME_PATTERN.fullmatch(record["name"]):
-                return self.directory / record["name"], int(record["generation"])
-        return None, 0
-
-    @property
-    def was_newest_deleted(self) -> bool:
-        """Whether the user has deleted the checkpoint that was written last, and none is newer."""
-        latest, _ = self._read_latest()
-        return latest is not None and all(_term_and_round(path) < _term_and_round(latest) for path in self.list_paths())
-
-    def roll_back_to(self, saved: SavedState) -> SavedState:
-        """Roll the run back by writing `saved` as the newest checkpoint, and return the state that was written.
-
-        It gets a higher generation number, which makes the workers discard their replicas.
-        Checkpoints of later rounds are moved to the subdirectory `ROLLED_BACK_DIR`, replacing those of an earlier
-        rollback.
-
-        Raises:
-            OSError: The checkpoint cannot be written. The run is then unchanged.
-        """
-        paths = self.list_paths()
-        latest, latest_generation = self._read_latest()
-        # The time makes the generation new even if the directory was restored from a backup.
-        generation = max(saved.config.generation + 1, latest_generation + 1, time.time_ns() // 10**6)
-        term = 1 + max([saved.term, *(_term_and_round(path)[0] for path in (*paths, latest) if path is not None)])
-        state = replace(saved.with_restart_generation(generation), term=term)
-        newest = self._write_file(state)
-        if abandoned := [
-            path for path in paths if _term_and_round(path)[1] > saved.replica.position.round and path.exists()
-        ]:
-            shutil.rmtree(self.directory / ROLLED_BACK_DIR, ignore_errors=True)
-            (self.directory / ROLLED_BACK_DIR).mkdir()
-            for path in abandoned:
-                path.rename(self.directory / ROLLED_BACK_DIR / path.name)
-        self._prune(newest)
-        return state
-
-
-def choose_checkpoint_to_prune(rounds: list[int]) -> int:
-    """Return the index of the checkpoint whose removal leaves the smallest gap relative to its age.
-
-    The newest `NUM_RECENT_CHECKPOINTS` and, if possible, the oldest are never chosen.
-
-    Args:
-        rounds: The checkpoints' rounds, newest first.
-    """
-    ages = [1 + max(0, rounds[0] - round_) for round_ in rounds]
-    inner = range(NUM_RECENT_CHECKPOINTS, len(rounds) - 1)
-    return min(inner, key=lambda index: ages[index + 1] / ages[index - 1], default=len(rounds) - 1)
 
 
 def _term_and_round(path: Path) -> tuple[int, int]:

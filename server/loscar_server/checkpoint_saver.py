@@ -8,7 +8,7 @@ import logging
 import math
 import time
 
-from loscar_core.protocol.term_history import Position
+from loscar_core.protocol.position import Position
 from loscar_core.server import effects as fx
 from loscar_core.server.state import ServerPhase
 from loscar_core.server.state_machine import ServerStateMachine
@@ -110,7 +110,7 @@ class CheckpointSaver:
         try:
             state = await copy_state(self._machine, self._store.allocate_file_backed_array)
             if state is None or self._postpone_if_torn():
-                return  # A recovery has discarded the state in the meantime, or a sweep has begun.
+                return  # The server has given up its initial model in the meantime, or a sweep has begun.
             path = await asyncio.to_thread(self._store.write, state)
         except Exception as error:  # Training without checkpoints is better than stopping the run.
             reason = error.strerror if isinstance(error, OSError) else repr(error)

@@ -52,13 +52,9 @@ class ServerOptions:
     event_log: Path | None = option(None, "append a JSON line for every event and round", "FILE")
     checkpoint_dir: Path | None = option(None, "directory for periodic checkpoints", "DIR")
     checkpoint_every_s: float = option(60.0, "time between checkpoints", "TIME", exclusive_minimum=0)
-    keep_checkpoints: int = option(
-        10, "checkpoints to keep: the newest 3, and older ones at growing intervals", "N", minimum=1
-    )
-    resume: bool | str = option(
-        False, "continue from the newest checkpoint, or roll the run back to this file or round", "CHECKPOINT"
-    )
-    init_from: Path | None = option(None, "load the initial model from this safetensors file or checkpoint", "FILE")
+    keep_checkpoints: int = option(10, "number of checkpoints to keep", "N", minimum=1)
+    resume: bool = option(False, "continue from the newest checkpoint")
+    init_from: Path | None = option(None, "start a new run from this safetensors file or checkpoint", "FILE")
     config: RunConfig = field(default_factory=RunConfig)
     explicit_options: frozenset[str] = frozenset()
     limits: ServerLimits = field(default_factory=ServerLimits)

@@ -8,14 +8,13 @@ its size limit, its lines replace the contents of FILE.1.
     joined        A worker joined: name, slot, address, join_url_name.
     gone          A worker departed: name, slot, reason, detail.
     running       Training started or resumed: position, members, elapsed_s, recovered (the position is past the start),
-                  has_residual (the state came with its error-feedback residual), async_applied (by incarnation, the
-                  last asynchronous round that was applied to the residual since the last committed round).
+                  residual_checksum (CRC-32 of the error-feedback residual that came with the state, or null).
     round         A round was committed: PLAN, n (number of members that it was opened for), weights (`BucketWeights` of
                   each bucket), digest, previous (digest before the round), buckets (contributors of each bucket).
     async-update  A straggler's update was applied to the residual: PLAN (of its asynchronous round), weights, member,
                   previous (digest of the straggler's state before that round), position (of the last committed round).
-    finished, stepped-down, notice
-                  The run finished, the server stepped down, or it logged a notice: text.
+    finished      The run finished: text.
+    notice        The server logged a line: text.
 
 Every line has `event`, `time` (Unix time in seconds) and `term`. PLAN stands for the fields of `plan_to_fields`.
 """
@@ -30,7 +29,7 @@ from pathlib import Path
 from typing import Any
 
 from loscar_core.errors import ConfigError
-from loscar_core.protocol.inclusion_table import decode_bitmap
+from loscar_core.protocol.bitmaps import decode_bitmap
 from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.server import effects as fx
 from loscar_core.server.membership.member_table import Departure
@@ -104,15 +103,14 @@ def effect_to_event(effect: fx.ServerEffect) -> dict[str, Any] | None:
                 "detail": departure.detail,
             }
 
-        case fx.RunStarted(position, members, elapsed_s, has_residual, async_applied):
+        case fx.RunStarted(position, members, elapsed_s, residual_checksum):
             return {
                 "event": "running",
                 "position": [position.term, position.round],
                 "recovered": position.round > 0,
                 "members": members,
                 "elapsed_s": round(elapsed_s, 3),
-                "has_residual": has_residual,
-                "async_applied": {incarnation.hex(): number for incarnation, number in async_applied.items()},
+                "residual_checksum": residual_checksum,
             }
 
         # The audit replays these two events, so they record the plan and the weights of each update.
@@ -128,15 +126,11 @@ def effect_to_event(effect: fx.ServerEffect) -> dict[str, Any] | None:
                 "digest": commit.digest,
                 "previous": commit.previous_digest,
                 "seconds": round(commit.duration_s, 6),
-                "buckets": [
-                    [(commit.roster[slot] or b"").hex() for slot in decode_bitmap(bitmap)] for bitmap in commit.bitmaps
-                ],
+                "buckets": [[commit.slots[slot].hex() for slot in decode_bitmap(bitmap)] for bitmap in commit.bitmaps],
             }
 
         case fx.RunFinished(reason):
             return {"event": "finished", "text": reason}
-        case fx.SteppedDown(detail):
-            return {"event": "stepped-down", "text": detail}
         case fx.LogLine(text):
             return {"event": "notice", "text": text}
         case _:

@@ -38,6 +38,7 @@ class InitialModelFile:
             raise ConfigError(f"--init-from {path} is not a readable safetensors file: {error}").with_hint(
                 "give a checkpoint, or a model that `loscar fetch` or safetensors.torch.save_model has written"
             ) from None
+        self.start_id = None if self._checkpoint is None else self._checkpoint.config.start_id
         for name, entry in self._entries.items():
             is_readable = self._checkpoint is None and entry["dtype"] in _NUMPY_DTYPES
             if is_readable and not np.isfinite(self._tensor_values(name)).all():

@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 from loscar_core.errors import ModelUnavailableError
 from loscar_core.protocol.global_model_replica import GlobalModelReplica
-from loscar_core.protocol.term_history import Position
+from loscar_core.protocol.position import Position
 from loscar_core.server import effects as fx
 from loscar_core.server.state_machine import ServerStateMachine
 from loscar_proto._generated import parameter_server_pb2 as pb

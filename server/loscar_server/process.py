@@ -17,7 +17,7 @@ import grpc
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
 
-from loscar_core.errors import InterruptedRunError, PortInUseError, ResourceError, ServerLostError
+from loscar_core.errors import InterruptedRunError, PortInUseError, ResourceError
 from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.config import run_id_from_name
 from loscar_core.server import effects as fx
@@ -73,8 +73,6 @@ def format_effect(effect: fx.ServerEffect) -> tuple[int, str] | None:
             return logging.DEBUG, text
         case fx.RunFinished(reason):
             return logging.INFO, f"run finished: {reason}"
-        case fx.SteppedDown(detail):
-            return logging.WARNING, f"this server stops, because another one has continued its run: {detail}"
 
         case fx.LogLine(text, is_debug=True):
             return logging.DEBUG, text
@@ -146,7 +144,7 @@ class ServerProcess:
         if line is not None:
             log.log(*line, extra={"is_in_status": isinstance(effect, fx.LogLine)})
         if self._event_log is not None:
-            self._event_log.record(effect, self.service.machine.terms.current)
+            self._event_log.record(effect, self.service.machine.term)
         if isinstance(effect, fx.RunStarted):
             if self._store is not None:  # The server may have adopted the run of its workers.
                 with suppress(ResourceError):  # The next checkpoint names the run too, and reports a full disk.
@@ -212,7 +210,7 @@ class ServerProcess:
         self._server = server
         if self._event_log is not None:
             self._event_log.write(
-                "serving", self.service.machine.terms.current, pid=os.getpid(), run=self.service.machine.run_id.hex()
+                "serving", self.service.machine.term, pid=os.getpid(), run=self.service.machine.run_id.hex()
             )
         self._timer_task = asyncio.create_task(self.service.run_timer(), name="tick")
         self._timer_task.add_done_callback(self._on_timer_done)
@@ -232,14 +230,8 @@ class ServerProcess:
             self.service.finished.set()
 
     async def wait_finished(self) -> None:
-        """Wait until the run has finished. If the timer task crashed, re-raise its exception.
-
-        Raises:
-            ServerLostError: This server stepped down.
-        """
+        """Wait until the run has finished. If the timer task crashed, re-raise its exception."""
         await self.service.finished.wait()
-        if self.service.step_down_reason is not None:
-            raise ServerLostError(self.service.step_down_reason)
         if self._timer_task is not None and self._timer_task.done():
             self._timer_task.result()
 
@@ -291,10 +283,7 @@ class ServerProcess:
             log.info("paused; this server had no run")
             return
         name = self.service.machine.run_name
-        if self._options.checkpoint_dir is None:
-            change = ""
-        else:
-            change = "" if self._options.resume is True else " with a plain --resume"
+        change = "" if self._options.checkpoint_dir is None or self._options.resume else " with --resume"
         is_saved = self._saver is not None and replica.position == self._saver.saved_position
         state = "which is saved" if is_saved else "which the workers hold"
         if self._saver is not None and self.service.machine.is_model_torn:
@@ -320,7 +309,6 @@ async def serve(
         True if the run was paused, False if it finished.
 
     Raises:
-        ServerLostError: The server stepped down.
         ResourceError: The last checkpoint could not be written.
     """
     loop = asyncio.get_running_loop()

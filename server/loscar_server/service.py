@@ -117,8 +117,7 @@ class ParameterService:
 
     Attributes:
         first_round: First round that this process committed; 0 until then.
-        finished: Set when the run finishes or this server steps down.
-        step_down_reason: Why this server stepped down, or None if it has not.
+        finished: Set when the run finishes.
         admission: Interceptor that the gRPC server must apply to the calls of all its services.
     """
 
@@ -136,7 +135,6 @@ class ParameterService:
         self.first_round = 0
         self.hosts: tuple[HostStatus, ...] = ()
         self.finished = asyncio.Event()
-        self.step_down_reason: str | None = None
         self.admission = AdmissionInterceptor(
             token, stream_limits or StreamLimits(), lambda: len(machine.members.by_peer)
         )
@@ -269,9 +267,6 @@ class ParameterService:
                 self._finished_s = self.clock()
                 self.finished.set()
                 self._stop_replicated.set()
-            case fx.SteppedDown(detail):
-                self.step_down_reason = detail
-                self.finished.set()
         self._on_effect(effect)
 
     def _load_kernels_if_worthwhile(self) -> None:

@@ -16,7 +16,7 @@ from loscar_core.compression.encoded_vector import EncodedVector
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.worker.contribution_log import ContributionRecord
-from loscar_core.worker.effects import AggregateUpdate, CatchUpUpdate, ModelUpdate, ResetUpdate
+from loscar_core.worker.effects import AggregateUpdate, CatchUpUpdate, ModelUpdate
 from loscar_lab.tasks.models import mlp
 
 SIZE = 4 * 2 + 2
@@ -31,19 +31,15 @@ def test_sent_contributions_round_trip(tmp_path: Path) -> None:
     """A truncated last record, as a killed process leaves it, is ignored."""
     path = tmp_path / f"w0.{'ab' * 16}.7.sent"
     records = [
-        ContributionRecord(
-            plan(1, SelectionKind.SWEEP), slice(0, 5), np.arange(5, dtype=np.float32), (), (), terms={1}
-        ),
-        ContributionRecord(
-            plan(2, SelectionKind.TOPK), np.arange(10, 15), np.full(5, 0.1, np.float32), (), (), terms={3}
-        ),
+        ContributionRecord(plan(1, SelectionKind.SWEEP), slice(0, 5), np.arange(5, dtype=np.float32), (), ()),
+        ContributionRecord(plan(2, SelectionKind.TOPK), np.arange(10, 15), np.full(5, 0.1, np.float32), (), ()),
     ]
     file = os.open(path, os.O_WRONLY | os.O_CREAT)
     for record in records:
-        write_sent(file, record, 7)
+        write_sent(file, record, 3, 7)
     os.close(file)
     loaded = list(read_sent(path))
-    assert [(t.incarnation.hex(), t.plan, t.term) for t in loaded] == [("ab" * 16, r.plan, *r.terms) for r in records]
+    assert [(t.incarnation.hex(), t.plan, t.term) for t in loaded] == [("ab" * 16, r.plan, 3) for r in records]
     assert all(t.sent.tobytes() == r.sent.tobytes() for t, r in zip(loaded, records, strict=True))
     for size in range(path.stat().st_size - 1, 0, -7):
         os.truncate(path, size)
@@ -103,13 +99,3 @@ def test_progress_discarded_after_a_long_absence_does_not_count(audited: Audited
     np.testing.assert_allclose(audited.audit_log.learned, np.ones(SIZE), atol=1e-6)
     audited.merge(CatchUpUpdate(None, before, after, None, long_absence=True), 1.75)
     np.testing.assert_allclose(audited.audit_log.learned, np.full(SIZE, 0.75), atol=1e-6)
-
-
-def test_reset_clears_the_audit_log(audited: AuditedModel) -> None:
-    audited.audit_log._num_recorded = 3
-    audited.step(1.0)
-    audited.merge(ResetUpdate(EMPTY), -7.0)
-    assert audited.audit_log.first_counted == 3
-    assert not audited.audit_log.learned.any()
-    audited.step(0.5)
-    np.testing.assert_allclose(audited.audit_log.learned, np.full(SIZE, 0.5), atol=1e-6)

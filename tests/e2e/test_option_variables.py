@@ -36,7 +36,7 @@ def test_command_line_overrides_variables(monkeypatch: pytest.MonkeyPatch) -> No
         monkeypatch.setenv(f"LOSCAR_{name}", value)
     args = parse("server", "--linger", "3")
     assert [args[name] for name in ("seed", "rounds", "linger", "split_work")] == ["0", "2", "3", False]
-    assert args["resume"] is True, "the run would be rolled back to round 1"
+    assert args["resume"] is True
     assert args["report_to"] == ["wandb", "tensorboard"]
     assert parse("server", "--report-to=wandb")["report_to"] == ["wandb"]
 

@@ -45,7 +45,7 @@ def test_restarted_worker_continues_from_all_steps_before_each_signal(processes:
     for count, number in enumerate(SIGNALS, start=1):
         worker = processes.loscar(*command, str(int(number)))
         assert worker.wait() == 128 + number, worker.err
-        assert departures(server, "w", count)[-1].reason == "left"
+        assert departures(server, "w", count)[-1].reason == ("left" if number == signal.SIGINT else "restarting")
         assert "Traceback" not in worker.err
     assert not model.exists()
     assert processes.loscar(*command).wait() == 0

@@ -203,9 +203,8 @@ def test_run_continues_as_workers_leave_for_different_reasons(processes: Process
     signaled[0].signal(signal.SIGTERM)
     signaled[1].signal(signal.SIGINT)
     assert [w.wait() for w in signaled] == [143, 130]
-    for process, name in zip(signaled, ("term", "int"), strict=True):
-        assert departures(server, name)[-1].reason == "left"
-        assert process.out == ""
+    assert [departures(server, name)[-1].reason for name in ("term", "int")] == ["restarting", "left"]
+    assert [process.out for process in signaled] == ["", ""]
     killed.signal_group(signal.SIGKILL)
     assert departures(server, "kill")[-1].reason == "stream-closed"
     wait_for_rounds(server.address)

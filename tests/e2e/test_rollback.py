@@ -5,7 +5,6 @@ from __future__ import annotations
 import signal
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +17,7 @@ from torch import nn
 import loscar
 from loscar_cli.main import main
 from loscar_core.errors import ConfigError, ModelMismatchError
-from loscar_server.checkpoint import choose_checkpoint_to_prune, read_checkpoint
+from loscar_server.checkpoint import read_checkpoint
 
 pytestmark = pytest.mark.timeout(120)
 
@@ -115,8 +114,6 @@ def test_invalid_sources_are_errors_that_change_nothing(tmp_path: Path, capsys: 
         (["--init-from", str(text)], "is not a readable safetensors file"),
         (["--init-from", str(tmp_path / "missing")], "is not a readable safetensors file"),
         (["--init-from", str(broken)], "tensor weight holds NaN"),
-        (["--checkpoint-dir", str(tmp_path), "--resume", "12"], "there is no such checkpoint"),
-        (["--checkpoint-dir", str(tmp_path), "--resume", str(broken)], "not a LOSCAR checkpoint"),
     ):
         assert main(["server", "--listen", "127.0.0.1:0", *flags]) == ConfigError.exit_code
         assert message in capsys.readouterr().err
@@ -158,67 +155,49 @@ def run(processes: Processes, tmp_path: Path) -> Checkpointed:
     return Checkpointed(processes, tmp_path / "checkpoints")
 
 
-@pytest.mark.parametrize(
-    "how", ["round", *(pytest.param(how, marks=pytest.mark.slow) for how in ("file", "deleted checkpoints"))]
-)
-def test_rollback_wins_over_live_and_returning_workers(
-    how: str, run: Checkpointed, caplog: pytest.LogCaptureFixture
+def test_run_that_starts_from_an_earlier_checkpoint_refuses_the_workers_of_the_old_run(
+    run: Checkpointed, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    dense = ["--density", "1", "--wire-dtype", "float32", "--divergence-factor", "off", "--sync-interval", "10ms"]
-    run.restart(*dense)
-    model, other = filled(1), filled(1)
-    live = loscar.join(run.address, model, name="live")
-    step_until(live, lambda: live.round > 2)
+    """The new run has the old name and no checkpoint yet, so that it could otherwise recover from these workers."""
+    run.restart("--density", "1", "--wire-dtype", "float32", "--divergence-factor", "off", "--sync-interval", "10ms")
+    model = filled(1)
+    old = loscar.join(run.address, model, name="old")
+    step_until(old, lambda: old.round > 2)
     run.restart("--resume")
     good = run.newest
-    good_round = read_checkpoint(good).replica.position.round
     for tensor in model.state_dict().values():
         tensor.fill_(5)
-    step_until(live, lambda: live.round > good_round + 5)
-    paused = loscar.join(run.address, other, name="paused")
-    paused.set_address("127.0.0.1:1")  # It keeps its state, and does not find the next server.
-    assert values_of(other) == {5}
+    step_until(old, lambda: old.round > read_checkpoint(good).replica.position.round + 5)
 
-    if how == "deleted checkpoints":
-        assert run.server is not None
-        run.server.signal(signal.SIGTERM)
-        run.server.wait()
-        run.newest.unlink()
-        run.server = None
-    choice = {"round": [str(good_round)], "file": [good.name], "deleted checkpoints": []}[how]
-    run.restart("--resume", *choice).wait_for_output(f"rolling the run back to round {good_round}")
-    assert len(list(run.directory.glob("abandoned/state-*"))) == (how != "deleted checkpoints")
-    step_until(live, lambda: values_of(model) == {1})
-    assert f"the run was restarted from round {good_round}: worker live discards its own state" in caplog.text
-    live.close()
+    old_directory, run.directory = run.directory, tmp_path / "again"
+    server = run.restart("--resume", "--init-from", str(good))
+    server.wait_for_output("worker old belongs to the run that --init-from has replaced")
+    old.close()
+    loscar.join(run.address, model, name="old").close()
+    assert values_of(model) == {1}
 
-    # The rollback also holds if the server crashes, and a worker with the abandoned state is the first to return.
-    run.restart("--resume", stop_signal=signal.SIGKILL)
-    paused.set_address(run.address)
-    with paused:
-        assert paused.finish()
-    assert values_of(other) == {1}
+    # In the old directory, --resume would silently continue the old run.
+    flags = ["--checkpoint-dir", str(old_directory), "--resume", "--init-from", str(good)]
+    assert main(["server", "--listen", "127.0.0.1:0", *flags]) == ConfigError.exit_code
+    assert "choose another --checkpoint-dir" in capsys.readouterr().err
 
 
-def test_finished_run_is_extended_only_by_a_higher_limit(
-    run: Checkpointed, processes: Processes, tmp_path: Path
-) -> None:
-    model = tmp_path / "model.safetensors"
-    worker = ["join", "--task", "digits", run.address, "--run-name", "mine", "--save-model", str(model)]
+def test_finished_run_is_extended_by_a_new_run_from_its_checkpoint(run: Checkpointed, tmp_path: Path) -> None:
     run.restart("--rounds", "3")
-    assert processes.loscar(*worker).wait() == 0
-    first = load_file(model)
+    with loscar.join(run.address, filled(3)) as session:
+        step_until(session, lambda: session.finished)
+    last = run.newest
 
-    run.restart("--resume", "--rounds", "2", "--seed", "7").wait_for_output("To continue it, raise --rounds")
-    assert run.server is not None
-    run.server.wait_for_output("--seed 7 (the run has 0)")
-    wait_until(lambda: status_of(run.address).phase == "finished", "the restarted server to announce the end")
+    server = run.restart("--resume", "--rounds", "12", "--seed", "7")
+    server.wait_for_output(f"To train it further, start a new run with --init-from {last}")
+    server.wait_for_output("--seed 7 (the run has 0)")
 
-    server = run.restart("--resume", "--rounds", "12")
-    assert processes.loscar(*worker).wait() == 0
-    server.wait_for_output("--rounds changes from 3 to 12")
+    run.directory, model = tmp_path / "longer", filled(0)
+    run.restart("--rounds", "12", "--init-from", str(last))
+    with loscar.join(run.address, model) as session:
+        assert values_of(model) == {3}
+        step_until(session, lambda: session.finished)
     assert status_of(run.address).round == 13
-    assert not torch.equal(first["0.weight"], load_file(model)["0.weight"])
 
 
 def test_run_that_is_stopped_without_workers_stays_finished(run: Checkpointed) -> None:
@@ -238,55 +217,3 @@ def test_run_that_is_stopped_without_workers_stays_finished(run: Checkpointed) -
     server.wait_for_output("so this server only serves its model")
     # A server announces the end only after it has saved it.
     wait_until(lambda: status_of(run.address).phase == "finished", "the restarted server's status")
-
-
-@pytest.mark.parametrize("num_written", [30, 1000, 40_000])
-def test_retention_keeps_a_checkpoint_not_much_older_than_any_moment(num_written: int) -> None:
-    rounds: list[int] = []
-    for newest in range(num_written):
-        rounds.insert(0, newest)
-        if len(rounds) > 10:
-            del rounds[choose_checkpoint_to_prune(rounds)]
-    ages = [rounds[0] - round_ for round_ in rounds]
-    assert ages[:3] == [0, 1, 2]
-    assert ages[-1] == num_written - 1
-    assert max(older / newer for newer, older in pairwise(ages[2:])) < 16
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("shards", [1, 2])
-def test_extension_and_restarted_worker_continue_the_step_count(
-    shards: int, processes: Processes, tmp_path: Path
-) -> None:
-    def start_servers(max_steps: int, *other_shards: str) -> list[Server]:
-        return [
-            processes.server(
-                *("--min-workers", "1", "--run-name", "counted", "--shard", f"{index}/{shards}", "--resume"),
-                *("--checkpoint-dir", str(tmp_path / str(index)), "--linger", "0s", "--local-steps", "1000"),
-                *(other_shards if index else ("--max-steps", str(max_steps))),
-            )
-            for index in range(shards)
-        ]
-
-    def train(session: loscar.Session, model: nn.Module, steps: int) -> None:
-        for _ in range(steps):
-            for parameter in model.parameters():
-                parameter.data += 0.01
-            session.step()
-
-    servers, model = start_servers(40), filled(0)
-    with loscar.join(";".join(server.address for server in servers), model) as session:
-        train(session, model, 40)
-    for server in servers:
-        assert server.wait() == 0
-
-    address = ";".join(server.address for server in start_servers(100, "--resume", "1000"))
-    session = loscar.join(address, model)
-    assert session.progress == 0.4
-    train(session, model, 10)
-    assert session.progress == 0.5  # No round has included these ten steps yet.
-    assert session.drain(timeout_s=60)
-    session.close()
-    session = loscar.join(address, model)
-    assert session.progress == 0.5
-    session.close()

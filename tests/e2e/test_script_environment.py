@@ -66,7 +66,7 @@ def test_script_that_imports_torch_in_a_thread_joins_and_leaves_on_sigterm(proce
     worker = processes.loscar("join", server.address, "--", sys.executable, "-c", script)
     assert worker.wait() == 128 + signal.SIGTERM, worker.err
     [departure] = status_of(server.address).departures
-    assert departure.reason == "left"
+    assert departure.reason == "restarting"
 
 
 @pytest.mark.slow

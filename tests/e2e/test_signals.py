@@ -57,7 +57,7 @@ def test_processes_survive_a_closed_log_pipe(processes: Processes, tmp_path: Pat
         wait_until(lambda: metrics.exists() and '"phase":"running"' in metrics.read_text(), "the run starts")
         run.send_signal(signal.SIGHUP)
         assert worker.wait(DEADLINE_S) == 128 + signal.SIGHUP
-        assert departures(server, "w")[-1].reason == "left"
+        assert departures(server, "w")[-1].reason == "restarting"
         assert run.wait(DEADLINE_S) == 128 + signal.SIGHUP
     finally:
         for process in (worker, run):

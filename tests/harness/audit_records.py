@@ -46,6 +46,6 @@ def _final_record(worker: SimWorker) -> FinalRecord:
     replica, contribution_log = worker.engine.replica, worker.engine.contribution_log
     values: dict[str, Any] = {"name": worker.name, "steps": worker.steps, "reconnects": 0, "digest": replica.digest}
     values |= {"position": [replica.position.term, replica.position.round]}
-    values |= {"counted": (_file_name(worker.engine.membership.incarnation), 0, contribution_log.sent)}
+    values |= {"file": _file_name(worker.engine.membership.incarnation)}
     values |= {"contributions": {"sent": contribution_log.sent, "included": contribution_log.included}}
     return FinalRecord(values, worker.live.astype(np.float64), replica.vector, worker.progress)

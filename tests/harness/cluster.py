@@ -19,13 +19,13 @@ from typing import Any
 
 import numpy as np
 from invariants import InvariantChecker
-from oracle import ObservedContribution, Oracle
+from oracle import Oracle
 from sim_worker import SimWorker, Stream, Vector
 from split_loop import SplitLoop
 
 from loscar._torch.flat_model import FlatModel
 from loscar_core.compression.dtypes import WireDtype
-from loscar_core.errors import LoscarError, RoundMismatchError
+from loscar_core.errors import LoscarError
 from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.messages import Goodbye, WorkerMessage, make_incarnation_id
@@ -85,6 +85,7 @@ class Cluster(InvariantChecker):
         self.streams: dict[int, Stream] = {}
         self.broken_streams: list[Stream] = []
         self.checkpoints: list[SavedState] = []
+        self.refused: list[SimWorker] = []  # Workers whose replica the current server does not accept.
         self.zombies: list[ServerStateMachine] = []
         self._idle: dict[ServerStateMachine, float] = {}
         """Time until which each server has nothing to do unless an event reaches it."""
@@ -117,15 +118,11 @@ class Cluster(InvariantChecker):
             sizes=self.limits.sizes,
         )
         steps = np.random.default_rng([self.seed, len(self.workers) + 1])
-        worker = SimWorker(model, view, engine, steps, lambda: self.now, self._record_contribution)
+        worker = SimWorker(model, view, engine, steps, lambda: self.now, self.oracle)
         if self.config.steps is not None:
             worker.loop = SplitLoop(self.config.steps, worker.session.cursor)
         self.workers.append(worker)
         return worker
-
-    def _record_contribution(self, contribution: ObservedContribution) -> None:
-        if self.oracle is not None:
-            self.oracle.record(contribution)
 
     def connect(self, worker: SimWorker, server: ServerStateMachine | None = None) -> Stream:
         self._peers += 1
@@ -228,7 +225,7 @@ class Cluster(InvariantChecker):
                 case _:
                     self.events.append(effect)
                     if (line := effect_to_event(effect)) is not None:
-                        self.log.append({"term": server.terms.current, **line})
+                        self.log.append({"term": server.term, **line})
                     self.on_server_effect(server, effect)
 
     def _close(self, peer: int, error: LoscarError | None, goodbye: Goodbye | None) -> None:
@@ -244,6 +241,8 @@ class Cluster(InvariantChecker):
             return
         self._worker_lost(stream)
         if isinstance(error, self.retried_errors):
+            if stream.server is self.server and " holds round " in str(error):
+                self.refused.append(stream.worker)
             return
         stream.worker.error = error
         if not isinstance(error, self.expected_errors):
@@ -284,11 +283,7 @@ class Cluster(InvariantChecker):
         if not stream.wire:
             return
         message = stream.wire.popleft()
-        try:
-            worker.receive(message)
-        except RoundMismatchError:
-            self.cut(worker)
-            return
+        worker.receive(message)
         self.on_worker_event(worker)
         if stream.closing and not stream.down and worker.stream is stream:
             self._worker_lost(stream)
@@ -392,7 +387,7 @@ class Cluster(InvariantChecker):
         if self.server is not None:
             s = self.server
             lines.append(
-                f"server {s.phase} term {s.terms.current} "
+                f"server {s.phase} term {s.term} "
                 f"round {s.current_round and (s.current_round.plan, s.current_round.slots)}"
             )
             lines += [

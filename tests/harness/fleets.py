@@ -93,8 +93,8 @@ class FaultyFleet(FleetSimulation):
     def steps_of(self, index: int) -> int:
         return self._workers[index].session.stats.steps
 
-    def restart_server(self, at_s: float) -> None:
-        """Replace the server at this time by one that knows nothing, and let the workers reconnect a second later."""
+    def restart_server(self, at_s: float, outage_s: float = 1.0) -> None:
+        """Replace the server at this time by one that knows nothing, and let the workers reconnect after the outage."""
 
         def kill() -> None:
             for worker in self._workers:
@@ -104,7 +104,7 @@ class FaultyFleet(FleetSimulation):
             self._server = ServerStateMachine(plan.config, plan.server_limits, RUN_ID, self._events.now)
             self._network._server = self._server
             for worker in self._workers:
-                self._events.call_later(1.0, partial(self._network.connect, worker))
+                self._events.call_later(outage_s, partial(self._network.connect, worker))
 
         self._events.call_at(at_s, kill)
 

@@ -10,7 +10,6 @@ from typing import Any
 from fleets import LINK
 
 from loscar_cli.link_spec import parse_links
-from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.config import RunConfig
 from loscar_core.server.effects import LogLine, ServerEffect
 from loscar_core.server.state_machine import ServerStateMachine
@@ -25,14 +24,12 @@ class InterruptedRun(Simulation):
     Attributes:
         log: The server's log lines.
         steps: Steps taken by all processes of each worker.
-        checkpoint: The state that `save` has recorded.
     """
 
     def __init__(self, task: Task, step_s: Sequence[float], config: RunConfig, link: str = LINK, **plan: Any) -> None:
         count = len(step_s)
         self.log: list[str] = []
         self.steps = [0] * count
-        self.checkpoint: SavedState | None = None
         self._idle: set[int] = set()
         super().__init__(SimulationPlan(task, config, count, tuple(parse_links(link, count)), tuple(step_s), **plan))
 
@@ -93,13 +90,7 @@ class InterruptedRun(Simulation):
     def stop(self, time_s: float) -> None:
         self.at(time_s, lambda: self._network.apply_effects(self._server.request_stop("enough", time_s)))
 
-    def save(self, time_s: float) -> None:
-        def save() -> None:
-            *_, self.checkpoint = self._server.iter_saved_state()
-
-        self.at(time_s, save)
-
-    def restart_server(self, time_s: float, *, roll_back: bool = False, **limits: Any) -> None:
+    def restart_server(self, time_s: float, **limits: Any) -> None:
         """Replace the server by one with other `limits`, to which the connected workers return a second later."""
 
         def restart() -> None:
@@ -109,9 +100,8 @@ class InterruptedRun(Simulation):
                     worker.session.on_disconnect()
                     self._events.call_later(1.0, partial(self._network.connect, worker))
             self._network._streams.clear()
-            saved = self.checkpoint.with_restart_generation(1) if roll_back and self.checkpoint else None
             config = replace(self._plan.config, **limits)
-            self._server = ServerStateMachine(config, self._plan.server_limits, RUN_ID, time_s, saved)
+            self._server = ServerStateMachine(config, self._plan.server_limits, RUN_ID, time_s)
             self._network._server = self._server
 
         self.at(time_s, restart)

@@ -6,20 +6,21 @@ import math
 from dataclasses import dataclass, field
 
 import numpy as np
-from oracle import Node, Oracle, is_applied_after
+from oracle import Node, Oracle
 from sim_worker import SimWorker, Stream
 
 from loscar._torch.flat_model import FlatModel
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.methods.loscar_sgd import MergeKind
+from loscar_core.protocol.bitmaps import has_bit
 from loscar_core.protocol.config import FinalRound
 from loscar_core.protocol.round_plan import RoundKind, ends_with_async_round
-from loscar_core.selection.selectors import as_indices
 from loscar_core.server import effects as fx
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
 from loscar_core.server.membership.member import MemberState
 from loscar_core.server.state import ServerPhase
 from loscar_core.server.state_machine import ServerStateMachine
+from loscar_core.worker.effects import AggregateUpdate
 
 
 @dataclass
@@ -47,7 +48,6 @@ class InvariantChecker:
         missed_rounds_limit: Number of consecutive rounds that a connected member may miss, or None for no limit.
         max_missed_rounds: Largest number of consecutive rounds that any member has missed.
         expect_all_progress: Whether the final model must include all progress of every finished worker.
-        durable_states: States that must be ancestors of the final state.
     """
 
     server: ServerStateMachine | None
@@ -65,8 +65,6 @@ class InvariantChecker:
 
     def __init__(self) -> None:
         self._observations: dict[ServerStateMachine, ServerObservations] = {}
-        self._terms: dict[bytes, int] = {}
-        self.durable_states: list[Node] = []
 
     @property
     def finished(self) -> bool:
@@ -77,23 +75,15 @@ class InvariantChecker:
         engine = worker.engine
         if self.oracle is None or not engine.run.initialized or worker.crashed:
             return
-        replica, contribution_log = engine.replica, engine.contribution_log
-        if ends_with_async_round(replica.history.last(1)) or is_applied_after(
-            replica.inclusion.entry_for(engine.membership.incarnation), replica
-        ):
+        replica, contribution_log, incarnation = engine.replica, engine.contribution_log, engine.membership.incarnation
+        spent = self.oracle.spent_by(engine)
+        assert contribution_log.sent == len(self.oracle.contributions.get(incarnation, []))
+        assert contribution_log.included == spent.num_included, "included"
+        if ends_with_async_round(replica.history.last(1)):
             return  # This state is private to a straggler.
         node = self.oracle.node_of(replica)
         assert node is not None, f"{worker.name} holds {replica.position}, which nobody committed"
         self.oracle.check_equal(replica, node, worker.name)
-        assert engine.progress.term >= self._terms.get(engine.membership.incarnation, 0), "the worker's term decreased"
-        self._terms[engine.membership.incarnation] = engine.progress.term
-        contributions = self.oracle.contributions.get(engine.membership.incarnation, [])
-        assert contribution_log.sent == len(contributions)
-        assert contribution_log.included == node.count.get(engine.membership.incarnation, 0), "included"
-        assert (
-            contribution_log.deferred + contribution_log.outstanding == len(contributions) - contribution_log.included
-        )
-        assert min(contribution_log.included, contribution_log.deferred, contribution_log.outstanding) >= 0
         if worker.finished and engine.run.config is not None and engine.run.config.final_round is FinalRound.DENSE:
             assert worker.live.tobytes() == replica.vector.tobytes(), "the final local model is not the global model"
             return
@@ -103,14 +93,12 @@ class InvariantChecker:
             and engine.run.config is not None
             and engine.run.config.merge is MergeKind.DELAY_CORRECTED
         ):
-            # If a server loses the residual, the progress in it returns to the workers.
-            sums, zeros = (node.included_sum, node.content.in_model), np.zeros(merged.size)
-            included = np.stack([by_owner.get(engine.membership.incarnation, zeros) for by_owner in sums])
-            error = merged - replica.vector.astype(np.float64) - worker.progress + included
-            for plan in [ancestor.plan for ancestor in node.chain() if ancestor.plan is not None]:
-                if plan.kind is RoundKind.FINAL:  # The global model replaced the local values here.
-                    error[:, as_indices(plan.indexer(engine.run.config.seed, merged.size))] = 0
-            worst = float(np.abs(error).max(1).min())
+            error = merged - replica.vector.astype(np.float64) - worker.progress + spent.values
+            error[worker.overwritten] = 0
+            for update in worker.updates:
+                if isinstance(update, AggregateUpdate) and update.plan.kind is RoundKind.FINAL:
+                    error[update.plan.indexer(engine.run.config.seed, merged.size)] = 0
+            worst = float(np.abs(error).max())
             scale = 1 + float(np.abs(worker.progress).max()) / 10
             assert worst <= self.tolerance * scale, (
                 f"{worker.name} at {replica.position}: the progress is off by {worst}"
@@ -146,20 +134,17 @@ class InvariantChecker:
             assert ended, f"{worker.name} has not ended"
         last = self.check_server(self.server)
         self._check_last_steps(last)
-        for node in self.durable_states:
-            assert node in last.chain(), f"{node.position}, which a majority held when its server died, is lost"
 
     def _check_last_steps(self, last: Node) -> None:
         """Check that no worker trained after its final contribution, since the global model overwrites such steps."""
+        assert self.oracle is not None
         if last.plan is None or last.plan.kind is not RoundKind.FINAL:
             return
         ends = [
             {t.incarnation for t in n.newly_included} for n in last.chain() if n.plan and n.plan.kind is last.plan.kind
         ]
         for worker in self.workers:
-            included = last.included_sum.get(
-                worker.engine.membership.incarnation
-            )  # None if the worker joined at the very end.
+            spent = self.oracle.spent_by(worker.engine)  # It is empty if the worker joined at the very end.
             if worker.joined_round and not all(worker.engine.membership.incarnation in end for end in ends):
                 continue  # The worker joined after the final rounds had begun.
             if ends_with_async_round(worker.engine.replica.history.last(1)):
@@ -168,9 +153,9 @@ class InvariantChecker:
             skipped = f"{lacks}: it has taken no steps", f"{lacks}: its script or its connection stood still at the end"
             if any(isinstance(event, fx.LogLine) and event.text.startswith(skipped) for event in self.events):
                 continue  # The worker was idle, or passed the deadline of split work, and the server logged that.
-            if self.expect_all_progress and worker.finished and included is not None:
+            if self.expect_all_progress and worker.finished and spent.num_included:
                 lost, largest = (
-                    float(np.abs(values).max()) for values in (worker.progress - included, worker.progress)
+                    float(np.abs(values).max()) for values in (worker.progress - spent.values, worker.progress)
                 )
                 last_plans = {
                     sent.plan
@@ -201,7 +186,9 @@ class InvariantChecker:
         missed = self._observations_of(server).missed
         for peer, member in server.members.by_peer.items():
             if peer in self.streams:
-                included = server.replica.inclusion.entry_for(member.incarnation).round == effect.position.round
+                included = effect.slots.get(member.slot) == member.incarnation and any(
+                    has_bit(bitmap, member.slot) for bitmap in effect.bitmaps
+                )
                 missed[peer] = 0 if included else missed.get(peer, 0) + 1
                 self.max_missed_rounds = max(self.max_missed_rounds, missed[peer])
                 assert self.missed_rounds_limit is None or missed[peer] <= self.missed_rounds_limit, (

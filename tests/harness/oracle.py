@@ -5,34 +5,35 @@ The oracle records every contribution and observes the server's effects. It reco
 a, the checked properties are:
 
 (a) c + e equals the parent's c + e plus the aggregate of the new synchronous and straggler updates δ̂, bit for bit.
-(b) x − a equals the worker's steps minus its contributions that the replica's state includes.
+(b) x − a equals the worker's steps minus its contributions that any server has included, and minus those that were in
+    flight when it changed servers. No progress can thus be sent again once any state may include it.
 (c) Replicas of the same state are bitwise equal.
 (d) A state's round follows its parent's round, and no state includes a contribution twice.
-(e) The contribution log counts the included, deferred and outstanding contributions correctly.
+(e) The contribution log counts the included and deferred contributions correctly.
 """
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Hashable, Sequence
+from collections import defaultdict
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
 import numpy as np
 from chaos_run import accounting
 from chaos_run.accounting import Accountant, AppliedAsyncUpdate, CommittedRound, Float64Array, StateContent
 
+from loscar_core.protocol.bitmaps import decode_bitmap
 from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.global_model_replica import Floats, GlobalModelReplica
-from loscar_core.protocol.inclusion_table import InclusionEntry, decode_bitmap
+from loscar_core.protocol.position import Position
 from loscar_core.protocol.round_plan import RoundPlan
-from loscar_core.protocol.term_history import Position, TermHistory
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.server import effects as fx
 from loscar_core.server.state_machine import ServerStateMachine
 from loscar_core.worker.contribution_log import ContributionRecord
 from loscar_core.worker.state_machine import WorkerStateMachine
 
-Key = tuple[Position, int, frozenset[tuple[bytes, InclusionEntry]]]
+Key = tuple[Position, int, bytes]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -49,7 +50,7 @@ class ObservedContribution(accounting.SentContribution):
             bucket = record.buckets[message.bucket]
             if bucket.is_buffer and message.values:
                 buffers[bucket.start : bucket.stop] = np.frombuffer(message.values, "<f4")
-        (term,), incarnation = record.terms, engine.membership.incarnation
+        term, incarnation = engine.progress.term, engine.membership.incarnation
         return cls(incarnation, record.plan, term, engine.replica.digest, record.sent.copy(), incarnation, buffers)
 
 
@@ -60,8 +61,6 @@ class Node:
     Attributes:
         content: Breakdown of the state, with the server's residual at that time and an empty `included`.
         newly_included: Bucket bitmap of each contribution that was included since the parent state.
-        included_sum: Sum of the included contributions, by incarnation.
-        count: Number of fully or partly included contributions, by incarnation.
     """
 
     position: Position
@@ -70,19 +69,7 @@ class Node:
     plan: RoundPlan | None
     content: StateContent
     buffers: Floats
-    table: dict[bytes, InclusionEntry]
-    term_history: TermHistory
     newly_included: dict[accounting.SentContribution, int]
-    included_sum: dict[Hashable, Float64Array] = field(init=False)
-    count: Counter[bytes] = field(init=False)
-
-    def __post_init__(self) -> None:
-        content = self.content
-        self.included_sum = {
-            owner: content.total_of(owner) for owner in content.in_model.keys() | content.in_residual.keys()
-        }
-        self.count = Counter(taken.incarnation for taken in self.newly_included)
-        self.count += Counter() if self.parent is None else self.parent.count
 
     def chain(self) -> list[Node]:
         """Return the states from the start of the run up to this one."""
@@ -101,8 +88,16 @@ class TrackedServer:
     state: GlobalModelReplica
     node: Node
     content: StateContent
-    table: dict[bytes, InclusionEntry]
     newly_included: set[accounting.SentContribution] = field(default_factory=set)
+
+
+@dataclass
+class Spent:
+    """What a worker must have subtracted from its progress for its first `num_resolved` contributions."""
+
+    values: Float64Array
+    num_resolved: int = 0
+    num_included: int = 0
 
 
 class Oracle:
@@ -114,6 +109,8 @@ class Oracle:
         self.nodes: dict[tuple[Position, int], Node] = {}
         self.contributions: dict[bytes, list[ObservedContribution]] = {}
         self.adoptions = 0
+        self._spent_masks: dict[accounting.SentContribution, int] = defaultdict(int)
+        self._spent: dict[bytes, Spent] = defaultdict(lambda: Spent(np.zeros(num_parameters)))
         self._bucket_args = seed, num_parameters, buffer_size, sizes
         self._accountant = Accountant(seed, num_parameters, sizes)
         self._tracked: dict[int, TrackedServer] = {}
@@ -122,6 +119,33 @@ class Oracle:
     def record(self, taken: ObservedContribution) -> None:
         self.contributions.setdefault(taken.incarnation, []).append(taken)
         self._accountant.record(taken)
+
+    def on_server_changed(self, in_flight: ObservedContribution) -> None:
+        """Record that a worker has caught up with another server while this contribution was in flight."""
+        self._spent_masks[in_flight] = -1
+
+    def spent_by(self, engine: WorkerStateMachine) -> Spent:
+        """Return the sum of a worker's contributions that it must not send again, except for the one in flight."""
+        spent = self._spent[engine.membership.incarnation]
+        contributions = self.contributions.get(engine.membership.incarnation, [])
+        for taken in contributions[
+            spent.num_resolved : len(contributions) - (engine.contribution_log.record is not None)
+        ]:
+            spent.values[self._accountant.indices_of(taken)] += self._accountant.values_in(
+                taken, self._spent_masks[taken]
+            )
+            spent.num_resolved += 1
+            spent.num_included += self._spent_masks[taken] != 0
+        return spent
+
+    def count_lost(self, incarnation: bytes, last: Node) -> int:
+        """Count a worker's synchronous contributions that it will not send again, although `last` lacks some values."""
+        included = {taken: mask for node in last.chain() for taken, mask in node.newly_included.items()}
+        return sum(
+            bool(self._accountant.values_in(taken, self._spent_masks[taken] & ~included.get(taken, 0)).any())
+            for taken in self.contributions.get(incarnation, [])
+            if not taken.plan.kind.is_async
+        )
 
     def node_of(self, state: GlobalModelReplica) -> Node | None:
         return self.nodes.get((state.position, state.digest))
@@ -138,41 +162,39 @@ class Oracle:
         return tracked
 
     def _adopted(self, machine: ServerStateMachine, state: GlobalModelReplica) -> TrackedServer:
-        node, table = self.node_of(state), state.inclusion.entries()
-        if node is None:
-            assert state.position.round == 0, f"a server took over {state.position}, which nobody committed"
+        if state.position.round == 0:
             content = self._accountant.initial(state.vector)
-            node = self._add_node(state, None, None, content)
-            return TrackedServer(state, node, content, table)
+            return TrackedServer(state, self._add_node(state, None, None, content), content)
+        node = self.node_of(state)
+        assert node is not None, f"a server took over {state.position}, which nobody committed"
+        assert machine.term > state.position.term, "a server continues the term of its predecessor"
         self.adoptions += 1
-        assert machine.handler.aggregator is not None
-        content, newly_included = self._saved.get(_key(state), (node.content, set[accounting.SentContribution]()))
-        if machine.handler.aggregator.residual_lost_round >= state.position.round:
-            content, newly_included = node.content, set()
+        saved = self._saved.get(_key(state, machine.residual))
+        content, newly_included = saved or (node.content, set[accounting.SentContribution]())
         content = content.copy()
         for ancestor in node.chain():
             content.included |= ancestor.newly_included
         content.included |= dict.fromkeys(newly_included, -1)
-        if machine.handler.aggregator.residual_lost_round >= state.position.round:
+        if saved is None:
             self._accountant.drop_residual(content)
-        return TrackedServer(state, node, content, table, newly_included.copy())
+        return TrackedServer(state, node, content, newly_included.copy())
 
     def on_checkpoint(self, machine: ServerStateMachine, state: SavedState) -> None:
         """Record that a server saved a checkpoint, which includes its residual."""
         tracked = self.track(machine)
-        self._saved[_key(state.replica)] = _copy_without_included(tracked.content), tracked.newly_included.copy()
+        self._saved[_key(state.replica, state.residual)] = (
+            _copy_without_included(tracked.content),
+            tracked.newly_included.copy(),
+        )
 
     def _add_node(
         self, state: GlobalModelReplica, plan: RoundPlan | None, parent: TrackedServer | None, content: StateContent
     ) -> Node:
-        key, table = (state.position, state.digest), {} if parent is None else parent.table.copy()
-        assert key not in self.nodes, f"{state.position} was committed twice"
+        key = state.position, state.digest
         before = None if parent is None else parent.node
         newly_included = {} if parent is None else {taken: content.included[taken] for taken in parent.newly_included}
         content_copy, buffers = _copy_without_included(content), state.buffers.copy()
-        node = self.nodes[key] = Node(
-            *key, before, plan, content_copy, buffers, table, state.term_history, newly_included
-        )
+        node = self.nodes[key] = Node(*key, before, plan, content_copy, buffers, newly_included)
         return node
 
     def on_effects(self, machine: ServerStateMachine, effects: Sequence[fx.ServerEffect]) -> None:
@@ -184,12 +206,12 @@ class Oracle:
         assert not any(any(map(any, commit.bitmaps)) for commit in commits[1:]), "nobody knew of this round"
         for effect in effects:
             match effect:
-                case fx.AsyncUpdateApplied(position, plan, weights, incarnation, base):
+                case fx.AsyncUpdateApplied(_, plan, weights, incarnation, base):
                     tracked = self.track(machine)
-                    update = AppliedAsyncUpdate(incarnation, plan, machine.terms.current, weights, base)
-                    tracked.newly_included.add(self._accountant.apply_async_update(tracked.content, update))
-                    num_buckets = len(plan.buckets(*self._bucket_args))
-                    tracked.table[incarnation] = InclusionEntry(position.round, (1 << num_buckets) - 1, plan.round)
+                    update = AppliedAsyncUpdate(incarnation, plan, machine.term, weights, base)
+                    taken = self._accountant.apply_async_update(tracked.content, update)
+                    tracked.newly_included.add(taken)
+                    self._spent_masks[taken] = -1
                 case fx.RoundCommitted():
                     self._committed(machine, self.track(machine), effect)
         tracked = self.track(machine)
@@ -204,14 +226,12 @@ class Oracle:
         content, parent = tracked.content, tracked.node
         assert r.position.round == parent.position.round + 1
         assert r.position.term >= parent.position.term
-        contributors = tuple(tuple(r.roster[slot] or b"" for slot in decode_bitmap(bitmap)) for bitmap in r.bitmaps)
-        self._accountant.commit_round(content, CommittedRound(r.plan, machine.terms.current, r.weights, contributors))
+        contributors = tuple(tuple(r.slots[slot] for slot in decode_bitmap(bitmap)) for bitmap in r.bitmaps)
+        self._accountant.commit_round(content, CommittedRound(r.plan, machine.term, r.weights, contributors))
         for bucket, members, weights in zip(r.plan.buckets(*self._bucket_args), contributors, r.weights, strict=True):
             if bucket.is_buffer:
                 span = slice(bucket.start, bucket.stop)
-                taken = [
-                    self._accountant.find(incarnation, r.plan, machine.terms.current)[-1] for incarnation in members
-                ]
+                taken = [self._accountant.find(incarnation, r.plan, machine.term)[-1] for incarnation in members]
                 known = parent.buffers[span]
                 reported = [item.buffers[span] for item in taken if isinstance(item, ObservedContribution)]
                 values = [np.where(np.isnan(item), known, item) for item in reported]
@@ -227,9 +247,9 @@ class Oracle:
                     mean = state.buffers[span].clip(np.min(bounds, axis=0), np.max(bounds, axis=0))
                 np.testing.assert_allclose(state.buffers[span], mean, rtol=0, atol=1e-4)
         for incarnation in {incarnation for members in contributors for incarnation in members}:
-            mask = sum(1 << index for index, members in enumerate(contributors) if incarnation in members)
-            tracked.table[incarnation] = InclusionEntry(r.position.round, mask)
-            tracked.newly_included.add(self._accountant.find(incarnation, r.plan, machine.terms.current)[-1])
+            contribution = self._accountant.find(incarnation, r.plan, machine.term)[-1]
+            tracked.newly_included.add(contribution)
+            self._spent_masks[contribution] |= content.included[contribution]
         tracked.node, tracked.newly_included = self._add_node(state, r.plan, tracked, content), set()
 
     # --- checks ---------------------------------------------------------------------------------------------
@@ -238,15 +258,6 @@ class Oracle:
         """Check property (c): the replica is bitwise equal to the state that it claims to hold."""
         assert state.vector.tobytes() == node.content.vector.tobytes(), f"{holder}: the vector at {state.position}"
         assert state.buffers.tobytes() == node.buffers.tobytes(), f"{holder}: the buffers at {state.position}"
-        # A straggler learns at once of updates applied after the round. Other workers learn with the next commit.
-        newer = {i: entry for i, entry in state.inclusion.entries().items() if is_applied_after(entry, state)}
-        assert state.inclusion.entries() == node.table | newer, f"{holder}: the inclusion table at {state.position}"
-        assert state.term_history == node.term_history, f"{holder}: the term history at {state.position}"
-
-
-def is_applied_after(entry: InclusionEntry, state: GlobalModelReplica) -> bool:
-    """Return whether `entry` is a straggler update that was applied after the last round of `state`."""
-    return entry.async_round > 0 and entry.round == state.position.round
 
 
 def _copy_without_included(content: StateContent) -> StateContent:
@@ -254,5 +265,5 @@ def _copy_without_included(content: StateContent) -> StateContent:
     return replace(content, included={}).copy()
 
 
-def _key(state: GlobalModelReplica) -> Key:
-    return state.position, state.digest, frozenset(state.inclusion.entries().items())
+def _key(state: GlobalModelReplica, residual: Floats | None) -> Key:
+    return state.position, state.digest, b"" if residual is None else residual.tobytes()

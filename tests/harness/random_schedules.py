@@ -1,12 +1,7 @@
 """Random schedules: in-memory runs with seeded disconnects and crashes, checked against the oracle throughout.
 
-The schedules respect the protocol's fault assumption (`_Schedule._can_recover`). A server dies only while more than
-half of the initialized workers hold the latest round or the one before, and the workers further behind are too few
-to form a majority of the last round that they saw. The most advanced worker has then pruned nothing that could still
-be undone. Without this assumption, a recovery may lose progress, which it reports.
-
-A worker that is a majority by itself does not return to a stale server, because both servers would then continue the
-run ("A stale server" in proto/SPEC.md).
+A server may die at any time. The oracle checks that nothing ever counts twice, and that only a restart loses progress.
+Unless workers return late, each crash of a server may cost each worker one synchronous contribution.
 """
 
 from __future__ import annotations
@@ -51,6 +46,7 @@ class RandomSchedule:
         kill: Probability that the server dies, at most `kills` times.
         crash: Probability that a worker crashes and is replaced, at most `crashes` times.
         kill_after_minority_commit: Kill the server only when a minority of the workers has received the last commit.
+        late: After a crash, some workers return after the server has recovered, so that their rounds may be lost.
         zombies: A killed server may only be partitioned. It keeps running, and workers may reconnect to it.
         restarts: Probability that a majority of the workers crash and restart at once.
         corrupt_commit: Probability that a commit's digest is corrupted, which makes the worker request a snapshot.
@@ -82,6 +78,7 @@ class RandomSchedule:
     kills: int = 4
     crashes: int = 3
     kill_after_minority_commit: bool = False
+    late: bool = False
     zombies: bool = False
     restarts: float = 0.0
     corrupt_commit: float = 0.0
@@ -186,6 +183,7 @@ class _Schedule:
         self.stop_requester: SimWorker | None = None
         self.joiners = chaos.joiners
         self.cuts = self.kills = self.crashes = 0
+        self.max_lost: Counter[SimWorker] = Counter()  # Contributions that the crashes may cost each worker.
         self.stopping = False
         self.absent_until: dict[SimWorker, float] = {}
         self.leave_at: dict[SimWorker, float] = {}
@@ -203,6 +201,8 @@ class _Schedule:
         else:
             raise AssertionError(f"no end\n{cluster.describe()}")
         cluster.check_end()
+        if not (chaos.late or chaos.zombies):
+            self._check_losses()
         cluster.faults += self.cuts + self.kills + self.crashes
         if chaos.script_steps:
             self._check_micro_batches(chaos.script_steps * PER_STEP)
@@ -210,6 +210,14 @@ class _Schedule:
             worst = max(float(np.abs(w.live).max()) for w in cluster.workers if not w.malicious)
             assert worst < 1e4, f"a model was corrupted: {worst}"
         return cluster
+
+    def _check_losses(self) -> None:
+        cluster = self.cluster
+        assert cluster.oracle is not None
+        last = cluster.check_server(cluster.machine)
+        for worker in cluster.workers:
+            num_lost = cluster.oracle.count_lost(worker.engine.membership.incarnation, last)
+            assert num_lost <= self.max_lost[worker], f"{self.kills} crashes have cost {worker.name} {num_lost} updates"
 
     def _check_micro_batches(self, total: int) -> None:
         """Compare the server's account of the micro-batches with what the loops have really trained."""
@@ -243,9 +251,14 @@ class _Schedule:
 
     def _inject_faults(self) -> None:
         cluster, chaos, chance = self.cluster, self.chaos, self.random.random
-        if chance() < chaos.cut and self.cuts < chaos.cuts:
+        while cluster.refused:  # A supervisor starts such a worker again.
+            assert chaos.late or chaos.zombies, "a worker that returned at once was refused"
+            if not (worker := cluster.refused.pop()).stopped:
+                self._reconnect(cluster.crash(worker))
+        may_cut = chaos.late or not cluster.machine.handler.is_recovering  # A cut could make the donor late.
+        if chance() < chaos.cut and self.cuts < chaos.cuts and may_cut:
             worker = self.random.choice(cluster.workers)
-            if not worker.stopped and self._may_disconnect(worker):
+            if not worker.stopped:
                 cluster.cut(worker, noticed=chance() < 0.5)
                 self.cuts += 1
         for worker in cluster.workers:
@@ -265,16 +278,15 @@ class _Schedule:
             self._reconnect(joiner)
         if chance() < chaos.crash and self.crashes < chaos.crashes and cluster.machine.phase is ServerPhase.RUNNING:
             worker = self.random.choice(cluster.workers)
-            if not worker.stopped and self._may_disconnect(worker, forever=True):
+            if not worker.stopped and any(other is not worker for other in cluster.active() if not other.stopped):
                 self.crashes += 1
                 self._reconnect(cluster.crash(worker, noticed=chance() < 0.5))
         if chaos.restarts and chance() < chaos.restarts and cluster.machine.phase is ServerPhase.RUNNING:
             self._restart_majority()
         if chaos.saves and chance() < chaos.saves:  # Draw only if enabled, to keep other schedules stable.
             cluster.save()
-        if chance() < chaos.kill and self.kills < chaos.kills and self._can_recover():
+        if chance() < chaos.kill and self.kills < chaos.kills and self._may_kill():
             self.kills += 1
-            self._choose_reconnect_order()
             self._kill(zombie=chaos.zombies and self._round() > 0 and chance() < 0.5)
             self.stopping = False
         if chaos.stops and not self.stopping and self._round() > chaos.rounds // 3 and chance() < 0.005:
@@ -307,9 +319,21 @@ class _Schedule:
 
     def _kill(self, *, zombie: bool) -> None:
         cluster = self.cluster
-        self._record_durable_state()
+        # No server recovers from a straggler or a crashed worker, so they also lose the rounds that only they have had.
+        holders = self._replica_holders()
+        num_unheld = max(0, self._round() - max((w.engine.replica.position.round for w in holders), default=0))
+        self.max_lost.update({w: 1 if w in holders else 1 + num_unheld for w in cluster.workers})
+
         cluster.kill_server(zombie=zombie)
         cluster.start_server()
+        if self.chaos.late:
+            self._choose_reconnect_order()
+            return
+        running = [w for w in cluster.workers if not w.stopped]
+        for worker in self.random.sample(running, len(running)):
+            cluster.connect(worker)
+            cluster.deliver_up(worker)
+            cluster.pass_time(cluster.limits.start_delay_s / (len(running) + 1))
 
     def _leave_idle_servers(self) -> None:
         """Disconnect workers that have waited too long at a stale server."""
@@ -327,12 +351,8 @@ class _Schedule:
 
     def _replay(self, worker: SimWorker) -> None:
         """Make the worker resend a contribution that it has already sent to this server."""
-        engine, stream = worker.engine, worker.stream
-        records = [r for r in engine.contribution_log.all_records() if r.messages[0].term == engine.progress.term]
-        if stream is None or not records or worker.last_server is not stream.server:
-            return
-        record = self.random.choice(records)
-        if record.decided or engine.plan == record.plan:
+        record, stream = worker.engine.contribution_log.record, worker.stream
+        if stream is not None and record is not None and worker.engine.plan == record.plan:
             stream.up.extend(record.messages)
 
     def _misbehave(self, attacker: SimWorker) -> None:
@@ -380,11 +400,7 @@ class _Schedule:
         cluster = self.cluster
         if self.random.random() < 0.03:
             self.random.choice(cluster.workers).send_heartbeat()
-        if (
-            self.random.random() < self.chaos.jumps
-            and cluster.machine.phase is ServerPhase.RUNNING
-            and self._can_recover()
-        ):
+        if self.random.random() < self.chaos.jumps and cluster.machine.phase is ServerPhase.RUNNING:
             cluster.pass_time(self.random.choice([1.0, 20.0, 100.0]))
 
     def _request_stop(self) -> None:
@@ -412,11 +428,10 @@ class _Schedule:
         self.absent_until = {w: now + self.random.uniform(0, 15) for w in late}
 
     def _reconnect(self, worker: SimWorker) -> None:
-        """Reconnect a worker, sometimes to a stale server, which must reject a worker that has seen its successor."""
+        """Reconnect a worker, sometimes to a stale server, which must reject a worker with a later replica."""
         cluster = self.cluster
-        is_majority = worker.engine.replica.members == 1  # An unconfirmed server would continue from its replica.
         for zombie in cluster.zombies:
-            if worker.last_server is cluster.machine and self.random.random() < 0.3 and not is_majority:
+            if worker.last_server is cluster.machine and self.random.random() < 0.3:
                 expected, cluster.expected_errors = cluster.expected_errors, (RoundMismatchError,)
                 cluster.connect(worker, zombie)
                 cluster.deliver_up(worker)
@@ -426,78 +441,17 @@ class _Schedule:
                 worker.error = None
         cluster.connect(worker)
 
-    # --- fault assumptions ----------------------------------------------------------------------------------
-
-    def _may_disconnect(self, worker: SimWorker, *, forever: bool = False) -> bool:
-        """Return whether a worker may disconnect or crash without endangering a recovery.
-
-        Only a minority of the workers, and of the last round's members, may be absent at a time.
-        """
-        cluster = self.cluster
-        live = [w for w in cluster.workers if not w.stopped]
-        present = [w for w in cluster.active() if w in live and w is not worker]
-        if self.chaos.kill == 0:
-            return not forever or len(present) > 0
-        return 2 * len(present) > len(live)
-
     def _replica_holders(self) -> list[SimWorker]:
-        """Return the running, initialized workers that do not hold a straggler's private state."""
-        return [
-            w for w in self.cluster.workers if not w.stopped and w.engine.run.initialized and not has_straggler_state(w)
-        ]
+        """Return the running workers that do not hold a straggler's private state."""
+        return [w for w in self.cluster.workers if not (w.stopped or has_straggler_state(w))]
 
-    def _record_durable_state(self) -> None:
-        """Record the latest state as durable if a majority holds it and the other workers cannot form a majority."""
-        cluster = self.cluster
-        holders = self._replica_holders()
-        if not holders or cluster.oracle is None:
-            return
-        top = max((w.engine.replica for w in holders), key=lambda a: (a.position.round, a.position.term))
-        others = [
-            w for w in holders if (w.engine.replica.position, w.engine.replica.digest) != (top.position, top.digest)
-        ]
-        needed = min((w.engine.replica.members // 2 + 1 for w in others), default=len(holders))
-        node = cluster.oracle.node_of(top)
-        if node is not None and node.parent is not None and 2 * len(others) < len(holders) and len(others) < needed:
-            cluster.durable_states.append(node)
-
-    def _can_recover(self) -> bool:
-        cluster = self.cluster
-        rounds_held = [
-            w.engine.replica.position.round for w in cluster.workers if not w.stopped and not has_straggler_state(w)
-        ]
+    def _may_kill(self) -> bool:
+        """Return whether the run is unfinished, and would not have to start again after a crash of its server."""
+        rounds_held = [w.engine.replica.position.round for w in self._replica_holders()]
         if self.chaos.kill_after_minority_commit and not 0 < 2 * rounds_held.count(self._round()) < len(rounds_held):
             return False
-        if cluster.machine.phase is ServerPhase.FINISHED or cluster.oracle is None:
-            return False
-        if (
-            self.crashes
-            and self.chaos.restarts
-            and any(has_never_contributed(w) for w in cluster.workers if not w.stopped)
-        ):
-            return False  # Only the server knows the state of the crashed processes.
-        holders = self._replica_holders()
-        rounds = [w.engine.replica.position.round for w in holders]
-        if not holders or max(rounds) == 0:
-            return True
-        furthest = max(holders, key=lambda w: (w.engine.replica.position.round, w.engine.replica.position.term))
-        top = cluster.oracle.node_of(furthest.engine.replica)
-        assert top is not None
-        chain = {id(node) for node in top.chain()}
-        recent = []
-        for w in holders:
-            node = cluster.oracle.node_of(w.engine.replica)
-            assert node is not None
-            before = node.parent if id(node) not in chain else node
-            if node.position.round >= top.position.round - 1 and (before is None or id(before) in chain):
-                recent.append(w)
-        behind = [w for w in holders if w not in recent]
-        few = all(w.engine.replica.members // 2 + 1 > len(behind) for w in behind)
-        return 2 * len(recent) > len(holders) and few
-
-
-def has_never_contributed(worker: SimWorker) -> bool:
-    return worker.engine.replica.inclusion.entry_for(worker.engine.membership.incarnation).round == 0
+        has_rounds = any(w.engine.replica.position.round for w in self.cluster.workers)
+        return self.cluster.machine.phase is not ServerPhase.FINISHED and (any(rounds_held) or not has_rounds)
 
 
 def has_straggler_state(worker: SimWorker) -> bool:

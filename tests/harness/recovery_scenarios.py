@@ -12,7 +12,6 @@ from loscar_core.protocol.global_model_replica import state_checksum
 from loscar_core.protocol.messages import (
     NUM_RECENT_ROUNDS,
     SnapshotChunk,
-    SnapshotHeader,
     SnapshotKind,
     SnapshotRequest,
 )
@@ -23,12 +22,10 @@ def replica_report(server: ScriptedServer) -> dict[str, Any]:
     state = server.machine.replica
     assert state is not None
     return {
-        "term": server.machine.terms.current,
+        "term": server.machine.term,
         "position": state.position,
         "digest": state.digest,
-        "term_history": state.term_history,
         "recent_rounds": state.history.last(NUM_RECENT_ROUNDS),
-        "members": state.members,
         "run_id": server.machine.run_id,
         "config": server.machine.config,
     }
@@ -72,11 +69,6 @@ class RecoveryScenario:
         """Send the requested snapshot from `peer`, with `changes` applied to its header."""
         assert self.server.last(peer, SnapshotRequest) == SnapshotRequest(SnapshotKind.REPLICA)
         vector = self.state.vector if vector is None else vector
-        fields = {
-            name: self.report[name] for name in ("position", "digest", "term_history", "recent_rounds", "members")
-        }
-        header = SnapshotHeader(
-            **fields, inclusion=self.state.inclusion.entries(), config=self.report["config"], elapsed_s=1.0
-        )
+        header = self.state.snapshot_header(self.report["config"], 1.0, NUM_RECENT_ROUNDS)
         self.server.send(peer, replace(header, **changes))
         self.server.send(peer, SnapshotChunk(SnapshotKind.REPLICA, 0, vector.size, vector.tobytes()))

@@ -4,30 +4,22 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 from dataclasses import replace
-from typing import Any
 
 import pytest
 from random_schedules import DEFAULTS, RandomSchedule
-from unstable_links import CHANGES_WITH_CRASHES, LinkSchedule
 
 from loscar._sync.communicator import PendingUpdateCompactor
 from loscar._sync.thread_mailbox import PreparedUpdate
-from loscar_core.protocol.inclusion_table import InclusionEntry
-from loscar_core.protocol.messages import AggregateChunk, Commit, Hello, ServerMessage
-from loscar_core.protocol.round_plan import RoundPlan
-from loscar_core.protocol.term_history import TermHistory
+from loscar_core.protocol.messages import AggregateChunk, CatchUp, Hello, OpenRound, ServerMessage
 from loscar_core.selection.selectors import as_indices
 from loscar_core.server.aggregation.autotune import AutoTuner, WorkerSpeedEstimator
 from loscar_core.server.coordination.run_start import RunStart
 from loscar_core.server.membership.disconnected_workers import DisconnectedWorkers
 from loscar_core.server.membership.member import Member
 from loscar_core.server.membership.member_table import NameRegistry
-from loscar_core.server.membership.terms import TermTracker
 from loscar_core.server.phases.recovery import Recovery
-from loscar_core.server.rounds.straggler_aggregator import StragglerAggregator
-from loscar_core.server.rounds.sync_aggregator import SyncAggregator
-from loscar_core.worker import reconcile_contributions
-from loscar_core.worker.contribution_log import ContributionLog, ContributionRecord, Correction
+from loscar_core.server.state import ServerState
+from loscar_core.worker.contribution_log import ContributionLog
 from loscar_core.worker.effects import AggregateUpdate, CatchUpUpdate, ModelUpdate, RoundOpened, WorkerEffect
 from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_core.worker.sync_schedule import SyncSchedule, TrainingAction
@@ -59,47 +51,33 @@ def commit_by_bucket(patch: pytest.MonkeyPatch) -> RandomSchedule:
 
 
 def no_inclusion(patch: pytest.MonkeyPatch) -> RandomSchedule:
-    """Ignore the inclusion table on catch-up, so that a contribution whose aggregate was lost counts as excluded."""
-
-    def resolve(
-        self: ContributionLog, entry: InclusionEntry | None, round_: int, term_history: TermHistory
-    ) -> list[Correction]:
-        todo = []
-        for record in self.all_records():
-            if record.plan.round > round_:
-                todo.append(self.revert_outcome(record))
-            else:
-                self.record_outcome(record, record.subtracted_mask, term_history.term_of(record.plan.round))
-        return todo
-
-    patch.setattr(ContributionLog, "reconcile", resolve)
+    """Ignore what a catch-up says about the contribution in flight, so that one whose aggregate was lost is resent."""
+    patch.setattr(ContributionLog, "on_catch_up", lambda self, catch_up, server_id: None)
     return CUTS
 
 
-def no_undo(patch: pytest.MonkeyPatch) -> RandomSchedule:
-    """Keep the contributions to abandoned rounds subtracted instead of undoing them."""
-    original = ContributionLog.revert_outcome
+def send_again_after_restart(patch: pytest.MonkeyPatch) -> RandomSchedule:
+    """Return a contribution to the worker's progress if a restarted server does not know that it was included."""
+    original = ContributionLog.on_catch_up
 
-    def keep(self: ContributionLog, record: ContributionRecord) -> Correction:
-        mask = record.subtracted_mask
-        original(self, record)
-        record.subtracted_mask = mask
-        return Correction(record, subtract=0, add_back=0)
+    def trust(self: ContributionLog, catch_up: CatchUp, server_id: int) -> None:
+        if self.record is not None and self.record.server_id == server_id:
+            original(self, catch_up, server_id)
 
-    patch.setattr(ContributionLog, "revert_outcome", keep)
+    patch.setattr(ContributionLog, "on_catch_up", trust)
     return MINORITY_COMMITS
 
 
 def no_terms(patch: pytest.MonkeyPatch) -> RandomSchedule:
     """Use term 1 for every server process instead of starting a new term."""
-    patch.setattr(TermTracker, "current", property(lambda self: 1, lambda self, value: None), raising=False)
-    return RandomSchedule(cut=0.004, kill=0.0012, kills=6, zombies=True)
-
-
-def no_majority(patch: pytest.MonkeyPatch) -> RandomSchedule:
-    """Recover from the first workers that reconnect instead of waiting for a majority."""
-    patch.setattr(Recovery, "_count_current_workers", lambda self, latest: max(2, latest.members))
+    patch.setattr(ServerState, "term", property(lambda self: 1, lambda self, value: None), raising=False)
     return KILLS
+
+
+def no_start_delay(patch: pytest.MonkeyPatch) -> RandomSchedule:
+    """Recover from the first worker that reconnects instead of waiting for the others."""
+    patch.setattr(Recovery, "_choice_s", property(lambda self: 0.0, lambda self, value: None), raising=False)
+    return replace(KILLS, deadlines=True, slow=True)
 
 
 def contribute_again_after_reconnect(patch: pytest.MonkeyPatch) -> RandomSchedule:
@@ -107,31 +85,21 @@ def contribute_again_after_reconnect(patch: pytest.MonkeyPatch) -> RandomSchedul
     original = WorkerStateMachine._enter_round
 
     def forget(self: WorkerStateMachine) -> list[WorkerEffect]:
-        record = None if self.open_round is None else self.contribution_log.in_flight_record(self.open_round.plan.round)
-        if record is not None:
-            self.contribution_log.record_outcome(record, 0)
-            del self.contribution_log.records[record.plan.round]
+        self.contribution_log.resolve()
         return original(self)
 
     patch.setattr(WorkerStateMachine, "_enter_round", forget)
     return CUTS
 
 
-def prune_immediately(patch: pytest.MonkeyPatch) -> RandomSchedule:
-    """Prune contribution records immediately instead of keeping them until a majority has advanced."""
-    patch.setattr(ContributionLog, "prune_before", lambda self, round_: self.records.clear())
-    return KILLS
-
-
-def ignore_roster(patch: pytest.MonkeyPatch) -> RandomSchedule:
-    """Identify the worker's contribution by its current slot instead of the roster at the start of the round."""
-
+def ignore_slot_of_open_round(patch: pytest.MonkeyPatch) -> RandomSchedule:
+    """Find the worker's contribution by its current slot, which may have had another holder when the round opened."""
     original = WorkerStateMachine.on_message
 
     def present(self: WorkerStateMachine, message: ServerMessage) -> list[WorkerEffect]:
-        if isinstance(message, Commit):
-            self.replica.local_slots = (self.membership.slot,)
-        return original(self, message)
+        return original(
+            self, replace(message, slot=self.membership.slot) if isinstance(message, OpenRound) else message
+        )
 
     patch.setattr(WorkerStateMachine, "on_message", present)
     return RandomSchedule(crash=0.004, crashes=8, rounds=20)
@@ -205,42 +173,22 @@ def no_start_timeout(patch: pytest.MonkeyPatch) -> RandomSchedule:
     return RandomSchedule(deadlines=True, unready=True)
 
 
-def omit_async_updates_from_commit(patch: pytest.MonkeyPatch) -> LinkSchedule:
-    """Leave applied straggler updates out of commits, so that only the server's inclusion table has them."""
-    original = SyncAggregator.make_commit_message
-
-    def forget(self: SyncAggregator, plan: RoundPlan, elapsed_s: float) -> Commit:
-        return replace(original(self, plan, elapsed_s), async_applied={})
-
-    patch.setattr(SyncAggregator, "make_commit_message", forget, raising=False)
-    return LinkSchedule(CHANGES_WITH_CRASHES)
-
-
-def ignore_lost_residual(patch: pytest.MonkeyPatch) -> LinkSchedule:
-    """Count straggler updates in a lost residual as included instead of returning them to their workers."""
-    original = reconcile_contributions._uncovered_values
-    patch.setattr(reconcile_contributions, "_uncovered_values", lambda *arguments: 0 * original(*arguments))
-    return LinkSchedule(("a thin link", "the server dies"))
-
-
 def no_wait_in_final_round(patch: pytest.MonkeyPatch) -> RandomSchedule:
     """Hold the final round without waiting for recently disconnected workers."""
     patch.setattr(DisconnectedWorkers, "reconnect_deadlines", lambda self, now: {})
     return RandomSchedule(cut=0.01, cuts=50, rounds=5)
 
 
-RULES: dict[str, Callable[[pytest.MonkeyPatch], RandomSchedule | LinkSchedule]] = {
+RULES: dict[str, Callable[[pytest.MonkeyPatch], RandomSchedule]] = {
     f.__name__: f
     for f in (
         commit_by_bucket,
         no_inclusion,
-        no_undo,
+        send_again_after_restart,
         no_terms,
-        no_majority,
+        no_start_delay,
         contribute_again_after_reconnect,
-        prune_immediately,
-        ignore_roster,
-        omit_async_updates_from_commit,
+        ignore_slot_of_open_round,
         no_name_ownership,
         wait_for_idle_members,
         no_donor_timeout,
@@ -249,7 +197,6 @@ RULES: dict[str, Callable[[pytest.MonkeyPatch], RandomSchedule | LinkSchedule]] 
         delay_every_aggregate,
         forget_stop_request,
         no_start_timeout,
-        ignore_lost_residual,
     )
 }
 """Mutations for the rules of proto/SPEC.md, by function name."""
@@ -286,23 +233,10 @@ def grow_sync_interval(patch: pytest.MonkeyPatch) -> RandomSchedule:
     return replace(DEFAULTS, events=40_000)
 
 
-def stale_straggler_inclusion(patch: pytest.MonkeyPatch) -> RandomSchedule:
-    """Start a new straggler without the updates applied for other stragglers, leaving its inclusion table stale."""
-    original = StragglerAggregator.__init__
-
-    def forget(self: StragglerAggregator, *arguments: Any) -> None:
-        original(self, *arguments)
-        self.async_applied = {}
-
-    patch.setattr(StragglerAggregator, "__init__", forget)
-    return DEFAULTS
-
-
 TRAINING_MUTATIONS: dict[str, Callable[[pytest.MonkeyPatch], RandomSchedule]] = {
     f.__name__: f
     for f in (
         drop_earlier_aggregate,
         grow_sync_interval,
-        stale_straggler_inclusion,
     )
 }

@@ -22,11 +22,12 @@ from loscar_core.protocol.messages import (
     WorkerMessage,
 )
 from loscar_core.protocol.model_layout import Layout, TensorSpec
-from loscar_core.protocol.term_history import Position
+from loscar_core.protocol.position import Position
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server import effects as fx
 from loscar_core.server.config import ServerLimits
+from loscar_core.server.inclusion_table import Inclusion
 from loscar_core.server.membership.member import Member
 from loscar_core.server.state_machine import ServerStateMachine
 
@@ -105,6 +106,9 @@ class ScriptedServer:
         self.now = self.now if now is None else now
         self._apply_effects(self.machine.tick(self.now))
 
+    def wait_for_start_delay(self) -> None:
+        self.tick(self.now + self.machine.limits.start_delay_s)
+
     def stop(self, reason: str = "enough") -> None:
         self._apply_effects(self.machine.request_stop(reason, self.now))
 
@@ -152,7 +156,7 @@ class ScriptedServer:
         selected = current.buckets[bucket]
         dtype = WireDtype.FLOAT32 if selected.is_buffer else current.plan.wire_dtype
         payload = encode(np.full(selected.size, value, np.float32), dtype)
-        message = Contribution(self.machine.terms.current, current.plan.round, bucket, payload, current.checksum)
+        message = Contribution(current.plan.round, current.plan.round, bucket, payload, current.checksum)
         return replace(message, **changes)
 
     def contribute(self, peer: int, value: float = 1.0) -> None:
@@ -186,6 +190,11 @@ class ScriptedServer:
     def position(self) -> Position:
         assert self.machine.replica is not None
         return self.machine.replica.position
+
+    def inclusion_of(self, name: str) -> Inclusion:
+        """Return the last included contribution of the worker whose incarnation derives from `name`."""
+        assert self.machine.handler.aggregator is not None
+        return self.machine.handler.aggregator.inclusion.entries[incarnation(name)]
 
     def logged(self, kind: type[M]) -> list[M]:
         return [e for e in self.log if isinstance(e, kind)]

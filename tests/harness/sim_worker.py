@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, replace
 
 import numpy as np
 import torch
-from oracle import ObservedContribution
+from oracle import ObservedContribution, Oracle
 from session_engine import merge_pending
 from split_loop import SplitLoop
 from torch import nn
@@ -21,7 +21,8 @@ from loscar._torch.flat_model import FlatModel
 from loscar.simulation import SimulatedSync
 from loscar_core.errors import LoscarError
 from loscar_core.protocol.global_model_replica import Floats
-from loscar_core.protocol.messages import Heartbeat, HeartbeatReply, ServerMessage, WorkerMessage
+from loscar_core.protocol.messages import CatchUp, Heartbeat, HeartbeatReply, ServerMessage, WorkerMessage
+from loscar_core.protocol.round_plan import RoundKind
 from loscar_core.server.state_machine import ServerStateMachine
 from loscar_core.worker import effects as we
 from loscar_core.worker.contribution_log import ContributionRecord
@@ -66,7 +67,7 @@ class SimWorker:
         engine: Protocol state machine of the worker.
         rng: Source of the random training steps.
         clock: Returns the cluster's time in seconds.
-        record_contribution: Called with each contribution.
+        oracle: Learns of each contribution, and of those that are in flight when the worker changes servers.
 
     Attributes:
         session: The production synchronization code.
@@ -76,6 +77,7 @@ class SimWorker:
         link: Probability that the worker receives when the schedule picks it.
         malicious: Whether the worker has started to misbehave (see `random_schedules`).
         progress: Sum of the steps since the model was initialized, adjusted after long absences, float64.
+        overwritten: Whether a final round has replaced each local value by the global one.
         joined_round: Round whose global model initialized this worker, or 0 for the initial model.
         posted: Callbacks queued for the I/O thread.
         loop: The script's loop, if the run splits work.
@@ -89,7 +91,7 @@ class SimWorker:
         engine: WorkerStateMachine,
         rng: np.random.Generator,
         clock: Callable[[], float],
-        record_contribution: Callable[[ObservedContribution], None],
+        oracle: Oracle | None,
     ) -> None:
         self.name = engine.membership.name
         self.engine = engine
@@ -100,6 +102,7 @@ class SimWorker:
         self.crashed = self.malicious = False
         self.error: LoscarError | None = None
         self.progress = np.zeros(view.layout.num_parameters)
+        self.overwritten = np.zeros(view.layout.num_parameters, bool)
         self.joined_round = 0
         self.posted: deque[Callable[[], None]] = deque()
         self.history: list[we.ModelUpdate] = []
@@ -107,7 +110,8 @@ class SimWorker:
         self._model = model
         self._view = view
         self._clock = clock
-        self._record_contribution = record_contribution
+        self._oracle = oracle
+        self._latest: tuple[ObservedContribution, ServerStateMachine | None] | None = None  # With its server.
         self._timers: list[tuple[float, Callable[[], None]]] = []
         self._before = self.live
         self.session = SimulatedSync(
@@ -260,6 +264,10 @@ class SimWorker:
             self.stream.up.extend(messages)
 
     def receive(self, message: ServerMessage) -> None:
+        if isinstance(message, CatchUp) and self._oracle and self._latest and self.engine.contribution_log.record:
+            in_flight, server = self._latest
+            if server is not (self.stream and self.stream.server):
+                self._oracle.on_server_changed(in_flight)
         for effect in self.session.receive(message):
             match effect:
                 case we.InitializeModel():
@@ -271,13 +279,17 @@ class SimWorker:
     # --- as the session's observer --------------------------------------------------------------------------
 
     def on_contribution(self, engine: WorkerStateMachine, record: ContributionRecord) -> None:
-        self._record_contribution(ObservedContribution.from_record(engine, record))
+        if self._oracle is not None:
+            self._latest = ObservedContribution.from_record(engine, record), self.stream and self.stream.server
+            self._oracle.record(self._latest[0])
 
     def before_merge(self, update: we.ModelUpdate) -> None:
         self._before = self.live.copy()
 
     def after_merge(self, update: we.ModelUpdate) -> None:
         self.history.append(update)
+        if isinstance(update, we.AggregateUpdate) and update.plan.kind is RoundKind.FINAL:
+            self.overwritten[update.plan.indexer(self.engine.run.require_config().seed, self.live.size)] = True
         if isinstance(update, we.CatchUpUpdate) and update.long_absence:
             # Rejoining after a long absence may discard part of the progress.
             indices = slice(None) if update.indices is None else update.indices

@@ -568,7 +568,7 @@ def test_new_worker_starts_at_its_replica(processes: Processes, monkeypatch: pyt
     def recording(self: WorkerStateMachine, opened: RoundOpened, *args: Any) -> Any:
         effects = snapshot(self, opened, *args)
         if self.membership.name == "late" and effects:
-            sent.append(float(np.abs(self.contribution_log.records[opened.plan.round].sent).max()))
+            sent.append(float(np.abs(self.contribution_log.record.sent).max()))
         return effects
 
     monkeypatch.setattr(FlatModel, "load_parameters", slow)

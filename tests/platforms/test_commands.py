@@ -186,7 +186,8 @@ def test_interrupted_worker_joins_again_until_the_run_is_stopped(machine: Machin
     (machine.directory / "interrupted.py").write_text(INTERRUPTED_TASK, encoding="utf-8")
     worker = ("join", url, "--save-model", "model.safetensors", "--task")
     assert machine.loscar(*worker, "interrupted:Interrupted").wait(DEADLINE_S) != 0
-    assert [left["reason"] for left in json.loads(machine.run("status", url, "--json"))["departures"]] == ["left"]
+    [departure] = json.loads(machine.run("status", url, "--json"))["departures"]
+    assert departure["reason"] == ("restarting" if sys.platform == "win32" else "left")  # Ctrl+Break terminates.
 
     resumed = machine.loscar(*worker, "tiny_task:Tiny", "--step-time", "5ms")
     resumed.wait_for_output("joined run", DEADLINE_S)

@@ -21,12 +21,13 @@ from loscar_core.protocol.config import FinalRound
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.server import effects as fx
 from loscar_core.server.rounds.sync_aggregator import SyncAggregator
-from loscar_core.worker import reconcile_contributions, state_machine
+from loscar_core.worker import state_machine
+from loscar_core.worker.contribution_log import ContributionLog
 from loscar_core.worker.effects import AggregateUpdate
 
 UPDATE_THEN_COMMIT = [fx.AsyncUpdateApplied, fx.RoundCommitted]
 MINORITIES = RandomSchedule(
-    cut=0.004, kill=0.01, kills=6, kill_after_minority_commit=True, buffer_sizes=(0,), final=FinalRound.NONE
+    cut=0.004, kill=0.01, kills=6, kill_after_minority_commit=True, late=True, buffer_sizes=(0,), final=FinalRound.NONE
 )
 
 
@@ -132,9 +133,9 @@ def resend_included_progress(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(state_machine, "AggregateUpdate", forget_sent)
 
 
-def skip_add_back(patch: pytest.MonkeyPatch) -> None:
-    """Make a straggler ignore progress that was lost with the server's residual."""
-    patch.setattr(reconcile_contributions, "_restore_lost_residual", lambda *_: [])
+def drop_deferred_progress(patch: pytest.MonkeyPatch) -> None:
+    """Make workers subtract every contribution, including those that have missed their rounds."""
+    patch.setattr(ContributionLog, "on_catch_up", lambda self, *_: self.record and self.on_commit(self.record.plan, -1))
 
 
 @pytest.mark.parametrize(
@@ -143,9 +144,9 @@ def skip_add_back(patch: pytest.MonkeyPatch) -> None:
         (apply_async_update_twice, default_settings, "cannot be computed from what was sent"),
         (drop_residual, default_settings, "cannot be computed from what was sent"),
         (resend_included_progress, default_settings, "0 contributions lost, 1 counted twice"),
-        (skip_add_back, residual_lost, "out of balance"),
+        (drop_deferred_progress, changing_links, "out of balance"),
     ],
-    ids=["update applied twice", "residual dropped", "sent again", "not added back"],
+    ids=["update applied twice", "residual dropped", "sent again", "contribution dropped"],
 )
 @pytest.mark.slow
 def test_audit_detects_a_faulty_state_machine(

@@ -27,7 +27,7 @@ from loscar_core.errors import (
 )
 from loscar_core.protocol.messages import Commit, LeaveReason, Ready, SnapshotChunk, SnapshotKind
 from loscar_core.protocol.model_layout import Layout
-from loscar_core.protocol.term_history import Position
+from loscar_core.protocol.position import Position
 from loscar_core.server.effects import StreamRejected
 from loscar_core.server.state import ServerPhase
 
@@ -80,8 +80,6 @@ def bad_values(value: float) -> bytes:
 
 
 CONTRIBUTIONS: dict[str, tuple[dict[str, Any], type[LoscarError]]] = {
-    "no term": ({"term": 0}, MalformedMessageError),
-    "later term": ({"term": 2}, RoundMismatchError),
     "later round": ({"round": 2}, RoundMismatchError),
     "selection": ({"checksum": 1}, SelectionMismatchError),
     "bucket": ({"bucket": 1}, MalformedMessageError),
@@ -127,8 +125,7 @@ def test_unexpected_message_is_rejected(case: str) -> None:
     assert len(server.closed) == 1
 
 
-def test_position_without_a_term_does_not_replace_an_unconfirmed_run() -> None:
-    """Otherwise the server would abandon the run to recover a replica that no worker holds."""
+def test_position_without_a_term_is_rejected() -> None:
     server = ScriptedServer().start(1, 2)
     server.hello(3, position=Position(0, 1))
     assert isinstance(server.error(3), MalformedMessageError)

@@ -51,7 +51,6 @@ def test_reconnected_worker_catches_up_while_rounds_continue(
     assert (bool(catch_up.num_replayed), bool(catch_up.stale)) == (replays, not replays)
     if selection is SelectionKind.RANGE:
         assert count_values(catch_up.stale) == 4 * (catch_up.position.round - base_round)
-    assert catch_up.base_round == base_round
     # Rounds continue while the catch-up messages are still queued for the worker.
     before = regular.merged_round
     run.run(until=lambda: (run.deliver_down(regular), regular.merged_round > before + 3)[1] or not stream.down)
@@ -185,7 +184,7 @@ def test_aggregate_for_transferred_coordinates_must_have_values() -> None:
     engine = WorkerStateMachine("b", incarnation("b"), server.layout, server.vector + 1, server.buffers, sizes=sizes)
     server.send(2, engine.make_hello())
     server.contribute(1)
-    *before, aggregate, commit, _ = server.sent[2]  # The last message is the roster.
+    *before, aggregate, commit = server.sent[2]
     assert isinstance(aggregate, AggregateChunk)
     assert aggregate.values  # The worker has received the aggregate's first coordinate.
     for message in (*before, replace(aggregate, values=b"")):
@@ -269,7 +268,7 @@ def test_worker_beyond_the_backlog_limit_gets_a_catch_up_instead_of_aggregates()
     assert slow.stream is not None
     rounds = [m.round for m in slow.stream.down if isinstance(m, Commit)]
     assert len(rounds) == 3  # The server sends no further rounds.
-    joiner = run.add_worker("joiner", seed=2)  # The new worker changes the roster.
+    joiner = run.add_worker("joiner", seed=2)
     run.connect(joiner)
     run.drain(joiner, regular)
     while regular.merged_round < 10:

@@ -48,7 +48,9 @@ class Machine:
         overrides: SyncScheduleOverrides = SyncScheduleOverrides(),
     ) -> None:
         self.now = 0.0
-        self.server = ServerStateMachine(config, ServerLimits(min_workers=1, sizes=sizes), b"r" * 16, 0.0, saved)
+        self.server = ServerStateMachine(
+            config, ServerLimits(min_workers=1, start_delay_s=0.0, sizes=sizes), b"r" * 16, 0.0, saved
+        )
         self.weights = nn.Parameter(torch.zeros(40))
         self._rng = rng
         self._up: deque[WorkerMessage] = deque()

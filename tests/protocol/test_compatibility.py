@@ -22,11 +22,11 @@ from loscar_core.selection.selectors import SelectionKind, as_indices
 from loscar_proto._generated import parameter_server_pb2 as pb
 
 RECORDED = {
-    "messages": "82db448e",
+    "messages": "6a3c82a3",
     "values": "2993f6b9",
     "indices": "50f284dc",
     "selections": "8dae8e51",
-    "conversation": "ced5663b",
+    "conversation": "51e499a6",
 }
 
 FAILURE_MESSAGE = """the protocol between workers and servers has changed: {}

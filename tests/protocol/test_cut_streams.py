@@ -81,7 +81,7 @@ def test_replica_upload_resumes_on_a_recovering_server() -> None:
     state = old.machine.replica
     assert state is not None
     report = replica_report(old) | {"vector_checksum": state_checksum(state.vector, state.buffers)}
-    server = ScriptedServer(limits={"min_workers": 1})
+    server = ScriptedServer(limits={"start_delay_s": 0.0})
     for peer, start in enumerate(range(0, 8, 2), start=1):
         server.hello(peer, "w1", **report)
         server.send(peer, state.snapshot_header(old.machine.config, 1.0, 32))

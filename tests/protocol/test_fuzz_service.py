@@ -27,8 +27,8 @@ from processes import DEADLINE_S, Processes, Server, token_flags
 from raw_client import ManualWorker, RawStream, RoundOutcome, make_engine
 
 from loscar_core.errors import LoscarError, all_errors
+from loscar_core.protocol.bitmaps import encode_bitmap
 from loscar_core.protocol.config import RunConfig
-from loscar_core.protocol.inclusion_table import encode_bitmap
 from loscar_core.protocol.messages import (
     Contribution,
     Heartbeat,
@@ -42,7 +42,6 @@ from loscar_core.protocol.messages import (
     StopRun,
     WorkerMessage,
 )
-from loscar_core.protocol.term_history import TermHistory
 from loscar_core.server.status import RunStatus
 from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.convert.messages import decode_worker_message, encode_worker_message
@@ -134,24 +133,22 @@ def target(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Target]:
 
 def valid_messages(target: Target) -> dict[str, WorkerMessage]:
     """Return one currently valid message of each kind. Contributions are all zeros."""
-    # An incarnation of zeros belongs to no worker.
     engine = make_engine(f"stranger {target.num_clients}", DIMENSION, (target.num_clients + 1).to_bytes(16, "little"))
     opened = target.honest.wait_open()
     position = target.honest.engine.replica.position
     checksum = opened.plan.checksum(target.honest.engine.run.config.seed, DIMENSION)  # type: ignore[union-attr]
     zeros = bytes(4 * opened.size)
-    term = target.honest.engine.progress.term
     return {
         "hello": engine.make_hello(),
-        "contribution": Contribution(term, opened.plan.round, 0, zeros, checksum),
-        "half a contribution": Contribution(term, opened.plan.round, 0, zeros[:16], checksum),
-        "late contribution": Contribution(term, opened.plan.round - 1, 0, zeros, checksum),
+        "contribution": Contribution(1, opened.plan.round, 0, zeros, checksum),
+        "half a contribution": Contribution(1, opened.plan.round, 0, zeros[:16], checksum),
+        "late contribution": Contribution(1, opened.plan.round - 1, 0, zeros, checksum),
         "heartbeat": Heartbeat(1, position.round),
         "ready": Ready(position),
         "resync_request": ResyncRequest(position.round),
         "model": SnapshotChunk(SnapshotKind.INITIAL_MODEL, 0, DIMENSION, bytes(4 * DIMENSION)),
         "replica": SnapshotChunk(SnapshotKind.REPLICA, 0, DIMENSION, bytes(4 * DIMENSION)),
-        "state": SnapshotHeader(position, 0, TermHistory(((1, 1),)), {}, (), 1, RunConfig(), 1.0),
+        "state": SnapshotHeader(position, 0, (), 1, RunConfig(), 1.0),
         "leave": Leave(LeaveReason.LEFT),
     }
 

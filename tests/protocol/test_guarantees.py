@@ -29,7 +29,7 @@ from loscar_core.errors import LoscarError
 from loscar_core.methods.loscar_sgd import LoscarSgd, MergeKind, merge
 from loscar_core.protocol import round_plan as plans
 from loscar_core.protocol.config import OuterStepMode
-from loscar_core.protocol.term_history import Position
+from loscar_core.protocol.position import Position
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.coordination.straggler_table import StragglerTable

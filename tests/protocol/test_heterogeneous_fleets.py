@@ -199,9 +199,10 @@ def test_a_hundredfold_learning_rate_costs_at_most_five_percent(
 
 
 @pytest.mark.extended
-def test_a_restarted_server_quarantines_the_same_worker() -> None:
+@pytest.mark.parametrize("outage_s", [1.0, 6.0])
+def test_a_restarted_server_quarantines_the_same_worker(outage_s: float) -> None:
     run = FaultyFleet(task(), [1, 1], lr_factor=lambda index, done: 15 if index == 0 and done > 0.4 else 1)
-    run.restart_server(at_s=18)
+    run.restart_server(at_s=18, outage_s=outage_s)
     assert run.loss() <= 1.05 * loss_alone()
     assert [line.split()[1] for line in run.logged(ALARM)] == ["w0", "w0"]
 

@@ -65,7 +65,8 @@ def test_steps_that_duplicate_the_others_are_dropped_and_reported(restarts: bool
     run.disconnect(0, 4, 26)
     if restarts:
         run.restart_server(6)
-    run.save(29)
+    saved: list[Any] = []
+    run.at(29, lambda: saved.extend(run.server.iter_saved_state()))
     result = run.run()
     [line] = run.logged("dropping")
     dropped, total, missed = map(int, re.findall(r" (\d+) ", line))
@@ -73,8 +74,7 @@ def test_steps_that_duplicate_the_others_are_dropped_and_reported(restarts: bool
     assert 100 < total < 130
     assert 0.5 * total < dropped <= missed
     assert result.status.lost_progress["w0"].startswith(f"{dropped} of its steps")
-    assert run.checkpoint is not None
-    assert run.checkpoint.dropped_steps == {"w0": dropped}
+    assert saved[-1].dropped_steps == {"w0": dropped}
 
 
 @pytest.mark.slow

@@ -49,6 +49,7 @@ def test_recovery_rejects_history_that_would_prevent_the_run_from_ending(
     new = ScriptedServer(num_parameters=100)
     for peer in (1, 2, 3):
         new.hello(peer, **report)
+    new.wait_for_start_delay()
     donor = next(peer for peer in (1, 2, 3) if new.last(peer, SnapshotRequest))
     new.send(donor, replace(header, **forged))
     assert isinstance(new.error(donor), MalformedMessageError)

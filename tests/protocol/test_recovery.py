@@ -8,7 +8,6 @@ import pytest
 from random_schedules import DEFAULTS, RandomSchedule
 from rules import ATTACKERS, MINORITY_COMMITS, RULES, TRAINING_MUTATIONS
 from small_sizes import SMALL
-from unstable_links import LinkSchedule
 
 from loscar_core.errors import LoscarError
 from loscar_core.selection.selectors import SelectionKind
@@ -18,9 +17,12 @@ DEATHS = {
     "split work": replace(DEFAULTS, script_steps=60, kill=0.002, saves=0.002),
     "thin links": replace(DEFAULTS, script_steps=60, kill=0.001, saves=0.002, joiners=1, thin_links=True),
     "kills": RandomSchedule(cut=0.004, kill=0.0012, kills=6),
+    "late workers": RandomSchedule(cut=0.004, kill=0.0015, kills=6, late=True, deadlines=True, slow=True),
+    "late workers and disks": replace(DEFAULTS, kill=0.002, kills=6, crash=0.0005, saves=0.003, late=True),
+    "late workers with split work": replace(DEFAULTS, script_steps=60, kill=0.002, saves=0.002, late=True),
     "kills after rounds that few have heard of": MINORITY_COMMITS,
     "kills and crashes": RandomSchedule(cut=0.003, kill=0.001, crash=0.001, kills=4),
-    "stale servers": RandomSchedule(cut=0.004, kill=0.0012, kills=6, zombies=True),
+    "stale servers": RandomSchedule(cut=0.004, kill=0.0012, kills=6, zombies=True, late=True),
     "most workers are restarted": RandomSchedule(cut=0.003, kill=0.001, kills=4, zombies=True, restarts=0.002),
     "resumed from disks": RandomSchedule(cut=0.003, kill=0.001, crash=0.001, saves=0.003),
     "disks and stale servers": RandomSchedule(cut=0.003, kill=0.001, kills=4, saves=0.003, zombies=True),
@@ -48,12 +50,6 @@ def test_invariants_hold_when_servers_crash(name: str, seeds: range) -> None:
         DEATHS[name].run(seed)
 
 
-@pytest.mark.extended
-@pytest.mark.parametrize("seed", [10_005, 10_017, 10_056])
-def test_updates_of_a_straggler_count_once_if_a_second_recovery_restores_those_that_the_first_lost(seed: int) -> None:
-    DEATHS["thin links"].run(seed)
-
-
 FAST_LARGE_MODEL_CASES = ["dense rounds", "stops"]
 
 
@@ -71,7 +67,7 @@ def test_invariants_hold_when_servers_of_a_large_model_crash(name: str) -> None:
         replace(DEATHS[name], sizes=SMALL).run(seed)
 
 
-def violates(chaos: RandomSchedule | LinkSchedule, seed: int) -> bool:
+def violates(chaos: RandomSchedule, seed: int) -> bool:
     try:
         chaos.run(seed)
     except (AssertionError, LoscarError):

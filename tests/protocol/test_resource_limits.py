@@ -16,17 +16,13 @@ from loscar_core.server.membership.member_table import SPARE_WORKER_SLOTS
 
 
 def test_slots_of_departed_workers_are_reused() -> None:
-    """Bitmaps and rosters are indexed by slot, so they would otherwise grow with every name."""
+    """Bitmaps are indexed by slot, so they would otherwise grow with every name."""
     server = ScriptedServer().start(1, 2)
     for i in range(1000):
         server.hello(10 + i, f"passer-by {i}")
         server.send(10 + i, Leave(LeaveReason.LEFT))
     slots = [server.last(10 + i, Welcome).slot for i in range(1000)]  # type: ignore[union-attr]
     assert max(slots) <= 2 + 3 + SPARE_WORKER_SLOTS + 1
-    server.hello(5000, "last")
-    welcome = server.last(5000, Welcome)
-    assert welcome is not None
-    assert len(welcome.roster) <= 2 + 3 + SPARE_WORKER_SLOTS + 1
 
 
 def test_slots_stay_reserved_when_nearly_all_workers_disconnect() -> None:

@@ -10,12 +10,9 @@ from cluster import Cluster, SimWorker, make_cluster
 from scripted_server import RUN_ID, ScriptedServer
 from slow_link import FAST_S, ConstantSteps, SlowLink
 from small_sizes import POLICY_SIZES
-from unstable_links import UnstableLinks
 
 from loscar_core.compression.dtypes import WireDtype
-from loscar_core.errors import RejectedError, RoundMismatchError
 from loscar_core.protocol.config import PROTOCOL_VERSION, FinalRound, RunConfig
-from loscar_core.protocol.inclusion_table import INCARNATION_ID_BYTES, InclusionEntry
 from loscar_core.protocol.messages import (
     Heartbeat,
     Hello,
@@ -29,36 +26,6 @@ from loscar_core.server import effects as fx
 from loscar_core.server.membership.member import CallerIdentity, MemberState
 from loscar_core.server.state_machine import ServerStateMachine
 from loscar_core.server.status import build_status
-
-
-def included_steps(run: SlowLink) -> np.ndarray:
-    """Return how many of the straggler's steps each coordinate of the global model contains."""
-    assert run.oracle is not None
-    return run.oracle.track(run.machine).content.total_of(run.slow_worker.engine.membership.incarnation)
-
-
-def test_final_round_after_a_restart_waits_for_a_straggler() -> None:
-    run = SlowLink()
-    run.retried_errors = (RoundMismatchError, RejectedError)
-    run.slow_worker.rng = ConstantSteps(1.0)
-    run.run_until_straggler()
-    run.slow_s, run.last_slow_turn_s = 4.0, run.now  # Far more than 32 rounds lie between two of its contributions.
-    for _ in range(23):
-        run.run_for(0.5)
-        run.train(run.slow_worker)
-    run.slow_worker.rng, steps = ConstantSteps(0.0), run.slow_worker.steps
-    run.stop()
-    run.drain(*run.fast_workers)
-    run.kill_server()
-    run.start_server()
-    for worker in run.fast_workers:
-        run.connect(worker)
-    run.run_for(8)
-    run.connect(run.slow_worker)
-    run.slow_s = 1.0
-    run.run_until_finished()
-    assert included_steps(run).mean() > 0.9 * steps
-    assert not run.machine.ending.lost_progress
 
 
 @pytest.mark.parametrize("download_s", [50, 70])
@@ -88,35 +55,8 @@ def test_final_round_waits_for_a_returning_straggler_whose_download_is_cut(downl
     run.turn(fast)
     run.connect(slow)
     run.run_until_finished()
-    assert run.replica.inclusion.entry_for(slow.engine.membership.incarnation).round == run.replica.position.round
+    assert [event for event in run.events if isinstance(event, fx.RoundCommitted)][-1].included == (0, 1)
     assert not run.machine.ending.lost_progress
-
-
-def test_repeated_final_round_contains_the_progress_of_a_lost_residual() -> None:
-    sizes = TransferSizes(
-        max_bucket_size=8,
-        min_bucket_size=4,
-        alignment=4,
-        memory=MemoryLimits(large_model_size=10),
-    )
-    run = UnstableLinks(161, sizes=sizes, wire_dtype=WireDtype.FLOAT32)
-    run.slow_s = 1.0
-    run.change("a thin link")
-    run.slow_worker.rng = ConstantSteps(1.0)
-    run.run_until_straggler()
-    run.run_for(4)
-
-    def until(effect: type[fx.AsyncUpdateApplied | fx.RoundCommitted], kind: RoundKind, count: int) -> None:
-        while sum(isinstance(event, effect) and event.plan.kind is kind for event in run.events) < count:
-            run.run_for(FAST_S)
-
-    run.stop()
-    until(fx.AsyncUpdateApplied, RoundKind.ASYNC_FINAL, 5)
-    run.change("the server is paused")
-    until(fx.RoundCommitted, RoundKind.FINAL, 2)
-    run.change("the server dies")
-    run.run_until_finished()
-    np.testing.assert_allclose(included_steps(run), run.slow_worker.progress, atol=0.5)
 
 
 def server_before_final_round() -> ScriptedServer:
@@ -166,7 +106,7 @@ def test_worker_that_returns_after_the_end_learns_that_its_progress_is_missing(a
     server.contribute(1)
     server.tick(server.now + server.machine.limits.recovery_timeout_s)
     assert server.machine.phase == "finished"
-    server.hello(3, "w2", position=state.position, digest=state.digest, term_history=state.term_history, term=1)
+    server.hello(3, "w2", position=state.position, digest=state.digest, term=1)
     assert server.machine.ending.lost_progress == {"w2": reason}
     assert [reason in message.text for message in server.received(3, LogMessage)] == [True]
 
@@ -201,7 +141,7 @@ def test_relayed_stop_needs_an_earlier_server(term: int, num_relaying: int, stop
     """No worker has a join URL with permission to stop the run."""
     server = ScriptedServer()
     hello = Hello(PROTOCOL_VERSION, b"", "", b"", None, server.layout, 0, term=term)
-    server.machine.terms.current += term
+    server.machine.term += term
     for peer in range(3):
         named = replace(hello, name=f"w{peer}", incarnation=bytes([peer + 1] * 16))
         server.machine.on_message(peer, named, server.now, CallerIdentity("192.0.2.1", "anna", may_stop=False))
@@ -275,8 +215,7 @@ def test_checkpoint_of_a_large_model_keeps_a_stragglers_update_that_arrived_duri
         server.contribute(1)
         server.drained(1)
     assert not server.logged(fx.RunFinished)
-    entry = InclusionEntry(aggregator.replica.position.round, buckets=1, async_round=1)
-    aggregator.apply_async_update(slice(0, 64), np.ones(64, np.float32), b"s" * INCARNATION_ID_BYTES, entry)
+    aggregator.apply_async_update(slice(0, 64), np.ones(64, np.float32))
     while not server.logged(fx.RunFinished):
         server.contribute(1)
         server.drained(1)

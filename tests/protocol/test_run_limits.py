@@ -75,22 +75,10 @@ def test_step_count_survives_a_server_restart_between_preemptions() -> None:
 
 @pytest.mark.extended
 @LIMITS
-def test_rollback_takes_the_count_back_to_the_checkpoint(limit: dict[str, Any]) -> None:
-    run = make_run(0.5, 1.0, **limit)
-    run.save(15)
-    run.restart_server(40, roll_back=True)
-    progress = record_progress(run, 46)
-    run.run()
-    assert progress == pytest.approx([0.35, 0.35], abs=0.08)
-    assert 150 <= run.steps[0] <= 162
-
-
-@pytest.mark.extended
-@LIMITS
 def test_schedule_follows_a_limit_that_a_new_server_raises(limit: dict[str, Any]) -> None:
     run = make_run(0.5, **limit)
     record_progress(run, 39)
     run.restart_server(40, **{name: 2 * value for name, value in limit.items()})
-    progress = record_progress(run, 46)
+    progress = record_progress(run, 51)  # While the server waits for workers, only the run's clock stands still.
     run.run()
-    assert progress == pytest.approx([0.43], abs=0.04)
+    assert progress == pytest.approx([0.5 if "max_steps" in limit else 0.43], abs=0.04)

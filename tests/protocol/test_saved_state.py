@@ -68,9 +68,7 @@ def state() -> Arrays:
 def test_server_checkpoint_round_trips(state: Arrays) -> None:
     saved = decode_server_state(state)
     assert_same(encode_server_state(saved), state)
-    assert len(saved.replica.term_history.term_starts) == 2
     assert len(saved.replica.history.last(1000)) == min(MAX_SAVED_HISTORY_ROUNDS, saved.replica.position.round)
-    assert len(saved.replica.inclusion.entries()) == 3
     assert saved.config.wire_dtype is WireDtype.INT8
     assert saved.config.merge is MergeKind.DELAY_CORRECTED
     assert saved.replica.vector is state["vector"]

@@ -99,12 +99,11 @@ def test_partly_included_contribution_subtracts_only_the_included_buckets() -> N
     state = run.machine.replica
     assert state is not None
     assert state.position.round == 1
-    assert state.inclusion.entry_for(first.engine.membership.incarnation).buckets == 0b111
-    assert state.inclusion.entry_for(second.engine.membership.incarnation).buckets == 0b011
+    record = second.engine.contribution_log.record
+    assert record is not None
     run.connect(second)
     run.drain()
-    record = second.engine.contribution_log.records[1]
-    assert record.subtracted_mask == 0b011
+    assert record.included_mask == 0b011
     assert (second.engine.contribution_log.included, second.engine.contribution_log.deferred) == (1, 0)
     run.check()
     # The excluded bucket is sent later, like any other progress.

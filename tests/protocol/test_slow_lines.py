@@ -64,6 +64,7 @@ def test_run_is_recovered_from_a_worker_without_a_limit() -> None:
     server = ScriptedServer(limits={"min_workers": 2})
     server.hello(1, is_bandwidth_limited=True, **report)
     server.hello(2, **report)
+    server.wait_for_start_delay()
     assert [server.last(peer, SnapshotRequest) is not None for peer in (1, 2)] == [False, True]
 
 

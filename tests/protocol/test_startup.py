@@ -25,8 +25,8 @@ from loscar_core.protocol.messages import (
     Welcome,
     WorkerReport,
 )
+from loscar_core.protocol.position import Position
 from loscar_core.protocol.round_plan import RoundKind
-from loscar_core.protocol.term_history import Position
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits
@@ -218,17 +218,6 @@ def test_term_of_another_run_is_ignored() -> None:
     welcome = server.last(2, Welcome)
     assert welcome is not None
     assert welcome.term == 1
-    run = Cluster(1, RunConfig(rounds=3, seed=5), with_oracle=False)
-    run.connect_all()
-    run.run(until=lambda: run.workers[0].engine.progress.term > 0)
-    progress = run.workers[0].engine.progress
-    progress.term = progress.highest_seen_term = 9
-    run.kill_server()
-    run.run_id = b"another run's id"
-    run.start_server()
-    run.connect_all()
-    run.run()
-    assert run.workers[0].engine.progress.term == 1
 
 
 def test_worker_with_a_committed_round_does_not_join_another_run() -> None:

@@ -194,29 +194,6 @@ def test_straggler_gets_the_final_state_and_the_server_detects_that(final: Final
     assert (run.slow_worker.live.tobytes() == run.replica.vector.tobytes()) is (final is FinalRound.DENSE)
 
 
-def test_async_update_lost_with_the_residual_counts_as_deferred() -> None:
-    """The first server applies the update, the second confirms it, and the third starts without the residual."""
-    run = SlowLink()
-    run.run_until_straggler()
-    while not isinstance(run.events[-1], AsyncUpdateApplied):
-        run.run_for(FAST_S)
-    run.save()
-    run.kill_server()
-    while run.start_server().phase is ServerPhase.WAITING:
-        pass
-    run.connect_all()
-    run.drain()
-    log = run.slow_worker.engine.contribution_log
-    included, deferred = log.included, log.deferred
-    run.kill_server()
-    run.checkpoints.clear()
-    run.start_server()
-    run.connect_all()
-    run.drain()
-    assert run.machine.phase is ServerPhase.RUNNING, run.describe()
-    assert (log.included, log.deferred) == (included - 1, deferred + 1)
-
-
 @pytest.mark.slow
 def test_run_restarts_from_the_stragglers_model_if_no_other_replica_survives() -> None:
     run = SlowLink(workers=2)
@@ -238,7 +215,7 @@ def test_run_restarts_from_the_stragglers_model_if_no_other_replica_survives() -
 @pytest.mark.parametrize("later_s", [0.0, 0.5, 1.0, 1.5, 2.5, 4.0])
 @pytest.mark.slow
 def test_restarted_server_does_not_count_async_updates_twice(later_s: float) -> None:
-    """The inclusion table does not record asynchronous updates. Each step adds 1 to every coordinate."""
+    """Each step adds 1 to every coordinate."""
     run = SlowLink(aggregation=Aggregation.MEAN, wire_dtype=WireDtype.FLOAT32)
     initial = run.workers[0].live.copy()
     for worker in run.workers:
@@ -347,9 +324,6 @@ def test_straggler_is_promoted_when_all_other_workers_are_gone() -> None:
     run.run_for(20)
     assert run.member(run.slow_worker).state is MemberState.ACTIVE, run.describe()
     assert run.replica.position.round > rounds
-    run.exchange(run.slow_worker)
-    # The asynchronous updates must precede the worker's next synchronous round, so that a new server can infer them.
-    assert run.slow_worker.engine.replica.inclusion.entries() == run.replica.inclusion.entries()
     run.stop()
     run.run_for(20)
     assert run.slow_worker.live.tobytes() == run.replica.vector.tobytes()
@@ -456,7 +430,7 @@ def test_second_demotion_may_reuse_async_round_numbers() -> None:
         run.run_for(FAST_S)
     others, run.fast_workers, run.slow_s = run.fast_workers, [], FAST_S
     run.run_for(5)
-    straggler_round = max(record.plan.round for record in run.slow_worker.engine.contribution_log.all_records())
+    straggler_round = max(event.plan.round for event in run.events if isinstance(event, AsyncUpdateApplied))
     assert straggler_round > run.replica.position.round + 10
     run.fast_workers = others
     run.run_for(3 * FAST_S)

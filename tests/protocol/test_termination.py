@@ -24,8 +24,8 @@ from loscar_core.protocol.messages import (
     StopRun,
     WorkerReport,
 )
+from loscar_core.protocol.position import Position
 from loscar_core.protocol.round_plan import RoundKind, plan_round
-from loscar_core.protocol.term_history import Position, TermHistory
 from loscar_core.protocol.transfer_sizes import MemoryLimits, TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server import effects as fx
@@ -145,7 +145,7 @@ def test_worker_with_a_conflicting_final_replica_is_not_counted_as_synced() -> N
         assert not server.machine.all_workers_synced
         server.send(peer, Heartbeat(0, last.position.round))
     assert server.machine.all_workers_synced
-    server.hello(3, position=last.position, digest=1, term_history=last.term_history, term=1)
+    server.hello(3, position=last.position, digest=1, term=1)
     server.send(3, Heartbeat(0, last.position.round))
     server.drained(3)
     assert not server.machine.all_workers_synced
@@ -249,7 +249,7 @@ def assert_no_progress_lost(run: Cluster) -> None:
     run.check_end()
     last = run.check_server(run.machine)
     for worker in run.workers:
-        included = last.included_sum[worker.engine.membership.incarnation]
+        included = last.content.total_of(worker.engine.membership.incarnation)
         np.testing.assert_allclose(included, worker.progress, atol=1e-4, err_msg=worker.name)
 
 
@@ -361,7 +361,7 @@ def test_final_round_waits_for_the_rest_of_a_contribution(both: bool) -> None:
     assert server.machine.phase is ServerPhase.RUNNING, "the progress of the first worker would be lost"
     assert state is not None
     for peer, name in [(3, "w1"), (4, "w2")][: 1 + both]:
-        server.hello(peer, name, term=1, position=state.position, digest=state.digest, term_history=state.term_history)
+        server.hello(peer, name, term=1, position=state.position, digest=state.digest)
         server.ready(peer)
     for peer in (3, 4)[: 1 + both]:
         server.contribute(peer)
@@ -407,7 +407,6 @@ def test_final_round_reopens_once_for_all_returning_workers() -> None:
             term=1,
             position=server.position,
             digest=state.digest,
-            term_history=state.term_history,
         )
     server.ready(13, 14, 15)
     for peer in 1, 2, 13, 14, 15:
@@ -421,7 +420,7 @@ def test_final_round_waits_for_a_worker_that_is_catching_up() -> None:
     """The catch-up has already taken longer than the recovery timeout."""
     server = ScriptedServer(limits={"recovery_timeout_s": 60.0, "round_timeout_s": 100.0}).start(1, 2, 3)
     server.drop(3)
-    server.hello(4, "w3", term=1, position=Position(1, 0), term_history=TermHistory())
+    server.hello(4, "w3", term=1, position=Position(1, 0))
     for _ in range(3):
         for peer in 1, 2:
             server.contribute(peer)

@@ -48,7 +48,7 @@ def contribution_messages(server: ScriptedServer, delta: np.ndarray) -> list[Con
     assert current is not None
     worker = WorkerRound(current.plan, server.machine.config.seed, D, 0, server.machine.limits.sizes)
     no_buffers = np.empty(0, np.float32)
-    return list(worker.contribute(delta, no_buffers, term=server.machine.terms.current).messages)
+    return list(worker.contribute(delta, no_buffers, number=1).messages)
 
 
 def test_incomplete_contribution_is_resent_after_a_reconnection() -> None:
@@ -64,9 +64,7 @@ def test_incomplete_contribution_is_resent_after_a_reconnection() -> None:
         server.send(2, message)
     assert server.error(4) is None
     assert server.round == 1
-    state = server.machine.replica
-    assert state is not None
-    assert state.inclusion.entry_for(hello.incarnation).buckets == 0b111
+    assert server.inclusion_of(hello.name) == (1, b"\0")
 
 
 @pytest.mark.parametrize("name", METHODS)

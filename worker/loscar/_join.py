@@ -40,8 +40,7 @@ from loscar.round_record import RoundRecord
 from loscar.session import Session
 from loscar_core.errors import ConfigError, LoscarError
 from loscar_core.protocol.config import run_id_from_name
-from loscar_core.protocol.inclusion_table import MAX_SLOTS
-from loscar_core.protocol.messages import make_incarnation_id
+from loscar_core.protocol.messages import MAX_SLOTS, make_incarnation_id
 from loscar_core.protocol.model_size_policy import MemoryPolicy
 from loscar_core.system.kernel_loader import start_loading_kernels
 from loscar_core.system.log_handler import install_default_handler

@@ -128,7 +128,7 @@ class Session:
 
         It follows whichever of `--rounds`, `--duration` and `--max-steps` is closest to its limit, and not this
         worker's own steps. It is therefore about equal on all workers, including slow workers and those that join late.
-        It decreases only if the run gets a higher limit or is rolled back.
+        It decreases only if the run gets a higher limit.
 
         Example:
             >>> 0 <= session.progress <= 1

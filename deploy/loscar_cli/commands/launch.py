@@ -84,7 +84,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("--run-name", metavar="NAME", help=text)
     text = "directory for the runs and the join URL's key"
     parser.add_argument("--output", metavar="DIR", type=Path, default=LAUNCH_DIR, help=text)
-    options.add_dataclass_options(parser, ServerOptions, "checkpoint_every", "keep_checkpoints")
+    options.add_dataclass_options(parser, ServerOptions, "init_from", "checkpoint_every", "keep_checkpoints")
     options.add_tracker_options(parser)
     network = parser.add_argument_group("network")
     text = "address to listen on (default: all interfaces, on port 50051 if it is free)"
@@ -133,6 +133,7 @@ def run(args: Namespace) -> int:
     # Resume the unfinished run of the same command, or begin a new one.
     history = RunHistory(args.output)
     run_options = {**options.explicit_options(RunConfig, args), "no_split_work": args.no_split_work}
+    run_options["init_from"] = args.init_from or False
     invocation = Invocation.describe(args.command, run_options)
     selected = history.claim(history.select(invocation, args.run_name))
     settings = _make_server_settings(args, selected.name, main_worker, history)

@@ -19,6 +19,7 @@ MISSED_HEARTBEATS_UNTIL_SILENT = 3
 DEPARTURE_REASONS: dict[str, str] = {
     LeaveReason.FINISHED: "the run has finished",
     LeaveReason.LEFT: "its user or its script stopped it",
+    LeaveReason.RESTARTING: "it received a termination signal; it may come back",
     LeaveReason.SUPERSEDED: "a newer process took over its name",
     LeaveReason.LEASE_EXPIRED: "it sent no message within the worker timeout",
     LeaveReason.STREAM_CLOSED: "the connection broke, or the process died; it may come back",
@@ -26,7 +27,6 @@ DEPARTURE_REASONS: dict[str, str] = {
     LeaveReason.DIVERGED: "its copy of the global model differed from the server's twice in a row",
     LeaveReason.FAILED: "it reported an error",
     LeaveReason.SERVER_STOPPED: "the server is shutting down",
-    LeaveReason.STEPPED_DOWN: "the run continues on another server: this server stepped down",
 }
 """Explanation of each reason for a member's departure."""
 

@@ -120,7 +120,7 @@ class ServerRunWriter:
             members = {m.name: m for m in (*previous.members, *status.members)}
             status = replace(status, members=tuple(members.values()))
             state = await service.copy_state()
-            if service.step_down_reason is not None or state is None:
+            if state is None:
                 return
             self._run_dir.write_summary(summarize_directory(state.config, status, list(members), self._run_dir))
             if state.config.shard.count == 1:

@@ -20,13 +20,14 @@ from loscar.client.connection import Connection, ConnectionOptions
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.compression.sparse import encode_payload
 from loscar_core.protocol import messages as m
+from loscar_core.protocol.bitmaps import has_bit
 from loscar_core.protocol.blocks import count_values
 from loscar_core.protocol.config import DEFAULT_SYNC_INTERVAL_S
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.model_layout import Layout
+from loscar_core.protocol.position import Position
 from loscar_core.protocol.round_plan import MIN_ROUNDS_PER_STEP_TO_PREFETCH, RoundKind, RoundPlan
 from loscar_core.protocol.shard import Shard
-from loscar_core.protocol.term_history import Position
 from loscar_core.worker.effects import RunEnded, WorkerEffect
 from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_lab.loadtest.options import LoadTestOptions
@@ -95,6 +96,7 @@ class SyntheticWorker(WorkerStateMachine):
         self._captured_s = time.perf_counter()
         self._overhead_s = 0.0
         self._num_sent = 0
+        self._slot: int | None = None  # The worker's bit in the open round's bitmaps.
         self._sent_s: float | None = None
         self._round_bytes_up = self._round_bytes_down = 0
         self._is_included = True
@@ -138,10 +140,10 @@ class SyntheticWorker(WorkerStateMachine):
         match message:
             case m.AggregateChunk():
                 self._round_bytes_down += len(message.values)
-                self._is_included &= bool(self.replica.mask_of_own_included_buckets([message.included]))
+                self._is_included &= self._slot is not None and has_bit(message.included, self._slot)
             case m.Commit():
                 self._finish_round(message.round)
-                return self._open_round(message.plan, message.elapsed_ms / 1000, message.pause_ms)
+                return self._open_round(message.plan, message.elapsed_ms / 1000, message.pause_ms, self.membership.slot)
             case m.CatchUp():
                 self.plan = None
                 self._position = message.position
@@ -174,12 +176,12 @@ class SyntheticWorker(WorkerStateMachine):
             self.num_missed += 1
             self._enter_rounds_if_ready()
 
-    def _open_round(self, plan: RoundPlan, elapsed_s: float, pause_ms: int) -> list[WorkerEffect]:
+    def _open_round(self, plan: RoundPlan, elapsed_s: float, pause_ms: int, slot: int | None) -> list[WorkerEffect]:
         if plan.kind is RoundKind.END:
             self.connection.leave(m.LeaveReason.FINISHED)
             return [RunEnded(None, None)]
-        assert self.run.welcome is not None
-        self.progress.on_round_opened(self.run.welcome.term, elapsed_s, pause_ms / 1000)
+        self._slot = slot
+        self.progress.on_round_opened(elapsed_s, pause_ms / 1000)
         self.plan = plan
         self._sent_s = None
         self._round_bytes_up = self._round_bytes_down = 0
@@ -233,7 +235,7 @@ class SyntheticWorker(WorkerStateMachine):
             values = _encode_noise(variant, plan.wire_dtype, bucket.size, top_k) if update_steps else b""
             self._round_bytes_up += len(values)
             message = m.Contribution(
-                self.progress.term,
+                self._num_sent,
                 plan.round,
                 bucket.index,
                 values,

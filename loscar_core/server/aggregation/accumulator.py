@@ -10,8 +10,8 @@ change only when the round is committed. The server then adds the encoded aggreg
 from __future__ import annotations
 
 import math
-from collections import Counter
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
 
 import numpy as np
@@ -25,9 +25,9 @@ from loscar_core.compression.dtypes import (
 from loscar_core.compression.encoded_vector import EncodedVector, SparseVector
 from loscar_core.compression.sparse import encode_payload
 from loscar_core.errors import MalformedMessageError, RoundMismatchError, SelectionMismatchError
+from loscar_core.protocol.bitmaps import encode_bitmap
 from loscar_core.protocol.buckets import Bucket
 from loscar_core.protocol.global_model_replica import Floats, GlobalModelReplica, slice_indexer
-from loscar_core.protocol.inclusion_table import encode_bitmap
 from loscar_core.protocol.messages import AggregateChunk, Contribution
 from loscar_core.protocol.model_buffers import (
     MAX_MAGNITUDE,
@@ -42,6 +42,7 @@ from loscar_core.server.aggregation.gain_control import GainController
 from loscar_core.server.aggregation.rare_rows import Progress, RowIndex, find_rare_rows
 from loscar_core.server.aggregation.update_rule import BucketWeights, aggregate
 from loscar_core.server.config import ServerLimits
+from loscar_core.server.inclusion_table import Inclusion
 from loscar_core.units import ceil_div
 
 WeightFn = Callable[[Bucket, Mapping[int, float]], BucketWeights]
@@ -162,6 +163,7 @@ class RoundAccumulator:
         self._num_received: Counter[int] = Counter()  # Buckets by slot.
         self._num_entries: Counter[int] = Counter()  # Top-k values by slot.
         self._run_steps: dict[int, int] = {}  # The plausible part of `Contribution.run_steps`, by slot.
+        self._numbers: dict[int, int] = {}  # `Contribution.number` by slot.
         self._replica = replica
         self.residual = residual
         self._weight_fn = weight_fn
@@ -218,6 +220,17 @@ class RoundAccumulator:
         num_slots = max(self.slots, default=0) + 1
         return [encode_bitmap(state.included, num_slots) for state in self._sums]
 
+    def inclusions(self) -> dict[bytes, Inclusion]:
+        """Return what the closed buckets include of each contribution that has arrived, by incarnation."""
+        excluded: defaultdict[int, list[int]] = defaultdict(list)
+        for index, state in enumerate(self._sums):
+            for slot in self._numbers.keys() - state.included:
+                excluded[slot].append(index)
+        return {
+            self.slots[slot]: Inclusion(number, encode_bitmap(excluded[slot], len(self._sums)))
+            for slot, number in self._numbers.items()
+        }
+
     def weights(self) -> list[BucketWeights]:
         """Return the weights of each closed bucket."""
         return [state.weights for state in self._sums if state.weights is not None]
@@ -259,6 +272,7 @@ class RoundAccumulator:
         self._store(state, slot, message.values)
         state.received[slot] = crc
         self._num_received[slot] += 1
+        self._numbers[slot] = message.number
         if message.bucket == 0:
             # The count never falls, so a claim must be backed by steps. The factor lets a count that lags catch up.
             max_rise = min(2 * message.update_steps, MAX_STEP_COUNT_RISE)
@@ -296,7 +310,7 @@ class RoundAccumulator:
         self._num_open -= 1
         return state.result
 
-    def commit(self, term: int, roster: Sequence[bytes | None]) -> None:
+    def commit(self, term: int) -> None:
         """Apply the round atomically to the server's replica and to its residual.
 
         All buckets must be closed.
@@ -310,9 +324,7 @@ class RoundAccumulator:
             if replica.mutable_buffer_size is not None:
                 replica.mutable_buffer_size = max(replica.mutable_buffer_size, bucket.stop)
         digest = replica.next_digest(values, buffers)
-        replica.commit(
-            term, self.plan, self.indexer, values, buffers, digest, self.contributor_bitmaps(), roster, self.members
-        )
+        replica.commit(term, self.plan, self.indexer, values, buffers, digest, self.members)
         first = self._sums[0]
         assert first.weights is not None
         for slot, scale in zip(first.included, first.weights.scales, strict=True):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.global_model_replica import GlobalModelReplica
-from loscar_core.protocol.inclusion_table import InclusionEntry
 from loscar_core.protocol.messages import Commit, OpenRound, ServerMessage
 from loscar_core.protocol.model_size_policy import MemoryPolicy
 from loscar_core.protocol.round_plan import RoundPlan, make_end_of_run_plan
@@ -31,7 +30,6 @@ class Aggregator:
         opened_s: Time on the server's clock when that round opened.
         pause_end_s: Time on the server's clock from which workers contribute to that round.
         ended: Whether the last round is over.
-        async_applied: The stragglers' updates that the next `Commit` must announce, by incarnation.
     """
 
     def __init__(self, replica: GlobalModelReplica, config: RunConfig, limits: ServerLimits) -> None:
@@ -43,7 +41,6 @@ class Aggregator:
         self.open_round: RoundAccumulator | None = None
         self.opened_s = self.pause_end_s = 0.0
         self.ended = False
-        self.async_applied: dict[bytes, InclusionEntry] = {}
         self.planner = RoundPlanner(replica, config, limits.sizes)
 
     @property
@@ -66,14 +63,8 @@ class Aggregator:
         return round(1000 * self.planner.tuner.pause_s)
 
     def make_commit_message(self, plan: RoundPlan, elapsed_s: float) -> Commit:
-        """Return the message that announces the round just committed, and the straggler updates since the last one.
-
-        Args:
-            plan: Plan of the next round, which the message also announces.
-        """
-        replica = self.replica
-        elapsed_ms = round(1000 * elapsed_s)
-        async_applied, self.async_applied = self.async_applied, {}
+        """Return the message that announces the round just committed, and the next round with this `plan`."""
+        replica, elapsed_ms = self.replica, round(1000 * elapsed_s)
         return Commit(
             replica.position.round,
             replica.members,
@@ -81,14 +72,14 @@ class Aggregator:
             plan,
             elapsed_ms,
             self.pause_ms,
-            async_applied,
-            replica.steps,
+            steps=replica.steps,
         )
 
-    def messages_announcing_open_round(self, elapsed_s: float) -> list[ServerMessage]:
+    def messages_announcing_open_round(self, incarnation: bytes, elapsed_s: float) -> list[ServerMessage]:
         """Return messages with the open round's settings and its averages so far, for a worker that joins mid-round."""
         if self.ended:
             return [OpenRound(make_end_of_run_plan(self.replica.position.round + 1), elapsed_s)]
         if self.open_round is None:
             return []
-        return [OpenRound(self.open_round.plan, elapsed_s, self.pause_ms), *self.open_round.aggregated_chunks()]
+        slot = next((slot for slot, holder in self.open_round.slots.items() if holder == incarnation), None)
+        return [OpenRound(self.open_round.plan, elapsed_s, self.pause_ms, slot), *self.open_round.aggregated_chunks()]

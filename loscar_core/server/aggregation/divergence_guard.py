@@ -196,6 +196,10 @@ class DivergenceGuard:
         if not worker.losses and first_chunk.first_loss is not None and math.isfinite(first_chunk.first_loss):
             worker.losses.append((0, first_chunk.first_loss))
 
+        # A restarted server knows only the first loss, against which the harm done during its outage would not show.
+        if first_chunk.is_quarantined and not worker.checked_steps:
+            self._quarantine(name)
+
         # The loop may have raised its loss on purpose, or the model may have forgotten the data of an absent worker.
         # The earlier losses are then no standard for the next ones.
         was_away = worker.verdict is Verdict.ACCEPT and (first_chunk.missed_steps > TRIAL_STEPS or self._is_idle(name))

@@ -87,10 +87,8 @@ class RoundPlanner:
         size = self._replica.vector.size
         config = self._config
 
-        # Final rounds repeat until they have covered the model. If a finished run was extended, its old final rounds
-        # must not end it again.
-        recent = self._replica.history.last(MAX_FINAL_ROUNDS)
-        plans = [entry.plan for entry in recent if entry.position.round > config.generation_round]
+        # Final rounds repeat until they have covered the model.
+        plans = [entry.plan for entry in self._replica.history.last(MAX_FINAL_ROUNDS)]
         if plans and plans[-1].kind is RoundKind.FINAL:
             is_complete = covers_all_coordinates(plans, size)
             return make_end_of_run_plan(round_) if is_complete else replace(plans[-1], round=round_)

@@ -32,7 +32,7 @@ def reply_to_heartbeat(server: ServerState, member: Member, heartbeat: Heartbeat
     if has_new_fingerprint:
         warn_about_batches(server, member)
 
-    # Before a worker has caught up, its count may precede a rollback.
+    # Before a worker has caught up, its count may include steps that a restart has lost.
     if server.phase is ServerPhase.RUNNING and member.replication.snapshot_acked and not is_discarded:
         server.reported_steps = max(server.reported_steps, report.run_steps)
 
@@ -40,7 +40,9 @@ def reply_to_heartbeat(server: ServerState, member: Member, heartbeat: Heartbeat
     run_round = server.replica.position.round if member.straggler_aggregator and server.replica else 0
     num_pending = server.handler.num_workers_awaited_by(member)
     receipt = None
-    if heartbeat.micro_batches is not None and server.config.split_work:
+    # No run is recovered from a straggler, so its report may cover steps that the recovered model will lack.
+    is_premature = server.replica is None and member.hello.steps > 0 and not member.hello.has_model_state
+    if heartbeat.micro_batches is not None and server.config.split_work and not is_premature:
         receipt = on_micro_batch_report(server, member, heartbeat.micro_batches)
 
     # The account gives the status its shares, losses and estimates.

@@ -40,7 +40,7 @@ class Accept:
 
 @dataclass(frozen=True)
 class Recover(Accept):
-    """The worker becomes a member, and the server gives up its own model to recover the run from its workers."""
+    """The worker becomes a member, and the server recovers the run from its workers instead of starting it."""
 
 
 @dataclass(frozen=True)
@@ -56,12 +56,10 @@ class Refuse:
 
     Attributes:
         is_shown: Whether the run's status shows the error until that worker joins.
-        steps_down: Whether the worker has proved that another server has replaced this one.
     """
 
     error: LoscarError
     is_shown: bool = False
-    steps_down: bool = False
 
 
 def decide_join(server: ServerState, hello: Hello) -> Accept | Recover | Wait | Refuse:
@@ -69,34 +67,41 @@ def decide_join(server: ServerState, hello: Hello) -> Accept | Recover | Wait | 
     if server.ending.shutdown_reason is not None:
         return Refuse(RoundMismatchError(server.ending.shutdown_reason))
 
-    # A replica from another run or from before a rollback is useless, so its worker starts like a new one.
+    # The user has started this run from another one's checkpoint, so the later rounds of that run must not return.
+    initial = server.limits.initial_model
+    if initial is not None and hello.config is not None and hello.config.start_id == initial.start_id:
+        text = f"worker {hello.name} belongs to the run that --init-from has replaced: start that worker again"
+        return Refuse(RoundMismatchError(text), is_shown=True)
+
+    # A replica from another run is useless, so its worker starts like a new one.
     run_id = hello.run_id if _should_adopt_run(server, hello) else server.run_id
-    if hello.run_id not in (b"", run_id) or server.must_discard(hello):
+    if hello.run_id not in (b"", run_id):
         hello = hello.as_new_worker()
 
     if link_verdict.must_wait(server, hello):
         return Wait(hello)
-    if server.handler.should_adopt_worker_replica(hello):
-        return Recover(hello, run_id)
-    refusal = _find_conflict(server, hello) if server.has_committed_model else None
-    return refusal or Accept(hello, run_id)
+
+    # Until its first round, a server that was about to start the run can still recover it instead.
+    has_rounds = hello.position.round > 0
+    if not (server.has_opened_round or server.has_committed_model):
+        holds_run = has_rounds and not server.handler.is_straggler_replica(hello)
+        return Recover(hello, run_id) if holds_run and not server.handler.is_recovering else Accept(hello, run_id)
+
+    # A catch-up would overwrite the worker's replica, from which the right server could continue.
+    if hello.is_from_another_start(server.config):
+        return Refuse(other_start_error(hello), is_shown=True)
+    if has_rounds and hello.position.term > server.term:
+        text = (
+            f"worker {hello.name} holds round {hello.position.round} from a newer server: to continue from that round, "
+            "restart this server, and otherwise restart the worker"
+        )
+        return Refuse(RoundMismatchError(text), is_shown=True)
+    return Accept(hello, run_id)
 
 
 def without_straggler_replica(server: ServerState, hello: Hello) -> Hello:
     """Remove a replica from `hello` if it comes from asynchronous rounds, which are not those of the run."""
     return hello.without_state() if server.handler.is_straggler_replica(hello) else hello
-
-
-def _find_conflict(server: ServerState, hello: Hello) -> Refuse | None:
-    """Return the refusal of a worker whose replica the server can neither adopt nor overwrite, or None."""
-    if hello.is_from_another_start(server.config):
-        return Refuse(other_start_error(hello), is_shown=True)
-
-    # The worker may know a later term. The server then steps down, unless other workers still follow it.
-    is_alone = not server.members.by_peer
-    no_workers = is_alone and server.phase is not ServerPhase.FINISHED
-    reason = server.terms.stale_reason(without_straggler_replica(server, hello), server.replica, no_workers=no_workers)
-    return None if reason is None else Refuse(RoundMismatchError(reason), steps_down=is_alone)
 
 
 def _should_adopt_run(server: ServerState, hello: Hello) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from dataclasses import replace
 from itertools import takewhile
 
 from loscar_core.errors import ConfigError
@@ -28,15 +29,9 @@ def on_micro_batch_report(server: ServerState, member: Member, report: MicroBatc
     """Record the state of a worker's loop, and plan the next window if that is due.
 
     Raises:
-        ConfigError: If the loop differs from those of the other workers, or the run was rolled back.
+        ConfigError: If the loop differs from those of the other workers.
     """
     scheduler = server.split_run.scheduler
-    if report.generation < server.config.generation:
-        raise ConfigError(
-            f"the run was rolled back to step {scheduler.ledger.end // TICKS_PER_STEP}, and a running script cannot go "
-            "back. Start the script again, from its first step or an earlier checkpoint, so that the undone steps are "
-            "trained again"
-        )
     if server.phase is ServerPhase.FINISHED:  # Whatever the loop has trained since then is not in the model.
         server.send(
             member, MicroBatchAssignment(report.position, trained_end=scheduler.ledger.end, loop_end=scheduler.end.tick)
@@ -46,6 +41,10 @@ def on_micro_batch_report(server: ServerState, member: Member, report: MicroBatc
     # Record the report.
     server.split_run.check_position(member.incarnation, report, member.stats.report.steps)
     known = scheduler.workers.get(member.incarnation)
+    if known is None and server.replica is not None:
+        # A worker that returns late to a restarted server knows of steps that the model lacks. They are not done.
+        lost_ticks = max(0, member.hello.steps - server.replica.steps) * TICKS_PER_STEP
+        report = replace(report, watermark=replace(report.watermark, tick=max(0, report.watermark.tick - lost_ticks)))
     num_trained = known.num_trained if known else report.num_omitted
     is_main = member.name == server.config.main_worker
     scheduler.end.expected_steps = server.total_steps or 0

@@ -2,26 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-
 from loscar_core.protocol.config import RunConfig
-from loscar_core.protocol.messages import (
-    NUM_RECENT_ROUNDS,
-)
 from loscar_core.protocol.round_plan import (
     resolve_selection,
 )
 from loscar_core.selection.selectors import SelectionKind
-from loscar_core.server import effects as fx
 from loscar_core.server.replication.catch_up import CatchUpSender
 from loscar_core.server.rounds.sync_aggregator import SyncAggregator
 from loscar_core.server.state import ServerPhase, ServerState
 
 MIN_LATE_WORKER_WAIT_S = 10.0
 """Minimum seconds that round 1 waits for the remaining workers once a majority is ready."""
-
-ROUND_RATE_MARGIN = 2.0
-"""Factor by which the recent rate of rounds may exceed the run's average rate."""
 
 
 class RunStart:
@@ -41,7 +32,8 @@ class RunStart:
         if 2 * len(late) < len(workers) and self._majority_ready_s is None:
             self._majority_ready_s = server.now
 
-        if len(late) == len(workers) or not server.has_enough_workers():
+        # A recovery has already waited for further workers.
+        if len(late) == len(workers) or not (server.has_committed_model or server.has_enough_workers()):
             return False
         if late:
             if server.now < self.latest_start():
@@ -65,46 +57,6 @@ class RunStart:
             return latest_s
         took_s = self._majority_ready_s - self._catch_up.created_s
         return min(latest_s, self._majority_ready_s + max(MIN_LATE_WORKER_WAIT_S, took_s))
-
-    def record_start(self, elapsed_s: float) -> None:
-        """Emit the event of the start, and expect the workers of the previous server back."""
-        server, replica = self._server, self._aggregator.replica
-        workers = server.members.workers()
-        last_round = replica.position.round
-        async_applied = {
-            incarnation: entry.async_round
-            for incarnation, entry in replica.inclusion.entries().items()
-            if entry.async_round and entry.round == last_round
-        }
-        has_residual = self._aggregator.residual_lost_round < last_round
-        server.emit(fx.RunStarted(replica.position, len(workers), elapsed_s, has_residual, async_applied))
-
-        # Restarted scripts train again whatever the checkpoint lacks, so their predecessors have nothing to add.
-        if not server.config.split_work or any(member.hello.has_model_state for member in workers):
-            self._wait_for_previous_members(elapsed_s, server.accountant.saved_names, server.now)
-
-    def _wait_for_previous_members(self, elapsed_s: float, names: Mapping[bytes, str], now: float) -> None:
-        """Record the workers that the previous server probably had, so that the run's last round waits for them.
-
-        These are the workers whose updates the recovered model included recently. It records rounds and no times, so
-        the run's mean rate of rounds converts between the two. Stragglers contribute rarely and get a longer period.
-
-        Args:
-            elapsed_s: Run time of the recovered state in seconds.
-            names: The known names, by incarnation. A worker is not awaited once a new process has taken its name.
-        """
-        aggregator = self._aggregator
-        last_round = aggregator.replica.position.round
-        if last_round == aggregator.config.generation_round:
-            return  # No round was committed since the run started, was rolled back or was extended.
-        rounds_per_s = ROUND_RATE_MARGIN * last_round / elapsed_s if elapsed_s > 0 else 0.0
-        for worker, entry in aggregator.replica.inclusion.worker_entries().items():
-            window_s = aggregator.limits.recovery_timeout_s
-            if entry.async_round:
-                window_s = max(window_s, aggregator.limits.slot_ttl_s)
-            is_recent = last_round - entry.round <= max(NUM_RECENT_ROUNDS, window_s * rounds_per_s)
-            if is_recent and entry.round > 0:
-                aggregator.disconnected.add(worker, names.get(worker, ""), entry.round, now)
 
     def log_settings(self) -> None:
         """Log the settings that differ from what the options have asked for."""

@@ -94,7 +94,7 @@ class StragglerTable:
         if self._sync.open_round is None or self._server.ending.stop_reason is not None:
             return
         # The open round may hold an update from the worker's previous stream, which would then count twice.
-        if self._must_leave_sync_rounds(member) and member.incarnation not in self._sync.open_round.slots.values():
+        if self._must_leave_sync_rounds(member) and not self._sync.has_open_round_with(member.incarnation):
             self.demote(member, is_joining=True)
 
     def try_resume(self, member: Member, hello: Hello) -> bool:
@@ -133,17 +133,16 @@ class StragglerTable:
     def serve(self, straggler: StragglerAggregator) -> None:
         """Apply and answer what a straggler has sent, if the synchronous round can accept it now."""
         server, member = self._server, straggler.member
-        # An update is identified by the round after which it is applied. If an earlier server had committed that round,
-        # the worker would take the update for lost with that server, and send it again. The roster must list it too.
+        # A checkpoint holds the residual after a round and some of the following updates. These must all come from
+        # one server, or an audit of the event log could not tell which they were.
         position = self._sync.replica.position
-        has_committed = position.round > 0 and position.term == server.terms.current
-        is_known = has_committed and member.incarnation in server.members.slots.roster
-        if straggler.open_round is None or not (is_known and self._sync.accepts_async_updates):
+        has_committed = position.round > 0 and position.term == server.term
+        if straggler.open_round is None or not (has_committed and self._sync.accepts_async_updates):
             return
         accumulator = straggler.open_round
         previous_digest = straggler.replica.digest
         messages = straggler.aggregate_received_buckets(
-            server.terms.current, self._clock.elapsed_s(self._server.now), self._server.now
+            server.term, self._clock.elapsed_s(self._server.now), self._server.now
         )
         for message in messages:
             server.send(member, message)

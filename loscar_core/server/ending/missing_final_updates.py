@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Set
 
-from loscar_core.protocol.model_size_policy import MAX_FINAL_ROUNDS
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
 from loscar_core.server.membership.member import Member
 from loscar_core.server.rounds.sync_aggregator import SyncAggregator
@@ -64,18 +63,11 @@ class MissingFinalUpdateTracker:
         """Return the IDs of the workers whose local training is completely included in the final model."""
         if self._contributors is not None:
             return self._contributors | self._complete_stragglers
-        # An earlier server held the final rounds, or there were none.
-        replica = self._aggregator.replica
-        final_rounds = [
-            entry.plan.round for entry in replica.history.last(MAX_FINAL_ROUNDS) if entry.plan.kind.ends_training
-        ]
-        if replica.position.round not in final_rounds:
+        # If an earlier server has held the final rounds, a worker that has got as far as the last one was in them.
+        replica, workers = self._aggregator.replica, self._aggregator.members.workers()
+        if not any(entry.plan.kind.ends_training for entry in replica.history.last(1)):
             return set(self._complete_stragglers)
-        return {
-            incarnation
-            for incarnation, entry in replica.inclusion.worker_entries().items()
-            if entry.round == replica.position.round or (entry.async_round and entry.round + 1 in final_rounds)
-        }
+        return {member.incarnation for member in workers if member.hello.position.round >= replica.position.round - 1}
 
     def _late_reason(self, member: Member) -> str:
         if member.incarnation in self._abandoned:

@@ -66,7 +66,9 @@ class RunEnding:
 
         scheduler = self._server.split_run.scheduler
         is_cut_short = any(map(scheduler.end.has_given_up, scheduler.workers.values()))
-        if all(member.stats.report.done for member in self._server.members.workers()) and not is_cut_short:
+        members, since_s = self._server.members, self._server.now - self._server.limits.recovery_timeout_s
+        is_restarting = bool(members.departures.restarting_names(since_s) - members.names.by_name.keys())
+        if all(member.stats.report.done for member in members.workers()) and not (is_cut_short or is_restarting):
             return ALL_WORKERS_DONE
         if self.split_deadlines.are_last_batches_trained():
             return LOOP_HAS_ENDED
@@ -88,7 +90,7 @@ class RunEnding:
         """Log for which workers the final round waits, unless the previous line has said the same."""
         names = self._aggregator.disconnected.names_by_worker()
         names |= {member.incarnation: member.name for member in self._server.members.workers()}
-        awaited = sorted(names.get(worker, "a worker of the last server") for worker in incarnations)
+        awaited = sorted(names[worker] for worker in incarnations)
         text = f"the final round waits for {', '.join(awaited)}"
         if text != self._last_wait_message:
             self._server.log(text)

@@ -19,7 +19,7 @@ class DisconnectedWorker:
     """The record of one disconnected worker.
 
     Attributes:
-        name: The worker's name; empty if it was never connected to this server.
+        name: The worker's name.
         since_s: Server time at which it dropped out.
         round: The round after which the coverage of the model without this worker is counted.
     """
@@ -45,8 +45,7 @@ class DisconnectedWorkers:
         """Record that the rounds after `round_` continue without a worker, unless it is already recorded."""
         if incarnation not in self._absences and name not in self._by_name:
             self._absences[incarnation] = DisconnectedWorker(name, now, round_)
-            if name:
-                self._by_name[name] = incarnation
+            self._by_name[name] = incarnation
 
     def renew(self, member: Member, now: float) -> None:
         """Restart the time for which an absent worker is expected, because it was connected until `now`."""
@@ -99,7 +98,7 @@ class DisconnectedWorkers:
         return [absence.name for absence in absences if absence.round in recent]
 
     def names_by_worker(self) -> dict[bytes, str]:
-        """Return the known names of the disconnected workers, by incarnation."""
+        """Return the names of the disconnected workers, by incarnation."""
         return {incarnation: name for name, incarnation in self._by_name.items()}
 
 

@@ -268,7 +268,7 @@ class Member:
         stats: Its counters and measurements.
         straggler_aggregator: The aggregator of its asynchronous rounds; None unless it is a straggler.
         is_contributing: Whether it has contributed since it joined or last missed a round. New rounds leave out the
-            other members (R11).
+            other members (R9).
         stop_acked: Whether it has requested the end of the run, or repeated such a request.
         is_sending_final_update: Whether it has begun to contribute to a round that ends its training.
     """

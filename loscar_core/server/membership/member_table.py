@@ -7,13 +7,11 @@ from dataclasses import dataclass, replace
 from itertools import count
 
 from loscar_core.errors import ConfigError, MalformedMessageError, RejectedError, SupersededError
-from loscar_core.protocol.inclusion_table import EVICTED_ENTRIES_KEY, INCARNATION_ID_BYTES
 from loscar_core.protocol.messages import (
+    INCARNATION_ID_BYTES,
     PROTECTED_NAME_PREFIX,
     Hello,
     LeaveReason,
-    RosterChange,
-    SlotAssignment,
 )
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.membership.member import CallerIdentity, Member, MemberState, MemberStats
@@ -51,6 +49,11 @@ class DepartureLog:
         self.stats: dict[bytes, MemberStats] = {}  # By incarnation, oldest departure first.
         self.superseded: deque[bytes] = deque(maxlen=MAX_REMEMBERED_REPLACED_WORKERS)
 
+    def restarting_names(self, since_s: float) -> set[str]:
+        """Return the names of the workers whose last departure was for a restart, and after the time `since_s`."""
+        latest = {departure.name: departure.reason for departure in self.recent if departure.left_at_s > since_s}
+        return {name for name, reason in latest.items() if reason is LeaveReason.RESTARTING}
+
     def add(self, member: Member, reason: LeaveReason, detail: str, now: float, capacity: int) -> Departure:
         """Record a departure, and keep the statistics of up to `capacity` workers in case they return."""
         self.last_s = now
@@ -70,14 +73,14 @@ class NameRegistry:
 
     def __init__(self) -> None:
         self.by_name: dict[str, Member] = {}
-        self._by_incarnation: dict[bytes, Member] = {}
+        self.by_incarnation: dict[bytes, Member] = {}
         self._conflict_since_s: dict[bytes, float] = {}  # First attempt of each incarnation whose name was taken.
 
     def add(self, member: Member) -> None:
-        self.by_name[member.name] = self._by_incarnation[member.incarnation] = member
+        self.by_name[member.name] = self.by_incarnation[member.incarnation] = member
 
     def remove(self, member: Member) -> None:
-        del self.by_name[member.name], self._by_incarnation[member.incarnation]
+        del self.by_name[member.name], self.by_incarnation[member.incarnation]
 
     def resolve(self, hello: Hello, lease_s: float, now: float) -> str:
         """Return the name that a joining worker gets.
@@ -89,7 +92,7 @@ class NameRegistry:
         Raises:
             RejectedError: If the worker has to wait and try again.
         """
-        if (same_worker := self._by_incarnation.get(hello.incarnation)) is not None:
+        if (same_worker := self.by_incarnation.get(hello.incarnation)) is not None:
             return same_worker.name
         holder = self.by_name.get(hello.name)
         if holder is None or not holder.incarnation.startswith(PROTECTED_NAME_PREFIX):
@@ -108,17 +111,11 @@ class NameRegistry:
 
 
 class WorkerSlotTable:
-    """Assigns each worker a slot (its index in the run), and reserves the slot of a departed worker for its return.
-
-    Attributes:
-        roster: The incarnation in each slot as of the open round. The list is replaced, never mutated.
-    """
+    """Assigns each worker a slot (its index in the run), and reserves the slot of a departed worker for its return."""
 
     def __init__(self) -> None:
-        self.roster: list[bytes | None] = []
         self._names: dict[int, str] = {}  # The name of the member in each occupied slot.
         self._reserved: dict[int, tuple[str, float]] = {}  # Slot -> (name, expiry time), oldest departure first.
-        self._pending: dict[int, bytes] = {}  # Roster entries that change when the next round opens.
 
     def other_worker_in_slot(self, slot: int, name: str) -> str | None:
         """Return the name of a worker other than `name` that holds or has reserved `slot`, if any."""
@@ -135,10 +132,6 @@ class WorkerSlotTable:
         slot = self._choose(hello)
         self._reserved.pop(slot, None)
         self._names[slot] = hello.name
-        # The roster changes only with the next round, since the open round's bitmaps refer to the former holder (R8).
-        self._pending.pop(slot, None)
-        if slot >= len(self.roster) or self.roster[slot] != hello.incarnation:
-            self._pending[slot] = hello.incarnation
         return slot
 
     def release(self, slot: int, expiry_s: float, capacity: int) -> None:
@@ -152,17 +145,6 @@ class WorkerSlotTable:
 
     def expire_reservations(self, now: float) -> None:
         self._reserved = {slot: (name, until_s) for slot, (name, until_s) in self._reserved.items() if until_s > now}
-
-    def apply_roster_changes(self) -> RosterChange | None:
-        """Update the roster before a round opens, and return the change, if any."""
-        if not self._pending:
-            return None
-        self.roster = self.roster + [None] * (max(self._pending) + 1 - len(self.roster))
-        for slot, incarnation in self._pending.items():
-            self.roster[slot] = incarnation
-        change = RosterChange(tuple(SlotAssignment(slot, incarnation) for slot, incarnation in self._pending.items()))
-        self._pending = {}
-        return change
 
     def _choose(self, hello: Hello) -> int:
         if hello.slot is not None and self.other_worker_in_slot(hello.slot, hello.name) is None:
@@ -231,7 +213,7 @@ class MemberTable:
             MalformedMessageError: If the incarnation is invalid, or a round has no term.
             SupersededError: If a newer process has replaced this one.
             RejectedError: If the server is full, or the name or the requested slot belongs to another worker.
-            ConfigError: If the name, the slot or the incarnation is not an allowed value.
+            ConfigError: If the name or the slot is not an allowed value.
         """
         if len(hello.incarnation) != INCARNATION_ID_BYTES:
             raise MalformedMessageError(
@@ -244,8 +226,6 @@ class MemberTable:
 
         # Check the worker's identity.
         hello = replace(hello, name=self.names.resolve(hello, self._limits.worker_timeout_s, now))
-        if hello.incarnation == EVICTED_ENTRIES_KEY:
-            raise ConfigError("an incarnation of zeros is reserved and cannot identify a worker")
         if hello.incarnation in self.departures.superseded:
             raise SupersededError(f"a newer worker named {hello.name!r} has taken over")
 

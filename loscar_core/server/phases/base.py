@@ -77,11 +77,6 @@ class PhaseHandler:
         """
         return ends_with_async_round(hello.recent_rounds)
 
-    def should_adopt_worker_replica(self, hello: Hello) -> bool:
-        """Return whether a joining worker's replica makes the server give up its own model and begin a recovery."""
-        has_replica = hello.position.round > 0 and not self.is_straggler_replica(hello)
-        return has_replica and not (self.is_recovering or self.server.has_committed_model)
-
     def elapsed_s(self, now: float) -> float:
         """Return the run time in seconds, or -1 before round 1."""
         return -1.0

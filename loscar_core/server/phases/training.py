@@ -13,9 +13,10 @@ from collections.abc import Collection, Iterator
 
 import numpy as np
 
+from loscar_core.compression.checksum import crc32
 from loscar_core.errors import LoscarError, MalformedMessageError
 from loscar_core.protocol.config import RunConfig
-from loscar_core.protocol.global_model_replica import Floats, GlobalModelReplica
+from loscar_core.protocol.global_model_replica import Floats, GlobalModelReplica, as_bytes
 from loscar_core.protocol.messages import (
     Contribution,
     GradientBlock,
@@ -24,8 +25,8 @@ from loscar_core.protocol.messages import (
     ResyncRequest,
     WorkerMessage,
 )
+from loscar_core.protocol.position import Position
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
-from loscar_core.protocol.term_history import Position
 from loscar_core.server import effects as fx
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
 from loscar_core.server.aggregation.drift import GradientAverager
@@ -39,7 +40,6 @@ from loscar_core.server.coordination.straggler_table import StragglerTable
 from loscar_core.server.ending.run_ending import RunEnding
 from loscar_core.server.membership.member import Member
 from loscar_core.server.phases.base import PhaseHandler
-from loscar_core.server.phases.unconfirmed_run import UnconfirmedRun
 from loscar_core.server.replication.catch_up import CatchUpSender
 from loscar_core.server.rounds.barrier import AggregateBuckets, NoWorkers, RestartRound, RoundBarrier, WaitForWorkers
 from loscar_core.server.rounds.sync_aggregator import SyncAggregator
@@ -60,9 +60,8 @@ class Training(PhaseHandler):
         replica: The initial or recovered global model. Its arrays are copied only if they are read-only.
         config: The configuration of a recovered run; None for a new run.
         elapsed_s: Run time on earlier servers, in seconds.
-        residual_lost_round: The last round after which the residual was lost. It defaults to the replica's round,
-            because workers do not hold the residual.
-        is_confirmed: Whether a majority of several workers has confirmed that `replica` is the run's latest state.
+        residual: The error-feedback residual of a checkpoint, if it has one.
+        is_from_worker: Whether the run was recovered from a worker's replica.
     """
 
     aggregator: SyncAggregator
@@ -74,59 +73,62 @@ class Training(PhaseHandler):
         config: RunConfig | None = None,
         elapsed_s: float = 0.0,
         residual: Floats | None = None,
-        residual_lost_round: int | None = None,
         *,
-        is_confirmed: bool = False,
+        is_from_worker: bool = False,
     ) -> None:
         super().__init__(server)
         run_config = server.config if config is None else config.with_server_overrides(server.config)
         run_config = server.with_named_main_worker(run_config)
         replica.vector, replica.buffers = (np.require(v, requirements="W") for v in (replica.vector, replica.buffers))
         self.clock = RunClock(elapsed_s)
-        if residual_lost_round is None:
-            residual_lost_round = replica.position.round
+        term = max(server.highest_seen_term, replica.position.term) + 1
+        if config is None:
+            replica.position = Position(term, 0)
         assert server.layout is not None
         self.aggregator = SyncAggregator(
-            replica,
-            server.layout,
-            run_config,
-            server.limits,
-            server.members,
-            residual,
-            residual_lost_round,
+            replica, server.layout, run_config, server.limits, server.members, residual, is_from_worker=is_from_worker
         )
+        self._first_round = replica.position.round + 1
+        self._residual_checksum = None if residual is None else crc32(as_bytes(residual))
         self._catch_up = CatchUpSender(self.aggregator, self.clock, server.now)
         self.stragglers = StragglerTable(server, self.aggregator, self._catch_up, self.clock)
         self._start = RunStart(server, self.aggregator, self._catch_up)
         self._ending = RunEnding(server, self.aggregator, self.stragglers.completed)
-        self._unconfirmed = UnconfirmedRun(server, replica, run_config.generation, is_confirmed=is_confirmed)
         self._gradients = GradientAverager(replica.vector.size) if run_config.drift_correction else None
         self._has_postponed_buckets = False
         self._stopped_workers = StoppedWorkers(server)
 
         # The server changes last, so that an error above leaves it in a phase that fits its handler.
-        # Members need a new welcome if the term or the configuration changes.
-        self._needs_welcome = server.terms.start_term(replica) or config is not None
-        if config is None:
-            replica.position = Position(server.terms.current, 0)
-        else:
+        server.term = term
+        if config is not None:
             self._start.report_changed_limits(config)
         server.config = run_config
         server.members.join_wait_start_s = server.now
         server.enter_phase(ServerPhase.SYNCING)
 
     def on_enter(self) -> None:
-        """Send each connected worker what it lacks of the server's global model."""
+        """Send each connected worker the final term and configuration, and what it lacks of the global model."""
         for member in list(self.members.by_peer.values()):
-            hello = member.hello.as_new_worker() if self.server.must_discard(member.hello) else member.hello
             try:
-                self.server.check_same_start(hello)
-                if self._needs_welcome:
-                    self.server.send_welcome(member)
-                self._unconfirmed.warn_about_abandoned_rounds(hello)
-                self.server.emit(*self._catch_up.on_join(member, hello, self.now))
+                self.server.check_same_start(member.hello)
+                self.server.send_welcome(member)
+                self._add_member(member, member.hello)
             except LoscarError as error:
                 self.server.reject_peer(member.peer, error)
+
+    def _add_member(self, member: Member, hello: Hello) -> None:
+        """Begin the catch-up of a worker. Warn if it returns with more than one round that the restart has lost."""
+        aggregator, last_round = self.aggregator, member.hello.position.round
+        if member.incarnation not in aggregator.inclusion.entries and last_round > self._first_round:
+            rounds = f"rounds {self._first_round} to {last_round}"
+            self.server.warn(f"the run continues without {rounds}, which worker {member.name} held")
+
+        connected = self.members.names.by_incarnation
+        aggregator.inclusion.add_worker(
+            hello, lambda other: other in connected or aggregator.has_open_round_with(other)
+        )
+        member.is_contributing = aggregator.inclusion.entries[member.incarnation].number > 0
+        self.server.emit(*self._catch_up.on_join(member, hello, self.now))
 
     def elapsed_s(self, now: float) -> float:
         return self.clock.elapsed_s(now)
@@ -139,13 +141,12 @@ class Training(PhaseHandler):
 
     def on_member_joined(self, member: Member, hello: Hello) -> None:
         self._ending.on_member_joined(member)
-        self._unconfirmed.warn_about_abandoned_rounds(member.hello)
         hello = hello if self.stragglers.try_resume(member, hello) else member.hello
         self.stragglers.demote_on_join(member)
         if member.hello.position.term > 0 and member.straggler_aggregator is None:
             # However long the worker was away, it has progress for which the final round must wait.
             self.aggregator.disconnected.add(member.incarnation, member.name, member.hello.position.round, self.now)
-        self.server.emit(*self._catch_up.on_join(member, hello, self.now))
+        self._add_member(member, hello)
 
     def on_member_left(self, member: Member, *, permanently: bool) -> None:
         self.aggregator.on_member_left(member, self.now, permanently=permanently)
@@ -188,6 +189,8 @@ class Training(PhaseHandler):
 
         A report about a model state that the server has abandoned is ignored, since the member is being sent a new one.
         """
+        if position.term == 0:
+            raise MalformedMessageError("ready message without a position: send that of the last catch-up or commit")
         is_downloading = member.replication.transfer is not None
         if is_downloading or not self.aggregator.aggregator_for(member).replica.has_reached_position(position):
             return False
@@ -201,11 +204,6 @@ class Training(PhaseHandler):
 
     def is_straggler_replica(self, hello: Hello) -> bool:
         return super().is_straggler_replica(hello) or hello.incarnation in self.stragglers
-
-    def should_adopt_worker_replica(self, hello: Hello) -> bool:
-        if not self.server.has_committed_model:
-            return super().should_adopt_worker_replica(hello)
-        return self._unconfirmed.yields_to(hello, is_straggler=self.is_straggler_replica(hello))
 
     def advance(self) -> None:
         if self.server.phase is ServerPhase.SYNCING and self._start.poll():
@@ -229,13 +227,13 @@ class Training(PhaseHandler):
 
     def _open_first_round(self) -> None:
         self.clock.start(self.now)
-        self._unconfirmed.on_first_round()
         self.server.enter_phase(ServerPhase.RUNNING)
         for member in self.members.workers():
             member.is_contributing = True  # The first round includes every ready member.
 
         plan = self._next_plan()
-        self._start.record_start(self.elapsed_s(self.now))
+        position, elapsed_s = self.aggregator.replica.position, self.elapsed_s(self.now)
+        self.server.emit(fx.RunStarted(position, len(self.members), elapsed_s, self._residual_checksum))
         self._open(plan)
         self._announce()
         self._start.log_settings()
@@ -244,8 +242,6 @@ class Training(PhaseHandler):
         """Handle one contribution message, and return whether it made its sender available for a round."""
         starts_contributing = not member.is_contributing
         member.on_contribution(self.now)
-        if message.term < self.server.terms.current:
-            return False  # Too late. The worker sends this progress in a later round.
         if not self.aggregator.add_contribution(member, message, self.now):
             return starts_contributing  # The member is now available for a round.
         if (straggler := self.stragglers.aggregator_for(member)) is not None:
@@ -325,8 +321,7 @@ class Training(PhaseHandler):
         replica = aggregator.replica
         plan = accumulator.plan
         previous_digest = replica.digest
-        roster = self.members.slots.roster
-        aggregator.commit(server.terms.current, self.now)
+        aggregator.commit(server.term, self.now)
 
         # Learn from the round who is slow or absent, and how large the next rounds should be.
         slow = self.stragglers.find_slow_member()
@@ -358,7 +353,7 @@ class Training(PhaseHandler):
                 digest=replica.digest,
                 previous_digest=previous_digest,
                 bitmaps=tuple(accumulator.contributor_bitmaps()),
-                roster=roster,
+                slots=accumulator.slots,
             )
         )
         handle_faulty_workers(server, aggregator)
@@ -378,15 +373,14 @@ class Training(PhaseHandler):
         if plan.kind is RoundKind.END:
             self._end(self.server.ending.stop_reason or "the run is over")
             return
-        if (change := self.members.slots.apply_roster_changes()) is not None:
-            # Paused members need this too, since a catch-up does not include the roster.
-            self.server.emit(fx.SendToPeers(tuple(self.members.by_peer), change))
         self.aggregator.start_round(plan, self.now, reopened=reopened)
 
     def _announce(self) -> None:
-        """Broadcast the open round's plan. This is needed when no preceding commit message has carried them."""
-        for message in self.aggregator.messages_announcing_open_round(self.elapsed_s(self.now)):
-            self.server.broadcast(message)
+        """Send the members the open round's plan. This is needed when no preceding commit message has carried it."""
+        for peer in self.members.streaming_peers():
+            member = self.members.by_peer[peer]
+            for message in self.aggregator.messages_announcing_open_round(member.incarnation, self.elapsed_s(self.now)):
+                self.server.send(member, message)
 
     def find_reason_to_end(self) -> str | None:
         return self._ending.find_reason_to_end()

@@ -14,7 +14,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol.blocks import Block, Blocks, blocks_from, count_values, merge_blocks
 from loscar_core.protocol.global_model_replica import GlobalModelReplica, slice_indexer
 from loscar_core.protocol.messages import (
@@ -26,8 +25,7 @@ from loscar_core.protocol.messages import (
     SnapshotChunk,
     SnapshotKind,
 )
-from loscar_core.protocol.round_plan import HISTORY_ROUNDS, RoundPlan, ends_with_async_round
-from loscar_core.protocol.term_history import Position
+from loscar_core.protocol.round_plan import RoundPlan, ends_with_async_round
 from loscar_core.selection.selectors import SelectionKind, coordinate_span
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
 from loscar_core.server.aggregation.aggregate_log import AggregateLog
@@ -90,18 +88,12 @@ class CatchUpSender:
             )
             return self.catch_up(member, now, 0, [pending.plan] if pending else [], is_usable=is_usable)
 
-        # A returning worker continues from the last round that its history shares with this server's.
-        base_round = state.term_history.last_common_round(state.position.round, hello.term_history, worker_round)
-        if state.digest_at_position(hello.position) not in (None, hello.digest):
+        # A returning worker continues from its last round if that is in this server's history. Two servers may have
+        # used the same term, so only the digest shows that.
+        digest = state.digest_at_position(hello.position)
+        if digest not in (None, hello.digest):
             return [_report_differing_copy(member, worker_round), *self.catch_up(member, now)]
-
-        # Two servers may have used the same term, so only the digests show that the common round is the same.
-        base = Position(state.term_history.term_of(base_round), base_round)
-        digests = {entry.position: entry.digest for entry in hello.recent_rounds} | {hello.position: hello.digest}
-        abandoned = [entry.plan for entry in hello.recent_rounds if base_round < entry.plan.round <= worker_round]
-        has_same_base = base in digests and digests[base] == state.digest_at_position(base)
-        is_usable = has_same_base and len(abandoned) == worker_round - base_round
-        return self.catch_up(member, now, base_round, abandoned, is_usable=is_usable)
+        return self.catch_up(member, now, worker_round, is_usable=digest is not None)
 
     def on_resync_request(self, member: Member, round_: int, now: float) -> list[ServerEffect]:
         """Resend the whole global model to a worker whose copy differs, or defer that if a resend is still queued."""
@@ -117,7 +109,7 @@ class CatchUpSender:
         member: Member,
         now: float,
         base_round: int = 0,
-        abandoned: Sequence[RoundPlan] = (),
+        pending: Sequence[RoundPlan] = (),
         *,
         is_usable: bool = False,
     ) -> list[ServerEffect]:
@@ -125,7 +117,7 @@ class CatchUpSender:
 
         Args:
             base_round: Last round that the worker's replica has in common with the server's.
-            abandoned: Further rounds whose coordinates are sent, such as the worker's that the run has abandoned.
+            pending: Open rounds whose coordinates are sent too.
             is_usable: Whether the catch-up may build on the worker's replica. If not, it sends the whole model, unless
                 it can continue an interrupted catch-up.
         """
@@ -141,28 +133,23 @@ class CatchUpSender:
             stale, num_replayed = self._plan(state, log, partial.position.round, partial.stale)
         elif not is_usable:
             stale, num_replayed = everything, 0
-        elif abandoned:
-            changed = [*self._changed_parameters(abandoned), Block(state.vector.size, self._num_values)]
+        elif pending:
+            changed = [*self._changed_parameters(pending), Block(state.vector.size, self._num_values)]
             stale, num_replayed = self._plan(state, None, base_round, changed)
         else:  # Replay is optional for workers, so joining must not need it.
             stale, num_replayed = self._plan(
                 state, log if base_round or member.straggler_aggregator else None, base_round, ()
             )
 
-        num_recent = NUM_RECENT_ROUNDS
-        lost_round = self._aggregator.residual_lost_round
-        if lost_round > 0 and (rounds_since_loss := state.position.round - lost_round) < HISTORY_ROUNDS:
-            num_recent += rounds_since_loss  # A straggler needs them to find which of its updates were delivered.
+        inclusion = self._aggregator.inclusion.entries[member.incarnation]
         announcement = CatchUp(
             position=state.position,
             digest=state.digest,
-            term_history=state.term_history,
-            inclusion=state.inclusion.entries(),
-            recent_rounds=state.history.last(max(num_recent, num_replayed)),
+            recent_rounds=state.history.last(max(NUM_RECENT_ROUNDS, num_replayed)),
             members=state.members,
             steps=state.steps,
-            base_round=base_round,
-            residual_lost_round=lost_round,
+            last_included=inclusion.number,
+            excluded_buckets=inclusion.excluded_buckets,
             resumes=partial is not None and stale != everything,
             num_replayed=num_replayed,
             stale=stale,
@@ -172,7 +159,7 @@ class CatchUpSender:
         if num_replayed:
             messages += log.chunks(state.position.round - num_replayed, state.position.round)
             self._allow_time_to_load(member, now)
-        opened = aggregator.messages_announcing_open_round(self._clock.elapsed_s(now))
+        opened = aggregator.messages_announcing_open_round(member.incarnation, self._clock.elapsed_s(now))
         messages += opened[:1] if self._withholds_aggregates(member) else opened
         if (transfer := member.replication.transfer) is not None:
             messages += self._next_blocks(member, transfer, now)
@@ -203,9 +190,6 @@ class CatchUpSender:
     def _changed_parameters(self, plans: Sequence[RoundPlan]) -> list[Block]:
         """Return blocks that cover the coordinates of these rounds. Only a range is not spread over the whole model."""
         size, seed = self._aggregator.replica.vector.size, self._aggregator.config.seed
-        for plan in plans:
-            if plan.count > size:
-                raise MalformedMessageError(f"round {plan.round} selects {plan.count} of {size} coordinates")
         if not all(plan.selection is SelectionKind.RANGE and plan.count for plan in plans):
             return [Block(0, size)]
         return [Block(*coordinate_span(plan.indexer(seed, size))) for plan in plans]
@@ -297,7 +281,7 @@ class CatchUpSender:
                     if any(block.start <= start and stop <= block.stop for block in stale)
                 )
             sends.append(SendToPeers(tuple(peer for peer in stale_by_peer if peer not in skipping), chunk))
-            # The worker still needs the bucket's contributors for its inclusion table.
+            # The worker still needs the bucket's contributors to find its own contribution.
             sends.append(SendToPeers(skipping, replace(chunk, values=b"")))
         return [send for send in sends if send.peers]
 
@@ -314,7 +298,7 @@ class CatchUpSender:
                 if member.replication.backlog_rounds <= self._limits.max_backlog_rounds:
                     continue
                 if member.replication.transfer is None and member.replication.backlog_bytes < max_backlog_bytes:
-                    member.is_contributing = False  # It is too far behind to contribute to the next round (R11).
+                    member.is_contributing = False  # It is too far behind to contribute to the next round (R9).
                 else:
                     member.pause_streaming(state)
 

@@ -25,8 +25,6 @@ class InitialModel:
 
     def preserve(self, indexer: Indexer) -> None:
         """Copy the given coordinates unless that has been done. Call this before a round changes them."""
-        if self._live.position.round == 0:  # The term may change until the first round.
-            self._initial.position = self._live.position
         start, stop = coordinate_span(indexer)
         for index in range(start // self._block_size, ceil_div(stop, self._block_size)):
             if not self._is_copied[index]:

@@ -39,6 +39,7 @@ class GlobalModelStore:
     ) -> None:
         self.replica = replica
         self._limits = limits
+        self._last_async_round = replica.position.round  # The round after which the residual last got an update.
         self._copies: list[list[tuple[Floats, Floats]]] = []  # The sources and targets of each copy in progress.
 
         # Even in float32, a top-k message omits the values that are tiny beside its largest one.
@@ -59,15 +60,14 @@ class GlobalModelStore:
         if self.residual is None:
             self.residual = self._allocate_vector()
         self.residual[indexer] += update
+        self._last_async_round = self.replica.position.round
         self.update_copies(indexer)
 
     @property
     def is_residual_delivered(self) -> bool:
         """Whether the final rounds have covered the whole model since the last update of a straggler."""
-        entries = self.replica.inclusion.entries().values()
-        last_async = max((entry.round for entry in entries if entry.async_round), default=0)
         recent = self.replica.history.last(MAX_FINAL_ROUNDS)
-        plans = [entry.plan for entry in recent if entry.position.round > last_async]
+        plans = [entry.plan for entry in recent if entry.position.round > self._last_async_round]
         ended_with_final_round = bool(plans) and plans[-1].kind is RoundKind.FINAL
         return ended_with_final_round and covers_all_coordinates(plans, self.replica.vector.size)
 

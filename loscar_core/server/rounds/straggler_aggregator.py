@@ -27,8 +27,7 @@ import numpy as np
 from loscar_core.compression.dtypes import WireDtype, block_norms
 from loscar_core.compression.encoded_vector import EncodedVector
 from loscar_core.protocol.global_model_replica import Floats, GlobalModelReplica, slice_indexer
-from loscar_core.protocol.inclusion_table import InclusionEntry
-from loscar_core.protocol.messages import Hello, ServerMessage
+from loscar_core.protocol.messages import Commit, Hello, ServerMessage
 from loscar_core.protocol.round_plan import (
     RoundKind,
     RoundPlan,
@@ -160,7 +159,6 @@ class StragglerAggregator(Aggregator):
                 self._catch_up_plan = RoundPlan(
                     last_round, RoundKind.ASYNC, SelectionKind.RANGE, count, thin_link.catch_up_dtype
                 )
-        self.async_applied = dict(sync_aggregator.async_applied)  # Its first commit message comes from this aggregator.
         self._open(now)
 
     def try_resume(self, member: Member, hello: Hello) -> bool:
@@ -222,9 +220,16 @@ class StragglerAggregator(Aggregator):
         wire_dtype = max(wire_dtype, WireDtype.INT4, key=lambda dtype: dtype.itemsize)
         return RoundPlan(round_, RoundKind.ASYNC_FINAL, SelectionKind.RANGE, count, wire_dtype)
 
-    def messages_announcing_open_round(self, elapsed_s: float) -> list[ServerMessage]:
+    def messages_announcing_open_round(self, incarnation: bytes, elapsed_s: float) -> list[ServerMessage]:
         """Return the messages of the open round. The end is not announced until the synchronous rounds have ended."""
-        return [] if self.ended and not self._sync.ended else super().messages_announcing_open_round(elapsed_s)
+        return (
+            []
+            if self.ended and not self._sync.ended
+            else super().messages_announcing_open_round(incarnation, elapsed_s)
+        )
+
+    def make_commit_message(self, plan: RoundPlan, elapsed_s: float) -> Commit:
+        return replace(super().make_commit_message(plan, elapsed_s), sync_round=self._sync.replica.position.round)
 
     def make_end_messages(self, elapsed_s: float) -> list[ServerMessage]:
         """Return the messages that announce the end of the run to a worker that keeps its own model."""
@@ -232,7 +237,7 @@ class StragglerAggregator(Aggregator):
         # The last round has had no commit, unless a catch-up has brought the worker past it.
         if self._owes_commit and self.member.replication.sent_round < round_:
             return [self.make_commit_message(make_end_of_run_plan(round_ + 1), elapsed_s)]
-        return self.messages_announcing_open_round(elapsed_s)
+        return self.messages_announcing_open_round(self.member.incarnation, elapsed_s)
 
     def aggregate_received_buckets(self, term: int, elapsed_s: float, now: float) -> list[ServerMessage]:
         """Close the buckets that the straggler has completed, and return the replies.
@@ -242,7 +247,7 @@ class StragglerAggregator(Aggregator):
         """
         accumulator = self.open_round
         sync = self._sync
-        slot, incarnation = self.member.slot, self.member.incarnation
+        slot = self.member.slot
         assert isinstance(accumulator, _AsyncAccumulator)
         received = [
             bucket for bucket in accumulator.unaggregated_buckets() if accumulator.has_received_bucket(slot, bucket)
@@ -251,13 +256,11 @@ class StragglerAggregator(Aggregator):
         if not accumulator.is_complete:
             return messages
         round_ = accumulator.plan.round
-        included = sum(any(bitmap) << index for index, bitmap in enumerate(accumulator.contributor_bitmaps()))
-        self.async_applied = {incarnation: InclusionEntry(sync.replica.position.round, included, round_)}
-        sync.apply_async_update(accumulator.indexer, accumulator.progress, incarnation, self.async_applied[incarnation])
-        accumulator.commit(term, sync.members.slots.roster)
+        sync.apply_async_update(accumulator.indexer, accumulator.progress)
+        sync.inclusion.record(accumulator.inclusions())
+        accumulator.commit(term)
         self.log.append(round_, accumulator.aggregated_chunks())
         sync.replica.steps = self.replica.steps = max(sync.replica.steps, self.replica.steps)
-        self.replica.inclusion.record_async(self.async_applied)
         last = [entry.plan for entry in self.replica.history.last(MAX_ASYNC_FINAL_ROUNDS)]
         if accumulator.plan.kind is RoundKind.ASYNC_FINAL and covers_all_coordinates(last, self.replica.vector.size):
             self.end()  # When the run ends, the straggler gets the final global model, or else this round's commit.

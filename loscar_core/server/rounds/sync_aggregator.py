@@ -14,7 +14,6 @@ from loscar_core.errors import RoundMismatchError
 from loscar_core.protocol.buckets import Bucket
 from loscar_core.protocol.config import Aggregation, RunConfig
 from loscar_core.protocol.global_model_replica import Floats, GlobalModelReplica
-from loscar_core.protocol.inclusion_table import InclusionEntry
 from loscar_core.protocol.messages import Contribution
 from loscar_core.protocol.model_layout import Layout
 from loscar_core.protocol.round_plan import (
@@ -30,6 +29,7 @@ from loscar_core.server.aggregation.round_planner import Pace
 from loscar_core.server.aggregation.update_rule import BucketWeights
 from loscar_core.server.aggregation.weighting import ContributionWeighting
 from loscar_core.server.config import ServerLimits
+from loscar_core.server.inclusion_table import InclusionTable
 from loscar_core.server.membership.disconnected_workers import DisconnectedWorkers
 from loscar_core.server.membership.member import MAX_LATENCY_SAMPLES, Member, MemberState
 from loscar_core.server.membership.member_table import MemberTable
@@ -47,10 +47,11 @@ class SyncAggregator(Aggregator):
     Args:
         replica: The global model to start from. It is updated in place.
         residual: A saved error-feedback residual (float32, one value per parameter), which is copied, or None.
-        residual_lost_round: The last round after which a server continued without the residual; 0 if there is none.
+        is_from_worker: Whether a worker has supplied `replica`, which may then be from the middle of a sweep.
 
     Attributes:
         store: The error-feedback residual, the momentum, and the copies in progress.
+        inclusion: Each worker's last included contribution, also of the stragglers.
         barrier: The waiting conditions of the open round; None if no round is open.
         disconnected: Workers that have dropped out of the rounds and may return.
         abandoned: Incarnations of the workers for which the end of the run does not wait anymore.
@@ -69,10 +70,11 @@ class SyncAggregator(Aggregator):
         limits: ServerLimits,
         members: MemberTable,
         residual: Floats | None = None,
-        residual_lost_round: int = 0,
+        *,
+        is_from_worker: bool = False,
     ) -> None:
         super().__init__(replica, config, limits)
-        self.residual_lost_round = residual_lost_round
+        self.inclusion = InclusionTable(limits.max_workers)
         self.barrier: RoundBarrier | None = None
         self.disconnected = DisconnectedWorkers(limits.recovery_timeout_s)
         self.abandoned: frozenset[bytes] = frozenset()
@@ -84,7 +86,6 @@ class SyncAggregator(Aggregator):
         self.top_k_senders: dict[int, str] = {}
         self.weighting = ContributionWeighting(config, limits.divergence_factor, layout)
         self.rows = RowIndex(layout)
-        is_from_worker = 0 < replica.position.round == residual_lost_round  # It may be in the middle of a sweep.
         self._consistency = StepConsistency(replica.vector.size, is_consistent=not is_from_worker)
         self._recent_round_bytes: deque[int] = deque(maxlen=MAX_LATENCY_SAMPLES)
 
@@ -252,6 +253,10 @@ class SyncAggregator(Aggregator):
         accumulator = self.aggregator_for(member).open_round
         return accumulator is not None and accumulator.slots.get(member.slot) == member.incarnation
 
+    def has_open_round_with(self, incarnation: bytes) -> bool:
+        """Return whether the open round was opened for a worker, so that it may hold an update from that worker."""
+        return self.open_round is not None and incarnation in self.open_round.slots.values()
+
     def on_member_returned(self, member: Member) -> None:
         """Let the open round wait again for one of its participants that has reconnected and caught up."""
         if self.barrier is not None and self._is_participant(member):
@@ -318,7 +323,8 @@ class SyncAggregator(Aggregator):
         plan = accumulator.plan
         if self.store.initial is not None:
             self.store.initial.preserve(accumulator.indexer)
-        accumulator.commit(term, self.members.slots.roster)
+        accumulator.commit(term)
+        self.inclusion.record(accumulator.inclusions())
         self._consistency.on_commit(accumulator, is_frequent=self.planner.pace is Pace.TUNED)
         if (
             self.planner.pace is Pace.LONE_WORKER
@@ -358,15 +364,12 @@ class SyncAggregator(Aggregator):
         """
         return self.open_round is not None and not self.open_round.has_aggregated_buckets
 
-    def apply_async_update(self, indexer: Indexer, update: Floats, incarnation: bytes, entry: InclusionEntry) -> None:
+    def apply_async_update(self, indexer: Indexer, update: Floats) -> None:
         """Add a straggler's update to the error-feedback residual, from which later rounds deliver it to the others.
 
         Args:
             update: The weighted contribution, one float32 value per coordinate.
-            entry: The record that this update was applied, which the next commit sends to all members.
         """
         self.store.add_to_residual(indexer, update)
         if self.open_round is not None:  # The residual may not have existed when this round opened.
             self.open_round.residual = self.store.residual
-        self.async_applied[incarnation] = entry
-        self.replica.inclusion.record_async({incarnation: entry})

@@ -1,3 +1,3 @@
 """Generated from proto/loscar/v1/parameter_server.proto: `make proto`."""
 
-SHA256 = "1b0bf4253073506a729d9e935e277ce6fd5e2065a5f226f71be336143114dc42"
+SHA256 = "3d24ff6223475b541b542d5db77be978152945b295e92eee46806bb01952a873"

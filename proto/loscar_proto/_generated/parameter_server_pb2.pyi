@@ -56,7 +56,7 @@ class WorkerMessage(_message.Message):
     def __init__(self, contribution: _Optional[_Union[Contribution, _Mapping]] = ..., heartbeat: _Optional[_Union[Heartbeat, _Mapping]] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., snapshot_chunk: _Optional[_Union[SnapshotChunk, _Mapping]] = ..., ready: _Optional[_Union[Ready, _Mapping]] = ..., resync_request: _Optional[_Union[ResyncRequest, _Mapping]] = ..., stop_run: _Optional[_Union[StopRun, _Mapping]] = ..., leave: _Optional[_Union[Leave, _Mapping]] = ..., snapshot_header: _Optional[_Union[SnapshotHeader, _Mapping]] = ..., gradient_block: _Optional[_Union[GradientBlock, _Mapping]] = ..., frame: _Optional[_Union[Frame, _Mapping]] = ...) -> None: ...
 
 class ServerMessage(_message.Message):
-    __slots__ = ("aggregate_chunk", "commit", "heartbeat_reply", "welcome", "snapshot_chunk", "catch_up", "open_round", "roster_change", "snapshot_request", "goodbye", "stop_run", "log_message", "gradient_block", "micro_batch_assignment", "frame", "batched")
+    __slots__ = ("aggregate_chunk", "commit", "heartbeat_reply", "welcome", "snapshot_chunk", "catch_up", "open_round", "snapshot_request", "goodbye", "stop_run", "log_message", "gradient_block", "micro_batch_assignment", "frame", "batched")
     AGGREGATE_CHUNK_FIELD_NUMBER: _ClassVar[int]
     COMMIT_FIELD_NUMBER: _ClassVar[int]
     HEARTBEAT_REPLY_FIELD_NUMBER: _ClassVar[int]
@@ -64,7 +64,6 @@ class ServerMessage(_message.Message):
     SNAPSHOT_CHUNK_FIELD_NUMBER: _ClassVar[int]
     CATCH_UP_FIELD_NUMBER: _ClassVar[int]
     OPEN_ROUND_FIELD_NUMBER: _ClassVar[int]
-    ROSTER_CHANGE_FIELD_NUMBER: _ClassVar[int]
     SNAPSHOT_REQUEST_FIELD_NUMBER: _ClassVar[int]
     GOODBYE_FIELD_NUMBER: _ClassVar[int]
     STOP_RUN_FIELD_NUMBER: _ClassVar[int]
@@ -80,7 +79,6 @@ class ServerMessage(_message.Message):
     snapshot_chunk: SnapshotChunk
     catch_up: CatchUp
     open_round: OpenRound
-    roster_change: RosterChange
     snapshot_request: SnapshotRequest
     goodbye: Goodbye
     stop_run: StopRun
@@ -89,7 +87,7 @@ class ServerMessage(_message.Message):
     micro_batch_assignment: MicroBatchAssignment
     frame: Frame
     batched: _containers.RepeatedCompositeFieldContainer[ServerMessage]
-    def __init__(self, aggregate_chunk: _Optional[_Union[AggregateChunk, _Mapping]] = ..., commit: _Optional[_Union[Commit, _Mapping]] = ..., heartbeat_reply: _Optional[_Union[HeartbeatReply, _Mapping]] = ..., welcome: _Optional[_Union[Welcome, _Mapping]] = ..., snapshot_chunk: _Optional[_Union[SnapshotChunk, _Mapping]] = ..., catch_up: _Optional[_Union[CatchUp, _Mapping]] = ..., open_round: _Optional[_Union[OpenRound, _Mapping]] = ..., roster_change: _Optional[_Union[RosterChange, _Mapping]] = ..., snapshot_request: _Optional[_Union[SnapshotRequest, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., stop_run: _Optional[_Union[StopRun, _Mapping]] = ..., log_message: _Optional[_Union[LogMessage, _Mapping]] = ..., gradient_block: _Optional[_Union[GradientBlock, _Mapping]] = ..., micro_batch_assignment: _Optional[_Union[MicroBatchAssignment, _Mapping]] = ..., frame: _Optional[_Union[Frame, _Mapping]] = ..., batched: _Optional[_Iterable[_Union[ServerMessage, _Mapping]]] = ...) -> None: ...
+    def __init__(self, aggregate_chunk: _Optional[_Union[AggregateChunk, _Mapping]] = ..., commit: _Optional[_Union[Commit, _Mapping]] = ..., heartbeat_reply: _Optional[_Union[HeartbeatReply, _Mapping]] = ..., welcome: _Optional[_Union[Welcome, _Mapping]] = ..., snapshot_chunk: _Optional[_Union[SnapshotChunk, _Mapping]] = ..., catch_up: _Optional[_Union[CatchUp, _Mapping]] = ..., open_round: _Optional[_Union[OpenRound, _Mapping]] = ..., snapshot_request: _Optional[_Union[SnapshotRequest, _Mapping]] = ..., goodbye: _Optional[_Union[Goodbye, _Mapping]] = ..., stop_run: _Optional[_Union[StopRun, _Mapping]] = ..., log_message: _Optional[_Union[LogMessage, _Mapping]] = ..., gradient_block: _Optional[_Union[GradientBlock, _Mapping]] = ..., micro_batch_assignment: _Optional[_Union[MicroBatchAssignment, _Mapping]] = ..., frame: _Optional[_Union[Frame, _Mapping]] = ..., batched: _Optional[_Iterable[_Union[ServerMessage, _Mapping]]] = ...) -> None: ...
 
 class Frame(_message.Message):
     __slots__ = ("receipt", "fragment")
@@ -165,14 +163,6 @@ class Position(_message.Message):
     round: int
     def __init__(self, term: _Optional[int] = ..., round: _Optional[int] = ...) -> None: ...
 
-class TermStart(_message.Message):
-    __slots__ = ("term", "first_round")
-    TERM_FIELD_NUMBER: _ClassVar[int]
-    FIRST_ROUND_FIELD_NUMBER: _ClassVar[int]
-    term: int
-    first_round: int
-    def __init__(self, term: _Optional[int] = ..., first_round: _Optional[int] = ...) -> None: ...
-
 class Plan(_message.Message):
     __slots__ = ("round", "kind", "selection", "count", "wire_dtype", "has_large_buckets", "top_k")
     ROUND_FIELD_NUMBER: _ClassVar[int]
@@ -201,20 +191,6 @@ class CommittedRound(_message.Message):
     digest: int
     def __init__(self, position: _Optional[_Union[Position, _Mapping]] = ..., plan: _Optional[_Union[Plan, _Mapping]] = ..., digest: _Optional[int] = ...) -> None: ...
 
-class InclusionTable(_message.Message):
-    __slots__ = ("incarnations", "rounds", "mask_indices", "masks", "async_rounds")
-    INCARNATIONS_FIELD_NUMBER: _ClassVar[int]
-    ROUNDS_FIELD_NUMBER: _ClassVar[int]
-    MASK_INDICES_FIELD_NUMBER: _ClassVar[int]
-    MASKS_FIELD_NUMBER: _ClassVar[int]
-    ASYNC_ROUNDS_FIELD_NUMBER: _ClassVar[int]
-    incarnations: bytes
-    rounds: _containers.RepeatedScalarFieldContainer[int]
-    mask_indices: _containers.RepeatedScalarFieldContainer[int]
-    masks: _containers.RepeatedScalarFieldContainer[bytes]
-    async_rounds: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, incarnations: _Optional[bytes] = ..., rounds: _Optional[_Iterable[int]] = ..., mask_indices: _Optional[_Iterable[int]] = ..., masks: _Optional[_Iterable[bytes]] = ..., async_rounds: _Optional[_Iterable[int]] = ...) -> None: ...
-
 class Shard(_message.Message):
     __slots__ = ("index", "count")
     INDEX_FIELD_NUMBER: _ClassVar[int]
@@ -224,7 +200,7 @@ class Shard(_message.Message):
     def __init__(self, index: _Optional[int] = ..., count: _Optional[int] = ...) -> None: ...
 
 class RunConfig(_message.Message):
-    __slots__ = ("seed", "density", "selection", "wire_dtype", "merge", "local_steps", "sync_interval_s", "overlap_steps", "rounds", "duration_s", "max_steps", "final_round", "method", "shard", "name", "aggregation", "generation", "generation_round", "split_work", "steps", "outer_step", "start_id", "main_worker", "drift_correction")
+    __slots__ = ("seed", "density", "selection", "wire_dtype", "merge", "local_steps", "sync_interval_s", "overlap_steps", "rounds", "duration_s", "max_steps", "final_round", "method", "shard", "name", "aggregation", "split_work", "steps", "outer_step", "start_id", "main_worker", "drift_correction")
     SEED_FIELD_NUMBER: _ClassVar[int]
     DENSITY_FIELD_NUMBER: _ClassVar[int]
     SELECTION_FIELD_NUMBER: _ClassVar[int]
@@ -241,8 +217,6 @@ class RunConfig(_message.Message):
     SHARD_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     AGGREGATION_FIELD_NUMBER: _ClassVar[int]
-    GENERATION_FIELD_NUMBER: _ClassVar[int]
-    GENERATION_ROUND_FIELD_NUMBER: _ClassVar[int]
     SPLIT_WORK_FIELD_NUMBER: _ClassVar[int]
     STEPS_FIELD_NUMBER: _ClassVar[int]
     OUTER_STEP_FIELD_NUMBER: _ClassVar[int]
@@ -265,18 +239,16 @@ class RunConfig(_message.Message):
     shard: Shard
     name: str
     aggregation: str
-    generation: int
-    generation_round: int
     split_work: bool
     steps: int
     outer_step: str
     start_id: int
     main_worker: str
     drift_correction: bool
-    def __init__(self, seed: _Optional[int] = ..., density: _Optional[float] = ..., selection: _Optional[int] = ..., wire_dtype: _Optional[str] = ..., merge: _Optional[str] = ..., local_steps: _Optional[int] = ..., sync_interval_s: _Optional[float] = ..., overlap_steps: _Optional[int] = ..., rounds: _Optional[int] = ..., duration_s: _Optional[float] = ..., max_steps: _Optional[int] = ..., final_round: _Optional[str] = ..., method: _Optional[str] = ..., shard: _Optional[_Union[Shard, _Mapping]] = ..., name: _Optional[str] = ..., aggregation: _Optional[str] = ..., generation: _Optional[int] = ..., generation_round: _Optional[int] = ..., split_work: bool = ..., steps: _Optional[int] = ..., outer_step: _Optional[str] = ..., start_id: _Optional[int] = ..., main_worker: _Optional[str] = ..., drift_correction: bool = ...) -> None: ...
+    def __init__(self, seed: _Optional[int] = ..., density: _Optional[float] = ..., selection: _Optional[int] = ..., wire_dtype: _Optional[str] = ..., merge: _Optional[str] = ..., local_steps: _Optional[int] = ..., sync_interval_s: _Optional[float] = ..., overlap_steps: _Optional[int] = ..., rounds: _Optional[int] = ..., duration_s: _Optional[float] = ..., max_steps: _Optional[int] = ..., final_round: _Optional[str] = ..., method: _Optional[str] = ..., shard: _Optional[_Union[Shard, _Mapping]] = ..., name: _Optional[str] = ..., aggregation: _Optional[str] = ..., split_work: bool = ..., steps: _Optional[int] = ..., outer_step: _Optional[str] = ..., start_id: _Optional[int] = ..., main_worker: _Optional[str] = ..., drift_correction: bool = ...) -> None: ...
 
 class Hello(_message.Message):
-    __slots__ = ("protocol_version", "run_id", "name", "incarnation", "slot", "layout", "vector_checksum", "term", "members", "position", "digest", "term_history", "recent_rounds", "any_run", "partial_snapshot", "shard", "config", "is_bandwidth_limited", "trains_all_batches", "measures_link", "link")
+    __slots__ = ("protocol_version", "run_id", "name", "incarnation", "slot", "layout", "vector_checksum", "term", "position", "digest", "recent_rounds", "any_run", "partial_snapshot", "shard", "config", "is_bandwidth_limited", "trains_all_batches", "measures_link", "link", "num_contributions", "steps")
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
@@ -285,10 +257,8 @@ class Hello(_message.Message):
     LAYOUT_FIELD_NUMBER: _ClassVar[int]
     VECTOR_CHECKSUM_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
-    MEMBERS_FIELD_NUMBER: _ClassVar[int]
     POSITION_FIELD_NUMBER: _ClassVar[int]
     DIGEST_FIELD_NUMBER: _ClassVar[int]
-    TERM_HISTORY_FIELD_NUMBER: _ClassVar[int]
     RECENT_ROUNDS_FIELD_NUMBER: _ClassVar[int]
     ANY_RUN_FIELD_NUMBER: _ClassVar[int]
     PARTIAL_SNAPSHOT_FIELD_NUMBER: _ClassVar[int]
@@ -298,6 +268,8 @@ class Hello(_message.Message):
     TRAINS_ALL_BATCHES_FIELD_NUMBER: _ClassVar[int]
     MEASURES_LINK_FIELD_NUMBER: _ClassVar[int]
     LINK_FIELD_NUMBER: _ClassVar[int]
+    NUM_CONTRIBUTIONS_FIELD_NUMBER: _ClassVar[int]
+    STEPS_FIELD_NUMBER: _ClassVar[int]
     protocol_version: int
     run_id: bytes
     name: str
@@ -306,10 +278,8 @@ class Hello(_message.Message):
     layout: Layout
     vector_checksum: int
     term: int
-    members: int
     position: Position
     digest: int
-    term_history: _containers.RepeatedCompositeFieldContainer[TermStart]
     recent_rounds: _containers.RepeatedCompositeFieldContainer[CommittedRound]
     any_run: bool
     partial_snapshot: PartialSnapshot
@@ -319,7 +289,9 @@ class Hello(_message.Message):
     trains_all_batches: bool
     measures_link: bool
     link: LinkSpeed
-    def __init__(self, protocol_version: _Optional[int] = ..., run_id: _Optional[bytes] = ..., name: _Optional[str] = ..., incarnation: _Optional[bytes] = ..., slot: _Optional[int] = ..., layout: _Optional[_Union[Layout, _Mapping]] = ..., vector_checksum: _Optional[int] = ..., term: _Optional[int] = ..., members: _Optional[int] = ..., position: _Optional[_Union[Position, _Mapping]] = ..., digest: _Optional[int] = ..., term_history: _Optional[_Iterable[_Union[TermStart, _Mapping]]] = ..., recent_rounds: _Optional[_Iterable[_Union[CommittedRound, _Mapping]]] = ..., any_run: bool = ..., partial_snapshot: _Optional[_Union[PartialSnapshot, _Mapping]] = ..., shard: _Optional[_Union[Shard, _Mapping]] = ..., config: _Optional[_Union[RunConfig, _Mapping]] = ..., is_bandwidth_limited: bool = ..., trains_all_batches: bool = ..., measures_link: bool = ..., link: _Optional[_Union[LinkSpeed, _Mapping]] = ...) -> None: ...
+    num_contributions: int
+    steps: int
+    def __init__(self, protocol_version: _Optional[int] = ..., run_id: _Optional[bytes] = ..., name: _Optional[str] = ..., incarnation: _Optional[bytes] = ..., slot: _Optional[int] = ..., layout: _Optional[_Union[Layout, _Mapping]] = ..., vector_checksum: _Optional[int] = ..., term: _Optional[int] = ..., position: _Optional[_Union[Position, _Mapping]] = ..., digest: _Optional[int] = ..., recent_rounds: _Optional[_Iterable[_Union[CommittedRound, _Mapping]]] = ..., any_run: bool = ..., partial_snapshot: _Optional[_Union[PartialSnapshot, _Mapping]] = ..., shard: _Optional[_Union[Shard, _Mapping]] = ..., config: _Optional[_Union[RunConfig, _Mapping]] = ..., is_bandwidth_limited: bool = ..., trains_all_batches: bool = ..., measures_link: bool = ..., link: _Optional[_Union[LinkSpeed, _Mapping]] = ..., num_contributions: _Optional[int] = ..., steps: _Optional[int] = ...) -> None: ...
 
 class LinkSpeed(_message.Message):
     __slots__ = ("upload_rate", "download_rate", "rtt_s")
@@ -350,8 +322,8 @@ class PartialSnapshot(_message.Message):
     def __init__(self, position: _Optional[_Union[Position, _Mapping]] = ..., digest: _Optional[int] = ..., stale: _Optional[_Iterable[_Union[Block, _Mapping]]] = ...) -> None: ...
 
 class Contribution(_message.Message):
-    __slots__ = ("term", "round", "bucket", "values", "checksum", "local_steps", "overlap_steps", "total_steps", "update_steps", "samples_per_step", "run_steps", "missed_steps", "loss", "num_edits", "has_unknown_momentum", "first_loss", "is_leaving", "has_averaged_momentum")
-    TERM_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("number", "round", "bucket", "values", "checksum", "local_steps", "overlap_steps", "total_steps", "update_steps", "samples_per_step", "run_steps", "missed_steps", "loss", "num_edits", "has_unknown_momentum", "first_loss", "is_leaving", "has_averaged_momentum", "is_quarantined")
+    NUMBER_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     BUCKET_FIELD_NUMBER: _ClassVar[int]
     VALUES_FIELD_NUMBER: _ClassVar[int]
@@ -369,7 +341,8 @@ class Contribution(_message.Message):
     FIRST_LOSS_FIELD_NUMBER: _ClassVar[int]
     IS_LEAVING_FIELD_NUMBER: _ClassVar[int]
     HAS_AVERAGED_MOMENTUM_FIELD_NUMBER: _ClassVar[int]
-    term: int
+    IS_QUARANTINED_FIELD_NUMBER: _ClassVar[int]
+    number: int
     round: int
     bucket: int
     values: bytes
@@ -387,7 +360,8 @@ class Contribution(_message.Message):
     first_loss: float
     is_leaving: bool
     has_averaged_momentum: bool
-    def __init__(self, term: _Optional[int] = ..., round: _Optional[int] = ..., bucket: _Optional[int] = ..., values: _Optional[bytes] = ..., checksum: _Optional[int] = ..., local_steps: _Optional[int] = ..., overlap_steps: _Optional[int] = ..., total_steps: _Optional[int] = ..., update_steps: _Optional[int] = ..., samples_per_step: _Optional[int] = ..., run_steps: _Optional[int] = ..., missed_steps: _Optional[int] = ..., loss: _Optional[float] = ..., num_edits: _Optional[int] = ..., has_unknown_momentum: bool = ..., first_loss: _Optional[float] = ..., is_leaving: bool = ..., has_averaged_momentum: bool = ...) -> None: ...
+    is_quarantined: bool
+    def __init__(self, number: _Optional[int] = ..., round: _Optional[int] = ..., bucket: _Optional[int] = ..., values: _Optional[bytes] = ..., checksum: _Optional[int] = ..., local_steps: _Optional[int] = ..., overlap_steps: _Optional[int] = ..., total_steps: _Optional[int] = ..., update_steps: _Optional[int] = ..., samples_per_step: _Optional[int] = ..., run_steps: _Optional[int] = ..., missed_steps: _Optional[int] = ..., loss: _Optional[float] = ..., num_edits: _Optional[int] = ..., has_unknown_momentum: bool = ..., first_loss: _Optional[float] = ..., is_leaving: bool = ..., has_averaged_momentum: bool = ..., is_quarantined: bool = ...) -> None: ...
 
 class WorkerReport(_message.Message):
     __slots__ = ("steps", "loss", "idle_s", "elapsed_s", "sent", "included", "deferred", "bytes_up", "bytes_down", "rtt_s", "done", "overhead_s", "device", "batch_fingerprint", "step_offset", "work", "compute_s", "skip_s", "timeline")
@@ -532,11 +506,10 @@ class ScriptSetting(_message.Message):
     def __init__(self, name: _Optional[str] = ..., value: _Optional[str] = ..., must_match: bool = ..., is_argument: bool = ...) -> None: ...
 
 class MicroBatchReport(_message.Message):
-    __slots__ = ("per_step", "total_steps", "takes_whole_steps", "generation", "position", "frontier", "held", "trained", "compute_s", "skip_s", "steps", "settings", "is_interrupted", "next_pause", "steps_per_group", "num_omitted", "empty", "watermark", "busy_s", "num_prefetched", "is_early", "has_ended", "num_timed", "probes")
+    __slots__ = ("per_step", "total_steps", "takes_whole_steps", "position", "frontier", "held", "trained", "compute_s", "skip_s", "steps", "settings", "is_interrupted", "next_pause", "steps_per_group", "num_omitted", "empty", "watermark", "busy_s", "num_prefetched", "is_early", "has_ended", "num_timed", "probes")
     PER_STEP_FIELD_NUMBER: _ClassVar[int]
     TOTAL_STEPS_FIELD_NUMBER: _ClassVar[int]
     TAKES_WHOLE_STEPS_FIELD_NUMBER: _ClassVar[int]
-    GENERATION_FIELD_NUMBER: _ClassVar[int]
     POSITION_FIELD_NUMBER: _ClassVar[int]
     FRONTIER_FIELD_NUMBER: _ClassVar[int]
     HELD_FIELD_NUMBER: _ClassVar[int]
@@ -560,7 +533,6 @@ class MicroBatchReport(_message.Message):
     per_step: int
     total_steps: int
     takes_whole_steps: bool
-    generation: int
     position: int
     frontier: int
     held: _containers.RepeatedScalarFieldContainer[int]
@@ -581,7 +553,7 @@ class MicroBatchReport(_message.Message):
     has_ended: bool
     num_timed: int
     probes: _containers.RepeatedCompositeFieldContainer[DatasetProbe]
-    def __init__(self, per_step: _Optional[int] = ..., total_steps: _Optional[int] = ..., takes_whole_steps: bool = ..., generation: _Optional[int] = ..., position: _Optional[int] = ..., frontier: _Optional[int] = ..., held: _Optional[_Iterable[int]] = ..., trained: _Optional[_Iterable[int]] = ..., compute_s: _Optional[float] = ..., skip_s: _Optional[float] = ..., steps: _Optional[_Iterable[_Union[StepFingerprint, _Mapping]]] = ..., settings: _Optional[_Iterable[_Union[ScriptSetting, _Mapping]]] = ..., is_interrupted: bool = ..., next_pause: _Optional[int] = ..., steps_per_group: _Optional[int] = ..., num_omitted: _Optional[int] = ..., empty: _Optional[_Iterable[int]] = ..., watermark: _Optional[_Union[Watermark, _Mapping]] = ..., busy_s: _Optional[float] = ..., num_prefetched: _Optional[int] = ..., is_early: bool = ..., has_ended: bool = ..., num_timed: _Optional[int] = ..., probes: _Optional[_Iterable[_Union[DatasetProbe, _Mapping]]] = ...) -> None: ...
+    def __init__(self, per_step: _Optional[int] = ..., total_steps: _Optional[int] = ..., takes_whole_steps: bool = ..., position: _Optional[int] = ..., frontier: _Optional[int] = ..., held: _Optional[_Iterable[int]] = ..., trained: _Optional[_Iterable[int]] = ..., compute_s: _Optional[float] = ..., skip_s: _Optional[float] = ..., steps: _Optional[_Iterable[_Union[StepFingerprint, _Mapping]]] = ..., settings: _Optional[_Iterable[_Union[ScriptSetting, _Mapping]]] = ..., is_interrupted: bool = ..., next_pause: _Optional[int] = ..., steps_per_group: _Optional[int] = ..., num_omitted: _Optional[int] = ..., empty: _Optional[_Iterable[int]] = ..., watermark: _Optional[_Union[Watermark, _Mapping]] = ..., busy_s: _Optional[float] = ..., num_prefetched: _Optional[int] = ..., is_early: bool = ..., has_ended: bool = ..., num_timed: _Optional[int] = ..., probes: _Optional[_Iterable[_Union[DatasetProbe, _Mapping]]] = ...) -> None: ...
 
 class MicroBatchReceipt(_message.Message):
     __slots__ = ("num_trained", "checkpoint_step", "different_tensors")
@@ -674,11 +646,9 @@ class Leave(_message.Message):
     def __init__(self, reason: _Optional[str] = ..., detail: _Optional[str] = ...) -> None: ...
 
 class SnapshotHeader(_message.Message):
-    __slots__ = ("position", "digest", "term_history", "inclusion", "recent_rounds", "members", "config", "elapsed_s", "steps")
+    __slots__ = ("position", "digest", "recent_rounds", "members", "config", "elapsed_s", "steps")
     POSITION_FIELD_NUMBER: _ClassVar[int]
     DIGEST_FIELD_NUMBER: _ClassVar[int]
-    TERM_HISTORY_FIELD_NUMBER: _ClassVar[int]
-    INCLUSION_FIELD_NUMBER: _ClassVar[int]
     RECENT_ROUNDS_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
     CONFIG_FIELD_NUMBER: _ClassVar[int]
@@ -686,42 +656,40 @@ class SnapshotHeader(_message.Message):
     STEPS_FIELD_NUMBER: _ClassVar[int]
     position: Position
     digest: int
-    term_history: _containers.RepeatedCompositeFieldContainer[TermStart]
-    inclusion: InclusionTable
     recent_rounds: _containers.RepeatedCompositeFieldContainer[CommittedRound]
     members: int
     config: RunConfig
     elapsed_s: float
     steps: int
-    def __init__(self, position: _Optional[_Union[Position, _Mapping]] = ..., digest: _Optional[int] = ..., term_history: _Optional[_Iterable[_Union[TermStart, _Mapping]]] = ..., inclusion: _Optional[_Union[InclusionTable, _Mapping]] = ..., recent_rounds: _Optional[_Iterable[_Union[CommittedRound, _Mapping]]] = ..., members: _Optional[int] = ..., config: _Optional[_Union[RunConfig, _Mapping]] = ..., elapsed_s: _Optional[float] = ..., steps: _Optional[int] = ...) -> None: ...
+    def __init__(self, position: _Optional[_Union[Position, _Mapping]] = ..., digest: _Optional[int] = ..., recent_rounds: _Optional[_Iterable[_Union[CommittedRound, _Mapping]]] = ..., members: _Optional[int] = ..., config: _Optional[_Union[RunConfig, _Mapping]] = ..., elapsed_s: _Optional[float] = ..., steps: _Optional[int] = ...) -> None: ...
 
 class Welcome(_message.Message):
-    __slots__ = ("run_id", "term", "slot", "config", "heartbeat_s", "lease_s", "roster", "elapsed_s", "pending_workers", "recovering", "steps", "stop_denied")
+    __slots__ = ("run_id", "term", "slot", "config", "heartbeat_s", "lease_s", "elapsed_s", "pending_workers", "recovering", "steps", "stop_denied", "server_id")
     RUN_ID_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
     SLOT_FIELD_NUMBER: _ClassVar[int]
     CONFIG_FIELD_NUMBER: _ClassVar[int]
     HEARTBEAT_S_FIELD_NUMBER: _ClassVar[int]
     LEASE_S_FIELD_NUMBER: _ClassVar[int]
-    ROSTER_FIELD_NUMBER: _ClassVar[int]
     ELAPSED_S_FIELD_NUMBER: _ClassVar[int]
     PENDING_WORKERS_FIELD_NUMBER: _ClassVar[int]
     RECOVERING_FIELD_NUMBER: _ClassVar[int]
     STEPS_FIELD_NUMBER: _ClassVar[int]
     STOP_DENIED_FIELD_NUMBER: _ClassVar[int]
+    SERVER_ID_FIELD_NUMBER: _ClassVar[int]
     run_id: bytes
     term: int
     slot: int
     config: RunConfig
     heartbeat_s: float
     lease_s: float
-    roster: _containers.RepeatedScalarFieldContainer[bytes]
     elapsed_s: float
     pending_workers: int
     recovering: bool
     steps: int
     stop_denied: bool
-    def __init__(self, run_id: _Optional[bytes] = ..., term: _Optional[int] = ..., slot: _Optional[int] = ..., config: _Optional[_Union[RunConfig, _Mapping]] = ..., heartbeat_s: _Optional[float] = ..., lease_s: _Optional[float] = ..., roster: _Optional[_Iterable[bytes]] = ..., elapsed_s: _Optional[float] = ..., pending_workers: _Optional[int] = ..., recovering: bool = ..., steps: _Optional[int] = ..., stop_denied: bool = ...) -> None: ...
+    server_id: int
+    def __init__(self, run_id: _Optional[bytes] = ..., term: _Optional[int] = ..., slot: _Optional[int] = ..., config: _Optional[_Union[RunConfig, _Mapping]] = ..., heartbeat_s: _Optional[float] = ..., lease_s: _Optional[float] = ..., elapsed_s: _Optional[float] = ..., pending_workers: _Optional[int] = ..., recovering: bool = ..., steps: _Optional[int] = ..., stop_denied: bool = ..., server_id: _Optional[int] = ...) -> None: ...
 
 class SnapshotRequest(_message.Message):
     __slots__ = ("kind", "offset")
@@ -732,56 +700,40 @@ class SnapshotRequest(_message.Message):
     def __init__(self, kind: _Optional[_Union[SnapshotKind, str]] = ..., offset: _Optional[int] = ...) -> None: ...
 
 class CatchUp(_message.Message):
-    __slots__ = ("position", "digest", "term_history", "base_round", "inclusion", "recent_rounds", "members", "residual_lost_round", "steps", "resumes", "num_replayed", "stale")
+    __slots__ = ("position", "digest", "recent_rounds", "members", "steps", "resumes", "num_replayed", "stale", "last_included", "excluded_buckets")
     POSITION_FIELD_NUMBER: _ClassVar[int]
     DIGEST_FIELD_NUMBER: _ClassVar[int]
-    TERM_HISTORY_FIELD_NUMBER: _ClassVar[int]
-    BASE_ROUND_FIELD_NUMBER: _ClassVar[int]
-    INCLUSION_FIELD_NUMBER: _ClassVar[int]
     RECENT_ROUNDS_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
-    RESIDUAL_LOST_ROUND_FIELD_NUMBER: _ClassVar[int]
     STEPS_FIELD_NUMBER: _ClassVar[int]
     RESUMES_FIELD_NUMBER: _ClassVar[int]
     NUM_REPLAYED_FIELD_NUMBER: _ClassVar[int]
     STALE_FIELD_NUMBER: _ClassVar[int]
+    LAST_INCLUDED_FIELD_NUMBER: _ClassVar[int]
+    EXCLUDED_BUCKETS_FIELD_NUMBER: _ClassVar[int]
     position: Position
     digest: int
-    term_history: _containers.RepeatedCompositeFieldContainer[TermStart]
-    base_round: int
-    inclusion: InclusionTable
     recent_rounds: _containers.RepeatedCompositeFieldContainer[CommittedRound]
     members: int
-    residual_lost_round: int
     steps: int
     resumes: bool
     num_replayed: int
     stale: _containers.RepeatedCompositeFieldContainer[Block]
-    def __init__(self, position: _Optional[_Union[Position, _Mapping]] = ..., digest: _Optional[int] = ..., term_history: _Optional[_Iterable[_Union[TermStart, _Mapping]]] = ..., base_round: _Optional[int] = ..., inclusion: _Optional[_Union[InclusionTable, _Mapping]] = ..., recent_rounds: _Optional[_Iterable[_Union[CommittedRound, _Mapping]]] = ..., members: _Optional[int] = ..., residual_lost_round: _Optional[int] = ..., steps: _Optional[int] = ..., resumes: bool = ..., num_replayed: _Optional[int] = ..., stale: _Optional[_Iterable[_Union[Block, _Mapping]]] = ...) -> None: ...
+    last_included: int
+    excluded_buckets: bytes
+    def __init__(self, position: _Optional[_Union[Position, _Mapping]] = ..., digest: _Optional[int] = ..., recent_rounds: _Optional[_Iterable[_Union[CommittedRound, _Mapping]]] = ..., members: _Optional[int] = ..., steps: _Optional[int] = ..., resumes: bool = ..., num_replayed: _Optional[int] = ..., stale: _Optional[_Iterable[_Union[Block, _Mapping]]] = ..., last_included: _Optional[int] = ..., excluded_buckets: _Optional[bytes] = ...) -> None: ...
 
 class OpenRound(_message.Message):
-    __slots__ = ("plan", "elapsed_s", "pause_ms")
+    __slots__ = ("plan", "elapsed_s", "pause_ms", "slot")
     PLAN_FIELD_NUMBER: _ClassVar[int]
     ELAPSED_S_FIELD_NUMBER: _ClassVar[int]
     PAUSE_MS_FIELD_NUMBER: _ClassVar[int]
+    SLOT_FIELD_NUMBER: _ClassVar[int]
     plan: Plan
     elapsed_s: float
     pause_ms: int
-    def __init__(self, plan: _Optional[_Union[Plan, _Mapping]] = ..., elapsed_s: _Optional[float] = ..., pause_ms: _Optional[int] = ...) -> None: ...
-
-class SlotAssignment(_message.Message):
-    __slots__ = ("slot", "incarnation")
-    SLOT_FIELD_NUMBER: _ClassVar[int]
-    INCARNATION_FIELD_NUMBER: _ClassVar[int]
     slot: int
-    incarnation: bytes
-    def __init__(self, slot: _Optional[int] = ..., incarnation: _Optional[bytes] = ...) -> None: ...
-
-class RosterChange(_message.Message):
-    __slots__ = ("slots",)
-    SLOTS_FIELD_NUMBER: _ClassVar[int]
-    slots: _containers.RepeatedCompositeFieldContainer[SlotAssignment]
-    def __init__(self, slots: _Optional[_Iterable[_Union[SlotAssignment, _Mapping]]] = ...) -> None: ...
+    def __init__(self, plan: _Optional[_Union[Plan, _Mapping]] = ..., elapsed_s: _Optional[float] = ..., pause_ms: _Optional[int] = ..., slot: _Optional[int] = ...) -> None: ...
 
 class AggregateChunk(_message.Message):
     __slots__ = ("round", "bucket", "values", "included")
@@ -796,14 +748,14 @@ class AggregateChunk(_message.Message):
     def __init__(self, round: _Optional[int] = ..., bucket: _Optional[int] = ..., values: _Optional[bytes] = ..., included: _Optional[bytes] = ...) -> None: ...
 
 class Commit(_message.Message):
-    __slots__ = ("round", "members", "digest", "plan", "elapsed_ms", "pause_ms", "async_applied", "steps")
+    __slots__ = ("round", "members", "digest", "plan", "elapsed_ms", "pause_ms", "sync_round", "steps")
     ROUND_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
     DIGEST_FIELD_NUMBER: _ClassVar[int]
     PLAN_FIELD_NUMBER: _ClassVar[int]
     ELAPSED_MS_FIELD_NUMBER: _ClassVar[int]
     PAUSE_MS_FIELD_NUMBER: _ClassVar[int]
-    ASYNC_APPLIED_FIELD_NUMBER: _ClassVar[int]
+    SYNC_ROUND_FIELD_NUMBER: _ClassVar[int]
     STEPS_FIELD_NUMBER: _ClassVar[int]
     round: int
     members: int
@@ -811,9 +763,9 @@ class Commit(_message.Message):
     plan: Plan
     elapsed_ms: int
     pause_ms: int
-    async_applied: InclusionTable
+    sync_round: int
     steps: int
-    def __init__(self, round: _Optional[int] = ..., members: _Optional[int] = ..., digest: _Optional[int] = ..., plan: _Optional[_Union[Plan, _Mapping]] = ..., elapsed_ms: _Optional[int] = ..., pause_ms: _Optional[int] = ..., async_applied: _Optional[_Union[InclusionTable, _Mapping]] = ..., steps: _Optional[int] = ...) -> None: ...
+    def __init__(self, round: _Optional[int] = ..., members: _Optional[int] = ..., digest: _Optional[int] = ..., plan: _Optional[_Union[Plan, _Mapping]] = ..., elapsed_ms: _Optional[int] = ..., pause_ms: _Optional[int] = ..., sync_round: _Optional[int] = ..., steps: _Optional[int] = ...) -> None: ...
 
 class HeartbeatReply(_message.Message):
     __slots__ = ("timestamp_ns", "pending_workers", "steps", "round", "micro_batches", "is_discarded")
@@ -924,7 +876,7 @@ class ProbeLinkReply(_message.Message):
     def __init__(self, padding: _Optional[bytes] = ..., sufficient_rate: _Optional[int] = ..., may_join: bool = ..., obstacle: _Optional[str] = ..., max_rate: _Optional[int] = ...) -> None: ...
 
 class SavedState(_message.Message):
-    __slots__ = ("format", "run_id", "term", "layout", "state", "residual_lost_round", "lost_progress", "pending_stop_reason", "micro_batches", "dropped_steps", "account", "finish_reason")
+    __slots__ = ("format", "run_id", "term", "layout", "state", "lost_progress", "pending_stop_reason", "micro_batches", "dropped_steps", "account", "finish_reason")
     class LostProgressEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -944,7 +896,6 @@ class SavedState(_message.Message):
     TERM_FIELD_NUMBER: _ClassVar[int]
     LAYOUT_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
-    RESIDUAL_LOST_ROUND_FIELD_NUMBER: _ClassVar[int]
     LOST_PROGRESS_FIELD_NUMBER: _ClassVar[int]
     PENDING_STOP_REASON_FIELD_NUMBER: _ClassVar[int]
     MICRO_BATCHES_FIELD_NUMBER: _ClassVar[int]
@@ -956,14 +907,13 @@ class SavedState(_message.Message):
     term: int
     layout: Layout
     state: SnapshotHeader
-    residual_lost_round: int
     lost_progress: _containers.ScalarMap[str, str]
     pending_stop_reason: str
     micro_batches: MicroBatchLedger
     dropped_steps: _containers.ScalarMap[str, int]
     account: RunAccount
     finish_reason: str
-    def __init__(self, format: _Optional[int] = ..., run_id: _Optional[bytes] = ..., term: _Optional[int] = ..., layout: _Optional[_Union[Layout, _Mapping]] = ..., state: _Optional[_Union[SnapshotHeader, _Mapping]] = ..., residual_lost_round: _Optional[int] = ..., lost_progress: _Optional[_Mapping[str, str]] = ..., pending_stop_reason: _Optional[str] = ..., micro_batches: _Optional[_Union[MicroBatchLedger, _Mapping]] = ..., dropped_steps: _Optional[_Mapping[str, int]] = ..., account: _Optional[_Union[RunAccount, _Mapping]] = ..., finish_reason: _Optional[str] = ...) -> None: ...
+    def __init__(self, format: _Optional[int] = ..., run_id: _Optional[bytes] = ..., term: _Optional[int] = ..., layout: _Optional[_Union[Layout, _Mapping]] = ..., state: _Optional[_Union[SnapshotHeader, _Mapping]] = ..., lost_progress: _Optional[_Mapping[str, str]] = ..., pending_stop_reason: _Optional[str] = ..., micro_batches: _Optional[_Union[MicroBatchLedger, _Mapping]] = ..., dropped_steps: _Optional[_Mapping[str, int]] = ..., account: _Optional[_Union[RunAccount, _Mapping]] = ..., finish_reason: _Optional[str] = ...) -> None: ...
 
 class RunAccount(_message.Message):
     __slots__ = ("workers", "warnings", "validation", "script", "total_steps", "outage_s", "loop")

@@ -12,10 +12,9 @@ from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol import messages as m
 from loscar_core.protocol.blocks import Block
 from loscar_core.protocol.config import RunConfig
-from loscar_core.protocol.inclusion_table import INCARNATION_ID_BYTES, InclusionEntry
 from loscar_core.protocol.model_layout import MAX_METADATA_ENTRIES, MAX_NUM_PARAMETERS, Layout, TensorSpec
+from loscar_core.protocol.position import Position
 from loscar_core.protocol.round_plan import HistoryEntry, RoundKind, RoundPlan
-from loscar_core.protocol.term_history import Position, TermHistory
 from loscar_core.protocol.timeline import MAX_TIMELINE_BYTES, SPAN_BYTES
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.split_work.micro_batches import ScriptSetting
@@ -30,12 +29,10 @@ from loscar_proto.convert.reflection import (
 )
 
 _SELECTIONS_BY_CODE = {kind.code: kind for kind in SelectionKind}
-MAX_BUCKET_MASK_BYTES = 1 << 16
 MAX_TENSORS = 1 << 16
 MAX_TENSOR_NDIM = 64
 MAX_NAME_LENGTH = 1000
 MAX_SLOT = (1 << 31) - 1
-MAX_TERM_STARTS = 1 << 14
 MAX_RECENT_ROUNDS = 256
 MAX_STALE_BLOCKS = 4096
 MAX_RANGE_ENDPOINTS = 1 << 16
@@ -100,20 +97,6 @@ def _tensor_spec_from_pb(spec: pb.TensorSpec) -> TensorSpec:
     )
 
 
-def term_history_to_pb(term_history: TermHistory) -> list[pb.TermStart]:
-    return [pb.TermStart(term=term, first_round=round_) for term, round_ in term_history.term_starts]
-
-
-def term_history_from_pb(term_starts: Sequence[pb.TermStart]) -> TermHistory:
-    check_at_most(len(term_starts), "number of terms", MAX_TERM_STARTS)
-    pairs = tuple(
-        (check_at_most(start.term, "term"), check_at_most(start.first_round, "round")) for start in term_starts
-    )
-    if pairs and min(pairs[0]) < 1:
-        raise MalformedMessageError(f"a term history must start at term and round 1 or later, got {pairs[0]}")
-    return TermHistory(pairs)
-
-
 def plan_to_pb(plan: RoundPlan, *, include_round: bool = True) -> pb.Plan:
     return pb.Plan(
         round=plan.round if include_round else 0,
@@ -141,50 +124,6 @@ def plan_from_pb(message: pb.Plan, round_: int | None = None) -> RoundPlan:
         message.has_large_buckets,
         check_at_most(message.top_k, "number of top-k values", message.count),
     )
-
-
-def inclusion_to_pb(table: dict[bytes, InclusionEntry]) -> pb.InclusionTable:
-    entries = table.values()
-    index_by_mask = {mask: index for index, mask in enumerate(dict.fromkeys(entry.buckets for entry in entries))}
-    has_async_rounds = any(entry.async_round for entry in entries)
-    return pb.InclusionTable(
-        incarnations=b"".join(table),
-        rounds=[entry.round for entry in entries],
-        mask_indices=[index_by_mask[entry.buckets] for entry in entries] if len(index_by_mask) > 1 else [],
-        masks=[_mask_to_bytes(mask) for mask in index_by_mask],
-        async_rounds=[entry.async_round for entry in entries] if has_async_rounds else [],
-    )
-
-
-def _mask_to_bytes(mask: int) -> bytes:
-    """Encode a bit mask in as few little-endian bytes as possible."""
-    return mask.to_bytes((mask.bit_length() + 7) // 8, "little")
-
-
-def inclusion_from_pb(message: pb.InclusionTable) -> dict[bytes, InclusionEntry]:
-    packed_ids = message.incarnations
-    size = INCARNATION_ID_BYTES
-    rounds = list(message.rounds)
-    mask_indices = list(message.mask_indices) or [0] * len(rounds)
-    async_rounds = list(message.async_rounds) or [0] * len(rounds)
-
-    # The table arrives as columns from an untrusted peer, so check them before they are combined.
-    if len(packed_ids) != size * len(rounds) or {len(mask_indices), len(async_rounds)} != {len(rounds)}:
-        raise MalformedMessageError("the columns of the inclusion table differ in length")
-    check_at_most(max([*rounds, *async_rounds], default=0), "round")
-    max_mask_bytes = max(map(len, message.masks), default=0)
-    if max_mask_bytes > MAX_BUCKET_MASK_BYTES or max(mask_indices, default=-1) >= len(message.masks):
-        raise MalformedMessageError("an entry of the inclusion table is malformed")
-
-    masks = [int.from_bytes(mask, "little") for mask in message.masks]
-    # Equal rows share one entry object to save memory, because the table is kept for the entire run.
-    rows = list(zip(rounds, mask_indices, async_rounds, strict=True))
-    entries = {row: InclusionEntry(row[0], masks[row[1]], row[2]) for row in set(rows)}
-    incarnations = (packed_ids[offset : offset + size] for offset in range(0, len(packed_ids), size))
-    table = {incarnation: entries[row] for incarnation, row in zip(incarnations, rows, strict=True)}
-    if len(table) != len(rounds):
-        raise MalformedMessageError("the inclusion table lists an incarnation twice")
-    return table
 
 
 def config_from_pb(message: pb.RunConfig) -> RunConfig:
@@ -235,19 +174,15 @@ CONVERTER: DataclassConverter = DataclassConverter(
     type_converters={
         Layout: (layout_to_pb, layout_from_pb),
         Payload: (bytes, bytes),
-        TermHistory: (term_history_to_pb, term_history_from_pb),
         RoundPlan: (plan_to_pb, plan_from_pb),
         RunConfig: (lambda config: CONVERTER.to_pb(config), config_from_pb),
         tuple[Range, ...]: (ranges_to_pb, ranges_from_pb),
         SelectionKind: (lambda kind: kind.code, selection_from_pb),
-        dict[bytes, InclusionEntry]: (lambda table: inclusion_to_pb(table) if table else None, inclusion_from_pb),
     },
     field_readers={
-        **{
-            name: partial(check_at_most, description=name)
-            for name in ("term", "members", "base_round", "residual_lost_round", "generation", "generation_round")
-        },
+        **{name: partial(check_at_most, description=name) for name in ("term", "members", "num_contributions")},
         (Position, "round"): partial(check_at_most, description="round"),
+        (m.Hello, "steps"): partial(check_at_most, description="step count"),
         (m.SnapshotHeader, "steps"): partial(check_at_most, description="step count"),
         (m.CatchUp, "steps"): partial(check_at_most, description="step count"),
         (m.StopRun, "reason"): sanitize_text,

@@ -20,8 +20,6 @@ from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.convert.fields import (
     CONVERTER,
     MAX_SLOT,
-    inclusion_from_pb,
-    inclusion_to_pb,
     plan_from_pb,
     plan_to_pb,
     sync_interval_from_pb,
@@ -39,7 +37,7 @@ def encode_worker_message(message: m.WorkerMessage) -> bytes:
     match message:
         case m.Contribution():
             contribution = pb.Contribution(
-                term=message.term,
+                number=message.number,
                 round=message.round,
                 bucket=message.bucket,
                 values=bytes(message.values),
@@ -57,6 +55,7 @@ def encode_worker_message(message: m.WorkerMessage) -> bytes:
                 first_loss=message.first_loss,
                 is_leaving=message.is_leaving,
                 has_averaged_momentum=message.has_averaged_momentum,
+                is_quarantined=message.is_quarantined,
             )
             return pb.WorkerMessage(contribution=contribution).SerializeToString()
         case _:
@@ -78,7 +77,7 @@ def decode_worker_message(data: bytes) -> m.WorkerMessage:
 
 def _contribution_from_pb(message: pb.Contribution) -> m.Contribution:
     return m.Contribution(
-        message.term,
+        message.number,
         message.round,
         message.bucket,
         message.values,
@@ -96,6 +95,7 @@ def _contribution_from_pb(message: pb.Contribution) -> m.Contribution:
         message.first_loss if message.HasField("first_loss") else None,
         message.is_leaving,
         message.has_averaged_momentum,
+        message.is_quarantined,
     )
 
 
@@ -130,7 +130,7 @@ def encode_server_message(message: m.ServerMessage) -> bytes:
                 plan=plan_to_pb(message.plan, include_round=False),
                 elapsed_ms=message.elapsed_ms,
                 pause_ms=message.pause_ms,
-                async_applied=inclusion_to_pb(message.async_applied) if message.async_applied else None,
+                sync_round=message.sync_round,
                 steps=message.steps,
             )
             return pb.ServerMessage(commit=commit).SerializeToString()
@@ -178,7 +178,7 @@ def _commit_from_pb(message: pb.Commit) -> m.Commit:
         plan_from_pb(message.plan, message.round + 1),
         check_at_most(message.elapsed_ms, "run time in ms"),
         sync_interval_from_pb(message.pause_ms),
-        inclusion_from_pb(message.async_applied) if message.HasField("async_applied") else {},
+        check_at_most(message.sync_round, "round"),
         check_at_most(message.steps, "step count"),
     )
 

@@ -17,7 +17,7 @@ from loscar_core.errors import ConnectError, MalformedMessageError
 from loscar_core.protocol.blocks import BlockReceiver
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.model_layout import Layout
-from loscar_core.protocol.term_history import Position
+from loscar_core.protocol.position import Position
 from loscar_core.server.status import RunStatus
 from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.convert.fields import layout_from_pb

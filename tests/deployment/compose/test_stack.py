@@ -146,7 +146,7 @@ def test_scaling_up_and_down(stack: Stack) -> None:
     stack.up("--no-recreate", "--scale", "worker=1")
     assert set(stack.containers("worker")) == first
     status = wait_for_all_workers(stack)
-    assert [d["reason"] for d in status["departures"] if d["name"] == name][-1:] == ["left"]
+    assert [d["reason"] for d in status["departures"] if d["name"] == name][-1:] == ["restarting"]
     stack.wait_for_rounds()
 
 

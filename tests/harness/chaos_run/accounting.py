@@ -11,6 +11,7 @@ of parameters.
 
 from __future__ import annotations
 
+import zlib
 from collections import defaultdict
 from collections.abc import Hashable
 from dataclasses import dataclass, field
@@ -85,6 +86,8 @@ class CommittedRound:
         contributors: For each bucket, the incarnations included in its sum, ordered by slot.
         async_updates: Straggler updates applied since the previous round, in order.
         residual_lost: Whether the server recovered the previous state from a worker, which has no residual.
+        saved_residual: If it resumed from a checkpoint instead, the CRC-32 of that residual, and the straggler updates
+            of the previous server after the same round, of which the checkpoint has the first few.
     """
 
     plan: RoundPlan
@@ -93,6 +96,7 @@ class CommittedRound:
     contributors: tuple[tuple[bytes, ...], ...]
     async_updates: tuple[AppliedAsyncUpdate, ...] = ()
     residual_lost: bool = False
+    saved_residual: tuple[int, tuple[AppliedAsyncUpdate, ...]] | None = None
 
 
 @dataclass
@@ -105,6 +109,7 @@ class StateContent:
         in_model: Sum of each owner's contributions in c, float64 of shape (d,).
         in_residual: Sum of each owner's contributions in e, float64 of shape (d,).
         included: Bitmap of the included buckets of each contribution.
+        dropped: Sum of each owner's contributions that were in e when a restart lost it. A copy has none.
         momentum: The outer step's moving average, by term. A copy has none, like a server that adopts the state.
     """
 
@@ -113,6 +118,7 @@ class StateContent:
     in_model: dict[Hashable, Float64Array] = field(default_factory=dict)
     in_residual: dict[Hashable, Float64Array] = field(default_factory=dict)
     included: dict[SentContribution, int] = field(default_factory=dict)
+    dropped: dict[Hashable, Float64Array] = field(default_factory=dict)
     momentum: dict[int, Floats] = field(default_factory=dict)
 
     def copy(self) -> StateContent:
@@ -172,6 +178,14 @@ class Accountant:
         """Return the coordinates of a contribution."""
         return as_indices(contribution.plan.indexer(self._seed, self._num_parameters))
 
+    def values_in(self, contribution: SentContribution, mask: int) -> Floats:
+        """Return the values of a contribution, with 0 outside of the buckets whose bit is set in `mask`."""
+        values = contribution.sent.copy()
+        for bucket in contribution.plan.buckets(self._seed, self._num_parameters, sizes=self._sizes):
+            if not mask >> bucket.index & 1:
+                values[bucket.start : bucket.stop] = 0
+        return values
+
     def find(self, incarnation: bytes, plan: RoundPlan, term: int) -> list[SentContribution]:
         """Return a member's contributions to a round, oldest first.
 
@@ -182,6 +196,7 @@ class Accountant:
         """
         recorded = self._contributions.get((incarnation, plan), ())
         candidates = [contribution for contribution in recorded if contribution.term <= term]
+        candidates = candidates or list(recorded)  # A stale server may get a contribution for its successor.
         if not candidates:
             raise AccountingError(f"round {plan.round} has a contribution of {incarnation.hex()} that nobody took")
         return candidates
@@ -189,6 +204,8 @@ class Accountant:
     def drop_residual(self, content: StateContent) -> None:
         """Discard the residual, as a server does when it recovers the state from a worker."""
         content.residual[:] = 0
+        for owner, values in content.in_residual.items():
+            content.dropped[owner] = content.dropped.get(owner, 0.0) + values
         content.in_residual.clear()
 
     def apply_async_update(self, content: StateContent, update: AppliedAsyncUpdate) -> SentContribution:
@@ -224,6 +241,11 @@ class Accountant:
         """
         if committed.residual_lost:
             self.drop_residual(content)
+        if committed.saved_residual is not None:
+            checksum, earlier_updates = committed.saved_residual
+            for async_update in earlier_updates:
+                if zlib.crc32(content.residual.tobytes()) != checksum:
+                    self.apply_async_update(content, async_update)
         for async_update in committed.async_updates:
             self.apply_async_update(content, async_update)
         plan, changed = committed.plan, [np.empty(0, np.int64)]

@@ -7,7 +7,8 @@ and checks:
 
 - Replicas: all workers hold the same state. After a final round, their models equal it bit for bit.
 - Rounds: each digest matches the contributions that the server reported, each included once.
-- Balance: a worker's unsent progress (x − a) plus its included contributions equal the sum of its steps.
+- Balance: a worker's unsent progress (x − a) plus its included contributions equal the sum of its steps, except for
+  what a restart may lose: its last contribution to a server, those in abandoned rounds, and those in the residual.
 
 The checks hold for any settings and for stragglers. A killed process leaves no final record, so its contributions are
 replayed but it has no balance. The model must have no buffers.
@@ -38,6 +39,7 @@ from chaos_run.accounting import (
 from chaos_run.audit_log import read_sent
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.protocol.global_model_replica import Floats, GlobalModelReplica
+from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.protocol.transfer_sizes import TransferSizes
 
 Event = dict[str, Any]
@@ -99,13 +101,9 @@ class RunRecords:
 
     def owned_contributions(self) -> Iterator[SentContribution]:
         """Yield each contribution with `owner` set to the worker in whose final balance it counts."""
-        owners: dict[tuple[str, int], str] = {}
-        for final_record in self.final_records:
-            file, first, end = final_record.values["counted"]
-            owners |= dict.fromkeys(((file, number) for number in range(first, end)), final_record.name)
+        owners = {final_record.values["file"]: final_record.name for final_record in self.final_records}
         for file, contributions in self.sent.items():
-            for number, contribution in enumerate(contributions):
-                yield replace(contribution, owner=owners.get((file, number)))
+            yield from (replace(contribution, owner=owners.get(file)) for contribution in contributions)
 
 
 @dataclass
@@ -113,6 +111,7 @@ class AuditResult:
     """Result of an audit.
 
     `failures` is empty if the audit passed. `servers` counts the server processes that served the run in succession.
+    `forfeited` counts the contributions that their restarts have lost, and `lost` those that are missing otherwise.
     """
 
     failures: list[str] = field(default_factory=list)
@@ -120,6 +119,7 @@ class AuditResult:
     committed: int = 0
     included: int = 0
     async_included: int = 0
+    forfeited: int = 0
     lost: int = 0
     doubled: int = 0
     servers: int = 0
@@ -134,6 +134,7 @@ class AuditResult:
             "rounds_abandoned": self.committed - self.rounds,
             "contributions_in_consensus": self.included,
             "async_contributions": self.async_included,
+            "contributions_lost_in_restarts": self.forfeited,
             "contributions_lost": self.lost,
             "contributions_doubled": self.doubled,
             "ledger": self.balances,
@@ -144,18 +145,14 @@ def history(events: Sequence[Event], digest: int, round_: int) -> list[tuple[Eve
     """Return the rounds that lead to a state, oldest first, by following the digest chain."""
     committed: dict[tuple[int, int], tuple[Event, CommittedRound]] = {}
     applied_at: dict[tuple[int, int], list[AppliedAsyncUpdate]] = defaultdict(list)  # Keyed by the preceding position.
-    async_updates: list[
-        AppliedAsyncUpdate
-    ] = []  # Applied since this server's last round, or restored from its checkpoint.
-    lost = False
+    async_updates: list[AppliedAsyncUpdate] = []  # Applied since this server's last round.
+    start: dict[str, Any] = {}  # What this server's first round has to know about the residual.
     for e in events:
         match e["event"]:
             case "running":
-                lost, known = not e["has_residual"], e["async_applied"]
-                before = applied_at[tuple(e["position"])] if e["has_residual"] else []
-                async_updates = [
-                    update for update in before if update.plan.round <= known.get(update.incarnation.hex(), 0)
-                ]
+                checksum, earlier = e["residual_checksum"], tuple(applied_at[tuple(e["position"])])
+                start = {"residual_lost": True} if checksum is None else {"saved_residual": (checksum, earlier)}
+                async_updates = []
             case "async-update":
                 weights = weights_from_fields(e)
                 async_updates.append(
@@ -167,10 +164,10 @@ def history(events: Sequence[Event], digest: int, round_: int) -> list[tuple[Eve
             case "round":
                 contributors = tuple(tuple(map(bytes.fromhex, bucket)) for bucket in e["buckets"])
                 committed_round = CommittedRound(
-                    plan_from_fields(e), e["term"], weights_from_fields(e), contributors, tuple(async_updates), lost
+                    plan_from_fields(e), e["term"], weights_from_fields(e), contributors, tuple(async_updates), **start
                 )
                 committed[e["round"], e["digest"]] = e, committed_round
-                async_updates, lost = [], False
+                async_updates, start = [], {}
     rounds: list[tuple[Event, CommittedRound]] = []
     while entry := committed.get((round_, digest)):
         rounds.append(entry)
@@ -194,18 +191,25 @@ def replay(accountant: Accountant, initial: Floats, rounds: Sequence[tuple[Event
 
 
 def balance(
-    final_record: FinalRecord, contributions: Sequence[SentContribution], accountant: Accountant, content: StateContent
+    final_record: FinalRecord,
+    contributions: Sequence[SentContribution],
+    at_risk: Sequence[SentContribution],
+    accountant: Accountant,
+    content: StateContent,
 ) -> dict[str, Any]:
     """Compare the sum of a worker's steps with its included contributions plus its unsent progress.
 
     Args:
         final_record: Final record of the worker.
         contributions: Contributions that count toward the worker's balance.
+        at_risk: Those of them that a restart may have lost.
         accountant: Holds all contributions of the run.
         content: Content of the final state.
     """
     unsent = final_record.live - final_record.replica.astype(np.float64)
     error = final_record.learned - unsent - content.total_of(final_record.name)
+    error -= content.dropped.get(final_record.name, 0.0)
+    forfeited = _subtract_lost(error, at_risk, accountant, content)
     rounded = (
         FINAL_ROUNDING.get(t.plan.wire_dtype, DEFAULT_FINAL_ROUNDING) * _largest(t)
         for t in contributions
@@ -225,12 +229,53 @@ def balance(
         **{key: values[key] for key in ("name", "steps", "reconnects")},
         "sent": values["contributions"]["sent"],
         "in_consensus": sum(contribution in content.included for contribution in contributions),
+        "forfeited": forfeited,
         "lost": lost,
         "doubled": doubled,
         "error": worst,
         "allowed": allowed,
         "learned": float(np.abs(final_record.learned).max()),
     }
+
+
+def _subtract_lost(
+    error: Float64Array, at_risk: Sequence[SentContribution], accountant: Accountant, content: StateContent
+) -> int:
+    """Subtract from `error` the contributions that explain it best, as far as `content` lacks them, and count them."""
+    missing = np.zeros((len(at_risk), error.size))
+    for row, contribution in zip(missing, at_risk, strict=True):
+        row[accountant.indices_of(contribution)] = accountant.values_in(
+            contribution, ~content.included.get(contribution, 0)
+        )
+    is_lost = np.linalg.lstsq(missing.T, error, rcond=None)[0] > 0.5
+    error -= missing[is_lost].sum(0)
+    return int(is_lost.sum())
+
+
+def find_contributions_at_risk(
+    events: Sequence[Event], rounds: Sequence[tuple[Event, CommittedRound]], contributions: Sequence[SentContribution]
+) -> list[SentContribution]:
+    """Return those of one worker's contributions that the restarts of the server may have lost.
+
+    These are its last contribution to each earlier server, and those that such a server has taken after the last round
+    that survives in `rounds`.
+    """
+    last_term = max(e["term"] for e in events if e["event"] == "running")
+    surviving = {(e["round"], e["digest"]) for e, _ in rounds}
+    taken: dict[int, list[tuple[str, RoundPlan]]] = defaultdict(list)  # By term, since its last surviving round.
+    for e in events:
+        if e["event"] == "round" and (e["round"], e["digest"]) in surviving:
+            taken[e["term"]].clear()
+        elif e["event"] in ("round", "async-update"):
+            members = {e["member"]} if "member" in e else set().union(*e["buckets"])
+            taken[e["term"]] += [(member, plan_from_fields(e)) for member in members]
+    last = {sent.term: sent for sent in contributions}
+    return [
+        sent
+        for sent in contributions
+        if sent.term < last_term
+        and (sent is last[sent.term] or (sent.incarnation.hex(), sent.plan) in taken[sent.term])
+    ]
 
 
 def _largest(contribution: SentContribution) -> float:
@@ -287,7 +332,9 @@ def audit(
     for e in final_records:
         if rounds[-1][1].plan.kind.ends_training and e.live.astype(np.float32).tobytes() != e.replica.tobytes():
             fail(f"{e.name}: its model is not the run's")
-        worker_balance = balance(e, contributions_of[e.name], accountant, content)
+        at_risk = find_contributions_at_risk(records.events, rounds, contributions_of[e.name])
+        worker_balance = balance(e, contributions_of[e.name], at_risk, accountant, content)
+        result.forfeited += worker_balance["forfeited"]
         result.balances.append(worker_balance)
         if not worker_balance["error"] <= worker_balance["allowed"]:
             lost, doubled = worker_balance["lost"], worker_balance["doubled"]

@@ -29,7 +29,7 @@ from chaos_run.accounting import SentContribution
 from loscar.session import Session
 from loscar_core.system.atomic_files import write_json
 from loscar_core.worker.contribution_log import ContributionRecord
-from loscar_core.worker.effects import CatchUpUpdate, ModelUpdate, ResetUpdate
+from loscar_core.worker.effects import CatchUpUpdate, ModelUpdate
 from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_server.event_log import plan_to_fields
 
@@ -48,9 +48,8 @@ def read_sent(path: Path) -> Iterator[SentContribution]:
         yield SentContribution(incarnation, plan_from_fields(line), line["term"], line["base"], sent)
 
 
-def write_sent(file: int, record: ContributionRecord, base: int) -> None:
+def write_sent(file: int, record: ContributionRecord, term: int, base: int) -> None:
     """Append a contribution to an open file. `base` is the digest of the state that its progress is measured from."""
-    (term,) = record.terms
     line = {**plan_to_fields(record.plan), "term": term, "base": base, "size": record.sent.size}
     os.write(file, json.dumps(line).encode() + b"\n" + record.sent.astype("<f4", copy=False).tobytes())
 
@@ -65,7 +64,6 @@ class AuditLog:
 
     Attributes:
         learned: Sum of the steps in float64, minus the progress discarded after long absences.
-        first_counted: Index of the first contribution that counts, which is the first one after the last reset.
     """
 
     def __init__(self, directory: Path, name: str, model: nn.Module) -> None:
@@ -73,8 +71,6 @@ class AuditLog:
         self._name = name
         self._model = model
         self._file, self._file_name = -1, ""
-        self._num_recorded = 0  # Number of contributions made by this process.
-        self.first_counted = 0
         self.learned = np.zeros(self.live().size)
         self._step_offset = self._merge_offset = self.live()  # Model minus `learned`, before a step or merge.
 
@@ -99,27 +95,23 @@ class AuditLog:
         if self._file < 0:  # The incarnation is known only after joining.
             self._file_name = f"{engine.membership.name}.{engine.membership.incarnation.hex()}.{os.getpid()}.sent"
             self._file = os.open(self._directory / self._file_name, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o644)
-        write_sent(self._file, record, engine.replica.digest)
-        self._num_recorded += 1
+        write_sent(self._file, record, engine.progress.term, engine.replica.digest)
 
     def before_merge(self, update: ModelUpdate) -> None:
         if isinstance(update, CatchUpUpdate):
             self._merge_offset = self.live() - self.learned
 
     def after_merge(self, update: ModelUpdate) -> None:
-        match update:
-            case ResetUpdate():
-                self.learned[:] = 0
-                self.first_counted = self._num_recorded
-            case CatchUpUpdate(indices, replica, new_replica, long_absence=True):
-                self.learned = self.live() - self._merge_offset
-                self.learned[slice(None) if indices is None else indices] -= new_replica.astype(np.float64) - replica
+        if isinstance(update, CatchUpUpdate) and update.long_absence:
+            change = update.new_replica.astype(np.float64) - update.replica
+            self.learned = self.live() - self._merge_offset
+            self.learned[slice(None) if update.indices is None else update.indices] -= change
 
     # --- records --------------------------------------------------------------------------------------------
 
     def close(self, session: Session) -> None:
         """Write the worker's final JSON and NPZ files."""
-        replica, sent = engine_of(session).replica, engine_of(session).contribution_log.sent
+        replica = engine_of(session).replica
         live = self.live()
         replica_vector = (
             replica.vector if replica.vector.size else live.astype(np.float32)
@@ -128,7 +120,7 @@ class AuditLog:
         values: dict[str, Any] = {
             "name": self._name,
             "finished": session.finished,
-            "counted": (self._file_name, self.first_counted, sent),
+            "file": self._file_name,
             "position": [replica.position.term, replica.position.round],
             "digest": replica.digest,
             "steps": session.steps,

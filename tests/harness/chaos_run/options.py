@@ -25,8 +25,8 @@ KINDS = {
 """Fault kinds and their weights.
 
 Server faults stop all rounds for seconds, so most faults affect workers and links. A slow link turns its worker into
-a straggler. In the last kind, a commit reaches only one worker, so the round is abandoned and that worker must undo
-it (R3).
+a straggler. In the last kind, a commit reaches only one worker, which returns late, so that its round is
+abandoned.
 """
 
 

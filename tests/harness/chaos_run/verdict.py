@@ -121,13 +121,15 @@ def print_verdict(verdict: dict[str, Any]) -> None:
     for kind, count in sorted(verdict["faults"].items()):
         print(f"  {count:4d} × {kind}")
     print(
-        f"  {verdict['rounds']} rounds closed, {verdict['rounds_abandoned']} more abandoned and undone; "
+        f"  {verdict['rounds']} rounds closed, {verdict['rounds_abandoned']} more abandoned; "
         f"{verdict['server_starts']} server processes"
     )
     print(
         f"  {verdict['contributions_in_consensus']} contributions in the global model, "
         f"{verdict['async_contributions']} of them from stragglers; "
-        f"{verdict['contributions_lost']} lost, {verdict['contributions_doubled']} counted twice"
+        f"{verdict['contributions_lost_in_restarts']} lost in restarts, "
+        f"{verdict['contributions_lost']} lost otherwise, "
+        f"{verdict['contributions_doubled']} counted twice"
     )
     for balance in verdict["ledger"]:
         print(

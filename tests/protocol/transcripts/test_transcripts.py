@@ -13,10 +13,10 @@ from typing import Any
 import pytest
 from cluster import Cluster, SimWorker, Stream
 
+from loscar_core.protocol.bitmaps import decode_bitmap
 from loscar_core.protocol.config import RunConfig
-from loscar_core.protocol.inclusion_table import decode_bitmap
 from loscar_core.protocol.messages import Heartbeat, HeartbeatReply, WorkerReport
-from loscar_core.protocol.term_history import Position, TermHistory
+from loscar_core.protocol.position import Position
 from loscar_core.server import effects as fx
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.membership.member_table import Departure
@@ -30,7 +30,7 @@ HEARTBEAT_S = 2.0
 OMITTED_FIELDS = {
     *("protocol_version", "run_id", "incarnation", "layout", "heartbeat_s", "lease_s"),
     *("checksum", "vector_checksum", "elapsed_s", "elapsed_ms", "pause_ms"),
-    *("local_steps", "overlap_steps", "steps", "any_run", "start_id"),
+    *("local_steps", "overlap_steps", "steps", "any_run", "start_id", "server_id"),
 }
 """Fields that are omitted because they would clutter the transcripts."""
 
@@ -160,19 +160,14 @@ class Conversation(Cluster):
                 return f"#{self._digests.setdefault(value, len(self._digests) + 1)}"
             case "recent_rounds", _:
                 return f"{len(value)} rounds"
-            case "included", bytes():
+            case "included" | "excluded_buckets", bytes():
                 return f"[{' '.join(map(str, decode_bitmap(value)))}]"
             case _, bytes() | memoryview():
-                owners = [worker.name for worker in self.workers if worker.engine.membership.incarnation == value]
-                return owners[0] if owners else f"{len(value)} bytes"
-            case _, TermHistory(spans):
-                return self._format_value(spans)
+                return f"{len(value)} bytes"
             case _, Position():
                 return str(value)
             case _, Enum():
                 return value.name.lower()
-            case _, dict():
-                return f"{{{' '.join(f'{self._format_value(k)}:{self._format_value(v)}' for k, v in value.items())}}}"
             case _, tuple():
                 return f"[{' '.join(map(self._format_value, value))}]"
         return f"({self._format_fields(value, nested=True)})" if is_dataclass(value) else str(value)

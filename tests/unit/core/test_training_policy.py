@@ -38,7 +38,7 @@ def play_round(
     for peer, delta, count in zip((1, 2), deltas, steps, strict=True):
         worker = WorkerRound(plan, machine.config.seed, SIZE, 0, machine.limits.sizes)
         values = delta[plan.indexer(machine.config.seed, SIZE)].astype(np.float32)
-        for message in worker.contribute(values, np.empty(0, np.float32), term=machine.terms.current).messages:
+        for message in worker.contribute(values, np.empty(0, np.float32)).messages:
             totals = {"total_steps": count * plan.round, "run_steps": stride * max(steps) * plan.round}
             server.send(peer, replace(message, **totals, update_steps=count, loss=1.0))
     for peer in (1, 2):

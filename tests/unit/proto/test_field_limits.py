@@ -26,10 +26,7 @@ def hello() -> pb.Hello:
 
 def snapshot_header() -> pb.SnapshotHeader:
     position = pb.Position(term=1, round=1)
-    term_start = pb.TermStart(term=1, first_round=1)
-    return pb.SnapshotHeader(
-        position=position, term_history=[term_start], members=1, config=CONVERTER.to_pb(RunConfig())
-    )
+    return pb.SnapshotHeader(position=position, members=1, config=CONVERTER.to_pb(RunConfig()))
 
 
 def decode_from_worker(**body: Any) -> object:
@@ -45,12 +42,8 @@ HELLO_MUTATIONS: dict[str, Callable[[pb.Hello], object]] = {
     "huge term": lambda h: setattr(h, "term", HUGE),
     "huge term in position": lambda h: setattr(h.position, "term", HUGE),
     "huge round in position": lambda h: setattr(h.position, "round", HUGE),
-    "huge member count": lambda h: setattr(h, "members", HUGE),
-    "term history starts at round 0": lambda h: h.term_history.add(term=1, first_round=0),
-    "term history starts at term 0": lambda h: h.term_history.add(term=0, first_round=1),
-    "term history too long": lambda h: h.term_history.extend(
-        pb.TermStart(term=i, first_round=i) for i in range(1, 100_000)
-    ),
+    "huge contribution count": lambda h: setattr(h, "num_contributions", HUGE),
+    "huge step count": lambda h: setattr(h, "steps", HUGE),
     "too many recent rounds": lambda h: h.recent_rounds.extend(
         [pb.CommittedRound(plan=pb.Plan(selection=1, wire_dtype="float32"))] * 10_000
     ),
@@ -76,13 +69,6 @@ def test_out_of_range_hello_is_rejected(case: str) -> None:
 def test_invalid_elapsed_time_is_rejected(elapsed_s: float) -> None:
     message = snapshot_header()
     message.elapsed_s = elapsed_s
-    with pytest.raises(MalformedMessageError):
-        decode_from_worker(snapshot_header=message)
-
-
-def test_duplicate_inclusion_table_entry_is_rejected() -> None:
-    message = snapshot_header()
-    message.inclusion.MergeFrom(pb.InclusionTable(incarnations=bytes(32), rounds=[1, 2], masks=[b"\1"]))
     with pytest.raises(MalformedMessageError):
         decode_from_worker(snapshot_header=message)
 
@@ -128,7 +114,6 @@ INVALID_SERVER_MESSAGES: dict[str, dict[str, Any]] = {
     "huge round": {"commit": pb.Commit(round=HUGE, plan=PLAN)},
     "huge member count in commit": {"commit": pb.Commit(round=1, members=HUGE, plan=PLAN)},
     "huge member count in catch-up": {"catch_up": pb.CatchUp(members=HUGE)},
-    "huge base round": {"catch_up": pb.CatchUp(base_round=HUGE)},
     "too many stale blocks": {"catch_up": pb.CatchUp(stale=[pb.Block(stop=1)] * 100_000)},
 }
 
@@ -158,7 +143,7 @@ def test_control_characters_in_text_fields_are_replaced() -> None:
 
 @pytest.mark.parametrize("field", ["update_steps", "missed_steps", "samples_per_step", "run_steps"])
 def test_huge_count_in_a_contribution_is_rejected(field: str) -> None:
-    message = pb.WorkerMessage(contribution=pb.Contribution(term=1, round=1))
+    message = pb.WorkerMessage(contribution=pb.Contribution(round=1))
     setattr(message.contribution, field, HUGE)
     with pytest.raises(MalformedMessageError, match="must be at most"):
         decode_worker_message(message.SerializeToString())

@@ -22,11 +22,10 @@ from loscar_core.errors import MalformedMessageError, VersionMismatchError
 from loscar_core.protocol import messages as m
 from loscar_core.protocol.buckets import make_buckets
 from loscar_core.protocol.config import PROTOCOL_VERSION, RunConfig
-from loscar_core.protocol.inclusion_table import InclusionEntry, InclusionTable
 from loscar_core.protocol.model_layout import Layout, TensorSpec
+from loscar_core.protocol.position import Position
 from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.protocol.shard import Shard
-from loscar_core.protocol.term_history import Position, TermHistory
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import SelectionKind, indexer_size
 from loscar_core.server import effects as fx
@@ -98,14 +97,6 @@ def layouts() -> st.SearchStrategy[Layout]:
     return build()
 
 
-def term_histories() -> st.SearchStrategy[TermHistory]:
-    positive = U62.map(lambda number: max(1, number))
-    term_starts = st.lists(st.tuples(positive, positive), max_size=4)
-    return term_starts.map(
-        lambda s: TermHistory(tuple(zip(*(sorted(set(x)) for x in zip(*s, strict=True)), strict=False)))
-    )
-
-
 def configs() -> st.SearchStrategy[RunConfig]:
     def valid(values: dict[str, Any]) -> RunConfig:
         if values["local_steps"] == 0 and values["overlap_steps"] == 0:
@@ -155,14 +146,11 @@ def of_type(hint: Any, name: str = "") -> st.SearchStrategy[Any]:
         TickRange: st.lists(U62, min_size=2, max_size=2, unique=True).map(lambda bounds: tuple(sorted(bounds))),
         Layout: layouts(),
         Shard: st.integers(1, 1024).flatmap(lambda n: st.builds(Shard, st.integers(0, n - 1), st.just(n))),
-        TermHistory: term_histories(),
     }
     if hint in strategies:
         return strategies[hint]
     if hint is RunConfig:
         return configs()
-    if hint is InclusionEntry:
-        return st.builds(InclusionEntry, U62, st.integers(0, 1 << 300), U62)
     origin, arguments = typing.get_origin(hint), typing.get_args(hint)
     if origin in (typing.Union, types.UnionType):
         return st.one_of([of_type(a, name) for a in arguments])
@@ -314,18 +302,6 @@ def test_mutated_messages_raise_only_protocol_errors(cls: type, data: st.DataObj
     assert_decodes_or_rejects(bytes(raw))
 
 
-def header_with_table(**columns: Any) -> pb.SnapshotHeader:
-    """Return an otherwise valid snapshot header whose inclusion table has the given columns."""
-    term_history = [pb.TermStart(term=1, first_round=1)]
-    config = CONVERTER.to_pb(RunConfig(density=0.5))
-    return pb.SnapshotHeader(term_history=term_history, config=config, inclusion=pb.InclusionTable(**columns))
-
-
-def test_header_with_valid_inclusion_table_is_accepted() -> None:
-    sent = pb.WorkerMessage(snapshot_header=header_with_table(incarnations=b"i" * 16, rounds=[1], masks=[b"1"]))
-    assert decode_worker_message(sent.SerializeToString())
-
-
 @pytest.mark.parametrize(
     "body",
     [
@@ -334,16 +310,6 @@ def test_header_with_valid_inclusion_table_is_accepted() -> None:
         pb.WorkerMessage(leave=pb.Leave(reason="bored")),
         pb.WorkerMessage(hello=pb.Hello(protocol_version=PROTOCOL_VERSION)),
         pb.WorkerMessage(snapshot_header=pb.SnapshotHeader()),
-        pb.WorkerMessage(snapshot_header=header_with_table(incarnations=b"short", rounds=[1], masks=[b"1"])),
-        pb.WorkerMessage(snapshot_header=header_with_table(incarnations=b"i" * 16, rounds=[1], masks=[b"1" * 70000])),
-        pb.WorkerMessage(snapshot_header=header_with_table(incarnations=b"i" * 16, rounds=[1])),
-        pb.WorkerMessage(snapshot_header=header_with_table(incarnations=b"i" * 16, rounds=[1 << 63], masks=[b"1"])),
-        pb.WorkerMessage(
-            snapshot_header=header_with_table(incarnations=b"i" * 16, rounds=[1], mask_indices=[1], masks=[b"1"])
-        ),
-        pb.WorkerMessage(
-            snapshot_header=header_with_table(incarnations=b"i" * 16, rounds=[1], mask_indices=[0, 0], masks=[b"1"])
-        ),
         pb.ServerMessage(open_round=pb.OpenRound(plan=pb.Plan(kind=99))),  # type: ignore[arg-type]
         pb.ServerMessage(open_round=pb.OpenRound(plan=pb.Plan(selection=0))),
         pb.ServerMessage(goodbye=pb.Goodbye(reason="")),
@@ -372,7 +338,11 @@ class MeteredRun:
 
     def __init__(self, config: RunConfig, workers: int, dimension: int, num_buffer_values: int, late: bool) -> None:
         limits = ServerLimits(
-            min_workers=workers, worker_timeout_s=1e6, round_timeout_s=1e6, max_workers=max(workers, 1)
+            min_workers=workers,
+            worker_timeout_s=1e6,
+            round_timeout_s=1e6,
+            start_delay_s=0.0,
+            max_workers=max(workers, 1),
         )
         self.machine = ServerStateMachine(config, limits, b"r" * 16, 0.0)
         layout = Layout(
@@ -392,11 +362,10 @@ class MeteredRun:
             if late:
                 replica = engine.replica
                 replica.position, replica.members = Position(LATE, LATE), workers
-                replica.term_history = TermHistory(((LATE, 1),))
-                replica.inclusion = InclusionTable({(slot + 1).to_bytes(16, "big"): InclusionEntry(LATE, 1)})
                 engine.run.config = config
                 engine.run.initialized = True
-                engine.progress.on_round_opened(LATE, elapsed_s=1e7, sync_interval_s=0.0)
+                engine.contribution_log.included = LATE
+                engine.progress.on_round_opened(elapsed_s=1e7, sync_interval_s=0.0)
             self.engines.append(engine)
         for slot, engine in enumerate(self.engines):
             self._send(slot, engine.make_hello())

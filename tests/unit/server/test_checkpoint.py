@@ -35,8 +35,8 @@ from loscar_core.errors import ConfigError, LoscarError, ResourceError, RunMisma
 from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.config import RunConfig, run_id_from_name
 from loscar_core.protocol.messages import AggregateChunk
+from loscar_core.protocol.position import Position
 from loscar_core.protocol.round_plan import RoundKind
-from loscar_core.protocol.term_history import Position
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits
@@ -325,7 +325,6 @@ def test_other_files_are_left_alone(tmp_path: Path, two_states: list[SavedState]
             checkpoints.write(saved)
         assert len(checkpoints.list_paths()) == 1
     assert sorted(p.name for p in tmp_path.iterdir() if p.name[0] != "s" or "1-2" in p.name) == [
-        "latest.json",
         "lock",
         "model.safetensors",
         "notes.txt",
@@ -354,7 +353,7 @@ import sys
 from pathlib import Path
 import numpy as np
 from dataclasses import replace
-from loscar_core.protocol.term_history import Position
+from loscar_core.protocol.position import Position
 from loscar_server.checkpoint import CheckpointStore
 checkpoints = CheckpointStore(Path(sys.argv[1]), max_checkpoints=3)
 saved = checkpoints.load_newest()
@@ -409,7 +408,6 @@ def resume_with_new_workers(saved: SavedState, **config: Any) -> ScriptedServer:
         server.hello(peer)
     server.tick(server.now + 5)
     server.ready(1, 2)
-    server.tick(server.now + 5)
     assert server.machine.phase is ServerPhase.RUNNING
     return server
 
@@ -422,9 +420,7 @@ def join_with_state(server: ScriptedServer, peer: int, saved: SavedState, **chan
         term=saved.term,
         position=replica.position,
         digest=replica.digest,
-        term_history=replica.term_history,
         recent_rounds=replica.history.last(16),
-        members=replica.members,
         **changes,
     )
 
@@ -436,7 +432,7 @@ def test_resumed_server_produces_same_aggregates_as_original(two_states: list[Sa
         server = resume_with_new_workers(read_checkpoint(checkpoints.write(state_of(original.machine))))
     assert server.machine.run_id == original.machine.run_id
     assert server.position == original.position
-    assert server.machine.terms.current == original.machine.terms.current + 1
+    assert server.machine.term == original.machine.term + 1
     before = [len(d.received(1, AggregateChunk)) for d in (original, server)]
     for target in (original, server):
         contribute(target, 8)
@@ -446,7 +442,7 @@ def test_resumed_server_produces_same_aggregates_as_original(two_states: list[Sa
     assert server.machine.replica is not None
     assert original.machine.replica is not None
     assert server.machine.replica.vector.tobytes() == original.machine.replica.vector.tobytes()
-    assert server.position == Position(original.machine.terms.current + 1, original.round)
+    assert server.position == Position(original.machine.term + 1, original.round)
     without = replace(state_of(trained_server(5).machine), residual=None)
     other = resume_with_new_workers(without)
     contribute(other, 8)
@@ -474,36 +470,21 @@ def test_newer_worker_state_takes_precedence_over_checkpoint() -> None:
     server = resumed_server(older)
     for peer in (1, 2):
         join_with_state(server, peer, newer)
+    server.wait_for_start_delay()
     asked = [p for p in (1, 2) if any(type(m).__name__ == "SnapshotRequest" for m in server.sent[p])]
     assert len(asked) == 1
     assert server.machine.replica is None, "the checkpoint must not be used"
 
 
-@pytest.mark.parametrize("majority", [True, False])
-def test_checkpoint_takes_precedence_over_older_worker_state(majority: bool) -> None:
+def test_checkpoint_takes_precedence_over_older_worker_state() -> None:
     original = trained_server(3)
     older = state_of(original.machine)
     newer = state_of(contribute(original, 2).machine)
     server = resumed_server(newer)
     join_with_state(server, 1, older)
-    if majority:
-        join_with_state(server, 2, older)
-    else:
-        server.tick(server.now + server.machine.limits.recovery_timeout_s)
+    server.wait_for_start_delay()
     assert server.position == newer.replica.position
-    assert server.machine.terms.current == newer.term + 1
-
-
-def test_recovery_waits_if_single_worker_is_ahead_of_checkpoint() -> None:
-    """Other workers may confirm the newer state. One worker alone does not decide before the recovery timeout."""
-    original = trained_server(3)
-    older = state_of(original.machine)
-    newer = state_of(contribute(original, 1).machine)
-    server = resumed_server(older)
-    join_with_state(server, 1, newer)
-    server.tick(server.now + 30)
-    assert server.machine.replica is None
-    assert server.machine.phase is ServerPhase.RECOVERING
+    assert server.machine.term == newer.term + 1
 
 
 def test_new_term_exceeds_term_of_unreadable_checkpoint(tmp_path: Path, two_states: list[SavedState]) -> None:
@@ -516,7 +497,7 @@ def test_new_term_exceeds_term_of_unreadable_checkpoint(tmp_path: Path, two_stat
     assert loaded is not None
     assert loaded.replica.position == older.replica.position
     server = resume_with_new_workers(loaded)
-    assert server.machine.terms.current == 7, "term 6 has committed rounds and must not be reused"
+    assert server.machine.term == 7, "term 6 has committed rounds and must not be reused"
 
 
 # --- resuming the server process ----------------------------------------------------------------------------

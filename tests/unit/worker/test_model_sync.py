@@ -122,7 +122,12 @@ class InMemoryCluster:
             )
         )
         self.limits = ServerLimits(
-            min_workers=num_workers, worker_timeout_s=1e6, round_timeout_s=1e6, recovery_timeout_s=1e6, sizes=sizes
+            min_workers=num_workers,
+            start_delay_s=0.0,
+            worker_timeout_s=1e6,
+            round_timeout_s=1e6,
+            recovery_timeout_s=1e6,
+            sizes=sizes,
         )
         # In some tests, only one worker trains, the others send rounding errors, and no worker reports a loss.
         self.limits = replace(self.limits, divergence_factor=np.inf)
@@ -205,7 +210,7 @@ def test_captured_values_are_not_used_for_the_same_round_with_another_plan() -> 
     for _ in range(9):
         bench.step(worker)
     assert worker.finished
-    assert worker.engine.contribution_log.outstanding == 0
+    assert worker.engine.contribution_log.record is None
 
 
 def run_with_server_crash(bench: InMemoryCluster) -> None:
@@ -361,7 +366,7 @@ def test_workers_learn_with_incremental_copies_and_merges() -> None:
         copies = worker.communicator._prefetcher and worker.communicator._prefetcher._staged
         assert copies
         assert copies.num_step_boundaries > 3
-        for copy, record in product(copies.values.values(), worker.engine.contribution_log.records.values()):
+        for copy, record in product(copies.values.values(), filter(None, [worker.engine.contribution_log.record])):
             payloads = [np.frombuffer(message.values, np.uint8) for message in record.messages]
             is_shared = copy is not None and any(np.may_share_memory(copy.values(), sent) for sent in payloads)
             assert not is_shared, "it may be sent again"

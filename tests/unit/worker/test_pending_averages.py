@@ -17,11 +17,11 @@ from loscar_core.compression.dtypes import WireDtype
 from loscar_core.compression.encoded_vector import EncodedVector
 from loscar_core.methods.dppf import Dppf
 from loscar_core.protocol.config import RunConfig
+from loscar_core.protocol.position import Position
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.protocol.shard import Shard
-from loscar_core.protocol.term_history import Position
 from loscar_core.selection.selectors import SelectionKind
-from loscar_core.worker.effects import AggregateUpdate, ResetUpdate
+from loscar_core.worker.effects import AggregateUpdate, CorrectionUpdate
 from loscar_core.worker.state_machine import WorkerStateMachine
 
 SIZE, SWEEP_LENGTH = 40, 4
@@ -75,10 +75,11 @@ def test_aggregates_of_the_same_coordinates_are_combined() -> None:
 
 def test_aggregates_are_not_combined_across_another_update() -> None:
     worker = make_worker()
-    global_model = np.full(SIZE, 10, np.float32)
-    for update in (make_aggregate(1, 0, 1), ResetUpdate(global_model), make_aggregate(1 + SWEEP_LENGTH, 10, 1)):
+    correction = CorrectionUpdate(None, np.full(SIZE, 10, np.float32))
+    for update in (make_aggregate(1, 0, 1), correction, make_aggregate(1 + SWEEP_LENGTH, 10, 1)):
         worker.communicator.deliver_to_training_thread([update])
-    assert merged_values(worker, 1) == {11}
+    assert all(waiting.selection.size for waiting in worker.mailbox.updates)
+    assert merged_values(worker, 1) == {12}
     assert merged_values(worker, 2) == {10}
 
 

@@ -56,7 +56,6 @@ from loscar_core.worker.effects import (
     InitializeModel,
     InitialModelRequested,
     ModelUpdate,
-    ResetUpdate,
     RoundOpened,
     RunEnded,
     WorkerEffect,
@@ -240,7 +239,7 @@ class Communicator:
         def defer_if_unsent(pending: PendingRound) -> None:
             current = self._engine.open_round
             is_open = current is not None and current.announcement is pending.announcement
-            if is_open and pending.announcement.plan.round not in self._engine.contribution_log.records:
+            if is_open and self._engine.contribution_log.record is None:
                 self._defer_to_training_thread(pending)
 
         if self._prefetcher is not None:
@@ -349,7 +348,8 @@ class Communicator:
                 on_rejected()
                 return
             if messages and self.observer is not None:
-                self.observer.on_contribution(engine, engine.contribution_log.records[messages[0].round])
+                assert engine.contribution_log.record is not None
+                self.observer.on_contribution(engine, engine.contribution_log.record)
             self._send(messages)
             self.publish_status()
 
@@ -405,9 +405,6 @@ class Communicator:
                     values=model.split_by_segment(selection, new_replica),
                     dtypes=[model.storages[segment.storage].dtype for segment in selection.segments],
                 )
-            case ResetUpdate(values):
-                selection = model.select(None)
-                return PreparedUpdate(effect, now, selection, model.split_by_segment(selection, values), keep=0.0)
             case CorrectionUpdate(indices, values):
                 selection = model.select(indices)
                 return PreparedUpdate(effect, now, selection, model.split_by_segment(selection, values), keep=1.0)

@@ -35,7 +35,6 @@ from loscar_core.worker.effects import (
     CatchUpUpdate,
     ContributionsResolved,
     CorrectionUpdate,
-    ResetUpdate,
     RunEnded,
 )
 from loscar_core.worker.sync_schedule import SyncSchedule, TrainingAction
@@ -319,16 +318,6 @@ class ModelSync:
                 self.round = plan.round
             case CorrectionUpdate(indices) if self._drain is not None:
                 self._drain.mark_unsent(indices)
-            case ResetUpdate(buffers=buffers) if buffers is not None:
-                self._flat_model.buffers.load(buffers)
-                self.copier.discard_buffers()
-                self.stats.restart_progress()
-            case ResetUpdate():
-                log.info(
-                    "worker %s was reset to the global model; its unsent progress was discarded to avoid counting it "
-                    "twice",
-                    self.communicator.status.name,
-                )
             case ContributionsResolved(round_number):
                 self._resolve_contribution(round_number)
         if isinstance(update, AggregateUpdate | CatchUpUpdate) and update.buffers is not None:
@@ -352,15 +341,14 @@ class ModelSync:
         if isinstance(update, CatchUpUpdate | CorrectionUpdate) and self.communicator.method.ignores_catch_up:
             return
         is_final = isinstance(update, AggregateUpdate) and update.plan.kind is RoundKind.FINAL
-        overwrites = is_final or isinstance(update, ResetUpdate)
         # Never pause while overwriting, because a step in between would be partially lost.
         yield from model.update_incrementally(
             prepared.selection,
             prepared.apply_to,
-            lambda: not overwrites and self.stats.clock() >= self._merge_deadline_s,
+            lambda: not is_final and self.stats.clock() >= self._merge_deadline_s,
             in_place=bool(prepared.encoded_terms),
         )
-        if overwrites:
+        if is_final:
             model.shadow_weights.reset_to_model(model.storages)
 
     def _resolve_contribution(self, round_number: int, aggregate: AggregateUpdate | None = None) -> bool:

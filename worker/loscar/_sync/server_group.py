@@ -46,9 +46,7 @@ from loscar_core.worker.sync_schedule import TrainingAction
 JOIN_POLL_INTERVAL_S = 0.1
 WELCOME_POLL_INTERVAL_S = 0.02
 
-PER_SHARD_SETTINGS = frozenset(
-    ("seed", "shard", "rounds", "duration_s", "max_steps", "start_id", "generation", "generation_round", "main_worker")
-)
+PER_SHARD_SETTINGS = frozenset(("seed", "shard", "rounds", "duration_s", "max_steps", "start_id", "main_worker"))
 """Settings that may differ between the servers of a run. Each server makes its own selections, and only the primary
 ends the run."""
 
@@ -229,7 +227,7 @@ class ServerGroup:
         has_reached_limit = max_steps is not None and run_steps >= max_steps
         if has_reached_limit and not self.stop_requested:
             communicator.stop_run(f"the run has reached {run_steps} steps")
-        self.stop_requested = has_reached_limit  # A rollback withdraws the request.
+        self.stop_requested = has_reached_limit  # A restarted server may raise the limit.
 
     def request_round(self) -> None:
         """Make `advance` contribute to the open rounds, and return WAIT until the next ones have opened."""

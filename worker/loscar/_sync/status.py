@@ -8,8 +8,8 @@ from typing import NamedTuple
 from loscar_core.methods import Method
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.messages import Welcome
+from loscar_core.protocol.position import Position
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
-from loscar_core.protocol.term_history import Position
 from loscar_core.worker.run_steps import to_run_steps
 
 

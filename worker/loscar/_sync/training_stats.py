@@ -211,11 +211,6 @@ class TrainingStats:
                 self._progress = max(self._progress or 0.0, progress)
             return self._progress
 
-    def restart_progress(self) -> None:
-        """Let the run's completed fraction decrease once, because the run was rolled back or its limit was raised."""
-        with self._progress_lock:
-            self._progress = None
-
     def record_wait(self, waited_s: float) -> None:
         """Record a wait that has just ended. Waits without a step in between are combined into one interval."""
         ended_s = self.elapsed_s

@@ -51,7 +51,7 @@ class ValueCapturer:
             self._saved_buffers = self._take_buffers()
 
     def discard_buffers(self) -> None:
-        """Forget the buffers of the last step, because the run was rolled back."""
+        """Forget the buffers of the last step, because they are outdated."""
         self._has_fresh_buffers = False
         self._saved_buffers = None
 

@@ -496,7 +496,7 @@ class Connection:
             return False
         if message.reason in RECONNECT_REASONS:
             if message.reason is not LeaveReason.LEASE_EXPIRED:
-                self.retry.restart()  # A server that sends its workers away, as for a recovery, is working.
+                self.retry.restart()  # A server that sends its workers away, as before a restart, is working.
             raise ConnectError(message.detail or message.reason.value)
         if message.reason is LeaveReason.FINISHED and not self._run_ended:
             raise InterruptedRunError(f"the run was ended before it began: {message.detail}")

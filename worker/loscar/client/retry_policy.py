@@ -31,7 +31,8 @@ _JITTER = random.Random()
 """A separate generator, so that reconnecting does not change the random numbers of the training loop."""
 
 INITIAL_BACKOFF_S = 0.25
-MAX_BACKOFF_S = 10.0
+MAX_BACKOFF_S = 3.0
+"""With its jitter, a pause stays below the default `--start-delay`, for which a restarted server awaits its workers."""
 
 MAX_LOGGED_RECONNECTS = 3
 QUIET_LOG_INTERVAL_S = 600.0

@@ -50,7 +50,7 @@ def test_commit_gives_the_bits_of_the_decoded_computation_and_nothing_changes_be
     assert np.array_equal(replica.vector, expected_vector)
     assert np.array_equal(residual, expected_residual)
 
-    accumulator.commit(1, list(SLOTS.values()))
+    accumulator.commit(1)
     norms = [block_norms(values, wire_dtype) for values in sent]
     exact = (
         aggregate(WEIGHTS, map(EncodedVector.from_float32, sent), SIZE, norms) + expected_residual[accumulator.indexer]

@@ -94,7 +94,7 @@ def make_barrier(case: Case) -> RoundBarrier:
     replica = GlobalModelReplica.initial(values, np.zeros(0, np.float32))
     accumulator = RoundAccumulator(plan, 0, replica, None, slots, LIMITS, lambda *_: pytest.fail("closed a bucket"))
     for name in case.sent:
-        contribution = Contribution(term=1, round=1, bucket=0, values=payload, checksum=accumulator.checksum)
+        contribution = Contribution(number=1, round=1, bucket=0, values=payload, checksum=accumulator.checksum)
         assert accumulator.add(members[name].slot, contribution)
 
     disconnected = DisconnectedWorkers(LIMITS.recovery_timeout_s)

@@ -1,4 +1,4 @@
-"""Unit tests of the server's run clock, phases, member transitions and terms."""
+"""Unit tests of the server's run clock, phases and member transitions."""
 
 from __future__ import annotations
 
@@ -16,7 +16,6 @@ from loscar_core.protocol.messages import Hello
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.membership.member import Member, MemberState, SnapshotTransfer
 from loscar_core.server.membership.member_table import MemberTable
-from loscar_core.server.membership.terms import TermTracker
 from loscar_core.server.run_clock import RunClock
 from loscar_core.server.state import PHASE_TRANSITIONS, ServerPhase
 
@@ -73,13 +72,3 @@ def test_member_is_suspended_during_a_snapshot_transfer_or_resync() -> None:
     assert (member.state, member.is_ready, member.is_streaming) == (MemberState.SUSPENDED, False, False)
     with pytest.raises(AssertionError):
         member.become_ready()
-
-
-def test_new_term_exceeds_all_terms_that_workers_reported() -> None:
-    terms = TermTracker()
-    assert terms.current == 1
-    assert terms.on_hello(hello("w1", term=7))  # Other servers have opened terms up to 7.
-    assert terms.start_term(make_replica())
-    assert terms.current == 8
-    assert terms.stale_reason(hello("w2", term=9), make_replica(), no_workers=False) is None
-    assert "newer server" in (terms.stale_reason(hello("w2", term=9), make_replica(), no_workers=True) or "")

@@ -9,8 +9,9 @@ import pytest
 from scripted_server import ScriptedServer, incarnation
 from small_sizes import SMALL
 
+from loscar_core.protocol.bitmaps import decode_bitmap
 from loscar_core.protocol.messages import Commit, OpenRound
-from loscar_core.protocol.term_history import Position
+from loscar_core.protocol.position import Position
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server import effects as fx
 from loscar_core.server.config import ServerLimits
@@ -258,7 +259,7 @@ def test_abandoned_partial_round_is_committed_when_a_new_worker_is_ready() -> No
     expected = server.vector.copy()
     expected[:3] += 3
     np.testing.assert_array_equal(server.machine.replica.vector, expected)
-    assert server.machine.replica.inclusion.entry_for(incarnation("w1")).buckets == 1
+    assert decode_bitmap(server.inclusion_of("w1").excluded_buckets) == [1, 2, 3]
     server.contribute(2)
     assert server.round == 2
 

@@ -12,8 +12,8 @@ from scripted_server import ScriptedServer, incarnation
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import LinkPendingError, SlowLinkError
 from loscar_core.protocol.messages import CatchUp, Commit, Contribution, Heartbeat, OpenRound, Ready, WorkerReport
+from loscar_core.protocol.position import Position
 from loscar_core.protocol.round_plan import HistoryEntry, RoundKind, RoundPlan
-from loscar_core.protocol.term_history import Position
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.coordination.link_verdict import Verdict
 from loscar_core.server.effects import AsyncUpdateApplied, LogLine
@@ -329,25 +329,20 @@ def test_restarted_server_applies_no_asynchronous_update_before_its_first_commit
     run.machine = ServerStateMachine(saved.config, run.machine.limits, saved.run_id, run.now, saved)
     state = {"run_id": saved.run_id, "position": saved.replica.position, "digest": saved.replica.digest}
     run.hello(1, **state)
+    run.wait_for_start_delay()
     run.ready(1)
     run.report(1, 5, range(5))
     run.knock()
     run.ask(SLOW, 3 * SLOW)
     run.hello(2, measures_link=True)
 
-    # The main worker's process is replaced, so the round opens again with a roster that lists the straggler.
-    run.drop(1)
-    run.hello(3, "w1", incarnation=incarnation("restarted"), **state)
-    run.ready(3)
-    assert incarnation("w2") in run.machine.members.slots.roster
-
     straggler = run.member(2).straggler_aggregator
     assert straggler is not None
     assert straggler.open_round is not None
     run.send(2, Ready(straggler.replica.position))
-    opened, term = straggler.open_round, run.machine.terms.current
+    opened, term = straggler.open_round, run.machine.term
     for bucket in opened.buckets:
         run.send(2, Contribution(term, opened.plan.round, bucket.index, b"", opened.checksum))
     assert not run.logged(AsyncUpdateApplied)
-    run.contribute(3)
+    run.contribute(1)
     assert [event.position.term for event in run.logged(AsyncUpdateApplied)] == [term]

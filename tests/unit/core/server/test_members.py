@@ -11,15 +11,13 @@ from scripted_server import ScriptedServer, incarnation
 
 from loscar_core.errors import ConfigError, RejectedError, SupersededError
 from loscar_core.protocol.messages import (
-    Commit,
     Contribution,
     Goodbye,
     Heartbeat,
     HeartbeatReply,
     Leave,
     LeaveReason,
-    RosterChange,
-    SlotAssignment,
+    OpenRound,
     Welcome,
     make_incarnation_id,
 )
@@ -74,19 +72,15 @@ def test_new_incarnation_supersedes_the_old_one() -> None:
     assert isinstance(server.error(1), SupersededError)
     assert server.machine.members.departures.recent[-1].reason is LeaveReason.SUPERSEDED
     assert server.member(3).slot == 0
-    # The roster attributes the contribution to the old incarnation. The new one is not part of this round.
-    assert server.last(3, Welcome).roster[0] == incarnation("w1")  # type: ignore[union-attr]
+    # The contribution belongs to the old incarnation. The new one is not part of this round.
+    assert server.last(3, OpenRound).slot is None  # type: ignore[union-attr]
     server.send(3, server.contribution(100.0))
     server.contribute(2, 1.0)
     assert server.round == 1
     replica = server.machine.replica
     assert replica is not None
     np.testing.assert_array_equal(replica.vector, server.vector + 4)
-    assert replica.inclusion.entry_for(incarnation("w1")).round == 1
-    assert replica.inclusion.entry_for(incarnation("new")).round == 0
-    order = [type(m) for m in server.sent[2]]
-    assert order[-2:] == [Commit, RosterChange]
-    assert server.last(2, RosterChange) == RosterChange((SlotAssignment(0, incarnation("new")),))
+    assert (server.inclusion_of("w1").number, server.inclusion_of("new").number) == (1, 0)
     # The old incarnation cannot rejoin.
     server.hello(4, "w1")
     assert isinstance(server.error(4), SupersededError)
@@ -157,12 +151,12 @@ def test_new_incarnation_does_not_claim_the_contribution_of_the_old_one() -> Non
     run.run_io_callbacks(other)
     run.drain()
     assert run.machine.replica is not None
-    assert run.machine.replica.inclusion.entry_for(old.engine.membership.incarnation).round == 1
+    assert run.machine.replica.position.round == 1
     assert (new.engine.contribution_log.included, new.engine.contribution_log.deferred) == (0, 1)
     run.check()
 
 
-def test_worker_with_a_new_slot_finds_its_contribution_in_the_roster() -> None:
+def test_worker_with_a_new_slot_finds_its_contribution_in_the_old_slot() -> None:
     run = make_cluster(2, density=1.0, local_steps=3)
     run.machine.limits = run.machine.handler.limits = replace(run.limits, slot_ttl_s=0.0)
     run.machine.members._limits = run.machine.limits
@@ -212,7 +206,7 @@ def test_every_departure_has_a_reason() -> None:
     server = ScriptedServer(limits={"worker_timeout_s": 15.0}).start(1, 2, 3, 4)
     server.drop(1)
     server.send(2, Leave(LeaveReason.DIVERGED, "bad memory"))
-    server.send(3, Contribution(9, 1, 0, b"", 0))
+    server.send(3, Contribution(1, 9, 0, b"", 0))
     server.tick(100.0)
     reasons = [d.reason for d in server.logged(Departure)]
     assert reasons == [LeaveReason.STREAM_CLOSED, LeaveReason.DIVERGED, LeaveReason.REJECTED, LeaveReason.LEASE_EXPIRED]

@@ -34,7 +34,7 @@ def test_member_states_change_only_through_their_transition_tables() -> None:
 
 
 def test_phase_changes_only_through_its_transition_table() -> None:
-    for path in SERVER_MODULES - {CORE_SERVER / "phases" / "base.py"}:
+    for path in SERVER_MODULES - {CORE_SERVER / "state.py"}:
         assert "phase" not in {name for _, name in attribute_assignments(path)}, path.name
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -45,12 +44,8 @@ from loscar_core.split_work.micro_batches import (
     ScriptSetting,
     StepFingerprint,
     TickRange,
-    Watermark,
 )
 from loscar_core.split_work.sketches import sketch_values
-from loscar_server.checkpoint import CheckpointStore
-from loscar_server.config import ServerOptions
-from loscar_server.resume import load_start_state
 
 
 def start(*peers: int) -> ScriptedServer:
@@ -494,21 +489,6 @@ def test_worker_that_is_still_downloading_does_not_delay_the_end() -> None:
     assert server.machine.phase is ServerPhase.FINISHED
 
 
-def test_script_from_before_a_rollback_is_told_to_start_again() -> None:
-    server = ScriptedServer(config={"steps": 100, "generation": 1}).start(1)
-    report(server, 1, generation=0, position=50 * TICKS_PER_STEP, frontier=1, watermark=Watermark(50 * TICKS_PER_STEP))
-    assert "rolled back to step 0" in str(server.error(1))
-    assert server.machine.split_run.scheduler.ledger.done == []
-
-
-@pytest.mark.parametrize(("steps", "is_extended"), [(None, False), (50, False), (100, False), (101, True)])
-def test_finished_run_is_extended_by_more_steps_than_it_has_trained(
-    steps: int | None, is_extended: bool, saved: SavedState
-) -> None:
-    finished = replace(saved, finish_reason="done", micro_batches=MicroBatchLedger(((0, 100 * TICKS_PER_STEP),)))
-    assert finished.is_continued_by_higher_limit(RunConfig(steps=steps, split_work=True)) is is_extended
-
-
 # --- a server whose options conflict with the run's ---------------------------------------------------------
 
 
@@ -526,22 +506,13 @@ def test_server_does_not_start_with_options_that_conflict_with_its_checkpoint(sa
         ServerStateMachine(RunConfig(max_steps=100), ServerLimits(min_workers=2), RUN_ID, 0.0, saved)
 
 
-def test_finished_run_is_not_extended_with_conflicting_options(saved: SavedState, tmp_path: Path) -> None:
-    store = CheckpointStore(tmp_path)
-    path = store.write(replace(saved, finish_reason="done"))
-    with pytest.raises(ConfigError, match="--max-steps"):
-        load_start_state(store, ServerOptions(config=RunConfig(max_steps=100), checkpoint_dir=tmp_path, resume=True))
-    assert store.list_paths() == [path]
-    store.close()
-
-
 def test_failed_start_of_training_leaves_the_server_unchanged(saved: SavedState) -> None:
     machine = ServerStateMachine(RunConfig(max_steps=100), ServerLimits(), RUN_ID, 0.0)
     machine.layout = saved.layout
     machine.enter_phase(ServerPhase.RECOVERING)
     with pytest.raises(ConfigError):
         Training(machine, saved.replica, saved.config)
-    assert (machine.phase, machine.terms.current) == (ServerPhase.RECOVERING, 1)
+    assert (machine.phase, machine.term) == (ServerPhase.RECOVERING, 1)
 
 
 def test_conflicting_options_do_not_end_the_workers_that_hold_the_run() -> None:
@@ -550,6 +521,7 @@ def test_conflicting_options_do_not_end_the_workers_that_hold_the_run() -> None:
     run.server = ScriptedServer(config={"max_steps": 100})
     run.report["config"] = replace(run.report["config"], split_work=True)
     run.reconnect(1, 2, 3)
+    run.server.wait_for_start_delay()
     run.send_snapshot(1)
     assert isinstance(run.server.error(1), RejectedError)
     assert run.server.machine.replica is None

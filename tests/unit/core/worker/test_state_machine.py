@@ -12,7 +12,7 @@ from scripted_server import incarnation, layout
 from small_sizes import SMALL
 
 from loscar_core.compression.dtypes import WireDtype
-from loscar_core.errors import MalformedMessageError, NonFiniteError, ProtocolError, RoundMismatchError
+from loscar_core.errors import MalformedMessageError, NonFiniteError, ProtocolError
 from loscar_core.protocol import round_plan as plan_module
 from loscar_core.protocol.blocks import Block
 from loscar_core.protocol.messages import (
@@ -20,14 +20,12 @@ from loscar_core.protocol.messages import (
     CatchUp,
     Commit,
     OpenRound,
-    RosterChange,
-    SlotAssignment,
     SnapshotChunk,
     SnapshotKind,
     SnapshotRequest,
 )
+from loscar_core.protocol.position import Position
 from loscar_core.protocol.round_plan import HistoryEntry, RoundKind, RoundPlan
-from loscar_core.protocol.term_history import Position
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.worker.current_round import WorkerRound
 from loscar_core.worker.effects import AggregateUpdate, CatchUpUpdate
@@ -58,8 +56,6 @@ def test_worker_rejects_invalid_messages() -> None:
         engine.on_message(Commit(2, 1, 1, plan, 0))
     with pytest.raises(MalformedMessageError, match="not announced"):
         engine.on_message(SnapshotChunk(SnapshotKind.CATCH_UP, 0, 40, bytes(160)))
-    with pytest.raises(MalformedMessageError, match="slot"):
-        engine.on_message(RosterChange((SlotAssignment(1 << 30, b""),)))
     with pytest.raises(ProtocolError):
         engine.on_message(OpenRound(replace(plan, count=1000), 0.0))
 
@@ -70,35 +66,24 @@ def test_worker_rejects_messages_before_the_welcome() -> None:
     assert engine.plan is not None
     replica = run.machine.replica
     assert replica is not None
-    catch_up = CatchUp(replica.position, 0, replica.term_history, {}, (), 0)
+    catch_up = CatchUp(replica.position, 0, (), 0)
     for message in OpenRound(engine.plan, 0.0), catch_up, SnapshotRequest(SnapshotKind.REPLICA):
         with pytest.raises(MalformedMessageError, match="welcome"):
             fresh.on_message(message)
 
 
-def test_worker_rejects_another_run_and_an_earlier_term() -> None:
+def test_worker_rejects_another_run() -> None:
     engine, _ = joined_worker()
     welcome = engine.run.welcome
     assert welcome is not None
     engine.restrict_to_run(engine.run.run_id, engine.membership.slot)
     with pytest.raises(ProtocolError, match="another run"):
         engine.on_message(replace(welcome, run_id=b"x" * 16))
-    plan = engine.plan
-    assert plan is not None
-    engine.on_message(replace(welcome, term=3))
-    engine.on_message(replace(welcome, term=2))  # Term 3 has not opened a round yet.
-    engine.on_message(replace(welcome, term=3))
-    engine.on_message(OpenRound(plan, 0.0))
-    with pytest.raises(RoundMismatchError, match="this server is outdated"):
-        engine.on_message(replace(welcome, term=2))
-    engine.on_message(replace(welcome, term=2, recovering=True))
 
 
 def test_worker_validates_catch_up_chunks() -> None:
-    engine, run = joined_worker()
-    replica = run.machine.replica
-    assert replica is not None
-    catch_up = CatchUp(Position(1, 9), 5, replica.term_history, {}, (), 1, stale=(Block(0, 40),))
+    engine, _ = joined_worker()
+    catch_up = CatchUp(Position(1, 9), 5, (), 1, stale=(Block(0, 40),))
     engine.on_message(catch_up)
     good = SnapshotChunk(SnapshotKind.CATCH_UP, 0, 40, bytes(40))
     for changes in (
@@ -122,11 +107,9 @@ def test_worker_validates_catch_up_chunks() -> None:
 
 
 def test_catch_up_history_may_contain_an_empty_round() -> None:
-    engine, run = joined_worker()
-    replica = run.machine.replica
-    assert replica is not None
+    engine, _ = joined_worker()
     empty = HistoryEntry(Position(1, 9), replace(engine_plan(), round=9, count=0), 5)
-    engine.on_message(CatchUp(Position(1, 9), 5, replica.term_history, {}, (empty,), 1, stale=(Block(0, 40),)))
+    engine.on_message(CatchUp(Position(1, 9), 5, (empty,), 1, stale=(Block(0, 40),)))
     effects = engine.on_message(SnapshotChunk(SnapshotKind.CATCH_UP, 0, 40, bytes(160)))
     assert any(isinstance(effect, CatchUpUpdate) for effect in effects)
 

@@ -42,6 +42,7 @@ from loscar.client.early_link import EarlyLink
 from loscar.network_options import NetworkOptions
 from loscar.session import Session
 from loscar_core.errors import ConfigError, LoscarError, SessionFailedError
+from loscar_core.protocol.messages import LeaveReason
 from loscar_core.system.critical_section import is_in_critical_section
 from loscar_core.system.log_handler import JsonFormatter, TqdmLogHandler
 from loscar_core.system.processes import terminate_when_unlocked
@@ -254,7 +255,7 @@ class ScriptProcess:
         self._shutdown = _Shutdown.INTERRUPTED if number == signal.SIGINT else _Shutdown.TERMINATING
         if self._shutdown is _Shutdown.TERMINATING:
             self._block.send_remaining_progress()
-            session.close()  # Otherwise the run would wait for this worker to reconnect.
+            session.close(LeaveReason.RESTARTING)  # Otherwise the final round would wait for its last update.
         elif self._script_owns_session and previous is _Shutdown.NONE:  # A second Ctrl+C ends the wait.
             self._block.send_remaining_progress()  # An `attach` block does that itself after the KeyboardInterrupt.
         return True

@@ -112,16 +112,13 @@ def _load_state(optimizer: Optimizer, shapes: object, state: dict[str, Any]) -> 
 class LocalState:
     """The files of one worker in one run. A failure to read or write them only causes a warning.
 
-    Args:
-        generation: The run's generation. A rollback makes the earlier files obsolete.
-
     Attributes:
         created_at: The `time.time()` at which the run first had a worker in this directory, or None if that is now.
     """
 
-    def __init__(self, worker: Worker, generation: int) -> None:
+    def __init__(self, worker: Worker) -> None:
         self._worker = worker
-        self._directory = state_root() / f"state-{worker.status.start_id}-{generation}"
+        self._directory = state_root() / f"state-{worker.status.start_id}"
         self._indices: WeakKeyDictionary[Optimizer, int] = WeakKeyDictionary()
         self._updated: WeakSet[Optimizer] = WeakSet()
         self._num_optimizers = 0

@@ -36,7 +36,7 @@ class SplitOptimizers:
     """
 
     def __init__(self, worker: Worker, servers: ServerGroup, config: RunConfig, first_step: int) -> None:
-        self.local_state = LocalState(worker, config.generation)
+        self.local_state = LocalState(worker)
         self._sync = servers.primary
         self._connection = servers.primary_connection
         self._cursor = self._connection.micro_batches.cursor

@@ -95,7 +95,6 @@ class WorkSplitter:
         self._find_datasets = find_datasets
         self._connection = servers.primary_connection
         self._sync = servers.primary
-        self._generation = run.config.generation
 
         # The loop's position, which the I/O thread reports.
         self._mailbox = self._connection.micro_batches
@@ -310,7 +309,6 @@ class WorkSplitter:
             total_steps=self.settings.total_steps,
             takes_whole_steps=self.settings.takes_whole_steps,
             steps_per_group=self.settings.steps_per_group,
-            generation=self._generation,
             compute_s=self.timer.compute_s,
             num_timed=self.timer.computed.num_timed,
             skip_s=self.timer.skipped.mean_s,
