@@ -23,7 +23,7 @@ GENERATED := proto/loscar_proto/_generated
 # With this variable set, every process recompiles PyTorch and takes three times as long to start.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help run test test-all test-extra lint bench docs proto images up down up-swarm down-swarm up-kubernetes release clean
+.PHONY: help run test test-all test-extra lint bench docs proto up down release clean
 
 run: $(VENV)/worker.stamp ## Train the demo with a server and four local workers.
 	$(BIN)/loscar run $(ARGS)
@@ -168,14 +168,6 @@ up: ## Rebuild the images, and run `docker compose up`.
 
 down: ## Pause that run, and remove its containers.
 	$(COMPOSE) down --remove-orphans $(ARGS)
-
-images up-swarm down-swarm: ## Build the images, and start or pause a run on Docker Swarm.
-	@PYTHONPATH=deploy $(PYTHON) -m loscar_deploy $@ $(ARGS)
-
-OVERLAY ?= cpu
-NAMESPACE ?= loscar
-up-kubernetes: ## Start a run on Kubernetes.
-	@PYTHONPATH=deploy $(PYTHON) -m loscar_deploy $@ '$(OVERLAY)' '$(NAMESPACE)'
 
 # Build the documentation in site/. Warnings are errors.
 docs: $(VENV)/docs.stamp ## Build the documentation in site/.

@@ -27,7 +27,7 @@ x-worker-settings: &worker-settings
 services:
   prepare:
     extends: {file: deploy/compose/compose.base.yaml, service: prepare}
-    command: prepare --project /project --compose --with-workers
+    command: prepare --project /project --with-workers
     volumes: [*project]
     environment:
       LOSCAR_ADVERTISE: server

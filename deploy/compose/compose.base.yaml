@@ -44,7 +44,7 @@ services:
     <<: *contained
     image: ${LOSCAR_SERVER_IMAGE:-loscar-server}
     build: {<<: *build, target: server}
-    command: prepare --project /project --compose
+    command: prepare --project /project
     env_file: options/server.env
     restart: "no"
 

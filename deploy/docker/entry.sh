@@ -16,6 +16,6 @@ if [ -n "${BECOME_PROJECT_OWNER:-}" ] && [ "$EUID" = 0 ] && [ ! -O /project ]; t
 fi
 
 case ${1:-} in
-server | join | prepare | phase) exec python -P -m loscar_container "$@" ;;
+server | join | prepare | join-url | install) exec python -P -m loscar_container "$@" ;;
 *) exec loscar "$@" ;;
 esac

@@ -6,7 +6,6 @@ give them network aliases, which resolve to one address for each running contain
 
 from __future__ import annotations
 
-import os
 import socket
 import time
 from ipaddress import ip_address, ip_network
@@ -14,8 +13,7 @@ from threading import Event
 
 from loscar_cli.log_format import WarningLine, announce
 from loscar_cli.run_dir.writer import RunDirectory
-from loscar_cli.tls.join_urls import load_join_url_issuer
-from loscar_container.project import CURRENT_RUN_FILE, Project, wait_for_file
+from loscar_container.project import CURRENT_RUN_FILE, Project
 from loscar_container.supervisor import Supervisor
 from loscar_core.errors import ConfigError
 
@@ -69,13 +67,6 @@ def wait_for_worker_containers() -> int:
             deadline_s = time.monotonic() + MAX_START_GAP_S
         time.sleep(POLL_INTERVAL_S)
     return max(1, count)
-
-
-def announce_dashboard(project: Project) -> None:
-    """Wait until the server listens, and print the address at which the host reaches its dashboard."""
-    wait_for_file(project.listening_marker)
-    token = load_join_url_issuer(project.state_dir).dashboard_token
-    announce(f"Dashboard: http://127.0.0.1:{os.environ.get('LOSCAR_DASHBOARD_PORT') or 8080}/#token={token}")
 
 
 def stop_after_workers(project: Project, supervisor: Supervisor, is_unneeded: Event) -> None:

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import os
-import shutil
 import subprocess
 import sysconfig
+import tempfile
 import time
 from pathlib import Path
-from typing import IO
 
 from loscar_cli.launch.requirements import read_requirements
 from loscar_cli.launch.virtual_environment import VirtualEnvironment
@@ -33,6 +32,11 @@ def wait_for_file(path: Path) -> None:
         time.sleep(POLL_INTERVAL_S)
 
 
+def is_empty(directory: Path) -> bool:
+    """Return whether a directory has only LOSCAR's own subdirectory and lock files."""
+    return all(name.startswith(LAUNCH_DIR.name) for name in os.listdir(directory))
+
+
 class Project:
     """The paths of one run in a project directory, which are laid out as under `loscar launch`.
 
@@ -42,7 +46,6 @@ class Project:
         file_list: Names the files that the other workers copy. The main worker writes it before its script starts.
         environment_file: Names the virtual environment with the requirements. It is empty if there are none.
         done_marker: Exists once the worker that runs in `root` has finished.
-        crashes_dir: Has a file with the times of its crashes for each container.
     """
 
     def __init__(self, root: Path, run_name: str | None) -> None:
@@ -55,7 +58,6 @@ class Project:
         self.file_list = self.run_dir / "files"
         self.environment_file = self.run_dir / "environment"
         self.done_marker = self.run_dir / "done"
-        self.crashes_dir = self.state_dir / "crashes"
 
     def enter(self) -> None:
         """Make the project this process's working directory. Raises ConfigError if it cannot be written."""
@@ -71,7 +73,6 @@ class Project:
 
     def forget_containers(self) -> None:
         """Delete the markers of earlier containers, before all containers start again."""
-        shutil.rmtree(self.crashes_dir, ignore_errors=True)
         for path in (self.listening_marker, self.file_list, self.environment_file, self.done_marker):
             path.unlink(missing_ok=True)
 
@@ -84,13 +85,18 @@ class Project:
                 for name in (*subdirectories, *files):
                     listing.write(b"./" + bytes(Path(directory, name).relative_to(self.root)) + b"\0")
 
-    def pack(self, archive: IO[bytes]) -> None:
-        """Write the files of `file_list` to an empty file, and rewind it. Raises ResourceError."""
-        command = ["tar", "-c", "--null", "--no-recursion", "--ignore-failed-read", "-T", str(self.file_list)]
-        # The status 1 means that the main worker's script has changed a file meanwhile.
-        if subprocess.call(command, cwd=self.root, stdout=archive) not in (0, 1):
-            raise ResourceError("the project cannot be copied")
-        archive.seek(0)
+    def copy_to(self, directory: Path) -> None:
+        """Copy the files of `file_list`, and keep the other files in `directory`. Raises ResourceError."""
+        directory.mkdir(parents=True, exist_ok=True)
+        pack = ["tar", "-c", "--null", "--no-recursion", "--ignore-failed-read", "-T", str(self.file_list)]
+        # A container without capabilities cannot change owners.
+        unpack = ["tar", "-x", "--no-same-owner", "--warning=no-timestamp"]
+        with tempfile.TemporaryFile(dir=self.state_dir, buffering=0) as archive:
+            # The status 1 means that the main worker's script has changed a file meanwhile.
+            is_packed = subprocess.call(pack, cwd=self.root, stdout=archive) in (0, 1)
+            archive.seek(0)
+            if not is_packed or subprocess.call(unpack, cwd=directory, stdin=archive):
+                raise ResourceError(f"the project cannot be copied to {directory}")
 
     def install_requirements(self, supervisor: Supervisor) -> Path | None:
         """Return a virtual environment that adds the project's requirements to the image's, or None if it has none.
@@ -121,11 +127,3 @@ class Project:
                         "see pip's error above"
                     )
         return environment.directory
-
-
-def unpack(archive: IO[bytes], directory: Path) -> None:
-    """Extract the result of `Project.pack`, and keep the other files in `directory`. Raises ResourceError."""
-    directory.mkdir(parents=True, exist_ok=True)
-    # The clocks of two nodes may differ, and a container without capabilities cannot change owners.
-    if subprocess.call(["tar", "-x", "--no-same-owner", "--warning=no-timestamp"], cwd=directory, stdin=archive):
-        raise ResourceError(f"the project cannot be copied to {directory}")

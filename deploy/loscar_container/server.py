@@ -8,6 +8,7 @@ import shutil
 import subprocess
 import tempfile
 from argparse import Namespace
+from pathlib import Path
 from threading import Event, Thread
 
 from loscar_cli import options
@@ -16,16 +17,15 @@ from loscar_cli.launch.processes import module_command
 from loscar_cli.launch.run_history import Invocation, RunHistory
 from loscar_cli.log_format import announce
 from loscar_cli.monitor.trackers import check_trackers
-from loscar_cli.tls.join_urls import default_state_dir, issue_server_join_url, load_join_url_issuer
+from loscar_cli.tls.join_urls import issue_server_join_url, load_join_url_issuer
 from loscar_container import compose
-from loscar_container.probes import write_probe
-from loscar_container.project import CURRENT_RUN_FILE, Project, wait_for_file
+from loscar_container.project import CURRENT_RUN_FILE, Project, is_empty, wait_for_file
 from loscar_container.settings import CommandSettings, read_training_command
 from loscar_container.supervisor import STOPPED_STATUS, Supervisor
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.config import RunConfig
 from loscar_core.system.atomic_files import write_atomic
-from loscar_proto.rpc.address import LAUNCH_DIR, format_address, is_loopback, local_host, parse_address
+from loscar_proto.rpc.address import LAUNCH_DIR, local_host, parse_address
 from loscar_proto.rpc.join_url import JoinUrlIssuer
 
 LISTEN = "0.0.0.0:50051"
@@ -34,37 +34,25 @@ DEMO_ROUNDS = 200
 
 def run_server(supervisor: Supervisor, settings: CommandSettings, project: Project | None, container: Namespace) -> int:
     """Run `loscar server`, and return its exit status. `parse_container_arguments` declares `container`."""
-    args = settings.args
-    has_own_security = bool(options.read_token(args) or args.tls_cert or args.insecure)
     if project is not None:
-        _set_project_defaults(settings, project, uses_join_urls=not has_own_security)
+        _set_project_defaults(settings, project)
 
-    # The project's defaults may have changed the arguments.
+    # The health check in entry.sh connects to this address.
     args = settings.args
     host, port = parse_address(args.listen, "--listen")
-    if project is not None and container.project_port is not None:
-        arguments = str(project.root), project.run_dir.name, host, str(container.project_port)
-        supervisor.start_service("loscar_container.project_transfer", *arguments)
+    Path(tempfile.gettempdir(), "loscar-port").write_text(f"{local_host(host)} {port}\n")
 
-    # Tell the container's probes how to reach the server.
-    uses_join_urls = not has_own_security and (args.advertise or args.nat or not is_loopback(host))
-    if uses_join_urls:
-        credentials_dir = args.credentials_dir or args.checkpoint_dir or default_state_dir(port)
-        write_probe(f"@{credentials_dir / JoinUrlIssuer.LOCAL_URL_FILE}", args)
-    else:
-        write_probe(format_address(local_host(host), port), args)
-
-    # Under Compose, the log of the first shard is all that the user sees of the deployment.
-    is_announcer = container.compose and args.output is not None
-    if is_announcer and uses_join_urls:
-        Thread(target=compose.announce_dashboard, args=[project], daemon=True).start()
+    # The log of the first shard is all that the user sees of the deployment.
+    is_announcer = project is not None and args.output is not None
+    if is_announcer:
+        Thread(target=_announce_dashboard, args=[project, args.dashboard], daemon=True).start()
     is_unneeded = Event()
     if container.with_workers:
         _await_all_workers(settings)
         Thread(target=compose.stop_after_workers, args=[project, supervisor, is_unneeded], daemon=True).start()
 
     # The server prints its join URL, which is a secret, and logs everything else to standard error.
-    output = subprocess.DEVNULL if uses_join_urls and project is not None else None
+    output = None if project is None else subprocess.DEVNULL
     status = supervisor.run(module_command("loscar_cli", *settings.arguments), stdout=output)
     if is_announcer and status == 0:
         # Shards write no model, so the workers of a task have the only complete ones.
@@ -75,6 +63,14 @@ def run_server(supervisor: Supervisor, settings: CommandSettings, project: Proje
     return 0 if status == STOPPED_STATUS and is_unneeded.is_set() else status
 
 
+def _announce_dashboard(project: Project, listen: str) -> None:
+    """Wait until the server listens, and print the address of its dashboard, whose option has the value `listen`."""
+    wait_for_file(project.listening_marker)
+    scheme = "http" if listen.startswith("http://") else "https"
+    port = os.environ.get("LOSCAR_DASHBOARD_PORT") or 8080
+    announce(f"Dashboard: {scheme}://127.0.0.1:{port}/#token={load_join_url_issuer(project.state_dir).dashboard_token}")
+
+
 def _await_all_workers(settings: CommandSettings) -> None:
     """Let the run wait for all workers, because a short script would otherwise end before the slowest has started."""
     if settings.args.min_workers is None:
@@ -83,7 +79,7 @@ def _await_all_workers(settings: CommandSettings) -> None:
     announce(f"Workers that {settings.args.run_name} waits for: {settings.args.min_workers}.")
 
 
-def _set_project_defaults(settings: CommandSettings, project: Project, *, uses_join_urls: bool) -> None:
+def _set_project_defaults(settings: CommandSettings, project: Project) -> None:
     run_dir = project.run_dir
     settings.set_defaults(listen=LISTEN, run_name=run_dir.name, resume=True, checkpoint_every="30s", linger="24h")
     if os.environ.get("LOSCAR_COMMAND"):
@@ -96,16 +92,15 @@ def _set_project_defaults(settings: CommandSettings, project: Project, *, uses_j
     if shard.index:
         settings.withhold("rounds", "duration", "max_steps", "report_to")  # The first shard ends and reports the run.
         settings.set_defaults(checkpoint_dir=run_dir / f"checkpoints-{shard.index}")
-        if uses_join_urls:  # With the first shard's key, this shard accepts the same token.
-            wait_for_file(project.join_url_file)
-            shutil.copy(project.state_dir / JoinUrlIssuer.IDENTITY_FILE, tempfile.gettempdir())
-            settings.set_defaults(credentials_dir=tempfile.gettempdir())
+        # With the first shard's key, this shard accepts the same token.
+        wait_for_file(project.join_url_file)
+        shutil.copy(project.state_dir / JoinUrlIssuer.IDENTITY_FILE, tempfile.gettempdir())
+        settings.set_defaults(credentials_dir=tempfile.gettempdir())
         return
 
     # The first shard also writes the run's results and serves the dashboard.
     settings.set_defaults(output=run_dir, checkpoint_dir=run_dir / "checkpoints", dashboard="http://0.0.0.0:8080")
-    if uses_join_urls:
-        settings.set_defaults(credentials_dir=project.state_dir)
+    settings.set_defaults(credentials_dir=project.state_dir)
     is_demo = not (os.environ.get("LOSCAR_COMMAND") or os.environ.get("LOSCAR_TASK"))
     if is_demo and not any(getattr(settings.args, name) for name in options.LENGTH_OPTIONS):
         settings.set_defaults(rounds=DEMO_ROUNDS)
@@ -125,8 +120,14 @@ def _check_workload(project: Project, *, has_workers: bool) -> None:
         if not directory:
             raise ConfigError("LOSCAR_COMMAND needs LOSCAR_PROJECT, the directory in which it runs")
         # Some versions of Compose create a directory that does not exist.
-        if os.listdir(project.root) == [LAUNCH_DIR.name]:
+        if is_empty(project.root):
             raise ConfigError(f"LOSCAR_PROJECT is empty, or its path does not exist: {directory}")
+
+
+def write_join_url(settings: CommandSettings, project: Project) -> None:
+    """Write the server's key, unless the project has one, and its join URL. Raises ConfigError."""
+    issuer = load_join_url_issuer(project.state_dir, make=True)
+    issue_server_join_url(issuer, os.environ.get("LOSCAR_LISTEN") or LISTEN, settings.args.advertise)
 
 
 def prepare_run(settings: CommandSettings, project: Project, container: Namespace) -> None:
@@ -137,8 +138,7 @@ def prepare_run(settings: CommandSettings, project: Project, container: Namespac
     Raises:
         ConfigError: If a setting is invalid, the named run cannot be continued, or `loscar launch` uses the project.
     """
-    if container.compose:
-        _check_workload(project, has_workers=container.with_workers)
+    _check_workload(project, has_workers=container.with_workers)
 
     # Describe the run as `loscar launch` would.
     if command := read_training_command():
@@ -164,13 +164,11 @@ def prepare_run(settings: CommandSettings, project: Project, container: Namespac
 
     # `docker compose up` also scales and repairs a deployment, and runs this service each time.
     project = Project(project.root, selected.name)
-    if container.compose and compose.is_run_in_progress():
+    if compose.is_run_in_progress():
         compose.keep_current_run(project)
         return
 
-    issue_server_join_url(
-        load_join_url_issuer(project.state_dir, make=True), os.environ.get("LOSCAR_LISTEN") or LISTEN, args.advertise
-    )
+    write_join_url(settings, project)
     history.record(selected.name, invocation)
     project.run_dir.mkdir(exist_ok=True)  # Without it, a run that fails to start would count as deleted.
     project.forget_containers()

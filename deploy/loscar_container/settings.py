@@ -22,12 +22,10 @@ def parse_container_arguments(arguments: Sequence[str]) -> tuple[Namespace, list
     """Return the arguments with which a deployment's files describe a container, and the others, for `loscar`."""
     parser = ArgumentParser(prog="loscar-entry", add_help=False, allow_abbrev=False)
     parser.add_argument("--project", type=Path, help="mount point of the project")
-    parser.add_argument("--project-port", type=int, help="port from which a worker downloads the project")
-    parser.add_argument("--await-upload", action="store_true", help="wait until the project has been uploaded")
+    parser.add_argument("--image-project", type=Path, default="/opt/loscar-project", help="the image's project")
     parser.add_argument("--compose", action="store_true", help="use the run that the service `prepare` has selected")
     parser.add_argument("--with-workers", action="store_true", help="the same Compose project has the workers")
     parser.add_argument("--link", help="emulated link of this worker, in place of LOSCAR_LINK")
-    parser.add_argument("--idle-after-failure", action="store_true", help="do not exit unless a restart may help")
     parser.add_argument("--idle-after-success", action="store_true", help="do not exit at the end of the run")
     end = arguments.index("--") if "--" in arguments else len(arguments)
     container, others = parser.parse_known_args(arguments[:end])

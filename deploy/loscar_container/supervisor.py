@@ -1,11 +1,10 @@
-"""Runs the child processes of a container's first process, and decides whether the container should restart."""
+"""Runs the child processes of a container's first process."""
 
 from __future__ import annotations
 
 import os
 import signal
 import subprocess
-import time
 from collections.abc import Sequence
 from contextlib import ExitStack
 from pathlib import Path
@@ -13,18 +12,9 @@ from types import FrameType
 from typing import Any
 
 from loscar_cli.launch.processes import module_command
-from loscar_core.errors import LoscarError, RejectedError, ResourceError, ServerLostError, SessionFailedError
 from loscar_core.system.processes import to_exit_status
 
 STOPPED_STATUS = 128 + signal.SIGTERM
-MAX_CRASHES = 3
-CRASH_WINDOW_S = 900.0
-
-TRANSIENT_STATUSES = frozenset(
-    {error.exit_code for error in (RejectedError, SessionFailedError, ServerLostError, ResourceError)}
-    | {128 + number for number in range(1, 32)}
-)
-"""Exit statuses after which a restart may help: a busy or lost server, a full disk, and a signal."""
 
 
 class Supervisor(ExitStack):
@@ -81,20 +71,3 @@ class Supervisor(ExitStack):
         if not line:
             raise SystemExit(to_exit_status(process.wait()))
         return line
-
-
-def is_transient(status: int, *, is_server: bool) -> bool:
-    """Return whether a restart may help. An uncaught exception in a script would recur, but one in a server may not."""
-    return status in TRANSIENT_STATUSES or (is_server and status == LoscarError.exit_code)
-
-
-def record_crash(file: Path) -> int:
-    """Append the current time to `file`, and return the number of crashes within `CRASH_WINDOW_S`."""
-    now = time.time()
-    try:
-        file.parent.mkdir(parents=True, exist_ok=True)
-        with file.open("a") as stream:
-            print(now, file=stream)
-        return sum(float(line) > now - CRASH_WINDOW_S for line in file.read_text().split())
-    except (OSError, ValueError):  # Without a record, the container could restart forever.
-        return MAX_CRASHES

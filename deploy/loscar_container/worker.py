@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 import math
 import os
+import re
 import shutil
 import sys
 import tempfile
@@ -17,16 +17,19 @@ from loscar_cli import log_format, options
 from loscar_cli.launch.gpus import VISIBLE_DEVICES
 from loscar_cli.launch.virtual_environment import RUN_MODULE, activate
 from loscar_cli.run_dir.writer import RunDirectory
-from loscar_container.project import Project, unpack, wait_for_file
+from loscar_container.image_project import copy_project, hash_files
+from loscar_container.project import Project, is_empty, wait_for_file
 from loscar_container.settings import CommandSettings, read_training_command
 from loscar_container.supervisor import STOPPED_STATUS, Supervisor
 from loscar_core.errors import ConfigError, SlowLinkError
 from loscar_core.system.script_report import STATE_DIR_ENV_VAR, FailureRecord
-from loscar_proto.rpc.address import parse_servers
+from loscar_proto.rpc.address import parse_server, parse_servers
 from loscar_proto.rpc.join_url import SCHEME, JoinUrl
 
 SERVER_SETTINGS = ("local_steps", "sync_interval", "overlap_steps", "max_bandwidth")
 """Options of both commands. If the server and the workers get the same variables, these apply to the server."""
+
+SCRIPT_NAME = re.compile(r"[\w./-]+\.py\b")
 
 
 class Placement(Enum):
@@ -35,23 +38,14 @@ class Placement(Enum):
     MAIN = auto()
     """In the project, which the server and the other workers mount too."""
     COPY = auto()
-    """In a copy of the main worker's project, on the same disk."""
-    DOWNLOAD = auto()
-    """In a copy of the main worker's project, on another node."""
+    """In a copy of the project, on the same disk as the main worker."""
     SEPARATE = auto()
     """In its own machine's project, if any. It was deployed separately from the server."""
 
 
-def find_download_directory(volume: Path) -> Path:
-    """Return the project's place on a node's volume. Run names are unique only for one project and its certificate."""
-    return volume / _read_join_url(None).fingerprint[:16]
-
-
-def _read_join_url(server: str | None) -> JoinUrl:
-    url = parse_servers(server)[0]
-    if not isinstance(url, JoinUrl):
-        raise ConfigError(f"a worker needs a join URL to download the project, got {url}")
-    return url
+def _require_equal(key: str, digest: str) -> None:
+    """Let the server refuse this worker if the run has another digest. The user's LOSCAR_METADATA takes precedence."""
+    os.environ["LOSCAR_METADATA"] = f"{key}={digest},{os.environ.get('LOSCAR_METADATA', '')}".rstrip(",")
 
 
 class WorkerContainer:
@@ -59,9 +53,6 @@ class WorkerContainer:
 
     Args:
         container: The arguments that `parse_container_arguments` declares.
-
-    Attributes:
-        failure: Why `loscar join` has failed, or None. Its exit status may be the script's own.
 
     Raises:
         ConfigError: If LOSCAR_COMMAND is invalid.
@@ -72,13 +63,11 @@ class WorkerContainer:
         self._settings = settings
         self._container = container
         self._python = sys.executable
-        self.failure: FailureRecord | None = None
+        self._failure: FailureRecord | None = None  # The exit status of `loscar join` may be the script's own.
         if not settings.args.command and (command := read_training_command()):
             self._settings = CommandSettings([*settings.arguments, "--", *command])
         main_worker = os.environ.get("LOSCAR_MAIN_WORKER")
-        if container.project_port is not None:
-            self._placement = Placement.DOWNLOAD
-        elif main_worker:
+        if main_worker:
             self._placement = Placement.MAIN if main_worker == settings.args.name else Placement.COPY
         else:
             self._placement = Placement.SEPARATE
@@ -125,54 +114,56 @@ class WorkerContainer:
 
     def _was_unneeded(self, project: Project) -> bool:
         """Return whether a further worker was too slow or too late to take part, which is no failure."""
-        if self._placement is Placement.MAIN or self.failure is None or not self.failure.is_unneeded:
+        if self._placement is Placement.MAIN or self._failure is None or not self._failure.is_unneeded:
             return False
-        # Under Kubernetes, the status of a finished run may also come from the previous run's server.
-        is_run_over = self._placement is Placement.DOWNLOAD or RunDirectory.is_complete(project.run_dir)
-        return is_run_over or self.failure.exit_code == SlowLinkError.exit_code
+        return RunDirectory.is_complete(project.run_dir) or self._failure.exit_code == SlowLinkError.exit_code
 
     def _prepare_files(self, project: Project) -> None:
-        """Enter the script's working directory, and activate the environment with its requirements."""
-        if self._container.await_upload:
-            wait_for_file(project.state_dir / "uploaded")
-        if self._placement is Placement.DOWNLOAD:
-            self._download(project)
+        """Enter the script's working directory, and activate the environment with its requirements.
+
+        Raises:
+            ConfigError: If there is a command without a project, or an image's project without a command or a task.
+        """
+        args = self._settings.args
         project.run_dir.mkdir(exist_ok=True)
         if self._placement is Placement.COPY:
-            environment = self._enter_copy(project)
+            directory = project.run_dir / "copies" / args.name
         else:
-            environment = project.install_requirements(self._supervisor)
+            directory = project.root
             os.environ[STATE_DIR_ENV_VAR] = str(project.run_dir)
-        if self._placement is Placement.MAIN:
-            project.share(environment)
-        if environment is not None:
+
+        if self._container.image_project.is_dir():
+            if not (args.command or args.task):
+                raise ConfigError('the image\'s project needs a command, such as LOSCAR_COMMAND="python train.py"')
+            _require_equal("project", copy_project(self._container.image_project, directory))
+            os.chdir(directory)
+        elif args.command and is_empty(project.root):
+            raise ConfigError("LOSCAR_COMMAND needs a project, but the image has none, and none is mounted").with_hint(
+                "build the worker's image with deploy/docker/project.Dockerfile, or under Compose, set LOSCAR_PROJECT"
+            )
+        elif (environment := self._enter_mounted_project(project, directory)) is not None:
             self._python = activate(environment)
 
-    def _enter_copy(self, project: Project) -> Path | None:
-        """Wait for the main worker, copy the project if a script needs that, and return the workers' environment."""
-        wait_for_file(project.file_list)
-        if self._settings.args.command:
-            directory = project.run_dir / "copies" / self._settings.args.name
-            with tempfile.TemporaryFile(dir=project.state_dir, buffering=0) as archive:
-                project.pack(archive)
-                unpack(archive, directory)
-            os.chdir(directory)
-        environment = project.environment_file.read_text()
-        return Path(environment) if environment else None
+    def _enter_mounted_project(self, project: Project, directory: Path) -> Path | None:
+        """Prepare `directory` for the script, and return the environment with the requirements, if there is one."""
+        command = self._settings.args.command
+        if self._placement is Placement.COPY:
+            wait_for_file(project.file_list)
+            if command:
+                project.copy_to(directory)
+                os.chdir(directory)
+            shared = project.environment_file.read_text()
+            return Path(shared) if shared else None
 
-    def _download(self, project: Project) -> None:
-        from loscar_container.project_transfer import download_project
+        environment = project.install_requirements(self._supervisor)
+        if self._placement is Placement.MAIN:
+            project.share(environment)
+            return environment
 
-        if not project.run_dir.exists():  # The files of earlier runs would fill the node, or mislead the script.
-            for path in {*project.root.iterdir(), *project.state_dir.iterdir()}:
-                if path.is_symlink() or not path.is_dir():
-                    path.unlink()
-                elif path not in (project.state_dir, project.home, project.crashes_dir):
-                    shutil.rmtree(path)
-        timeout_s = options.parse_seconds("--connect-timeout", self._settings.args.connect_timeout)
-        with tempfile.TemporaryFile(dir=project.state_dir) as archive:
-            asyncio.run(download_project(_read_join_url(None), self._container.project_port, archive, timeout_s))
-            unpack(archive, project.root)
+        # The directory also has this machine's data and output, so only the scripts are compared between machines.
+        for script in filter(Path.is_file, map(Path, SCRIPT_NAME.findall(" ".join(command)))):
+            _require_equal(script.name, hash_files(script.parent, [script]))
+        return environment
 
     def _join(self, project: Project | None) -> int:
         self._select_hardware()
@@ -180,7 +171,7 @@ class WorkerContainer:
         command, *arguments = self._settings.arguments
         with tempfile.TemporaryDirectory() as failure_dir:
             status = self._run_loscar(command, f"--failure-dir={failure_dir}", *arguments)
-            self.failure = FailureRecord.read(Path(failure_dir))
+            self._failure = FailureRecord.read(Path(failure_dir))
         # An orchestrator would take 0 as completion, and would not restart the worker after a reboot.
         return STOPPED_STATUS if status == 0 and self._supervisor.is_stopping else status
 
@@ -216,7 +207,7 @@ class WorkerContainer:
             return
 
         # A worker that shares the server's files reads the certificate's fingerprint and the token from them.
-        shares_credentials = self._placement in (Placement.MAIN, Placement.COPY) and not options.read_token(args)
+        shares_credentials = self._placement is not Placement.SEPARATE
         if not (link or shares_credentials):
             return
 
@@ -225,7 +216,7 @@ class WorkerContainer:
             url = server
             if project is not None and shares_credentials:
                 wait_for_file(project.listening_marker)
-                url = _read_join_url(f"@{project.join_url_file}")
+                url = parse_server(f"@{project.join_url_file}")
             address = self._start_link(link, server.split(",")[0]) if link else server
             targets.append(f"{SCHEME}{address}/{url.fingerprint}.{url.token}" if isinstance(url, JoinUrl) else address)
         os.environ["LOSCAR_JOIN"] = ";".join(targets)

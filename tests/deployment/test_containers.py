@@ -119,7 +119,7 @@ def test_stack_confines_its_containers_as_compose_does() -> None:
     )
     for name, service in stack.items():
         other = base["server" if name == "server" else "worker"]
-        for key in ("image", "read_only", "cap_drop", "stop_grace_period", "logging"):
+        for key in ("read_only", "cap_drop", "stop_grace_period", "logging"):
             assert service[key] == other[key]
         assert service["env_file"] == f"compose/{other['env_file']}"
         assert not service.keys() & {"restart", "tmpfs", "shm_size", "cpus", "mem_limit"}, "a swarm ignores these"

@@ -1,30 +1,22 @@
-"""Tests that render the Kubernetes manifests, validate them, and run their containers as plain processes."""
+"""Tests that render the Kubernetes manifests and validate them. tests/deployment/cluster runs them."""
 
 from __future__ import annotations
 
 import functools
 import json
-import os
 import re
 import shutil
 import signal
-import socket
 import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import grpc
 import pytest
 import yaml
-from grpc_health.v1 import health_pb2, health_pb2_grpc
-from paths import HARNESS, ROOT
-from processes import DEADLINE_S, Process, Processes
+from paths import ROOT
 
-from loscar_container.settings import parse_container_arguments
 from loscar_core import errors
-from loscar_deploy.kubernetes import render_overlay
 
 MANIFESTS = ROOT / "deploy" / "kubernetes"
 DOCKER = ROOT / "deploy" / "docker"
@@ -116,10 +108,11 @@ def test_validation_rejects_an_invalid_field() -> None:
             module.validate(job | {"spec": job["spec"] | change}, RELEASES[0], strict=True)
 
 
-def test_overlays_differ_only_in_options_and_worker_job() -> None:
+def test_overlays_differ_only_in_options_image_and_worker_job() -> None:
     cpu, gpu = (rendered(MANIFESTS / "overlays" / name) for name in ("cpu", "gpu"))
     cpu_name, gpu_name = (overlay["ConfigMap", "loscar-options"]["metadata"]["name"] for overlay in (cpu, gpu))
-    different = {key for key in cpu if json.dumps(cpu[key]).replace(cpu_name, gpu_name) != json.dumps(gpu[key])}
+    as_gpu = {key: json.dumps(cpu[key]).replace(cpu_name, gpu_name).replace(":latest", ":cuda") for key in cpu}
+    different = {key for key in cpu if as_gpu[key] != json.dumps(gpu[key])}
     assert different == {("ConfigMap", "loscar-options"), ("Job", "loscar-worker")}
     for resources, limits, device in ((cpu, {"cpu"}, "cpu"), (gpu, {"cpu", "nvidia.com/gpu"}, "cuda")):
         [worker] = resources["Job", "loscar-worker"]["spec"]["template"]["spec"]["containers"]
@@ -138,7 +131,7 @@ def test_spot_overlay_runs_the_same_workers_in_a_stateful_set(overlay: str) -> N
     assert selects(spot["selector"]["matchLabels"], spot["template"])
     [job_worker], [spot_worker] = (spec["template"]["spec"]["containers"] for spec in (job, spot))
     assert spot_worker | {"env": None, "args": None} == job_worker | {"env": None, "args": None}
-    assert spot_worker["args"] == [*job_worker["args"], "--idle-after-success", "--idle-after-failure"]
+    assert spot_worker["args"] == [*job_worker["args"], "--idle-after-success"]
 
 
 # --- Consistency between documents ---
@@ -169,7 +162,8 @@ def test_selectors_and_ports_match_their_pods(manifests: dict[tuple[str, str], D
     out = manifests["NetworkPolicy", "loscar-worker"]["spec"]["egress"][0]
     assert selects(out["to"][0]["podSelector"]["matchLabels"], server["template"])
     assert server["serviceName"] == manifests["Service", "loscar-server"]["metadata"]["name"]
-    host, _, port = environment_of(worker["spec"]["containers"][0], manifests)["LOSCAR_JOIN"].partition(":")
+    [address] = (item["value"] for item in worker["spec"]["containers"][0]["env"] if item["name"] == "LOSCAR_JOIN")
+    host, _, port = address.partition(":")
     assert host == f"loscar-server-0.{server['serviceName']}"
     [container] = server["template"]["spec"]["containers"]
     ports = {item["name"]: item["containerPort"] for item in container["ports"]}
@@ -228,20 +222,9 @@ def test_server_is_scheduled_before_the_workers(manifests: dict[tuple[str, str],
     assert "priorityClassName" not in workers_of(manifests)["template"]["spec"]
 
 
-def test_token_comes_from_an_external_secret(manifests: dict[tuple[str, str], Document]) -> None:
-    assert not [kind for kind, _ in manifests if kind == "Secret"]
-    for pod in pods(manifests):
-        secrets = [volume["secret"] for volume in pod["spec"]["volumes"] if "secret" in volume]
-        assert [secret["secretName"] for secret in secrets] == ["loscar-token"]
-        assert secrets[0]["defaultMode"] == 0o440
-    assert '"LOSCAR_TOKEN"' not in json.dumps(list(manifests.values()))
-
-
 @pytest.mark.parametrize("overlay", ["cpu", "gpu"])
 def test_worker_is_not_restarted_after_a_permanent_error(overlay: str) -> None:
     usage_exit_code = 2
-    # `RunMismatchError` is not permanent: the workers of a new run may meet the previous run's server, which is about
-    # to be replaced.
     permanent_errors = (
         errors.ConfigError,
         errors.ModelMismatchError,
@@ -263,140 +246,3 @@ def test_worker_is_not_restarted_after_a_permanent_error(overlay: str) -> None:
     )
     [container] = spec["template"]["spec"]["containers"]
     assert {rule["containerName"] for rule in rules.values()} == {container["name"]}
-
-
-# --- Command lines ---
-
-
-def environment_of(container: Document, manifests: dict[tuple[str, str], Document]) -> dict[str, str]:
-    """Return a container's environment variables as the kubelet sets them."""
-    config_maps = {item["metadata"]["name"]: item["data"] for item in manifests.values() if item["kind"] == "ConfigMap"}
-    environment: dict[str, str] = {}
-    for source in container["envFrom"]:
-        environment |= config_maps[source["configMapRef"]["name"]]
-    for variable in container.get("env", ()):
-        if "value" in variable:
-            environment[variable["name"]] = re.sub(r"\$\((\w+)\)", lambda name: environment[name[1]], variable["value"])
-        else:
-            assert variable["valueFrom"]["fieldRef"]["fieldPath"].endswith("-index']")
-            environment[variable["name"]] = "0"
-    return environment
-
-
-def command_of(container: Document, environment: dict[str, str]) -> list[str]:
-    """Return a container's command line: `command` or the image's entry point, then `args`, with $(X) expanded."""
-    dockerfile = (DOCKER / "Dockerfile").read_text(encoding="utf-8")
-    [entry] = re.findall(r"^ENTRYPOINT (\[.*\])$", dockerfile, re.MULTILINE)
-    command = container.get("command", json.loads(entry))
-    assert command[-1:] == json.loads(entry), "the command must end with the image's entry point"
-    return [re.sub(r"\$\((\w+)\)", lambda name: environment[name[1]], word) for word in (*command, *container["args"])]
-
-
-@pytest.mark.parametrize("overlay", OVERLAYS)
-def test_make_target_passes_settings_unchanged_and_lets_workers_wait_for_the_project(overlay: str) -> None:
-    if shutil.which("kubectl") is None:
-        pytest.skip("no kubectl on this machine")
-    command = '"python" train.py --note=\'é # $HOME\'\necho "done"'
-    documents = list(yaml.safe_load_all(render_overlay(overlay, {"COMMAND": command})))
-    (settings,) = (document["data"] for document in documents if document["kind"] == "ConfigMap")
-    assert settings["LOSCAR_COMMAND"] == command
-    for pod in filter(None, map(pod_of, documents)):
-        role, *arguments = pod["spec"]["containers"][0]["args"]
-        container, _ = parse_container_arguments(arguments)
-        assert (container.await_upload, container.idle_after_failure) == (role == "join", True)
-
-
-class Node:
-    """Runs the manifests' containers as plain processes, with their volumes in a temporary directory."""
-
-    def __init__(self, directory: Path, processes: Processes) -> None:
-        directory.mkdir()
-        self._directory = directory
-        self._processes = processes
-        self._manifests = rendered(MANIFESTS / "overlays" / "cpu")
-        for name in ("project", "checkpoints", "data", "etc"):
-            (directory / name).mkdir()
-        (directory / "etc" / "token").write_text("a long random text\n", encoding="utf-8")
-
-    def container(self, kind: str, name: str) -> Document:
-        [container] = self._manifests[kind, name]["spec"]["template"]["spec"]["containers"]
-        return container
-
-    def start(self, kind: str, name: str, **changes: str) -> Process:
-        container = self.container(kind, name)
-        environment = environment_of(container, self._manifests) | changes
-        mounts = {"/var/lib/loscar": str(self._directory), "/etc/loscar": str(self._directory / "etc")}
-        mounts["/project"] = str(self._directory / "project")
-
-        def localize(text: str) -> str:
-            for mount, local_path in mounts.items():
-                text = text.replace(mount, local_path)
-            return text
-
-        words = [localize(word) for word in command_of(container, environment)]
-        local_environment = {name: localize(value) for name, value in environment.items()}
-        local_environment |= {"PATH": f"{Path(sys.executable).parent}:{os.defpath}", "TMPDIR": str(self._directory)}
-        words[0] = str(DOCKER / "entry.sh")
-        return self._processes._start(Process, words, HARNESS, local_environment)
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(300)
-def test_containers_train_pass_their_probes_and_drain(tmp_path: Path, processes: Processes) -> None:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        address = f"127.0.0.1:{probe.getsockname()[1]}"
-    node = Node(tmp_path / "node", processes)
-    listening = {
-        "LOSCAR_LISTEN": address,
-        "LOSCAR_DASHBOARD": "127.0.0.1:0",
-        "LOSCAR_START_DELAY": "0s",
-        "LOSCAR_LINGER": "0s",
-        "LOSCAR_ROUNDS": "1000000",
-        # A checkpoint does not say that the evicted worker has left, so the second server expects it for this long.
-        "LOSCAR_RECOVERY_TIMEOUT": "20s",
-    }
-    server = node.start("StatefulSet", "loscar-server", **listening)
-    server.wait_for_output("listening on")
-
-    # The kubelet sends its probes without the token.
-    container = node.container("StatefulSet", "loscar-server")
-    for kind in ("startupProbe", "readinessProbe", "livenessProbe"):
-        grpc_probe = container[kind]["grpc"]
-        assert grpc_probe["port"] == 50051
-        with grpc.insecure_channel(address) as channel:
-            check = health_pb2.HealthCheckRequest(service=grpc_probe["service"])
-            reply = health_pb2_grpc.HealthStub(channel).Check(check, timeout=DEADLINE_S)
-        assert reply.status == health_pb2.HealthCheckResponse.SERVING
-
-    changes = {
-        "LOSCAR_JOIN": address,
-        "LOSCAR_TASK": "tiny_task:Tiny",
-        "PYTHONPATH": str(HARNESS),
-        "LOSCAR_NAME": "loscar-worker-0",
-        "LOSCAR_STEP_TIME": "5ms",
-    }
-    worker = node.start("Job", "loscar-worker", **changes)
-    worker.wait_for_output("joined run")
-    # An evicted worker drains, and exits with a nonzero status so that its index does not count as complete.
-    worker.signal(signal.SIGTERM)
-    assert worker.wait() == 128 + signal.SIGTERM, worker.err
-    server.wait_for_output("loscar-worker-0 left")
-    worker = node.start("Job", "loscar-worker", **changes)
-    worker.wait_for_output("joined run")
-    # The server's pod is replaced, and the new server resumes the run at the same address.
-    server.signal(signal.SIGTERM)
-    assert server.wait() == 128 + signal.SIGTERM, server.err
-    server = node.start("StatefulSet", "loscar-server", **listening)
-    worker.wait_for_output("connected again")
-    assert "resuming run" in server.err
-    # kubectl exec loscar-server-0 -- loscar stop --token-file /etc/loscar/token
-    stop = processes.loscar("stop", address, "--token-file", str(tmp_path / "node" / "etc" / "token"))
-    assert stop.wait() == 0, stop.err
-    assert worker.wait() == 0, worker.err
-    assert server.wait() == 0, server.err
-    assert (tmp_path / "node/project/.loscar/loscar/models" / "loscar-worker-0.safetensors").is_file()
-
-    # The entry point passes on the exit code of an invalid option.
-    worker = node.start("Job", "loscar-worker", **changes, LOSCAR_SEED="x", LOSCAR_RUN_NAME="next")
-    assert worker.wait() == 3, worker.err

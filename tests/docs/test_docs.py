@@ -228,7 +228,7 @@ def test_commands_are_accepted(page: Path) -> None:
         elif program == "make":
             assert rest[0] in targets, f"make {rest[0]}: no such target"
             for more in rest[1:]:
-                assert more.startswith(("ARGS=", "NAME=", "OVERLAY=", "NAMESPACE=", "LOSCAR_"))
+                assert more.startswith(("ARGS=", "NAME=", "LOSCAR_"))
                 if rest[0] == "run":
                     parse(["run", *shlex.split(more.removeprefix("ARGS="))])
         elif Path(program).name == "python":

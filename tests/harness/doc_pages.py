@@ -49,3 +49,11 @@ def shown_commands(page: Path) -> list[str]:
 def join_continued_lines(text: str) -> str:
     """Join lines that are continued with a backslash."""
     return re.sub(r" *\\\n *", " ", text)
+
+
+def guide_scripts(page: str, heading: str) -> list[str]:
+    """Return each console block of a guide's section as a shell script."""
+    text = (ROOT / "docs/guides" / page).read_text(encoding="utf-8")
+    section = text.partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
+    blocks = (body for language, body in FENCE.findall(section) if language == "console")
+    return [re.sub(r"^\$ ", "", block, flags=re.MULTILINE) for block in blocks]

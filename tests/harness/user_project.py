@@ -34,6 +34,13 @@ for batch, x in enumerate(torch.utils.data.DataLoader(torch.randn(16 * {NUM_BATC
 torch.save(model.state_dict(), "out/model.pt")
 """
 
+WHEEL_FILES = {
+    "widths.py": "HIDDEN = 32\n",
+    "widths-1.dist-info/METADATA": "Metadata-Version: 2.1\nName: widths\nVersion: 1\n",
+    "widths-1.dist-info/WHEEL": "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n",
+    "widths-1.dist-info/RECORD": "",
+}
+
 
 def write_project(directory: Path, *, is_slow: bool = False) -> Path:
     """Create and return the project. Its requirement is a local wheel, so that it needs no package index.
@@ -46,8 +53,6 @@ def write_project(directory: Path, *, is_slow: bool = False) -> Path:
     (directory / "train.py").write_text(SCRIPT)
     (directory / "requirements.txt").write_text("torch\n./widths-1-py3-none-any.whl\n")
     with zipfile.ZipFile(directory / "widths-1-py3-none-any.whl", "w") as wheel:
-        wheel.writestr("widths.py", "HIDDEN = 32\n")
-        wheel.writestr("widths-1.dist-info/METADATA", "Metadata-Version: 2.1\nName: widths\nVersion: 1\n")
-        wheel.writestr("widths-1.dist-info/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\nTag: py3-none-any\n")
-        wheel.writestr("widths-1.dist-info/RECORD", "")
+        for name, text in WHEEL_FILES.items():
+            wheel.writestr(zipfile.ZipInfo(name), text)  # The date is fixed, so that all projects are equal.
     return directory

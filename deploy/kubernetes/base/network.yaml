@@ -61,7 +61,7 @@ spec:
           port: 53
         - protocol: TCP
           port: 53
-    # Workers download the project's requirements, models and data.
+    # Workers download models and data.
     - ports:
         - protocol: TCP
           port: 443

@@ -1,5 +1,6 @@
 # The parameter server: one pod with its own volume for checkpoints. SIGTERM pauses the run, so if the pod is deleted,
 # evicted or updated, its replacement resumes the run. `loscar stop` ends the run.
+# The server creates its key and its join URL in the run's directory on the workers' volume, from which they read it.
 apiVersion: v1
 kind: Service
 metadata:
@@ -19,7 +20,6 @@ spec:
       port: 50051
       targetPort: grpc
       protocol: TCP
-      appProtocol: kubernetes.io/h2c
 ---
 apiVersion: apps/v1
 kind: StatefulSet
@@ -61,44 +61,44 @@ spec:
           type: RuntimeDefault
       containers:
         - name: server
-          image: loscar-server
+          image: loscar-worker
           imagePullPolicy: IfNotPresent
           args:
             - server
             - --project=/project
-            - --idle-after-failure
             - --checkpoint-dir
             - /var/lib/loscar/checkpoints/$(LOSCAR_RUN_NAME)
           workingDir: /project
           envFrom:
             - configMapRef:
                 name: loscar-options
+          env:
+            - name: LOSCAR_ADVERTISE
+              value: loscar-server-0.loscar-server
           ports:
             - name: grpc
               containerPort: 50051
               protocol: TCP
+          # The kubelet's gRPC probes do not support TLS.
           startupProbe:
-            grpc:
-              port: 50051
-              service: loscar.v1.ParameterServer
+            tcpSocket:
+              port: grpc
             periodSeconds: 2
             # Allow ten minutes to load a large checkpoint.
             failureThreshold: 300
           readinessProbe:
-            grpc:
-              port: 50051
-              service: loscar.v1.ParameterServer
+            tcpSocket:
+              port: grpc
             periodSeconds: 10
             timeoutSeconds: 5
           # The thresholds are generous, so that only a stuck server is restarted and not a busy one. If the server can
           # no longer pause its run, it recovers as after a crash.
           livenessProbe:
-            grpc:
-              port: 50051
-              service: loscar.v1.ParameterServer
-            periodSeconds: 20
-            timeoutSeconds: 20
-            failureThreshold: 6
+            exec:
+              command: [loscar, status]
+            periodSeconds: 60
+            timeoutSeconds: 60
+            failureThreshold: 3
             terminationGracePeriodSeconds: 20
           resources:
             requests:
@@ -119,19 +119,12 @@ spec:
               subPathExpr: projects/$(LOSCAR_RUN_NAME)
             - name: checkpoints
               mountPath: /var/lib/loscar/checkpoints
-            - name: token
-              mountPath: /etc/loscar
-              readOnly: true
             - name: tmp
               mountPath: /tmp
       volumes:
         - name: workers
           persistentVolumeClaim:
             claimName: loscar-workers
-        - name: token
-          secret:
-            secretName: loscar-token
-            defaultMode: 288 # 0440
         - name: tmp
           emptyDir:
             medium: Memory

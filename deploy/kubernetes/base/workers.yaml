@@ -42,7 +42,7 @@ spec:
           operator: In
           values: [130, 143]
       # Do not retry errors that would recur or cause harm. docs/reference/exit-codes.md lists the exit codes. Code 7 is
-      # retried, because the workers of a new run may start before the previous run's server has been replaced.
+      # retried, because a late worker succeeds once the server has written the results of the finished run.
       - action: FailIndex
         onExitCodes:
           containerName: worker
@@ -113,9 +113,6 @@ spec:
             - name: workers
               mountPath: /var/lib/loscar/data
               subPath: data
-            - name: token
-              mountPath: /etc/loscar
-              readOnly: true
             - name: tmp
               mountPath: /tmp
             # DataLoader processes pass their batches through shared memory, for which the default is too small.
@@ -125,10 +122,6 @@ spec:
         - name: workers
           persistentVolumeClaim:
             claimName: loscar-workers
-        - name: token
-          secret:
-            secretName: loscar-token
-            defaultMode: 288 # 0440
         - name: tmp
           emptyDir:
             medium: Memory

@@ -1,7 +1,8 @@
 """Tests of the Kubernetes manifests on the cluster that kubectl points to: `make test-extra NAME=kubernetes`.
 
-Each test has a namespace and a PriorityClass of its own. The cluster needs ReadWriteMany volumes, and the images that
-LOSCAR_SERVER_IMAGE and LOSCAR_WORKER_IMAGE name (default: loscar-server and loscar-worker).
+Each test has a namespace and a PriorityClass of its own. The cluster needs ReadWriteMany volumes. Both Docker and the
+cluster need the worker's image that LOSCAR_WORKER_IMAGE names (default: loscar-worker). One test builds another image
+on it, and passes its name to the command LOSCAR_PUSH (default: docker push), such as `kind load docker-image`.
 """
 
 from __future__ import annotations
@@ -12,14 +13,16 @@ import re
 import secrets
 import shutil
 import subprocess
-import sys
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
+import torch
+from doc_pages import guide_scripts
 from paths import ROOT
+from safetensors.torch import load_file
 from user_project import COMMAND, write_project
 
 pytestmark = pytest.mark.timeout(1800, method="signal")
@@ -27,7 +30,7 @@ pytestmark = pytest.mark.timeout(1800, method="signal")
 DEADLINE_S = 400
 WORKERS = "app.kubernetes.io/component=worker"
 SERVER_POD = "loscar-server-0"
-TOKEN = ("--token-file", "/etc/loscar/token")
+WORKER_IMAGE = os.environ.get("LOSCAR_WORKER_IMAGE") or "loscar-worker"
 
 
 class Installation:
@@ -35,17 +38,14 @@ class Installation:
 
     def __init__(self, directory: Path) -> None:
         self.namespace = f"loscar-test-{secrets.token_hex(4)}"
+        self.clone = directory
         self._directory = shutil.copytree(ROOT / "deploy", directory / "deploy") / "kubernetes"
         for file in ("base/priority.yaml", "base/server.yaml"):
             self.edit(file, "loscar-server-first", self.namespace)
         self.edit("base/server.yaml", 'cpu: "1"', "cpu: 50m")
         self.edit("overlays/cpu/workers.yaml", r'(requests:\s+cpu:) "2"', r"\1 50m")
         self.edit("overlays/cpu/kustomization.yaml", "LOSCAR_THREADS=2", "LOSCAR_THREADS=1")
-        for role in ("server", "worker"):
-            image = os.environ.get(f"LOSCAR_{role.upper()}_IMAGE") or f"loscar-{role}"
-            # Kustomize repeats a tag that is part of newName if the name itself stays the same.
-            fields = re.sub(r":([\w.-]+)$", r'\n    newTag: "\1"', f"newName: {image}")
-            self.edit("overlays/cpu/kustomization.yaml", rf"newName: loscar-{role}\n.*", fields)
+        self.set_image(WORKER_IMAGE)
         self.set_workers(2)
         self.set_options(ROUNDS="1000000", SYNC_INTERVAL="1s", STEP_TIME="100ms")
 
@@ -60,6 +60,11 @@ class Installation:
             self.edit("base/options.env", rf"LOSCAR_{name}=.*\n|\Z", "")
             self.edit("base/options.env", r"\Z", f"LOSCAR_{name}={value}\n")
 
+    def set_image(self, image: str) -> None:
+        # Kustomize repeats a tag that is part of newName if the name itself stays the same.
+        fields = re.sub(r":([\w.-]+)$", r'\n    newTag: "\1"', f"newName: {image}")
+        self.edit("overlays/cpu/kustomization.yaml", r"newName: .*(\n +newTag: .*)?", fields)
+
     def set_workers(self, count: int) -> None:
         self.edit("overlays/cpu/workers.yaml", r"(completions|parallelism): \d+", rf"\1: {count}")
 
@@ -69,21 +74,20 @@ class Installation:
         assert result.returncode == 0 or not check, f"{' '.join(command)}\n{result.stderr}"
         return result.stdout
 
+    def create_namespace(self) -> None:
+        self.kubectl("create", "namespace", self.namespace)
+        self.kubectl("label", "namespace", self.namespace, "pod-security.kubernetes.io/enforce=restricted")
+
     def apply(self, overlay: str) -> None:
         self.kubectl("apply", "-k", str(self._directory / "overlays" / overlay))
 
-    def up(self, **settings: str) -> subprocess.CompletedProcess[str]:
-        """Run the script of `make up-kubernetes`."""
-        environment = {name: value for name, value in os.environ.items() if not name.startswith("LOSCAR_")}
-        command = [sys.executable, "-m", "loscar_deploy", "up-kubernetes", "cpu", self.namespace]
-        return subprocess.run(
-            command,
-            cwd=self._directory.parent,
-            env=environment | settings,
-            capture_output=True,
-            text=True,
-            timeout=DEADLINE_S,
-        )
+    def run_script(self, script: str) -> str:
+        """Run commands of the guide in the clone, which also stands for the home directory, and return their output."""
+        script = re.sub(r"(-n|namespace) loscar\b", rf"\1 {self.namespace}", script).replace("~/", "./")
+        command = ["bash", "-ec", script]
+        result = subprocess.run(command, cwd=self.clone, capture_output=True, text=True, timeout=DEADLINE_S)
+        assert result.returncode == 0, f"{script}\n{result.stdout}\n{result.stderr}"
+        return result.stdout
 
     def delete_workers(self) -> None:
         self.kubectl("delete", "job,statefulset", "--selector", WORKERS, "--cascade=foreground")
@@ -126,7 +130,7 @@ class Installation:
         expected = {f"loscar-worker-{index}": index for index in range(num_workers)}
 
         def current_round() -> int:
-            status = json.loads(self.on_server("loscar", "status", "--json", *TOKEN, check=False) or "{}")
+            status = json.loads(self.on_server("loscar", "status", "--json", check=False) or "{}")
             slots = {member["name"]: member["slot"] for member in status.get("members", [])}
             return int(status["round"]) if slots == expected and status["phase"] == "running" else 0
 
@@ -136,7 +140,7 @@ class Installation:
     def check_models(self, run_name: str, num_workers: int) -> None:
         """Check that every worker has saved the server's final model."""
         fetched = "/var/lib/loscar/checkpoints/model.safetensors"
-        self.on_server("loscar", "fetch", "--output", fetched, *TOKEN)
+        self.on_server("loscar", "fetch", "--output", fetched)
         expected = self.on_server("sha256sum", fetched).split()[0]
         files = [f".loscar/{run_name}/models/loscar-worker-{index}.safetensors" for index in range(num_workers)]
         assert self.on_server("sha256sum", *files).split()[::2] == [expected] * num_workers
@@ -144,7 +148,7 @@ class Installation:
 
 @pytest.fixture
 def installation(tmp_path: Path) -> Iterator[Installation]:
-    """Yield an installation with a namespace and a token, and remove it as the guide describes."""
+    """Yield an installation without a namespace, and remove all that the test creates."""
     if shutil.which("kubectl") is None:
         pytest.skip("no kubectl on this machine")
     command = ["kubectl", "get", "--raw", "/version", "--request-timeout", "20s"]
@@ -152,18 +156,15 @@ def installation(tmp_path: Path) -> Iterator[Installation]:
     if probe.returncode != 0:
         pytest.skip(f"kubectl reaches no cluster: {probe.stderr.strip()[-200:]}")
     created = Installation(tmp_path)
-    created.kubectl("create", "namespace", created.namespace)
-    try:
-        created.kubectl("label", "namespace", created.namespace, "pod-security.kubernetes.io/enforce=restricted")
-        created.kubectl("create", "secret", "generic", "loscar-token", f"--from-literal=token={secrets.token_hex(32)}")
-        yield created
-    finally:
-        created.delete_workers()
-        created.kubectl("delete", "namespace", created.namespace)
-        created.kubectl("delete", "priorityclass", created.namespace, "--ignore-not-found")
+    yield created
+    created.delete_workers()
+    created.kubectl("delete", "namespace", created.namespace, "--ignore-not-found")
+    created.kubectl("delete", "priorityclass", created.namespace, "--ignore-not-found")
 
 
 def test_job_ends_with_equal_models_after_deleted_pods_and_runs_again(installation: Installation) -> None:
+    installation.create_namespace()
+
     # With this limit, an index fails for good if a single deletion counts as a failure.
     installation.edit("base/workers.yaml", "backoffLimitPerIndex: 5", "backoffLimitPerIndex: 0")
     installation.set_options(NUM_PARTITIONS="2", PARTITION="by-label")
@@ -176,12 +177,11 @@ def test_job_ends_with_equal_models_after_deleted_pods_and_runs_again(installati
     installation.wait_for_training(2)
     assert "resuming run loscar" in installation.logs(SERVER_POD)
 
-    installation.on_server("loscar", "stop", *TOKEN)
+    installation.on_server("loscar", "stop")
     completion = ("wait", "job/loscar-worker", "--for", "condition=Complete", "--timeout", f"{DEADLINE_S - 10}s")
     installation.kubectl(*completion)
     installation.check_models("loscar", 2)
 
-    installation.edit("base/workers.yaml", "backoffLimitPerIndex: 0", "backoffLimitPerIndex: 5")
     installation.set_options(RUN_NAME="second", ROUNDS="10")
     installation.delete_workers()
     installation.apply("cpu")
@@ -190,6 +190,8 @@ def test_job_ends_with_equal_models_after_deleted_pods_and_runs_again(installati
 
 
 def test_spot_workers_survive_evictions_and_scaling_and_idle_at_the_end(installation: Installation) -> None:
+    installation.create_namespace()
+
     # The server cannot start with this option. Correcting it must be enough.
     installation.set_options(DENSITY="7")
     installation.set_workers(1)
@@ -211,7 +213,7 @@ def test_spot_workers_survive_evictions_and_scaling_and_idle_at_the_end(installa
         installation.apply("cpu-spot")
         installation.wait_for_training(count)
 
-    installation.on_server("loscar", "stop", *TOKEN)
+    installation.on_server("loscar", "stop")
     for index in range(2):
         installation.wait_for_worker(index, "final model is in")
     installation.check_models("loscar", 2)
@@ -220,28 +222,36 @@ def test_spot_workers_survive_evictions_and_scaling_and_idle_at_the_end(installa
         assert (list(container["state"]), container["restartCount"]) == (["running"], 0)
 
 
-def test_script_is_uploaded_and_its_output_is_downloaded(installation: Installation, tmp_path: Path) -> None:
-    installation.set_options(ROUNDS="", SYNC_INTERVAL="", STEP_TIME="")
-    project = write_project(tmp_path / "project")
-    failed = installation.up(LOSCAR_PROJECT=str(project), LOSCAR_COMMAND="python trian.py")
-    assert (failed.returncode, "can't open file" in failed.stdout + failed.stderr) == (2, True), (
-        failed.stdout + failed.stderr
-    )
-    result = installation.up(
-        LOSCAR_PROJECT=str(project), LOSCAR_COMMAND=COMMAND, LOSCAR_LINK="200ms", LOSCAR_MIN_WORKERS="2"
-    )
-    assert result.returncode == 0, result.stdout + result.stderr
-    assert result.stdout.count("% of the batches") == 2
-    assert (project / "out/model.pt").exists()
-    assert len(list(project.glob(".loscar/*/report.html"))) == 1
+def test_guide_trains_a_script_once_the_image_has_its_project(installation: Installation) -> None:
+    start, follow, download, clean_up = guide_scripts("clusters.md", "Kubernetes")
+    installation.set_options(ROUNDS="", SYNC_INTERVAL="", STEP_TIME="", COMMAND=COMMAND, MIN_WORKERS="2", LINK="200ms")
+    installation.run_script(start)
+    installation.wait_for_worker(1, "LOSCAR_COMMAND needs a project, but the image has none")
+    installation.kubectl("wait", "job/loscar-worker", "--for", "condition=Failed", "--timeout", f"{DEADLINE_S - 10}s")
+    assert len(installation.worker_pods()) == 2, "the Job has retried a permanent error"
 
+    # The worker's image exists already, so the guide's first command is left out.
+    write_project(installation.clone / "my-project")
+    image = re.sub(r"(:[\w.-]+)?$", f":{installation.namespace}", WORKER_IMAGE, count=1)
+    (build,) = guide_scripts("clusters.md", "Build an image with your project")
+    build = build.partition("\n")[2].replace("IMAGE", image)
+    build = build.replace("docker build", f"docker build --build-arg WORKER_IMAGE={WORKER_IMAGE}")
+    installation.run_script(build.replace("docker push", os.environ.get("LOSCAR_PUSH") or "docker push"))
+    installation.run_script(f"docker rmi {image}")
+    installation.set_image(image)
+    installation.delete_workers()
+    installation.apply("cpu")
 
-def test_run_goes_on_after_the_script_of_another_worker_has_failed(installation: Installation, tmp_path: Path) -> None:
-    installation.set_options(ROUNDS="", SYNC_INTERVAL="", STEP_TIME="")
-    script = write_project(tmp_path / "project") / "train.py"
-    failure = "    assert batch < 50 or os.getcwd() == '/project'\n"
-    script.write_text(script.read_text().replace("    optimizer.step()", f"{failure}    optimizer.step()"))
-    result = installation.up(LOSCAR_PROJECT=str(script.parent), LOSCAR_COMMAND=COMMAND, LOSCAR_MIN_WORKERS="2")
-    assert result.returncode == 0, result.stdout + result.stderr
-    assert "loscar-worker-1 has failed, and the other workers train on" in result.stderr
-    assert (script.parent / "out/model.pt").exists()
+    installation.wait_for_worker(0, "joined run")
+    server_log, status, script_output = map(installation.run_script, follow.splitlines())
+    assert "Dashboard: http://127.0.0.1:8080/#token=" in server_log
+    assert status.startswith("run loscar")
+    assert script_output.count("% of the batches") == 2, script_output
+    with_token = "LOSCAR_TOKEN=$(cut -d/ -f4 .loscar/join-url | cut -d. -f2-) loscar status 127.0.0.1:50051"
+    assert "TLS" in installation.on_server("sh", "-c", f"{with_token} 2>&1", check=False), "the server requires TLS"
+
+    installation.run_script(download)
+    saved = dict(torch.load(installation.clone / "out/model.pt"))
+    torch.testing.assert_close(saved, load_file(installation.clone / "run/model.safetensors"), rtol=0, atol=0)
+    assert (installation.clone / "run/report.html").exists()
+    installation.run_script(clean_up)

@@ -8,7 +8,6 @@ import itertools
 import os
 import re
 import secrets
-import shlex
 import shutil
 import subprocess
 import sys
@@ -25,7 +24,7 @@ ROOT = Path(__file__).resolve().parents[3]
 SERVER_IMAGE = "loscar-server:test"
 WORKER_IMAGE = "loscar-worker:test"
 SCRIPTS_VARIABLE = "LOSCAR_ENGINE_SCRIPTS"
-"""Environment variable naming a directory with start-engine.sh, and with nfq_delay.py, which delays packets."""
+"""Environment variable naming a directory with start-engine.sh."""
 BASE_IMAGE_VARIABLE = "LOSCAR_BASE_IMAGE"
 """Environment variable naming a base image to use in place of the Dockerfile's default."""
 COMMAND_TIMEOUT_S = 240.0
@@ -105,12 +104,10 @@ class Engine:
     Attributes:
         compose: Command that runs Compose v2 or 1.29.
         base_image: Image to build on, or None for the Dockerfile's default.
-        delay_script: Program that delays packets, or None if it is not available.
     """
 
     compose: tuple[str, ...]
     base_image: str | None
-    delay_script: Path | None
 
     @classmethod
     def find(cls) -> Engine:
@@ -135,12 +132,7 @@ class Engine:
             compose = cls._find_compose()
         if compose is None:
             raise EngineUnavailableError("the engine was started, but it does not respond")
-        delay_script = None if scripts is None else scripts / "nfq_delay.py"
-        return cls(
-            compose,
-            os.environ.get(BASE_IMAGE_VARIABLE) or None,
-            delay_script if delay_script is not None and delay_script.is_file() else None,
-        )
+        return cls(compose, os.environ.get(BASE_IMAGE_VARIABLE) or None)
 
     @staticmethod
     def _find_compose() -> tuple[str, ...] | None:
@@ -206,7 +198,7 @@ def process_name(pid: int) -> str | None:
 
 
 def remove_orphans() -> None:
-    """Remove the containers, networks, volumes and packet rules that killed test processes left behind."""
+    """Remove the containers, networks and volumes that killed test processes left behind."""
     for kind, name, remove in (
         ("container", "{{.Names}}", ("rm", "-f", "-v")),
         ("network", "{{.Name}}", ("rm",)),
@@ -216,17 +208,6 @@ def remove_orphans() -> None:
         for resource in call("docker", kind, "ls", *options, "--format", name, check=False).stdout.split():
             if is_orphaned(resource):
                 call("docker", kind, *remove, resource, check=False)
-    remove_orphaned_rules()
-
-
-def remove_orphaned_rules() -> None:
-    """Remove the packet rules of dead test processes, which would affect new containers with the same addresses."""
-    if shutil.which("iptables") is None:
-        return
-    for line in call("iptables", "-w", "-S", "DOCKER-USER", check=False).stdout.splitlines():
-        words = shlex.split(line)
-        if "--comment" in words and is_orphaned(words[words.index("--comment") + 1]):
-            call("iptables", "-w", "-D", *words[1:], check=False)
 
 
 def is_orphaned(name: str) -> bool:

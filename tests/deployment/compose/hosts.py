@@ -73,8 +73,7 @@ class Host(Deployment):
 
     def start_engine(self) -> None:
         # The images are in memory, where they load much faster and vanish with the host. Three hosts take 6 GB.
-        options = f"--data-root /run/engine --insecure-registry {SUBNET}.0/24"
-        self.run(f"setsid dockerd {options} >>{self._directory}/engine.log 2>&1 </dev/null &")
+        self.run(f"setsid dockerd --data-root /run/engine >>{self._directory}/engine.log 2>&1 </dev/null &")
         wait_until(lambda: call(*self.docker, "info", check=False).returncode == 0, f"{self.name}'s engine starts")
 
     def restart_engine(self) -> None:
@@ -96,7 +95,6 @@ class Host(Deployment):
         shutil.copytree(
             ROOT / "deploy", self.home / "loscar/deploy", ignore=shutil.ignore_patterns(".loscar", "join-url")
         )
-        shutil.copy(ROOT / "Makefile", self.home / "loscar")
 
     def running(self, service: str) -> str | None:
         listed = call(*self.docker, "ps", "--quiet", "--filter", f"name=loscar[-_]{service}", check=False)

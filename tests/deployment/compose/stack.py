@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
 import os
 import queue
@@ -11,7 +10,7 @@ import signal
 import subprocess
 import tempfile
 import threading
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -57,11 +56,6 @@ def output_of(process: Process, status: int = 0) -> str:
     """Wait until a process has exited with `status`, and return all of its output."""
     assert process.wait(DEADLINE_S) == status, process.out + process.err
     return process.out + process.err
-
-
-def address_of(container: str) -> str:
-    [network] = inspect(container)["NetworkSettings"]["Networks"].values()
-    return str(network["IPAddress"])
 
 
 class StatusStream:
@@ -257,21 +251,3 @@ class Stack(Deployment):
 
 def member(status: Mapping[str, Any], name: str) -> dict[str, Any] | None:
     return next((m for m in status["members"] if m["name"] == name), None)
-
-
-@contextlib.contextmanager
-def packet_rules(*rules: Sequence[str]) -> Iterator[None]:
-    """Temporarily insert iptables rules for the traffic between containers.
-
-    Each rule has a name as its comment, so that `remove_orphans` can find the rules of a killed process.
-    """
-    added = []
-    owner = ("-m", "comment", "--comment", new_name())
-    try:
-        for rule in rules:
-            call("iptables", "-w", "-I", "DOCKER-USER", *owner, *rule)
-            added.append((*owner, *rule))
-        yield
-    finally:
-        for rule in added:
-            call("iptables", "-w", "-D", "DOCKER-USER", *rule, check=False)

@@ -78,29 +78,12 @@ def test_images_have_a_non_root_user_and_the_server_has_a_health_check() -> None
     ("image", "options", "command", "status", "cause"),
     [
         pytest.param(
-            SERVER_IMAGE, (), "server --listen 0.0.0.0:50051 --token-file /etc/hostname "
-            "--tls-cert /none.pem --tls-key /none-key.pem",
-            3, "/none-key.pem: No such file or directory", id="no certificate",
-        ),
-        pytest.param(
-            SERVER_IMAGE, (), "server --listen 0.0.0.0:50051 --token-file /etc/hostname",
-            3, "0.0.0.0 can be reached from outside", id="no TLS",
-        ),
-        pytest.param(
             SERVER_IMAGE, ("--tmpfs", "/mnt:ro"), "server --checkpoint-dir /mnt/checkpoints",
             3, "checkpoints in /mnt/checkpoints: Read-only file system", id="read-only checkpoint volume",
         ),
         pytest.param(
             WORKER_IMAGE, ("-e", "LOSCAR_SAVE_MODEL=/srv/model"), "join --task digits",
             3, "/srv", id="read-only model directory",
-        ),
-        pytest.param(
-            WORKER_IMAGE, ("-e", "LOSCAR_JOIN=127.0.0.1:9"), "join --task digits --connect-timeout 2s",
-            4, "no server at 127.0.0.1:9 within 2 s", id="no server",
-        ),
-        pytest.param(
-            WORKER_IMAGE, (), "join --task digits --tls-ca /none.pem",
-            3, "--tls-ca /none.pem: No such file", id="no CA certificate",
         ),
     ],
 )  # fmt: skip

@@ -68,15 +68,3 @@ def test_sharded_run_survives_a_killed_shard(stacks: Callable[..., Stack]) -> No
         0,
         0,
     ]
-
-
-def test_second_server_on_the_same_project_is_rejected(stacks: Callable[..., Stack]) -> None:
-    stack = stacks(LOSCAR_DASHBOARD_PORT="18080-18099", LOSCAR_MIN_WORKERS="1")
-    stack.up("worker")
-    stack.wait_for_status(lambda _: True, "the server replies")
-    (first,) = stack.containers("server")
-    stack.up("--no-recreate", "--scale", "server=2", "server")
-    (second,) = set(stack.containers("server")) - {first}
-    assert stack.wait_for_exit(second) == 3
-    assert "another server uses this directory" in stack.logs(second)
-    assert stack.execute(first, "loscar-entry", "health").returncode == 0

@@ -13,11 +13,12 @@ from typing import Any
 
 import pytest
 import torch
-from engine import BUILD_TIMEOUT_S, DEADLINE_S, ROOT, SERVER_IMAGE, WORKER_IMAGE, Engine, call, wait_until
+from doc_pages import guide_scripts
+from engine import DEADLINE_S, SERVER_IMAGE, WORKER_IMAGE, Engine, call, wait_until
 from hosts import Host, Hosts
 from processes import Process, Processes
 from safetensors.torch import load_file
-from stack import member, output_of
+from stack import output_of
 from tun_network import ROUND_TRIP_S
 from user_project import COMMAND, NUM_BATCHES, write_project
 
@@ -25,6 +26,7 @@ pytestmark = pytest.mark.timeout(1500, method="signal")
 
 OUTAGE_S = 30
 IMAGES = {"LOSCAR_SERVER_IMAGE": SERVER_IMAGE, "LOSCAR_WORKER_IMAGE": WORKER_IMAGE}
+PROJECT_IMAGE = "my-project:1"
 HUB_STATE = "loscar/deploy/compose/demo/.loscar"
 OLD_CPU = "ATEN_CPU_CAPABILITY=default ONEDNN_MAX_CPU_ISA=SSE41 MKL_ENABLE_INSTRUCTIONS=SSE4_2"
 """Variables that restrict PyTorch and its math libraries to SSE instructions."""
@@ -48,23 +50,23 @@ def hosts(all_hosts: Hosts) -> Iterator[Hosts]:
         host.reset()
 
 
-def guide_blocks(page: str, heading: str) -> list[str]:
-    """Return each console block of a guide's section as a shell script that runs the tests' training command."""
-    text = (ROOT / "docs/guides" / page).read_text(encoding="utf-8")
-    section = text.partition(f"\n## {heading}\n")[2].partition("\n## ")[0].replace("python train.py", COMMAND)
-    blocks = re.findall(r"^```console\n(.*?)^```$", section, re.MULTILINE | re.DOTALL)
-    return [re.sub(r"^\$ ", "", block, flags=re.MULTILINE) for block in blocks]
+def build_project_image(processes: Processes, host: Host) -> None:
+    """Build `PROJECT_IMAGE` from the host's project by the guide's command, on the worker's image of the tests."""
+    (script,) = guide_scripts("clusters.md", "Build an image with your project")
+    (build,) = (line for line in script.splitlines() if "project.Dockerfile" in line)
+    host.run(f"docker tag {WORKER_IMAGE} loscar-worker")
+    output_of(host.start(processes, build.replace("IMAGE", PROJECT_IMAGE)))
 
 
-def start_block(processes: Processes, host: Host, hub: Host, *, then: str = "") -> Process:
+def start_block(processes: Processes, host: Host, hub: Host, *, then: str = "", **settings: str) -> Process:
     """Run the commands that the Compose guide has for `host`, followed by `then`."""
-    blocks = guide_blocks("docker-compose.md", "Run on three machines")
+    blocks = guide_scripts("docker-compose.md", "Run on three machines")
     (script,) = (block for block in blocks if block.startswith(f"# on {host.name}\n"))
+    script = script.replace("python train.py", COMMAND)
     script = script.replace("HOST", hub.address).replace("compose.gpu.yaml", "compose.worker.yaml")  # No GPU is needed.
     script = (script + then).replace("docker compose", " ".join(Engine.find().compose))
-    scp = f'scp() {{ to={hub.home.parents[1]}/${{2/:/\\/home\\/}}; [ ! -d "$to" ] || cp "$1" "$to"; }}\n'
-    threads = {} if host is hub else {"LOSCAR_THREADS": "1"}
-    return host.start(processes, scp + script, **IMAGES, **threads)
+    scp = f'scp() {{ cp "$1" {hub.home.parents[1]}/${{2/:/\\/home\\/}}; }}\n'
+    return host.start(processes, scp + script, **IMAGES | settings, LOSCAR_THREADS="1")
 
 
 def guard_secrets(hosts: Hosts, state_dir: Path) -> str:
@@ -136,41 +138,25 @@ def assert_true_summary(output: str, projects: dict[str, Path]) -> None:
 # --- Compose ---
 
 
-def test_guide_trains_on_two_engines_across_a_restart_of_the_servers(hosts: Hosts, processes: Processes) -> None:
-    """The second worker runs on the hub without Docker, and with the instruction set of an old CPU."""
-    hub, gpu = hosts.get("hub", SERVER_IMAGE), hosts.get("gpu", WORKER_IMAGE)
-    projects = {host.name: write_project(host.home / "my-project", is_slow=True) for host in (hub, gpu)}
-    output_of(start_block(processes, hub, hub))
-    token = guard_secrets(hosts, hub.home / HUB_STATE)
-    path = f"PATH={Path(sys.executable).parent}:$PATH PYTHONPATH=$(echo $PWD/*.whl)"
-    native = f"cd ~/my-project; {path} {OLD_CPU} loscar join @$HOME/{HUB_STATE}/join-url -- {COMMAND}"
-    workers = [start_block(processes, gpu, hub), hub.start(processes, native)]
-    assert member(wait_for_training(hub, 2), "gpu")["rtt_s"] >= ROUND_TRIP_S
-
-    restart_server_engine(hub)
-    for project in projects.values():
-        (project / "slow").unlink()
-    outputs = [output_of(worker) for worker in workers]
-    wait_until((hub.home / HUB_STATE / "run-1/report.html").exists, "the server writes its report")
-    assert_one_model(hub.home / HUB_STATE / "run-1", list(projects.values()))
-    assert_true_summary(outputs[0], projects)
-    assert not hosts.network.leaked
-    for host in (hub, gpu):
-        assert token not in host.logs() + host.run("docker inspect $(docker ps -aq)")
-
-
-@pytest.mark.parametrize("cut", ["box", "gpu"], ids=["other worker cut off", "main worker cut off"])
-def test_guide_trains_on_three_engines_across_outages(cut: str, hosts: Hosts, processes: Processes) -> None:
+def test_compose_trains_on_three_engines_across_outages(hosts: Hosts, processes: Processes) -> None:
+    """`gpu` mounts the project, and `box` has it in its image. `hub` trains without Docker, as an old CPU would."""
     hub = hosts.get("hub", SERVER_IMAGE)
-    machines = [hosts.get(name, WORKER_IMAGE) for name in ("gpu", "box")]
-    projects = {host.name: write_project(host.home / "my-project", is_slow=True) for host in machines}
+    gpu, box = (hosts.get(name, WORKER_IMAGE) for name in ("gpu", "box"))
+    projects = {host.name: write_project(host.home / "my-project", is_slow=True) for host in (hub, gpu, box)}
+    build_project_image(processes, box)
+    box.run("rm -r ~/my-project/*")
+
     server = start_block(processes, hub, hub, then="docker compose logs --follow server")
     server.wait_for_output("Dashboard:", DEADLINE_S)
-    guard_secrets(hosts, hub.home / HUB_STATE)
-    workers = [start_block(processes, host, hub) for host in machines]
+    token = guard_secrets(hosts, hub.home / HUB_STATE)
+    workers = [start_block(processes, gpu, hub), start_block(processes, box, hub, LOSCAR_WORKER_IMAGE=PROJECT_IMAGE)]
     assert all(worker["rtt_s"] >= ROUND_TRIP_S for worker in wait_for_training(hub, 2)["members"])
+    path = f"PATH={Path(sys.executable).parent}:$PATH PYTHONPATH=$(echo $PWD/*.whl)"
+    native = f"cd ~/my-project; {path} {OLD_CPU} loscar join @$HOME/{HUB_STATE}/join-url -- {COMMAND}"
+    workers.append(hub.start(processes, native))
+    wait_for_training(hub, 3)
 
-    cut_off_worker(hosts, hub, hosts.get(cut))
+    cut_off_worker(hosts, hub, gpu)
     restart_server_engine(hub)
     dashboard = hub.run(f"docker port {hub.running('server')} 8080").strip()
     assert f"http://{dashboard}/#token=" in server.out
@@ -181,97 +167,82 @@ def test_guide_trains_on_three_engines_across_outages(cut: str, hosts: Hosts, pr
     wait_until(lambda: "report are in deploy/compose/demo/.loscar/run-1" in hub.logs(), "the server names its results")
     assert_one_model(hub.home / HUB_STATE / "run-1", list(projects.values()))
     assert not hosts.network.leaked
+    for host in (hub, gpu):
+        assert token not in host.logs() + host.run("docker inspect $(docker ps -aq)")
 
 
 # --- Swarm ---
 
 
-def form_swarm(manager: Host, *nodes: Host) -> None:
-    manager.run(f"docker swarm init --advertise-addr {manager.address}")
+def add_node(manager: Host, node: Host) -> None:
     token = manager.run("docker swarm join-token --quiet worker").strip()
-    for node in nodes:
-        node.run(f"docker swarm join --token {token} {manager.address}")
+    node.run(f"docker swarm join --token {token} {manager.address}")
 
 
-def up_swarm(processes: Processes, manager: Host, settings: str = "") -> Process:
-    """Run the guide's command, without a registry unless `settings` name one."""
-    script = guide_blocks("clusters.md", "Docker Swarm")[0].strip()
-    return manager.start(processes, f"{script} LOSCAR_REGISTRY= {settings}", **IMAGES, LOSCAR_THREADS="1")
+def read_swarm_guide(image: str, command: str) -> list[str]:
+    """Return the guide's scripts that start, follow and remove a stack."""
+    scripts = guide_scripts("clusters.md", "Docker Swarm")
+    return [re.sub(r"\bIMAGE", image, script).replace("python train.py", command) for script in scripts]
 
 
-def downloaded_project(node: Host) -> Path:
-    volume = node.run("docker volume inspect --format '{{.Mountpoint}}' loscar_projects").strip()
-    (project,) = Path(f"{node.root}{volume}").iterdir()
-    return project
+def wait_for_log(node: Host, pattern: str) -> None:
+    wait_until(lambda: re.search(pattern, node.logs()), f"a container on {node.name} logs {pattern!r}")
 
 
-def test_swarm_trains_a_script_on_three_nodes_and_then_its_next_version(hosts: Hosts, processes: Processes) -> None:
-    hub = hosts.get("hub", SERVER_IMAGE, WORKER_IMAGE)
-    nodes = [hosts.get(name, WORKER_IMAGE) for name in ("gpu", "box")]
-    form_swarm(hub, *nodes)
-    project = write_project(hub.home / "my-project")
-    for run_name, width in (("run-1", 32), ("run-2", 40)):
-        up = up_swarm(processes, hub)
-        up.wait_for_output("Deploying", DEADLINE_S)
-        token = guard_secrets(hosts, project / ".loscar")
-        output = output_of(up)
-        assert f"Report: /mnt/my-project/.loscar/{run_name}/report.html" in output
-        wait_until(lambda: not any(node.running("worker") for node in nodes), "all workers end")
-        projects = {"worker-1": project} | {node.name: downloaded_project(node) for node in nodes}
-        assert_one_model(project / ".loscar" / run_name, list(projects.values()))
-        assert_true_summary(output, projects)
-        assert len(torch.load(project / "out/model.pt")["0.bias"]) == width
-        shutil.rmtree(project / "out")
-        script = project / "train.py"
-        script.write_text(script.read_text().replace("from widths import HIDDEN", "HIDDEN = 40"))
-    assert token not in hub.logs() + hub.run("docker service inspect $(docker service ls -q)")
-    assert not hosts.network.leaked
-    output_of(hub.start(processes, "make down-swarm"))
-    assert not hub.run("docker service ls -q; docker secret ls -q")
+def worker_directory(node: Host) -> Path:
+    """Return the directory in which the script of a node's worker runs."""
+    template = '{{range .Mounts}}{{if eq .Destination "/project"}}{{.Source}}{{end}}{{end}}'
+    volume = node.run(f"docker inspect --format '{template}' {node.running('worker')}").strip()
+    return Path(f"{node.root}{volume}")
 
 
-def test_swarm_survives_an_outage_and_a_restart_of_the_managers_engine(hosts: Hosts, processes: Processes) -> None:
-    hub, node = hosts.get("hub", SERVER_IMAGE, WORKER_IMAGE), hosts.get("gpu", WORKER_IMAGE)
-    form_swarm(hub, node)
-    project = write_project(hub.home / "my-project", is_slow=True)
-    up = up_swarm(processes, hub)
+def test_swarm_trains_across_outages_and_refuses_another_project(hosts: Hosts, processes: Processes) -> None:
+    hub, gpu, box = (hosts.get(name, WORKER_IMAGE) for name in ("hub", "gpu", "box"))
+    for host in (hub, gpu, box):
+        project = write_project(host.home / "my-project", is_slow=True)
+        (project / ".loscar").mkdir()
+        (project / ".loscar/join-url").write_text(f"a secret of {host.name}, which no image may hold")
+        (project / "config.yaml").write_text("old" if host is box else "new")
+        build_project_image(processes, host)
+    hub.run(f"docker swarm init --advertise-addr {hub.address}")
+    add_node(hub, gpu)
+
+    start, follow, remove = read_swarm_guide(PROJECT_IMAGE, COMMAND)
+    output_of(hub.start(processes, start, LOSCAR_THREADS="1"))
+    results = hub.home / "first-run"
+    token = guard_secrets(hosts, results / ".loscar")
     wait_for_training(hub, 2)
-    containers = hub.run("docker ps -q")
-    assert "The run is in progress" in output_of(up_swarm(processes, hub, "ARGS=--detach"))
-    cut_off_worker(hosts, hub, node)
-    assert hub.run("docker ps -q") == containers, "repeating the command has replaced a container"
+    add_node(hub, box)
+    wait_for_log(box, r"project is \w+ in this worker, but \w+ in the run")
+    box.run("docker swarm leave")
+
+    cut_off_worker(hosts, hub, gpu)
     restart_server_engine(hub)
-    projects = [project, downloaded_project(node)]
+    following = hub.start(processes, follow)
+    projects = [results, worker_directory(gpu)]
     for directory in projects:
         (directory / "slow").unlink()
-    assert "run-1/report.html" in output_of(up)
-    wait_until(lambda: not node.running("worker"), "the other worker ends")
-    assert_one_model(project / ".loscar/run-1", projects)
+    following.wait_for_output("% of the batches", DEADLINE_S)
+    assert "Dashboard: https://127.0.0.1:8080/#token=" in following.out + following.err
+    wait_until(lambda: not (hub.running("main") or gpu.running("worker")), "both workers end")
+    wait_until((results / ".loscar/loscar/report.html").exists, "the server writes its report")
+    assert_one_model(results / ".loscar/loscar", projects)
+    assert token not in hub.logs() + hub.run("docker service inspect $(docker service ls -q)")
+    assert not hosts.network.leaked
+
+    output_of(hub.start(processes, remove))
+    assert not hub.run("docker service ls -q; docker secret ls -q")
+    wait_until(lambda: not projects[1].exists(), "the other node deletes its copy of the project")
 
 
-def test_swarm_shows_the_error_of_a_script_on_another_node(hosts: Hosts, processes: Processes) -> None:
-    hub = hosts.get("hub", SERVER_IMAGE, WORKER_IMAGE)
-    script = write_project(hub.home / "my-project") / "train.py"
-    assert "docker swarm init" in output_of(up_swarm(processes, hub), status=2)
-    form_swarm(hub, hosts.get("gpu", WORKER_IMAGE))
-    script.write_text(f"import os; assert os.getcwd() == '/project', 'no data here'\n{script.read_text()}")
-    output = output_of(up_swarm(processes, hub), status=2)
-    assert "AssertionError: no data here" in output
-    assert "the worker on gpu has failed" in output
-    assert not hub.run("docker service ls -q")
+def test_swarm_explains_a_missing_or_wrong_secret(hosts: Hosts, processes: Processes) -> None:
+    hub, gpu = (hosts.get(name, WORKER_IMAGE) for name in ("hub", "gpu"))
+    hub.run(f"docker swarm init --advertise-addr {hub.address}")
+    add_node(hub, gpu)
+    *settings, write_secret, deploy = read_swarm_guide(WORKER_IMAGE, "")[0].splitlines()
+    without_secret = hub.start(processes, "\n".join([*settings, deploy]))
+    assert "first-run/.loscar/join-url: no such file" in output_of(without_secret, status=1)
 
-
-def test_swarm_node_without_the_image_gets_it_from_a_registry(hosts: Hosts, processes: Processes) -> None:
-    hub = hosts.get("hub", SERVER_IMAGE, WORKER_IMAGE)
-    form_swarm(hub, hosts.get("gpu", WORKER_IMAGE))
-    write_project(hub.home / "my-project")
-    hub.run(f"printf 'FROM {WORKER_IMAGE}\\nRUN touch /tmp/mine' | docker build --tag mine -")
-    assert "docker save mine" in output_of(up_swarm(processes, hub, "LOSCAR_WORKER_IMAGE=mine"), status=2)
-    if shutil.which("docker-registry") is None:
-        pytest.skip("docker-registry is not installed")
-    configuration = "{version: 0.1, storage: {filesystem: {rootdirectory: /mnt/registry}}, http: {addr: ':5000'}}"
-    (hub.home / "registry.yaml").write_text(configuration)
-    hub.start(processes, "docker-registry serve ~/registry.yaml").wait_for_output("listening on")
-    up = up_swarm(processes, hub, f"LOSCAR_WORKER_IMAGE=mine LOSCAR_REGISTRY={hub.address}:5000/me")
-    up.wait_for_output("Deploying", BUILD_TIMEOUT_S)  # The push compresses all of PyTorch.
-    assert output_of(up).count("% of the batches") == 2
+    # The server replaces a key that is lost, and the join URL then belongs to no server.
+    output_of(hub.start(processes, "\n".join([*settings, write_secret, "rm ~/first-run/.loscar/*.pem", deploy])))
+    wait_for_log(gpu, "has a certificate that does not match the join URL")

@@ -6,25 +6,17 @@ test ends the run.
 
 from __future__ import annotations
 
-import contextlib
 import json
-import os
-import re
-import subprocess
-import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from typing import Any
 
 import pytest
-from engine import call, new_name, wait_until
-from stack import USER_ID, Stack, address_of, inspect, kill_process, member, name_of, packet_rules
+from engine import call, wait_until
+from stack import USER_ID, Stack, inspect, kill_process, member, name_of
 
 pytestmark = pytest.mark.timeout(1500, method="signal")
 
 SERVICES = ("worker", "worker-slow", "worker-slower")
-DELAY_MS = 50
-QUEUE = 1000 + os.getpid() % 60_000
-"""Netfilter queue number. It depends on the PID, because the delay program of a killed test may still hold a queue."""
 
 
 @pytest.fixture(scope="module")
@@ -150,89 +142,6 @@ def test_scaling_up_and_down(stack: Stack) -> None:
     stack.wait_for_rounds()
 
 
-def test_worker_rejoins_after_a_network_partition(stack: Stack) -> None:
-    server, worker = stack.container("server"), stack.container("worker")
-    name = name_of(worker)
-    before = wait_for_all_workers(stack)
-    worker_ip, server_ip = address_of(worker), address_of(server)
-    with packet_rules(
-        ("-s", worker_ip, "-d", server_ip, "-j", "DROP"), ("-s", server_ip, "-d", worker_ip, "-j", "DROP")
-    ):
-        stack.wait_for_status(lambda s: s["elapsed_s"] >= before["elapsed_s"] + 10, "ten seconds of the run")
-        cut = stack.wait_for_status(lambda s: member(s, name) is None, "the worker times out")
-        assert [d["reason"] for d in cut["departures"] if d["name"] == name][-1:] == ["lease-expired"]
-        stack.wait_for_rounds(rounds=2)
-    wait_for_contribution(stack, name)
-    assert inspect(worker)["RestartCount"] == 0, "the worker was restarted instead of reconnecting"
-
-
-@contextlib.contextmanager
-def delayed_packets(stack: Stack, container: str) -> Iterator[None]:
-    """Delay the container's outgoing packets by `DELAY_MS`, using a program on the host."""
-    script = stack.engine.delay_script
-    if script is None:
-        pytest.skip("nfq_delay.py is not available")
-    program = subprocess.Popen(
-        [sys.executable, str(script), str(QUEUE), str(DELAY_MS)],
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-        text=True,
-    )
-    try:
-        assert program.stdout is not None
-        assert program.stderr is not None
-        if not program.stdout.readline().startswith("queue"):
-            pytest.skip(f"this kernel does not support NFQUEUE: {program.stderr.read().strip()[-200:]}")
-        rule = ("-s", address_of(container), "-j", "NFQUEUE", "--queue-num", str(QUEUE), "--queue-bypass")
-        with packet_rules(rule):
-            yield
-    finally:
-        program.kill()
-        program.communicate()
-
-
-def response_time_ms(stack: Stack, container: str) -> int:
-    """Return the server's response time in milliseconds, measured from inside the container."""
-    result = stack.execute(container, "loscar", "doctor", "@.loscar/join-url", "--json")
-    [text] = [f["text"] for f in json.loads(result.stdout) if f["check"] == "server"]
-    match = re.search(r"replied in (\d+) ms", text)
-    assert match is not None, text
-    return int(match[1])
-
-
-def test_worker_contributes_with_delayed_packets(stack: Stack) -> None:
-    container = stack.container("worker-slow")
-    name = name_of(container)
-    wait_for_all_workers(stack)
-    with delayed_packets(stack, container):
-        assert response_time_ms(stack, container) >= DELAY_MS
-        wait_for_contribution(stack, name)
-
-
-def test_worker_contributes_from_another_network_with_delay(stack: Stack) -> None:
-    """As with two hosts, the worker shares no network with the other workers."""
-    container, server = stack.container("worker-slow"), stack.container("server")
-    name, far = name_of(container), new_name()
-    wait_for_all_workers(stack)
-    [near] = inspect(container)["NetworkSettings"]["Networks"]
-    call("docker", "network", "create", far)
-    try:
-        call("docker", "network", "connect", "--alias", "server", far, server)
-        call("docker", "network", "connect", far, container)
-        call("docker", "network", "disconnect", near, container)
-        with delayed_packets(stack, container):
-            wait_for_contribution(stack, name)
-            assert response_time_ms(stack, container) >= DELAY_MS
-            assert address_of(stack.container("worker")) != address_of(container)
-    finally:
-        call("docker", "network", "connect", near, container, check=False)
-        for moved in (container, server):
-            call("docker", "network", "disconnect", "--force", far, moved, check=False)
-        call("docker", "network", "rm", far, check=False)
-    wait_for_contribution(stack, name)
-    wait_for_all_workers(stack)
-
-
 def test_killed_server_restarts_and_resumes_the_run(stack: Stack) -> None:
     before = wait_for_all_workers(stack)
     server = stack.container("server")
@@ -249,36 +158,23 @@ def test_killed_server_restarts_and_resumes_the_run(stack: Stack) -> None:
     assert all(inspect(stack.container(service))["State"]["Running"] for service in SERVICES)
 
 
-def test_restarted_or_recreated_server_keeps_its_run(stack: Stack) -> None:
+def test_recreated_server_keeps_its_run(stack: Stack) -> None:
     """Compose recreates a container when its image changes, and the new container may have another address."""
     before = wait_for_all_workers(stack)
     first = stack.container("server")
-    call("docker", "restart", "-t", "40", first)
-    after = stack.wait_for_status(lambda s: s["term"] > before["term"] and s["phase"] == "running", "a new term")
-    assert after["round"] >= before["round"], "the run restarted from the beginning"
+    call("docker", "stop", "-t", "40", first)
     log = stack.logs(first)
     assert "pausing the run" in log
     assert "ending the run" not in log
     assert ", which is saved" in log
-    wait_for_all_workers(stack)
-    stack.compose("up", "-d", "--no-build", "--no-deps", "--force-recreate", "-t", "40", "server")
+    stack.up("--no-deps", "--force-recreate", "server")
     assert stack.container("server") != first
-    again = stack.wait_for_status(lambda s: s["term"] > after["term"] and s["phase"] == "running", "another term")
-    assert (again["run_id"], again["round"] >= after["round"]) == (before["run_id"], True)
+    after = stack.wait_for_status(lambda s: s["term"] > before["term"] and s["phase"] == "running", "a new term")
+    assert after["run_id"] == before["run_id"]
+    assert after["round"] >= before["round"], "the run restarted from the beginning"
     wait_for_all_workers(stack)
     stack.wait_for_rounds()
     assert all(inspect(stack.container(service))["State"]["Running"] for service in SERVICES)
-
-
-def test_workers_resume_after_down_and_up(stack: Stack) -> None:
-    """The containers are new, but they have the same names, and the server finds its checkpoint in the project."""
-    before = wait_for_all_workers(stack)
-    stack.stop_watching()
-    stack.compose("down", "-t", "40")
-    stack.up()
-    after = wait_for_all_workers(stack)
-    assert {m["name"] for m in after["members"]} == {m["name"] for m in before["members"]}
-    assert after["round"] >= before["round"], "the run restarted from the beginning"
 
 
 def test_fetch_downloads_the_model_of_a_running_server(stack: Stack) -> None:

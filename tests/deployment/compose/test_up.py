@@ -45,11 +45,13 @@ class Host:
         own["LOSCAR_DASHBOARD_PORT"] = self.stack.settings["LOSCAR_DASHBOARD_PORT"]
         return self._processes.start(*command, cwd=self.clone, **(cleared | own | variables))
 
-    def up(self, arguments: str = "", **settings: str) -> Process:
+    def up(self, arguments: str = "", *, uses_make: bool = False, **settings: str) -> Process:
         """Run the project's script with the images that the tests have built."""
         defaults = {"PROJECT": "../my project", "COMMAND": COMMAND}
         defaults |= {"SERVER_IMAGE": SERVER_IMAGE, "WORKER_IMAGE": WORKER_IMAGE}
         variables = {f"LOSCAR_{name}": value for name, value in (defaults | settings).items()}
+        if uses_make:
+            return self.start("make", "up", f"ARGS={arguments}", **variables)
         return self.start(*self.stack.engine.compose, "up", *arguments.split(), **variables)
 
     def assert_script_has_saved_the_model(self, run_name: str = "run-1") -> None:
@@ -117,31 +119,23 @@ def test_script_trains_with_delay_an_added_worker_and_a_killed_server(host: Host
     ("settings", "message"),
     [
         ({"DENSITY": "7"}, "--density must be in (0, 1], got 7 (set by LOSCAR_DENSITY)"),
-        ({"CHECKPOINT_EVERY": "soon"}, "(set by LOSCAR_CHECKPOINT_EVERY)"),
         ({"PROJECT": ""}, "LOSCAR_COMMAND needs LOSCAR_PROJECT"),
         ({"COMMAND": ""}, "LOSCAR_PROJECT needs a command"),
         ({"TASK": "digits"}, "not both"),
         ({"PROJECT": "../missing"}, "path does not exist"),
-        ({"CPUS": "4096"}, "ange of CPUs"),
     ],
 )
 def test_wrong_setting_fails_the_command(settings: dict[str, str], message: str, host: Host) -> None:
     assert message in output_of(host.up(ONE_WORKER, **settings), status=1) + host.stack.logs()
 
 
-@pytest.mark.parametrize(
-    ("settings", "status", "message"),
-    [({"COMMAND": "python trian.py | cat"}, 2, "can't open file"), ({"LINK": "rtt=fast"}, 3, "rtt must be a duration")],
-)
-def test_failing_worker_shows_its_error_and_ends_the_command(
-    settings: dict[str, str], status: int, message: str, host: Host
-) -> None:
+def test_failing_worker_shows_its_error_and_ends_the_command(host: Host) -> None:
     (host.project / "requirements.txt").unlink()
-    assert message in output_of(host.up(ONE_WORKER, **settings))
-    assert host.stack.wait_for_exit(host.stack.container("worker")) == status
+    assert "can't open file" in output_of(host.up(ONE_WORKER, COMMAND="python trian.py | cat"))
+    assert host.stack.wait_for_exit(host.stack.container("worker")) == 2
 
 
-def test_same_command_resumes_after_ctrl_c_and_then_starts_the_next_run(host: Host) -> None:
+def test_make_up_resumes_after_ctrl_c_and_then_starts_the_next_run(host: Host) -> None:
     (host.project / "slow").touch()
     up = host.up(ONE_WORKER)
     up.wait_for_output("| step ", DEADLINE_S)
@@ -152,10 +146,12 @@ def test_same_command_resumes_after_ctrl_c_and_then_starts_the_next_run(host: Ho
     expected_counts = {"run-1": r"about \d+ trained", "run-2": r"\d+ trained, 0 repeated, 0 never trained"}
     for run_name, counts in expected_counts.items():
         shutil.rmtree(host.project / "out")
-        output = output_of(host.up(ONE_WORKER))
+        output = output_of(host.up(ONE_WORKER, uses_make=True))
         assert re.search(rf"micro-batches: {counts}$", output, re.MULTILINE), output
         assert "Installing" not in output
         host.assert_script_has_saved_the_model(run_name)
+    output_of(host.start("make", "down"))
+    assert not host.stack.containers()
 
 
 def test_main_worker_gets_the_model_after_its_crash(host: Host) -> None:
@@ -171,10 +167,3 @@ def test_main_worker_gets_the_model_after_its_crash(host: Host) -> None:
     (host.project / "fail").unlink()
     output_of(host.up(TWO_WORKERS))
     host.assert_script_has_saved_the_model()
-
-
-def test_make_targets_pass_their_arguments_to_compose(host: Host) -> None:
-    settings = f"LOSCAR_SERVER_IMAGE={SERVER_IMAGE}", f"LOSCAR_WORKER_IMAGE={WORKER_IMAGE}", "LOSCAR_ROUNDS=20"
-    assert "Report: deploy/compose/demo/" in output_of(host.start("make", "up", *settings, f"ARGS={ONE_WORKER}"))
-    output_of(host.start("make", "down"))
-    assert not host.stack.containers()

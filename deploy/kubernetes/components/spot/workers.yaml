@@ -22,4 +22,4 @@ spec:
                 fieldRef:
                   fieldPath: metadata.labels['apps.kubernetes.io/pod-index']
           # A StatefulSet would restart a worker that exits, even at the end of the run.
-          args: [join, --project=/project, --idle-after-success, --idle-after-failure]
+          args: [join, --project=/project, --idle-after-success]

@@ -4,12 +4,9 @@ apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources:
   - ../../base
-# Set newName to your repository, such as registry.example.net/loscar-server. Nodes keep an image that they have pulled,
-# so give each build a new tag.
+# Set newName to the image that holds your project, such as registry.example.net/my-project. The server runs from it too.
+# Nodes keep an image that they have pulled, so give each build a new tag.
 images:
-  - name: loscar-server
-    newName: loscar-server
-    newTag: latest
   - name: loscar-worker
     newName: loscar-worker
     newTag: cuda
