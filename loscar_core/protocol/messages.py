@@ -18,12 +18,12 @@ from loscar_core.compression.dtypes import Payload
 from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol.blocks import Blocks, count_values, merge_blocks
 from loscar_core.protocol.config import RunConfig
+from loscar_core.protocol.link_speed import LinkSpeed
 from loscar_core.protocol.model_layout import Layout
 from loscar_core.protocol.model_size_policy import MAX_FINAL_ROUNDS
 from loscar_core.protocol.position import Position
 from loscar_core.protocol.round_plan import HistoryEntry, RoundPlan
 from loscar_core.protocol.shard import Shard
-from loscar_core.split_work.link_record import LinkSpeed
 from loscar_core.split_work.micro_batches import MicroBatchAssignment, MicroBatchReceipt, MicroBatchReport
 
 INCARNATION_ID_BYTES = 16

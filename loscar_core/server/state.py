@@ -27,8 +27,8 @@ from loscar_core.server.aggregation.divergence_guard import Verdict
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.membership.member import Member
 from loscar_core.server.membership.member_table import MemberTable
+from loscar_core.server.membership.participation import LinkRecord
 from loscar_core.server.run_termination import RunEndState
-from loscar_core.split_work.link_record import Admission, LinkRecord
 from loscar_core.split_work.micro_batch_schedule import MicroBatchScheduler
 from loscar_core.split_work.micro_batches import TICKS_PER_STEP
 from loscar_core.split_work.split_run import SplitRun
@@ -99,7 +99,8 @@ class ServerState:
         highest_seen_term: The latest term that a worker or the checkpoint has reported.
         layout: The names and shapes of the model's tensors; None until a worker joins.
         ending: The reasons for the end of the run and of this process.
-        split_run: The scheduler and the verdicts on the workers' links, which are empty unless the run splits work.
+        split_run: The scheduler, which is empty unless the run splits work.
+        links: The records of the workers' links, by incarnation, with the most recently used last.
         reported_steps: The run's largest step count in the members' local models, which are ahead of the global model.
         checkpoint_step: The run's step count in the newest checkpoint, or 0.
         accountant: Keeps the workers' shares, the losses and the warnings for the run's status.
@@ -125,6 +126,7 @@ class ServerState:
         self.term = 1
         self.highest_seen_term = 0
         self.split_run = SplitRun(MicroBatchScheduler(limits.heartbeat_s))
+        self.links: dict[bytes, LinkRecord] = {}
         self.now = now
         self.effects: list[fx.ServerEffect] = []
         self._final_incarnations: set[bytes] = set()
@@ -211,12 +213,12 @@ class ServerState:
     @property
     def num_arrived_workers(self) -> int:
         """Number of workers that count for `--min-workers`. A slow link can be judged only after the start."""
-        return len(self.members) + sum(map(self.is_waiting_to_join, self.split_run.links.values()))
+        return len(self.members) + sum(map(self.is_waiting_to_join, self.links.values()))
 
     def is_waiting_to_join(self, link: LinkRecord) -> bool:
         """Return whether a worker has measured its link, and keeps asking whether it may join."""
         has_asked = link.asked_s is not None and self.now < link.asked_s + self.limits.worker_timeout_s
-        return has_asked and link.admission in (Admission.WAITING, Admission.DISMISSED)
+        return has_asked and not link.is_admitted
 
     def emit(self, *effects: fx.ServerEffect) -> None:
         self.effects += effects

@@ -14,7 +14,6 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from loscar_core.errors import (
-    LinkPendingError,
     LoscarError,
     MalformedMessageError,
     SlowLinkError,
@@ -23,6 +22,7 @@ from loscar_core.errors import (
 from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.global_model_replica import Floats
+from loscar_core.protocol.link_speed import LinkSpeed
 from loscar_core.protocol.messages import (
     Contribution,
     GradientBlock,
@@ -59,7 +59,6 @@ from loscar_core.server.phases.base import PhaseHandler
 from loscar_core.server.phases.recovery import Recovery
 from loscar_core.server.run_termination import RunEndState
 from loscar_core.server.state import TURNED_AWAY, ServerPhase, ServerState
-from loscar_core.split_work.link_record import Admission, LinkSpeed
 from loscar_core.split_work.micro_batch_schedule import MicroBatchScheduler
 from loscar_core.split_work.micro_batches import TICKS_PER_STEP
 from loscar_core.split_work.split_run import SplitRun
@@ -375,10 +374,8 @@ class ServerStateMachine(ServerState):
                     self._show_until_return(hello.name, str(error))
                 raise error
             case Wait(hello):
-                link_verdict.ensure_record(self, hello, Admission.WAITING)
-                raise LinkPendingError(f"worker {hello.name} has to measure its connection")
+                raise link_verdict.ask_for_measurement(self, hello)
             case Accept() as decision:
-                link_verdict.restore_thin_link(self, decision.hello)
                 self._add_member(peer, decision, caller)
 
     def _add_member(self, peer: int, decision: Accept, caller: CallerIdentity) -> None:

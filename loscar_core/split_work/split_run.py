@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from loscar_core.split_work.link_record import LinkRecord
 from loscar_core.split_work.loop_comparison import (
     REFUSING_CHECKS,
     CommonSteps,
@@ -40,16 +39,14 @@ class LoopDifferences(NamedTuple):
 
 
 class SplitRun:
-    """Holds the workers' loops and links, and checks that the loops do the same training.
+    """Holds the workers' loops, and checks that the loops do the same training.
 
     Attributes:
         scheduler: Records the loops, and assigns their micro-batches.
-        links: The verdicts on the workers' links, by incarnation, with the most recently used last.
     """
 
     def __init__(self, scheduler: MicroBatchScheduler) -> None:
         self.scheduler = scheduler
-        self.links: dict[bytes, LinkRecord] = {}
 
     def check_position(self, incarnation: bytes, report: MicroBatchReport, num_steps: int) -> None:
         """Raise ConfigError if a loop has ended while it skipped forward. Its worker has taken `num_steps` steps."""

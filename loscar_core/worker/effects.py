@@ -149,7 +149,7 @@ class RunEnded:
 
     Attributes:
         vector: Parameters of the final global model, float32, which the local model must take even if the worker missed
-            the final round. None if the run ends without a dense final round, or the worker has a thin link.
+            the final round. None if the run ends without a dense final round, or a straggler keeps its own model.
         buffers: Buffers of the final global model, float32; None if `vector` is None.
     """
 

@@ -28,6 +28,7 @@ from loscar_core.errors import (
     StopDeniedError,
 )
 from loscar_core.protocol.checkpoint import SavedState
+from loscar_core.protocol.link_speed import LinkSpeed
 from loscar_core.protocol.messages import Hello, StopRun
 from loscar_core.protocol.model_size_policy import MemoryPolicy
 from loscar_core.server import effects as fx
@@ -36,7 +37,6 @@ from loscar_core.server.membership.member import CallerIdentity
 from loscar_core.server.state import ServerPhase
 from loscar_core.server.state_machine import ServerStateMachine
 from loscar_core.server.status import HostStatus, RunStatus, build_status
-from loscar_core.split_work.link_record import LinkSpeed
 from loscar_core.system.kernel_loader import start_loading_kernels
 from loscar_core.system.memory import release_freed_memory
 from loscar_core.system.processes import read_usage

@@ -52,7 +52,7 @@ def test_trainer_evaluates_a_current_model_while_its_peer_sleeps(tmp_path: Path)
 
 
 @pytest.mark.slow
-def test_late_machine_on_a_thin_link_trains_with_top_k(tmp_path: Path) -> None:
+def test_late_machine_on_a_slow_link_trains_with_top_k(tmp_path: Path) -> None:
     script = [sys.executable, _scripts.__file__, "teacher+adam+step_decay", "", "0", "1", "1"]
     fleet = _runs.Fleet("", joins_at=0.1, link="up=48kbit,down=144kbit")
     result = _runs.train(script, fleet, [], tmp_path / "fleet", run_s=25.0)

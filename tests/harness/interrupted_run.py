@@ -9,7 +9,7 @@ from typing import Any
 
 from fleets import LINK
 
-from loscar_cli.link_spec import parse_links
+from loscar_cli.link_spec import LinkSpec, parse_links
 from loscar_core.protocol.config import RunConfig
 from loscar_core.server.effects import LogLine, ServerEffect
 from loscar_core.server.state_machine import ServerStateMachine
@@ -65,6 +65,15 @@ class InterruptedRun(Simulation):
 
         self.at(start_s, cut)
         self.at(end_s, lambda: self._network.connect(self._workers[index]))
+
+    def change_link(self, index: int, time_s: float, link: str) -> None:
+        """Give a worker another link. Messages that are in flight keep their arrival times."""
+
+        def change() -> None:
+            worker, spec = self._workers[index], LinkSpec.parse(link)
+            worker.uplink.model.spec, worker.downlink.model.spec = spec.up, spec.down
+
+        self.at(time_s, change)
 
     def end_script(self, index: int, time_s: float) -> None:
         """Let a worker stop training and wait for the end of the run."""

@@ -48,6 +48,7 @@ class InvariantChecker:
         missed_rounds_limit: Number of consecutive rounds that a connected member may miss, or None for no limit.
         max_missed_rounds: Largest number of consecutive rounds that any member has missed.
         expect_all_progress: Whether the final model must include all progress of every finished worker.
+        has_late_workers: Whether workers may return to a restarted server after it has recovered.
     """
 
     server: ServerStateMachine | None
@@ -62,6 +63,7 @@ class InvariantChecker:
     missed_rounds_limit: int | None = None
     max_missed_rounds = 0
     expect_all_progress = False
+    has_late_workers = False
 
     def __init__(self) -> None:
         self._observations: dict[ServerStateMachine, ServerObservations] = {}
@@ -148,9 +150,14 @@ class InvariantChecker:
             if worker.joined_round and not all(worker.engine.membership.incarnation in end for end in ends):
                 continue  # The worker joined after the final rounds had begun.
             if ends_with_async_round(worker.engine.replica.history.last(1)):
-                continue  # A worker on a thin link gives up its small changes.
+                continue  # A straggler with top-k messages gives up its small changes.
             lacks = f"the final model lacks progress of worker {worker.name}"
-            skipped = f"{lacks}: it has taken no steps", f"{lacks}: its script or its connection stood still at the end"
+            skipped: tuple[str, ...] = (
+                f"{lacks}: it has taken no steps",
+                f"{lacks}: its script or its connection stood still at the end",
+            )
+            if self.has_late_workers:  # A restarted server does not wait for a worker that it has never seen.
+                skipped += (f"{lacks}: it returned after the end",)
             if any(isinstance(event, fx.LogLine) and event.text.startswith(skipped) for event in self.events):
                 continue  # The worker was idle, or passed the deadline of split work, and the server logged that.
             if self.expect_all_progress and worker.finished and spent.num_included:

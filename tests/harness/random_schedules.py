@@ -9,6 +9,7 @@ from __future__ import annotations
 import random
 from collections import Counter
 from dataclasses import dataclass, field, replace
+from unittest import mock
 
 import numpy as np
 from cluster import Cluster, SimWorker
@@ -27,9 +28,9 @@ from loscar_core.protocol.round_plan import ends_with_async_round
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits
-from loscar_core.server.coordination.link_verdict import ensure_record
+from loscar_core.server.coordination import link_verdict
+from loscar_core.server.membership.participation import Participation
 from loscar_core.server.state import ServerPhase
-from loscar_core.split_work.link_record import Admission, ThinLink
 from loscar_core.worker.replica import ReplicaStatus
 from loscar_core.worker.state_machine import WorkerStateMachine
 
@@ -58,7 +59,7 @@ class RandomSchedule:
         link_change: Probability that the speed of a link changes.
         backlog: Value of `max_backlog_rounds`.
         joiners: Number of additional workers that join during the run.
-        thin_links: Give these workers the initial model, and the verdict that they have thin links.
+        top_k_joiners: Give these workers the initial model, and rounds of their own with top-k messages.
         stops: Request an early stop at some point, and again after a server crash.
         attackers: Number of additional workers that turn malicious at some point (see `_Schedule._misbehave`).
         worker_requests_stop: Run without a round limit until one worker requests the end.
@@ -90,7 +91,7 @@ class RandomSchedule:
     link_change: float = 0.0
     backlog: int = 8
     joiners: int = 0
-    thin_links: bool = False
+    top_k_joiners: bool = False
     stops: bool = False
     attackers: int = 0
     worker_requests_stop: bool = False
@@ -125,7 +126,10 @@ class RandomSchedule:
         """
         schedule = _Schedule(self, seed)
         schedule.cluster.check_continuously = check_continuously
-        return schedule.run()
+        # The links of so small a model are never judged, so the server would choose no catch-up itself.
+        catch_up_dtype = random.Random(seed).choice([None, WireDtype.INT2])
+        with mock.patch.object(link_verdict, "choose_catch_up_dtype", return_value=catch_up_dtype):
+            return schedule.run()
 
 
 class _Schedule:
@@ -169,6 +173,7 @@ class _Schedule:
         self.cluster.late_captures = chaos.late_captures
         # A worker that misses the final round loses progress. That can happen with a round timeout or a stale server.
         self.cluster.expect_all_progress = limits.round_timeout_s >= 1e6 and not chaos.zombies
+        self.cluster.has_late_workers = chaos.late
         self.cluster.retried_errors = (RoundMismatchError, RejectedError)  # These errors make a worker reconnect.
         self.attackers = [self.cluster.add_worker(f"t{i}", seed=seed * 1000) for i in range(chaos.attackers)]
         if self.attackers:
@@ -184,6 +189,7 @@ class _Schedule:
         self.joiners = chaos.joiners
         self.cuts = self.kills = self.crashes = 0
         self.max_lost: Counter[SimWorker] = Counter()  # Contributions that the crashes may cost each worker.
+        self.max_lost_steps = 0  # Steps that only a crashed server's model may have held.
         self.stopping = False
         self.absent_until: dict[SimWorker, float] = {}
         self.leave_at: dict[SimWorker, float] = {}
@@ -229,6 +235,7 @@ class _Schedule:
         if not self.crashes:  # A crashed worker may not have reported its last micro-batches.
             # The count includes the steps that the server has dropped from late updates.
             max_dropped = PER_STEP * sum(self.cluster.machine.ending.dropped_steps.values())
+            max_dropped += PER_STEP * self.max_lost_steps
             max_dropped += self._count_micro_batches_without_last_update()
             assert counts.never_trained <= num_missing + max_dropped, (counts, num_missing, max_dropped)
         if not self.cluster.faults:
@@ -271,10 +278,10 @@ class _Schedule:
                 self._reconnect(worker)
         if self.joiners and chance() < 0.003 and self._round() > 0:
             self.joiners -= 1
-            joiner = cluster.add_worker(f"j{self.joiners}", seed=None if chaos.thin_links else self.joiners + 1)
-            if chaos.thin_links:
-                record = ensure_record(cluster.machine, joiner.engine.make_hello(), Admission.ADMITTED)
-                record.thin_link = ThinLink(True, self.random.choice([None, WireDtype.INT2]))
+            joiner = cluster.add_worker(f"j{self.joiners}", seed=None if chaos.top_k_joiners else self.joiners + 1)
+            if chaos.top_k_joiners:
+                record = link_verdict.ensure_record(cluster.machine, joiner.engine.make_hello())
+                record.participation = Participation.ASYNCHRONOUS_TOP_K
             self._reconnect(joiner)
         if chance() < chaos.crash and self.crashes < chaos.crashes and cluster.machine.phase is ServerPhase.RUNNING:
             worker = self.random.choice(cluster.workers)
@@ -323,6 +330,9 @@ class _Schedule:
         holders = self._replica_holders()
         num_unheld = max(0, self._round() - max((w.engine.replica.position.round for w in holders), default=0))
         self.max_lost.update({w: 1 if w in holders else 1 + num_unheld for w in cluster.workers})
+        if cluster.machine.replica is not None:
+            held_steps = min((w.engine.replica.steps for w in holders), default=0)
+            self.max_lost_steps += max(0, cluster.machine.replica.steps - held_steps)
 
         cluster.kill_server(zombie=zombie)
         cluster.start_server()

@@ -123,7 +123,7 @@ def wait_for_idle_members(patch: pytest.MonkeyPatch) -> RandomSchedule:
 def no_donor_timeout(patch: pytest.MonkeyPatch) -> RandomSchedule:
     """Never replace a donor that does not send the requested model."""
     patch.setattr(Recovery, "tick", lambda self: None)
-    return replace(ATTACKERS, kill=0.01, kills=3)
+    return replace(ATTACKERS, workers=(1,), joiners=0, kill=0.002, kills=8, rounds=40)
 
 
 def delay_final_aggregate(patch: pytest.MonkeyPatch) -> RandomSchedule:

@@ -28,7 +28,7 @@ class UnstableLinks(SlowLink):
 
     def change(self, what: str) -> None:
         match what:
-            case "a thin link":
+            case "a slow link":
                 self.slow_worker = self.link_rng.choice(self.workers)
                 self.fast_workers = [w for w in self.workers if w is not self.slow_worker]
             case "good links":
@@ -63,7 +63,7 @@ class UnstableLinks(SlowLink):
                 self.connect(worker)
 
 
-CHANGES = ("a thin link", "a thin link", "good links", "a cut", "nothing")
+CHANGES = ("a slow link", "a slow link", "good links", "a cut", "nothing")
 CHANGES_WITH_CRASHES = (*CHANGES, "a checkpoint", "the server dies", "the server is paused")
 
 

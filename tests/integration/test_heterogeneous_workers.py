@@ -100,7 +100,8 @@ def assert_equal_states(one: dict[str, Tensor], other: dict[str, Tensor]) -> Non
 
 def test_heterogeneous_machines_end_with_the_same_model(processes: Processes) -> None:
     """This includes a machine that joins in the middle of the run, after another server took over."""
-    flags = ("--run-name", "unlike", "--min-workers", "2", "--recovery-timeout", "2s")
+    flags: tuple[str, ...] = ("--run-name", "unlike", "--min-workers", "2", "--recovery-timeout", "2s")
+    flags += ("--start-delay", "0.5s")  # The workers train apart for so long, and their spectral norms drift.
     server = processes.server(*flags)
     workers = [Worker(machine) for machine in range(3)]
     started = [threading.Event() for _ in workers]
@@ -110,7 +111,6 @@ def test_heterogeneous_machines_end_with_the_same_model(processes: Processes) ->
             assert gate.wait(60)
         initial = {name: buffer.clone() for name, buffer in workers[0].model.named_buffers()}
         wait_until(lambda: workers[0].model.book.started and workers[1].model.book.started, "both workers train")
-        # If only one worker has a round, recovery waits for the start delay, and the spectral norms drift apart.
         wait_until(lambda: status_of(server.address).round >= 2, "both workers have a round")
         server.popen.kill()
         server.wait()

@@ -41,6 +41,21 @@ def changing_links(seed: int) -> Cluster:
     return LinkSchedule(CHANGES).play(seed)
 
 
+def broken_uploads(seed: int) -> Cluster:
+    """Break a worker's stream while its contribution is on its way."""
+    run = UnstableLinks(seed)
+    run.run_for(2)
+    worker = run.workers[0]
+    while worker.engine.contribution_log.record is None:
+        run.step()
+    run.cut(worker)
+    run.run_for(1)
+    run.reconnect_all()
+    run.run_for(2)
+    run.finish_and_check_models()
+    return run
+
+
 def default_settings(seed: int) -> Cluster:
     """Run a schedule with default settings and changing links, in which servers die or pause."""
     return LinkSchedule(CHANGES_WITH_CRASHES).play(seed)
@@ -54,7 +69,7 @@ def large_model(seed: int) -> Cluster:
 def residual_lost(seed: int) -> Cluster:
     """Run a schedule in which the server dies after one round has sent part of a straggler's update."""
     run = UnstableLinks(seed)
-    run.change("a thin link")
+    run.change("a slow link")
     run.run_until_straggler()
     while [type(e) for e in run.events if isinstance(e, fx.AsyncUpdateApplied | fx.RoundCommitted)][
         -2:
@@ -144,7 +159,7 @@ def drop_deferred_progress(patch: pytest.MonkeyPatch) -> None:
         (apply_async_update_twice, default_settings, "cannot be computed from what was sent"),
         (drop_residual, default_settings, "cannot be computed from what was sent"),
         (resend_included_progress, default_settings, "0 contributions lost, 1 counted twice"),
-        (drop_deferred_progress, changing_links, "out of balance"),
+        (drop_deferred_progress, broken_uploads, "out of balance"),
     ],
     ids=["update applied twice", "residual dropped", "sent again", "contribution dropped"],
 )

@@ -15,7 +15,7 @@ from loscar_core.selection.selectors import SelectionKind
 DEATHS = {
     "default settings": replace(DEFAULTS, kill=0.001, crash=0.0005, saves=0.003),
     "split work": replace(DEFAULTS, script_steps=60, kill=0.002, saves=0.002),
-    "thin links": replace(DEFAULTS, script_steps=60, kill=0.001, saves=0.002, joiners=1, thin_links=True),
+    "top-k joiners": replace(DEFAULTS, script_steps=60, kill=0.001, saves=0.002, joiners=1, top_k_joiners=True),
     "kills": RandomSchedule(cut=0.004, kill=0.0012, kills=6),
     "late workers": RandomSchedule(cut=0.004, kill=0.0015, kills=6, late=True, deadlines=True, slow=True),
     "late workers and disks": replace(DEFAULTS, kill=0.002, kills=6, crash=0.0005, saves=0.003, late=True),

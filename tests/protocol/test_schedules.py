@@ -18,7 +18,7 @@ SCHEDULES = {
     "default settings": DEFAULTS,
     "split work": replace(DEFAULTS, script_steps=60, cut=0.0, joiners=1),
     "split work with cuts and crashes": replace(DEFAULTS, script_steps=60, crash=0.001, joiners=1),
-    "thin links": replace(DEFAULTS, script_steps=60, workers=(1, 2), crash=0.0005, joiners=2, thin_links=True),
+    "top-k joiners": replace(DEFAULTS, script_steps=60, workers=(1, 2), crash=0.0005, joiners=2, top_k_joiners=True),
     "quiet": RandomSchedule(),
     "cuts": RandomSchedule(cut=0.006),
     "crashes": RandomSchedule(cut=0.003, crash=0.003),
@@ -54,7 +54,7 @@ def test_invariants_hold_in_random_schedules(name: str, seeds: range) -> None:
 
 @pytest.mark.extended
 def test_straggler_that_is_recalled_during_its_catch_up_is_not_rejected() -> None:
-    cluster = SCHEDULES["thin links"].run(10_014)
+    cluster = SCHEDULES["top-k joiners"].run(10_014)
     assert any(event.get("detail") == "returning to the synchronous rounds" for event in cluster.log)
 
 

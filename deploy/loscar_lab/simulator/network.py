@@ -8,10 +8,13 @@ first message, and merges the aggregate after the commit. Each of the two takes 
 from __future__ import annotations
 
 import itertools
+import math
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
 
-from loscar_core.errors import LoscarError
+from loscar_core.errors import LinkPendingError, LoscarError, SlowLinkError
+from loscar_core.protocol.link_speed import LinkSpeed
 from loscar_core.protocol.messages import Commit, Contribution, HeartbeatReply, ServerMessage, WorkerMessage
 from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.protocol.training_policy import TrainingPolicy
@@ -24,7 +27,7 @@ from loscar_lab.simulator.events import EventQueue
 from loscar_lab.simulator.result import SimulationPlan
 from loscar_lab.simulator.worker_state import SimulatedWorker
 from loscar_proto.convert.messages import encode_server_message, encode_worker_message
-from loscar_proto.rpc.outbox import LARGE_MESSAGE_BYTES
+from loscar_proto.rpc.outbox import MIN_MESSAGE_BYTES
 
 FRAME_BYTES = 14
 """Bytes that HTTP/2 and gRPC add to each message."""
@@ -70,7 +73,26 @@ class SimulatedNetwork:
         worker.peer = next(self._peer_ids)
         worker.outbox_empty_s = None
         self._streams[worker.peer] = worker
-        self.send_to_server(worker, worker.session.engine.make_hello())
+        hello = replace(worker.session.engine.make_hello(), measures_link=True, link=self._probe(worker))
+        self.send_to_server(worker, hello)
+
+    def _probe(self, worker: SimulatedWorker) -> LinkSpeed:
+        """Return what a probe of the worker's link would measure now, in bytes of the unscaled model."""
+        up, down = worker.uplink.model.spec, worker.downlink.model.spec
+        up_rate, down_rate = ((spec.rate_bytes_per_s or math.inf) / self._payload_scale for spec in (up, down))
+        return LinkSpeed(up_rate, down_rate, up.delay_s + down.delay_s)
+
+    def _ask_for_admission(self, worker: SimulatedWorker) -> None:
+        """Connect a worker once the server admits its link, or end it if the run ends first."""
+        incarnation = worker.session.engine.membership.incarnation
+        try:
+            verdict, effects = self._server.on_link_measured(incarnation, self._probe(worker), self._events.now)
+        except SlowLinkError:
+            worker.alive, worker.died_s = False, worker.session.stats.elapsed_s
+            return
+        self.apply_effects(effects)
+        retry = self.connect if verdict.may_join else self._ask_for_admission
+        self._events.call_later(RECONNECT_DELAY_S, lambda: retry(worker) if worker.alive else None)
 
     def disconnect(self, worker: SimulatedWorker) -> None:
         """Break the stream of `worker` without a `Leave` message, as a crash does."""
@@ -115,8 +137,9 @@ class SimulatedNetwork:
                     if worker is not None and worker.peer == peer:
                         if error is not None:
                             self._on_error(worker, error)
-                        on_closed = partial(worker.processor.submit, 0.0, partial(self._on_closed, worker, peer))
-                        self._events.call_at(worker.downlink.last_arrival_s, on_closed)
+                        on_closed = partial(self._on_closed, worker, peer, error)
+                        submit = partial(worker.processor.submit, 0.0, on_closed)
+                        self._events.call_at(worker.downlink.last_arrival_s, submit)
         self.schedule_tick()
         self._on_effects(effects)
 
@@ -143,9 +166,11 @@ class SimulatedNetwork:
     def _upload(self, worker: SimulatedWorker, peer: int, message: WorkerMessage, aggregate_s: float) -> None:
         if worker.peer != peer:
             return
-        encoded = encode_worker_message(message)
-        size, num_fragments = self._wire_size(message, encoded), max(1, len(encoded) // LARGE_MESSAGE_BYTES)
-        for _ in range(num_fragments - 1):  # Each fragment renews the lease, which a whole message might outlast.
+        size = self._wire_size(message, encode_worker_message(message))
+
+        # Each fragment renews the lease, which a whole message might outlast. One in a second shows that well enough.
+        num_fragments = max(1, int(size / max(MIN_MESSAGE_BYTES, worker.uplink.model.spec.rate_bytes_per_s or size)))
+        for _ in range(num_fragments - 1):
             arrival_s = worker.uplink.send(self._events.now, size // num_fragments)
             self._events.call_at(arrival_s, partial(self._server.on_transfer, peer, arrival_s))
         arrival_s = worker.uplink.send(self._events.now, size // num_fragments)
@@ -188,8 +213,9 @@ class SimulatedNetwork:
         worker.session.receive(message)
         self._on_delivery(worker)
 
-    def _on_closed(self, worker: SimulatedWorker, peer: int) -> None:
+    def _on_closed(self, worker: SimulatedWorker, peer: int, error: LoscarError | None) -> None:
         if worker.peer == peer and worker.is_running:
             worker.peer = None
             worker.session.on_disconnect()
-            self._events.call_later(RECONNECT_DELAY_S, partial(self.connect, worker))
+            retry = self._ask_for_admission if isinstance(error, LinkPendingError) else self.connect
+            self._events.call_later(RECONNECT_DELAY_S, partial(retry, worker))

@@ -11,6 +11,8 @@ from loscar_core.protocol.messages import LogMessage
 from loscar_core.protocol.training_policy import MAX_SCALED_WORKERS
 from loscar_core.server.coordination import link_verdict
 from loscar_core.server.membership.member import Member, OneTimeWarning
+from loscar_core.server.membership.participation import Participation
+from loscar_core.server.rounds.straggler_aggregator import StragglerAggregator
 from loscar_core.server.state import ServerPhase, ServerState
 from loscar_core.split_work.micro_batch_schedule import MicroBatchScheduler
 from loscar_core.split_work.micro_batches import (
@@ -62,7 +64,11 @@ def on_micro_batch_report(server: ServerState, member: Member, report: MicroBatc
     if server.is_quarantined(member):
         scheduler.ledger.drop(worker.num_trained - num_trained)
     if not is_main:
-        link_verdict.review(server, member, worker)
+        # A worker that has missed a round or is catching up would train an outdated model.
+        straggler = member.straggler_aggregator
+        is_in_rounds = not straggler.is_catching_up if isinstance(straggler, StragglerAggregator) else member.is_ready
+        is_too_slow = link_verdict.ensure_record(server, member.hello).participation is Participation.NONE
+        worker.is_excluded = is_too_slow or not is_in_rounds
         # Its first steps show its speed. The check visits all workers, so it runs only when these steps have doubled.
         if num_trained.bit_length() < min(worker.num_trained, MIN_UPDATES_PER_WORKER).bit_length():
             _warn_if_surplus(server, member, worker)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import replace
 
 import numpy as np
@@ -11,18 +12,15 @@ from loscar_core.protocol.messages import (
     LeaveReason,
 )
 from loscar_core.server import effects as fx
+from loscar_core.server.coordination import link_verdict
 from loscar_core.server.membership.member import Member, MemberState, OneTimeWarning
+from loscar_core.server.membership.participation import Participation
 from loscar_core.server.replication.catch_up import CatchUpSender
 from loscar_core.server.rounds.barrier import RoundBarrier
-from loscar_core.server.rounds.straggler_aggregator import (
-    StragglerAggregator,
-    find_straggler,
-    is_slowed_by_its_limit,
-)
+from loscar_core.server.rounds.straggler_aggregator import StragglerAggregator
 from loscar_core.server.rounds.sync_aggregator import SyncAggregator
 from loscar_core.server.run_clock import RunClock
 from loscar_core.server.state import ServerState
-from loscar_core.split_work.link_record import ThinLink
 
 
 class StragglerTable:
@@ -55,7 +53,7 @@ class StragglerTable:
     def aggregator_for(self, member: Member) -> StragglerAggregator | None:
         return None if member.straggler_aggregator is None else self._aggregators.get(member.incarnation)
 
-    def demote_to_straggler(self, member: Member, now: float, *, is_joining: bool = False) -> bool:
+    def demote_to_straggler(self, member: Member, now: float) -> bool:
         """Switch a slow worker to asynchronous rounds. Return False if there is no space for its copy of the model."""
         sync = self._sync
         num_parameters, limits = sync.replica.vector.size, sync.limits
@@ -63,39 +61,30 @@ class StragglerTable:
         storage = np.empty(num_parameters, np.float32) if fits_in_memory else limits.file_allocator(num_parameters)
         if storage is None:
             return False
-        thin_link, source = self._thin_link(member), sync.replica
-        if thin_link is not None and thin_link.has_initial_model:
-            # The verdict describes the worker only at its first join. Later, it may have trained.
-            self._server.split_run.links[member.incarnation].thin_link = ThinLink()
-            if sync.store.initial is not None and is_joining and not member.hello.has_model_state:
-                source = replace(sync.store.initial.to_replica(), steps=sync.replica.steps)
-            else:
-                thin_link = ThinLink()
+        record, source, dtype = link_verdict.ensure_record(self._server, member.hello), sync.replica, None
+        uses_top_k = record.participation is Participation.ASYNCHRONOUS_TOP_K
+        if uses_top_k and link_verdict.can_start_from_initial_model(self._server, record):
+            assert sync.store.initial is not None
+            source = replace(sync.store.initial.to_replica(), steps=sync.replica.steps)
+            dtype = link_verdict.choose_catch_up_dtype(self._server, member.name, record.speed)
         storage[:] = source.vector
-        aggregator = StragglerAggregator(sync, member, now, source.copy(storage), thin_link)
+        aggregator = StragglerAggregator(
+            sync, member, now, source.copy(storage), uses_top_k=uses_top_k, catch_up_dtype=dtype
+        )
         self._aggregators[member.incarnation] = aggregator
         member.become_straggler(aggregator)
         member.stats.num_demotions += 1
         sync.disconnected.remove(member)
         return True
 
-    def _thin_link(self, member: Member) -> ThinLink | None:
-        record = self._server.split_run.links.get(member.incarnation)
-        return None if record is None else record.thin_link
-
-    def _must_leave_sync_rounds(self, member: Member) -> bool:
-        """Return whether a member has a thin link, and is in the synchronous rounds although others can run them."""
-        if self._thin_link(member) is None or member.straggler_aggregator is not None:
-            return False
-        return any(self._thin_link(other) is None for other in self._server.members.workers() if other.is_ready)
-
-    def demote_on_join(self, member: Member) -> None:
-        """Give a worker with a thin link its asynchronous rounds before it is sent any model."""
-        if self._sync.open_round is None or self._server.ending.stop_reason is not None:
+    def review(self, member: Member) -> None:
+        """Give a worker that is joining or catching up its asynchronous rounds, if it needs them."""
+        if self._sync.open_round is None or member.straggler_aggregator is not None:
             return
-        # The open round may hold an update from the worker's previous stream, which would then count twice.
-        if self._must_leave_sync_rounds(member) and not self._sync.has_open_round_with(member.incarnation):
-            self.demote(member, is_joining=True)
+        is_slow = link_verdict.review(self._server, self._sync, member).is_asynchronous
+        # The open round may hold an update from this worker, which would then count twice.
+        if is_slow and not (self._sync.is_final_round or self._sync.has_open_round_with(member.incarnation)):
+            self.demote(member)
 
     def try_resume(self, member: Member, hello: Hello) -> bool:
         """Resume a reconnected straggler's asynchronous rounds and return True, or discard them if that fails."""
@@ -107,13 +96,19 @@ class StragglerTable:
         self._sync.disconnected.remove(member)
         return True
 
-    def demote(self, member: Member, *, is_joining: bool = False) -> None:
+    def demote(self, member: Member) -> None:
         """Switch a slow worker to asynchronous updates, or log once why that is impossible."""
-        obstacle = self._sync.policy.reason_without_stragglers
-        if obstacle is None and self.demote_to_straggler(member, self._server.now, is_joining=is_joining):
-            cause = "slow connection" if self._thin_link(member) else f"latency {member.stats.recent_latency_s:.2g} s"
+        record, obstacle = (
+            link_verdict.ensure_record(self._server, member.hello),
+            self._sync.policy.reason_without_stragglers,
+        )
+        if obstacle is None and self.demote_to_straggler(member, self._server.now):
+            uses_top_k = record.participation is Participation.ASYNCHRONOUS_TOP_K
+            cause = "slow connection" if uses_top_k else f"latency {member.stats.recent_latency_s:.2g} s"
             self._server.log(f"worker {member.name} is a straggler ({cause}); switching it to asynchronous updates")
-        elif member.should_warn_once(OneTimeWarning.DELAYS_ROUNDS):
+            return
+        record.participation = Participation.SYNCHRONOUS
+        if member.should_warn_once(OneTimeWarning.DELAYS_ROUNDS):
             obstacle = obstacle or "the server has no disk space for a copy of its model (TMPDIR selects the disk)"
             self._server.log(
                 f"worker {member.name} delays every round, and cannot be switched to asynchronous updates: {obstacle}"
@@ -139,7 +134,11 @@ class StragglerTable:
         has_committed = position.round > 0 and position.term == server.term
         if straggler.open_round is None or not (has_committed and self._sync.accepts_async_updates):
             return
-        accumulator = straggler.open_round
+        accumulator, choice = straggler.open_round, None
+        if accumulator.has_received_all_buckets(member.slot):  # The choice applies to the round that opens next.
+            choice = link_verdict.review(server, self._sync, member)
+            if choice.is_asynchronous:
+                straggler.set_messages(uses_top_k=choice is Participation.ASYNCHRONOUS_TOP_K)
         previous_digest = straggler.replica.digest
         messages = straggler.aggregate_received_buckets(
             server.term, self._clock.elapsed_s(self._server.now), self._server.now
@@ -154,8 +153,7 @@ class StragglerTable:
             if straggler.ended:
                 self.completed.add(member.incarnation)
 
-        may_return = self._thin_link(member) is None if straggler.has_thin_link else straggler.can_return_to_sync_rounds
-        if server.ending.stop_reason is None and may_return:
+        if choice is Participation.SYNCHRONOUS and server.ending.stop_reason is None:
             server.log(f"worker {member.name} is no longer a straggler; returning it to the synchronous rounds")
             self._promote(straggler)
 
@@ -164,24 +162,35 @@ class StragglerTable:
         since_s, limits = barrier.no_workers_since_s, self._server.limits
         if since_s is None or not self.connected:
             return None
-        # A return costs a snapshot, which on a thin link takes much longer than a restart of the other workers.
-        are_thin = all(straggler.has_thin_link for straggler in self.connected)
-        return since_s + (limits.slot_ttl_s if are_thin else limits.worker_timeout_s)
+        # A return costs a snapshot, which on a slow link takes much longer than a restart of the other workers.
+        are_slow = all(straggler.uses_top_k for straggler in self.connected)
+        return since_s + (limits.slot_ttl_s if are_slow else limits.worker_timeout_s)
 
     def _promote(self, straggler: StragglerAggregator) -> None:
         """Return a straggler to the synchronous rounds, and send it the global model."""
         member, now = straggler.member, self._server.now
         self.remove(member)
+        link_verdict.ensure_record(self._server, member.hello).participation = Participation.SYNCHRONOUS
         self._sync.disconnected.add(member.incarnation, member.name, self._sync.replica.position.round, now)
         member.become_joining()
         self._server.emit(*self._catch_up.catch_up(member, now))
 
-    def find_slow_member(self) -> Member | None:
-        """Return the member that should leave the synchronous rounds after the latest commit, or None."""
-        if thin := next(filter(self._must_leave_sync_rounds, self._server.members.active()), None):
-            return thin
-        is_urgent = self._sync.late_members or any(map(is_slowed_by_its_limit, self._server.members.active()))
-        return find_straggler(self._sync) if is_urgent or self._sync.planner.tuner.is_due(self._server.now) else None
+    def find_slow_members(self) -> list[Member]:
+        """Return the members that should leave the synchronous rounds after the latest commit."""
+        server, sync, active = self._server, self._sync, self._server.members.active()
+        candidates = [*sync.late_members]
+
+        # The slowest member is reviewed at every tuning, and after each round once its link limits the rounds.
+        slowest = max(active, key=lambda member: member.stats.recent_latency_s, default=None)
+        for member in active:
+            is_limited = member.stats.link_rate < math.inf or member.is_slowed_by_its_limit
+            is_due = member is slowest and (is_limited or sync.planner.tuner.is_due(server.now))
+            if (
+                is_due
+                or link_verdict.ensure_record(server, member.hello).participation is not Participation.SYNCHRONOUS
+            ):
+                candidates.append(member)
+        return [member for member in candidates if link_verdict.review(server, sync, member).is_asynchronous]
 
     def demote_at_commit(self, member: Member) -> None:
         """Demote a member, and announce its first asynchronous round in place of the next synchronous one."""
@@ -232,7 +241,7 @@ class StragglerTable:
                 aggregator.end()
 
     def end(self, *, delivers_model: bool) -> None:
-        """End the rounds of stragglers. With `delivers_model`, all but those on thin links get the final model."""
+        """End the rounds of stragglers. With `delivers_model`, those that keep no own model get the final one."""
         for straggler in self.connected:
             if delivers_model and not straggler.keeps_own_model:
                 self._promote(straggler)

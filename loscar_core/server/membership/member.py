@@ -41,6 +41,12 @@ MIN_LOOPBACK_RATE = 5e6
 PROCESSING_S, PROCESSING_STEPS = 0.25, 2
 """Seconds and steps for which a worker may prepare a transfer. They say nothing about its link."""
 
+MIN_TRANSFER_FRACTION = 0.25
+"""Part of a round's latency that counts as its transfer at least, because a queue inflates the round-trip time."""
+
+LIMITED_STRAGGLER_LATENCY_S = 5.0
+"""Latency from which one update suffices to judge a worker with a bandwidth limit, which is then the likely cause."""
+
 
 class MemberState(StrEnum):
     """The way in which a member participates in rounds."""
@@ -183,8 +189,10 @@ class MemberStats:
         speed: Step time and round-trip time, estimated from all its heartbeats.
         local_steps: Local steps of its last contribution.
         overlap_steps: Overlap steps reported with its last contribution.
-        round_rates: Bytes per second that its link had at most, judged by each of its last rounds.
-        initial_upload_rate: That rate while it sent the run's initial model; infinite if it has not.
+        contribution_bytes: Size of the values that have arrived of its latest contribution.
+        round_rates: Bytes per second that its link had at least and at most, judged by each of its last rounds.
+        has_fallen_behind: Whether it has missed its last round while its link was busy.
+        initial_upload_rate: The upper bound while it sent the run's initial model; infinite if it has not.
     """
 
     joined_s: float = 0.0
@@ -202,8 +210,10 @@ class MemberStats:
     speed: WorkerSpeedEstimator = field(default_factory=WorkerSpeedEstimator)
     local_steps: int = 0
     overlap_steps: int = 0
+    contribution_bytes: int = 0
+    has_fallen_behind: bool = False
     initial_upload_rate: float = math.inf
-    round_rates: deque[float] = field(default_factory=lambda: deque(maxlen=RECENT_LATENCY_SAMPLES))
+    round_rates: deque[tuple[float, float]] = field(default_factory=lambda: deque(maxlen=RECENT_LATENCY_SAMPLES))
     _latencies_s: deque[float] = field(default_factory=lambda: deque(maxlen=MAX_LATENCY_SAMPLES))
 
     @property
@@ -213,7 +223,20 @@ class MemberStats:
     @property
     def link_rate(self) -> float:
         """Bytes per second that the link has at most; infinite if unknown. A single slow round does not lower it."""
-        return max(self.round_rates) if len(self.round_rates) == RECENT_LATENCY_SAMPLES else self.initial_upload_rate
+        is_measured = len(self.round_rates) == RECENT_LATENCY_SAMPLES
+        return max(high for _, high in self.round_rates) if is_measured else self.initial_upload_rate
+
+    @property
+    def min_link_rate(self) -> float:
+        """Bytes per second that the link has had at least in each of the last rounds; 1 if unknown."""
+        return max(1.0, min((low for low, _ in self.round_rates), default=0.0))
+
+    def record_rate(self, num_bytes: int, duration_s: float, *, has_arrived: bool, is_conclusive: bool) -> None:
+        """Record what a round of up to `num_bytes` has shown about the link. A conclusive one replaces the others."""
+        transfer_s = max(duration_s - self.speed.rtt_s, MIN_TRANSFER_FRACTION * duration_s, 1e-3)
+        bounds = has_arrived * self.contribution_bytes / transfer_s, self.estimate_rate(num_bytes, duration_s)
+        self.round_rates.extend([bounds] * (RECENT_LATENCY_SAMPLES if is_conclusive else 1))
+        self.has_fallen_behind = is_conclusive and not has_arrived
 
     def estimate_rate(self, num_bytes: int, duration_s: float) -> float:
         """Return the highest rate of the link at which requested bytes could have taken `duration_s` to arrive."""
@@ -309,6 +332,11 @@ class Member:
     def is_streaming(self) -> bool:
         """Whether the member is sent the aggregates and commits of new rounds."""
         return self.replication.state is not ReplicationState.PAUSED
+
+    @property
+    def is_slowed_by_its_limit(self) -> bool:
+        """Whether the worker has a bandwidth limit, and so long a latency that the server must react at once."""
+        return self.hello.is_bandwidth_limited and self.stats.recent_latency_s >= LIMITED_STRAGGLER_LATENCY_S
 
     def deadline_s(self, limits: ServerLimits, size_ratio: float = 1.0) -> float:
         """Return how many seconds a round waits for this member once the workers are due to send their updates.

@@ -111,6 +111,8 @@ class Training(PhaseHandler):
         for member in list(self.members.by_peer.values()):
             try:
                 self.server.check_same_start(member.hello)
+                if member.hello.term > 0 and link_verdict.must_wait(self.server, member.hello):
+                    raise link_verdict.ask_for_measurement(self.server, member.hello)
                 self.server.send_welcome(member)
                 self._add_member(member, member.hello)
             except LoscarError as error:
@@ -128,6 +130,7 @@ class Training(PhaseHandler):
             hello, lambda other: other in connected or aggregator.has_open_round_with(other)
         )
         member.is_contributing = aggregator.inclusion.entries[member.incarnation].number > 0
+        link_verdict.ensure_record(self.server, hello).vector_checksum = None  # From now on, its model changes.
         self.server.emit(*self._catch_up.on_join(member, hello, self.now))
 
     def elapsed_s(self, now: float) -> float:
@@ -142,7 +145,7 @@ class Training(PhaseHandler):
     def on_member_joined(self, member: Member, hello: Hello) -> None:
         self._ending.on_member_joined(member)
         hello = hello if self.stragglers.try_resume(member, hello) else member.hello
-        self.stragglers.demote_on_join(member)
+        self.stragglers.review(member)
         if member.hello.position.term > 0 and member.straggler_aggregator is None:
             # However long the worker was away, it has progress for which the final round must wait.
             self.aggregator.disconnected.add(member.incarnation, member.name, member.hello.position.round, self.now)
@@ -164,9 +167,8 @@ class Training(PhaseHandler):
         )
 
     def on_outbox_empty(self, member: Member) -> None:
-        snapshot_fell_behind = member.replication.num_overtaken and not member.is_streaming
-        if snapshot_fell_behind and member.straggler_aggregator is None and not self.aggregator.ended:
-            self.stragglers.demote(member)  # Its link cannot carry a snapshot in addition to the rounds.
+        if member.replication.num_overtaken and not member.is_streaming:  # Its snapshot has fallen behind the rounds.
+            self.stragglers.review(member)
         self.server.emit(*self._catch_up.on_outbox_empty(member, self.now))
 
     def on_message(self, member: Member, message: WorkerMessage) -> bool:
@@ -324,7 +326,7 @@ class Training(PhaseHandler):
         aggregator.commit(server.term, self.now)
 
         # Learn from the round who is slow or absent, and how large the next rounds should be.
-        slow = self.stragglers.find_slow_member()
+        slow_members = self.stragglers.find_slow_members()
         self._ending.on_commit(accumulator)
         report_dropped_steps(server, aggregator)
         if not server.config.split_work:
@@ -337,8 +339,8 @@ class Training(PhaseHandler):
         elapsed_s = self.elapsed_s(self.now)
         if next_plan.kind is RoundKind.END:
             self._ending.report_outcome()  # Workers leave as soon as they know of the end.
-        if slow is not None and next_plan.kind.is_regular:
-            self.stragglers.demote_at_commit(slow)
+        for member in slow_members if next_plan.kind.is_regular else ():
+            self.stragglers.demote_at_commit(member)
         server.broadcast(aggregator.make_commit_message(next_plan, elapsed_s))
         self._catch_up.on_commit(accumulator)
         duration_s = self.now - aggregator.opened_s

@@ -123,8 +123,9 @@ class CatchUpSender:
         """
         aggregator = self._aggregator.aggregator_for(member)
         state = aggregator.replica
-        # A straggler's first rounds of its own follow the synchronous rounds before its demotion.
-        log = aggregator.log if ends_with_async_round(state.history.last(1)) else self._aggregator.log
+        # A straggler's first rounds follow the synchronous rounds before its demotion. Its log has only the last two.
+        is_logged = self._aggregator.log.num_bytes(state.position.round - 1, state.position.round) is not None
+        log = self._aggregator.log if is_logged and not ends_with_async_round(state.history.last(1)) else aggregator.log
         partial = member.replication.partial_snapshot
         if partial is not None and state.digest_at_position(partial.position) != partial.digest:
             partial = None

@@ -11,15 +11,13 @@ Each contribution δ is processed as follows:
 Both sides thus receive each other's progress, and the quantization error of one aggregate is included in a later one.
 The worker handles an asynchronous round like any other round.
 
-A worker on a *thin link* is a straggler from the start, with top-k messages. The others thus keep dense rounds and the
-outer step. Since c' never has to equal c, it can begin as the run's initial model, and no snapshot crosses that link.
+A worker whose link is too slow for dense messages has such rounds with top-k messages. The others thus keep dense
+rounds and the outer step. Since c' never has to equal c, it can begin as the run's initial model, without a snapshot.
 """
 
 from __future__ import annotations
 
 import math
-import statistics
-from collections.abc import Sequence
 from dataclasses import replace
 
 import numpy as np
@@ -40,28 +38,9 @@ from loscar_core.server.aggregation.accumulator import ALL_ZERO_BUCKET_CRC, Buck
 from loscar_core.server.aggregation.aggregator import Aggregator
 from loscar_core.server.aggregation.encodings import TOP_K_ENCODINGS
 from loscar_core.server.aggregation.rare_rows import Progress
+from loscar_core.server.aggregation.round_planner import RoundPlanner
 from loscar_core.server.membership.member import Member
 from loscar_core.server.rounds.sync_aggregator import SyncAggregator
-from loscar_core.split_work.link_record import ThinLink
-
-STRAGGLER_LATENCY_RATIO = 3.0
-"""Minimum ratio of a straggler's latency to the median latency."""
-
-MIN_STRAGGLER_DELAY_STEPS = 3.0
-"""Minimum delay that a straggler causes per sweep of the model, in steps of the fastest worker."""
-
-MIN_STRAGGLER_DELAY_S = 0.5
-"""Minimum delay that a straggler causes per sweep of the model, in seconds."""
-
-LIMITED_STRAGGLER_LATENCY_RATIO = 1.25
-LIMITED_STRAGGLER_DELAY_FACTOR = 0.1
-"""The lower ratio and the factor on both delays for a worker with a bandwidth limit, which must not slow the others."""
-
-MIN_LATENCY_SAMPLES = 4
-"""Minimum number of updates before a worker can count as a straggler, since the first may be slow for other reasons."""
-
-LIMITED_STRAGGLER_LATENCY_S = 5.0
-"""Latency from which one update suffices for a worker with a bandwidth limit, which is then the likely cause."""
 
 RETURN_TO_SYNC_LATENCY_MARGIN = 2.0
 """A straggler returns to the synchronous rounds only if this multiple of its latency would not delay them."""
@@ -81,58 +60,14 @@ MAX_REPLY_SHRINKAGE = 4
 """Assumed factor by which the previous reply to a straggler, a whole sweep ago, was longer than the current one."""
 
 
-def is_slowed_by_its_limit(member: Member) -> bool:
-    """Return whether a worker has a bandwidth limit, and so long a latency that the server must react at once."""
-    return member.hello.is_bandwidth_limited and member.stats.recent_latency_s >= LIMITED_STRAGGLER_LATENCY_S
-
-
-def find_straggler(aggregator: SyncAggregator) -> Member | None:
-    """Return the slowest member if waiting for it delays the rounds significantly, or None.
-
-    Members that missed the last round are candidates too, since a very slow link may deliver nothing in time.
-    """
-    candidates = [*aggregator.members.active(), *aggregator.late_members]
-    members = [member for member in candidates if member.stats.num_latency_samples]
-    members.sort(key=lambda member: member.stats.recent_latency_s)
-    if len(members) <= aggregator.limits.min_sync_workers:
-        return None
-    slowest = members[-1]
-    latency_s, num_samples = slowest.stats.recent_latency_s, slowest.stats.rounds_contributed
-    if aggregator.memory_policy.spills_to_disk and slowest not in aggregator.late_members:
-        # A wrong demotion costs a replica and a full snapshot, so a brief slowdown must not cause one.
-        latency_s = min(latency_s, slowest.stats.latency_s)
-        num_samples = min(num_samples, slowest.stats.num_latency_samples)
-    costly = _is_costly(aggregator, slowest, latency_s, members)
-    return slowest if costly and (num_samples >= MIN_LATENCY_SAMPLES or is_slowed_by_its_limit(slowest)) else None
-
-
-def _is_costly(sync: SyncAggregator, member: Member, latency_s: float, peers: Sequence[Member]) -> bool:
-    """Return whether `member`, at a latency of `latency_s`, would delay the rounds of `peers` like a straggler."""
-    speeds = (active.stats.speed.step_s for active in sync.members.active())
-    step_s = min((seconds for seconds in speeds if seconds is not None), default=0.0)
-    min_cost_s = max(MIN_STRAGGLER_DELAY_S, MIN_STRAGGLER_DELAY_STEPS * step_s)
-    ratio = STRAGGLER_LATENCY_RATIO
-    # Latency that only shortens the pauses delays nothing, even if a worker on the server's machine is much faster.
-    min_sweep_s = sync.planner.tuner.min_sweep_s
-    unlimited = [peer for peer in peers if not peer.hello.is_bandwidth_limited]
-    if member.hello.is_bandwidth_limited and unlimited:
-        peers = unlimited
-        ratio = LIMITED_STRAGGLER_LATENCY_RATIO
-        min_cost_s *= LIMITED_STRAGGLER_DELAY_FACTOR
-        min_sweep_s = 0.0
-    median_s = statistics.median_low(peer.stats.recent_latency_s for peer in peers)
-    sweep_length = sync.replica.vector.size / sync.planner.tuner.count
-    cost_s = latency_s * sweep_length - max(median_s * sweep_length, min_sweep_s)
-    return latency_s >= ratio * median_s and cost_s >= min_cost_s
-
-
 class StragglerAggregator(Aggregator):
     """Runs the asynchronous rounds of one straggler, and mirrors that worker's replica.
 
     Args:
         member: The straggler. It holds `replica` or is about to receive it.
         replica: A copy of the global model or of the initial model, which becomes the mirror.
-        thin_link: How the rounds begin if the straggler has a thin link, and otherwise None.
+        uses_top_k: Whether the rounds begin with top-k messages.
+        catch_up_dtype: The dtype of a first, dense sweep that brings an initial model up to date, or None.
     """
 
     def __init__(
@@ -141,25 +76,36 @@ class StragglerAggregator(Aggregator):
         member: Member,
         now: float,
         replica: GlobalModelReplica,
-        thin_link: ThinLink | None = None,
+        *,
+        uses_top_k: bool,
+        catch_up_dtype: WireDtype | None,
     ) -> None:
-        config = replace(sync_aggregator.config, selection=SelectionKind.TOPK) if thin_link else sync_aggregator.config
-        super().__init__(replica, config, sync_aggregator.limits)
+        super().__init__(replica, sync_aggregator.config, sync_aggregator.limits)
         self._sync = sync_aggregator
         self.member = member
-        self.has_thin_link = thin_link is not None
+        self.uses_top_k = False
         self._first_round = replica.position.round
         self._catch_up_plan: RoundPlan | None = None
         self._owes_commit = False
-        if thin_link is not None:
-            self.planner.tuner.use_smallest_encoding()
-            if thin_link.catch_up_dtype is not None:
-                count = self.memory_policy.final_round_count
-                last_round = self._first_round + rounds_to_cover_model(replica.vector.size, count)
-                self._catch_up_plan = RoundPlan(
-                    last_round, RoundKind.ASYNC, SelectionKind.RANGE, count, thin_link.catch_up_dtype
-                )
+        self.set_messages(uses_top_k=uses_top_k)
+
+        # The last synchronous rounds may still be on their way when the stream breaks. A replay then spares a download.
+        for round_ in self._first_round - 1, self._first_round:
+            if chunks := list(sync_aggregator.log.chunks(round_ - 1, round_)):
+                self.log.append(round_, chunks)
+        if catch_up_dtype is not None:
+            count = self.memory_policy.final_round_count
+            last_round = self._first_round + rounds_to_cover_model(replica.vector.size, count)
+            self._catch_up_plan = RoundPlan(last_round, RoundKind.ASYNC, SelectionKind.RANGE, count, catch_up_dtype)
         self._open(now)
+
+    def set_messages(self, *, uses_top_k: bool) -> None:
+        """Choose between top-k and dense messages for the rounds that open from now on."""
+        if uses_top_k != self.uses_top_k:
+            self.uses_top_k = uses_top_k
+            self.config = replace(self._sync.config, selection=SelectionKind.TOPK) if uses_top_k else self._sync.config
+            self.planner = RoundPlanner(self.replica, self.config, self.limits.sizes)
+            self.planner.tuner.use_smallest_encoding()
 
     def try_resume(self, member: Member, hello: Hello) -> bool:
         """Attach a reconnected worker and return True, if it has the same slot and its model state still matches."""
@@ -175,23 +121,26 @@ class StragglerAggregator(Aggregator):
     @property
     def keeps_own_model(self) -> bool:
         """Whether the worker gets no final model. It can tell that only from a committed asynchronous round."""
-        return self.has_thin_link and self.replica.position.round > self._first_round and not self.is_catching_up
+        return self._ends_with_top_k and self.replica.position.round > self._first_round and not self.is_catching_up
+
+    @property
+    def _ends_with_top_k(self) -> bool:
+        """Whether the end stays sparse, because a dense exchange could take longer than this worker has saved."""
+        return self.uses_top_k and self.config.split_work
 
     @property
     def is_catching_up(self) -> bool:
         """Whether the worker has yet to merge the dense rounds that bring its initial model up to date."""
         return self._catch_up_plan is not None and self.member.stats.merged_round < self._catch_up_plan.round
 
-    @property
-    def can_return_to_sync_rounds(self) -> bool:
-        """Whether the straggler is now fast enough, relative to the other members, for the synchronous rounds."""
-        sync, member = self._sync, self.member
-        others = [other for other in sync.members.active() if other.stats.num_latency_samples]
-        min_rounds = MIN_ASYNC_ROUNDS_BEFORE_RETURN << min(member.stats.num_demotions - 1, 10)
-        if not others or self.replica.position.round - self._first_round < min_rounds:
-            return False
-        size_ratio = max(1.0, sync.planner.tuner.round_bytes / self.planner.tuner.round_bytes)
-        return not _is_costly(sync, member, RETURN_TO_SYNC_LATENCY_MARGIN * size_ratio * member.stats.latency_s, others)
+    def estimate_sync_latency_s(self) -> float | None:
+        """Return the latency that a synchronous round would have at most, or None if it is too early for a return."""
+        stats = self.member.stats
+        min_rounds = MIN_ASYNC_ROUNDS_BEFORE_RETURN << min(max(0, stats.num_demotions - 1), 10)
+        if self.replica.position.round - self._first_round < min_rounds:
+            return None
+        size_ratio = max(1.0, self._sync.planner.tuner.round_bytes / self.planner.tuner.round_bytes)
+        return RETURN_TO_SYNC_LATENCY_MARGIN * size_ratio * stats.latency_s
 
     def _open(self, now: float) -> RoundPlan:
         plan = self._next_plan()
@@ -211,7 +160,7 @@ class StragglerAggregator(Aggregator):
             return replace(plan, top_k=tuner.top_k)
         if self.open_round is not None and self.open_round.plan.kind is RoundKind.ASYNC_FINAL:
             return replace(self.open_round.plan, round=round_)
-        if self.has_thin_link:  # A dense update could take longer than this worker has saved, and improves little.
+        if self._ends_with_top_k:
             count = max(self.memory_policy.final_round_count, math.ceil(num_parameters / MAX_ASYNC_FINAL_ROUNDS))
             plan = RoundPlan(round_, RoundKind.ASYNC_FINAL, SelectionKind.RANGE, count, wire_dtype)
             return replace(plan, top_k=TOP_K_ENCODINGS[0].top_k(count))

@@ -31,7 +31,7 @@ from loscar_core.server.aggregation.weighting import ContributionWeighting
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.inclusion_table import InclusionTable
 from loscar_core.server.membership.disconnected_workers import DisconnectedWorkers
-from loscar_core.server.membership.member import MAX_LATENCY_SAMPLES, Member, MemberState
+from loscar_core.server.membership.member import MAX_LATENCY_SAMPLES, MIN_DEADLINE_S, Member, MemberState
 from loscar_core.server.membership.member_table import MemberTable
 from loscar_core.server.rounds.barrier import RoundBarrier, RoundTiming
 from loscar_core.server.rounds.model_store import GlobalModelStore
@@ -221,11 +221,12 @@ class SyncAggregator(Aggregator):
 
         # The last bucket shows the speed of the worker's link.
         member.stats.last_transfer_s = now
+        member.stats.contribution_bytes += len(message.values)
         if accumulator.has_received_all_buckets(member.slot):
             if accumulator.has_sent_values(member.slot):  # An empty contribution says nothing about the link.
                 latency_s = max(0.0, now - aggregator.pause_end_s)
                 member.stats.record_latency(latency_s)
-                self._record_rate(member, accumulator.plan, latency_s)
+                self._record_rate(member, accumulator.plan, now, has_arrived=True)
             member.stats.rounds_contributed += 1
             if accumulator.plan.top_k:
                 self.top_k_senders[member.slot] = member.name
@@ -234,6 +235,7 @@ class SyncAggregator(Aggregator):
         return True
 
     def _record_steps(self, member: Member, message: Contribution, plan: RoundPlan) -> None:
+        member.stats.contribution_bytes = 0
         member.stats.local_steps = message.local_steps
         member.stats.overlap_steps = message.overlap_steps
         is_straggler = member.straggler_aggregator is not None
@@ -243,10 +245,23 @@ class SyncAggregator(Aggregator):
         covered = num_drained / self.replica.vector.size if plan.kind.is_regular else 0.0
         self.weighting.on_contribution(member.name, member.incarnation, message, covered, is_straggler=is_straggler)
 
-    def _record_rate(self, member: Member, plan: RoundPlan, latency_s: float) -> None:
+    def _record_rate(self, member: Member, plan: RoundPlan, now: float, *, has_arrived: bool) -> None:
         # The first rounds of a lone worker are too small to show the rate that the model needs.
-        if self.planner.pace is not Pace.LONE_WORKER or plan.count == self.memory_policy.final_round_count:
-            member.stats.round_rates.append(member.stats.estimate_rate(plan.contribution_bytes, latency_s))
+        if self.planner.pace is Pace.LONE_WORKER and plan.count != self.memory_policy.final_round_count:
+            return
+
+        stats, began_s = member.stats, self.aggregator_for(member).pause_end_s
+        latency_s = max(0.0, now - began_s)
+
+        # A worker that is cut off, or whose script is stuck, is late too. The link is the cause only if the update has
+        # advanced during the wait, or if heartbeats show that the previous aggregate is still on its way.
+        busy_s = member.last_seen_s if stats.merged_round < plan.round - 1 else stats.last_transfer_s
+        was_link_busy = stats.joined_s < began_s and busy_s > began_s + latency_s / 3
+
+        # After one overdue dense round, further ones would only waste time. The rounds of a straggler have no deadline.
+        is_overdue = not has_arrived or (member.straggler_aggregator is not None and latency_s >= MIN_DEADLINE_S)
+        is_conclusive = is_overdue and was_link_busy and not plan.top_k
+        stats.record_rate(plan.contribution_bytes, latency_s, has_arrived=has_arrived, is_conclusive=is_conclusive)
 
     def _is_participant(self, member: Member) -> bool:
         """Return whether the worker takes part in the open round, which for a straggler is its asynchronous round."""
@@ -340,7 +355,7 @@ class SyncAggregator(Aggregator):
         ]
         for member in self.late_members:
             member.on_round_missed(waited_s=max(0.0, now - self.pause_end_s))
-            self._record_rate(member, plan, now - self.pause_end_s)
+            self._record_rate(member, plan, now, has_arrived=False)
         if not accumulator.reopened:
             self.planner.tuner.on_commit(plan, now - self.opened_s, now)
         self._recent_round_bytes.append(plan.contribution_bytes)

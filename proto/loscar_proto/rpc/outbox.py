@@ -35,6 +35,8 @@ LARGE_MESSAGE_BYTES = 256 << 10
 MAX_LARGE_MESSAGE_DURATION_S = 0.1
 """That bound for large messages, which must arrive within a lease even if the link becomes a hundred times slower."""
 
+MAX_REMOTE_MESSAGE_DURATION_S = 0.008
+"""That bound for a remote worker, whose upload must visibly advance even if it becomes a thousand times slower."""
 
 MAX_URGENT_MESSAGES = 64
 """Maximum number of queued heartbeats or heartbeat replies. The oldest is dropped first."""
@@ -57,11 +59,13 @@ class RateMeter:
 
     Attributes:
         window: The stream's send window, which bounds the estimate from the start; None without flow control.
+        is_remote: Whether this is the upload of a worker that is not on the server's machine or its local network.
     """
 
     def __init__(self) -> None:
         self.bytes_per_s: float | None = None
         self.window: SendWindow | None = None
+        self.is_remote = False
         self._bytes = 0
         self._seconds = 0.0
 
@@ -84,7 +88,8 @@ class RateMeter:
         """Return the message size that suits the measured throughput, or `default` if there is no measurement yet."""
         size = default if self.bytes_per_s is None else _message_bytes_at(self.bytes_per_s)
         if self.window is not None:
-            size = min(size, _message_bytes_at(self.window.size / TARGET_QUEUE_DELAY_S))
+            rate = self.window.size / TARGET_QUEUE_DELAY_S
+            size = min(size, rate * MAX_REMOTE_MESSAGE_DURATION_S if self.is_remote else _message_bytes_at(rate))
         return max(min(default, MIN_MESSAGE_BYTES), min(MAX_MESSAGE_BYTES, int(size)))
 
 

@@ -22,6 +22,7 @@ from loscar_core.errors import MalformedMessageError, VersionMismatchError
 from loscar_core.protocol import messages as m
 from loscar_core.protocol.buckets import make_buckets
 from loscar_core.protocol.config import PROTOCOL_VERSION, RunConfig
+from loscar_core.protocol.link_speed import LinkSpeed
 from loscar_core.protocol.model_layout import Layout, TensorSpec
 from loscar_core.protocol.position import Position
 from loscar_core.protocol.round_plan import RoundPlan
@@ -32,7 +33,6 @@ from loscar_core.server import effects as fx
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.state import ServerPhase
 from loscar_core.server.state_machine import ServerStateMachine
-from loscar_core.split_work.link_record import LinkSpeed
 from loscar_core.split_work.micro_batches import (
     MAX_PASS_S,
     DatasetProbe,

@@ -218,3 +218,13 @@ def test_message_arrives_within_a_lease_if_the_link_becomes_a_hundred_times_slow
     meter = RateMeter()
     meter.record(bytes_per_s, 1.0)
     assert meter.max_message_bytes(MAX_MESSAGE_BYTES) / (bytes_per_s / 100) < 15
+
+
+@pytest.mark.parametrize("bytes_per_s", [2.5e6, 12.5e6, 125e6])
+def test_fragment_of_a_remote_upload_arrives_before_the_deadline_on_a_link_that_is_1000_times_slower(
+    bytes_per_s: float,
+) -> None:
+    meter = Outbox(uses_receipts=True).rate_meter
+    assert meter.window is not None
+    meter.window.size, meter.is_remote = int(bytes_per_s), True
+    assert meter.max_message_bytes(MAX_MESSAGE_BYTES) / (bytes_per_s / 1000) < 10

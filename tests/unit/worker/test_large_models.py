@@ -177,7 +177,8 @@ def test_checkpoint_is_memory_mapped_until_the_run_resumes(tmp_path: Path) -> No
         driver.machine = ServerStateMachine(
             RunConfig(), driver.machine.limits, RUN_ID, driver.now, read_checkpoint(path)
         )
-    driver.hello(2)
+    driver.hello(2, "w1")
+    driver.wait_for_start_delay()
     while driver.member(2).replication.transfer is not None:
         driver.drained(2)
     driver.ready(2)

@@ -24,6 +24,7 @@ DATA_ATTRIBUTES = {
     "random_numbers": "raw",
     "batch_loading": "_num_yielded _sampler_iter _tasks_outstanding",
     "buffers": "self.key",
+    "connection": "is_remote",
     "ddp_ranks": "__cause__",
     "flat_model": "buffers is_enabled",
     "huggingface": "best_model_checkpoint callbacks eval_on_start is_world_process_zero "

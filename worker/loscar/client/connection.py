@@ -11,6 +11,7 @@ import asyncio
 import concurrent.futures
 import contextlib
 import logging
+import math
 import threading
 import time
 from collections.abc import Callable, Coroutine, Iterable, Sequence
@@ -76,6 +77,8 @@ DEFAULT_HEARTBEAT_S, DEFAULT_LEASE_S = 2.0, 15.0
 """The interval between heartbeats and the timeout, until a server has announced its own."""
 CLOSE_TIMEOUT_S = 15.0
 """How long `close` waits for the connection to end. This is longer than any of the connection's own timeouts."""
+MAX_LOCAL_RTT_S = 0.005
+"""A server whose heartbeat reply has once been this fast is on the same machine or local network."""
 MIN_WAIT_S = 0.05
 MIN_IDLE_CALL_S = 0.5
 """Age from which a call with nothing to do counts as working. Otherwise reconnecting could become a busy loop."""
@@ -181,6 +184,7 @@ class Connection:
         self.connected = False
         self.awaits_admission = False
         self.rtt_s: float | None = None
+        self._min_rtt_s = math.inf
         self.download_progress = 0.0
         self.micro_batches = MicroBatchMailbox()
         self._options = options
@@ -518,6 +522,8 @@ class Connection:
 
             case HeartbeatReply(timestamp_ns, micro_batches=micro_batches):
                 self.rtt_s = (time.perf_counter_ns() - timestamp_ns) / 1e9
+                self._min_rtt_s = min(self._min_rtt_s, self.rtt_s)
+                call.outbox.rate_meter.is_remote = self._min_rtt_s > MAX_LOCAL_RTT_S
                 if not call.is_uploading and self.engine.snapshot is None:
                     self._idle_s = time.monotonic() - self._opened_s
                 if micro_batches is not None:

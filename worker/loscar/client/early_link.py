@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from loscar.client.link_probe import LinkProbe
 from loscar_core.errors import LoscarError
-from loscar_core.split_work.link_record import LinkSpeed
+from loscar_core.protocol.link_speed import LinkSpeed
 from loscar_proto.rpc.auth import ClientSecurity
 from loscar_proto.rpc.channel import connect, find_server
 from loscar_proto.rpc.join_url import JoinUrl

@@ -13,7 +13,7 @@ from contextlib import suppress
 import grpc
 
 from loscar_core.errors import ConnectError
-from loscar_core.split_work.link_record import LinkSpeed
+from loscar_core.protocol.link_speed import LinkSpeed
 from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.rpc.channel import MAX_PROBE_BYTES, PROBE_LINK_METHOD, ChannelAndMetadata
 from loscar_proto.rpc.errors import from_rpc_error

@@ -3,23 +3,20 @@
 from __future__ import annotations
 
 import random
-from dataclasses import replace
 from typing import Any
 
 import pytest
 from scripted_server import ScriptedServer, incarnation
 
-from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import LinkPendingError, SlowLinkError
+from loscar_core.protocol.link_speed import LinkSpeed
 from loscar_core.protocol.messages import CatchUp, Commit, Contribution, Heartbeat, OpenRound, Ready, WorkerReport
-from loscar_core.protocol.position import Position
-from loscar_core.protocol.round_plan import HistoryEntry, RoundKind, RoundPlan
 from loscar_core.selection.selectors import SelectionKind
-from loscar_core.server.coordination.link_verdict import Verdict
+from loscar_core.server.coordination.link_verdict import READMISSION_DELAY_S, Verdict
 from loscar_core.server.effects import AsyncUpdateApplied, LogLine
+from loscar_core.server.membership.participation import Participation
 from loscar_core.server.state import ServerPhase
 from loscar_core.server.state_machine import ServerStateMachine
-from loscar_core.split_work.link_record import LinkSpeed
 from loscar_core.split_work.micro_batches import TICKS_PER_STEP, MicroBatchReport
 from loscar_proto.convert.fields import CONVERTER
 
@@ -161,6 +158,14 @@ def test_waiting_worker_delays_neither_the_start_nor_the_end() -> None:
         run.ask(SLOW)
 
 
+def test_waiting_worker_may_ask_again_after_the_main_worker_has_left_before_the_start() -> None:
+    run = Run(total_steps=10, min_workers=2)
+    run.hello(1)
+    run.knock()
+    run.drop(1)
+    assert run.ask(SLOW).may_join
+
+
 def test_slow_link_of_the_main_worker_keeps_a_fast_worker_out() -> None:
     run = Run(total_steps=100, min_workers=1)
     run.hello(1)
@@ -198,8 +203,15 @@ def test_slowed_member_leaves_after_its_last_batch_and_returns_only_with_a_faste
     run.tick()
     assert isinstance(run.error(2), LinkPendingError)
     run.knock(101)
-    # A link that allows short bursts looks fast to the probe.
-    assert [run.ask(rate, rate).may_join for rate in (FAST, FAST, 3 * FAST)] == [False, False, True]
+    assert [run.ask(rate, rate).may_join for rate in (SLOW, 1.5 * SLOW, FAST)] == [False, False, True]
+
+    # A link that allows short bursts looks fast to every probe, so a second dismissal makes the worker wait.
+    run.hello(102, "w2", measures_link=True)
+    run.machine.links[incarnation("w2")].participation = Participation.NONE
+    run.tick()
+    assert not run.ask(FAST).may_join
+    run.now += READMISSION_DELAY_S
+    assert run.ask(FAST).may_join
 
 
 def test_member_that_has_missed_a_round_gets_no_work_until_it_has_caught_up() -> None:
@@ -245,7 +257,7 @@ def test_impossible_rate_in_a_hello_counts_as_the_slowest(rate: float) -> None:
     assert CONVERTER.from_pb(LinkSpeed, CONVERTER.to_pb(LinkSpeed(FAST, rate, 0.05))).rate == 1
 
 
-# --- Thin links ---------------------------------------------------------------------------------------------
+# --- Top-k messages -----------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -253,7 +265,7 @@ def test_impossible_rate_in_a_hello_counts_as_the_slowest(rate: float) -> None:
     [(100, 5, "top-k"), (0, 5, "top-k"), (100, 10, "int2"), (1000, 750, "int4")],
     ids=["early", "unknown length", "late", "too late for a download"],
 )
-def test_worker_on_a_thin_link_joins_without_a_snapshot(total_steps: int, step: int, first_round: str) -> None:
+def test_worker_on_a_slow_link_joins_without_a_snapshot(total_steps: int, step: int, first_round: str) -> None:
     run = with_waiting_worker(total_steps, step, selection=None)
     for _ in range(4):
         run.contribute(1)
@@ -278,17 +290,7 @@ def test_member_whose_link_slows_down_keeps_its_work_with_top_k() -> None:
     assert run.received(2, Commit)[-1].plan.top_k
 
 
-def test_thin_link_gets_dense_rounds_once_a_run_of_unknown_length_has_proved_long() -> None:
-    run = with_waiting_worker(total_steps=0, step=5, selection=None)
-    run.ask(SLOW, 3 * SLOW)
-    run.hello(2, measures_link=True)
-    for first, step, is_thin in (5, 500, True), (500, 1500, False):
-        run.report(1, step, range(first, step))
-        run.report(2, step)
-        assert (run.machine.split_run.links[incarnation("w2")].thin_link is not None) == is_thin
-
-
-def test_thin_link_resumes_its_first_round_without_a_snapshot_after_a_reconnection() -> None:
+def test_top_k_worker_resumes_its_first_round_without_a_snapshot_after_a_reconnection() -> None:
     run = with_waiting_worker(100, 5, selection=None)
     for _ in range(4):
         run.contribute(1)
@@ -303,21 +305,6 @@ def test_thin_link_resumes_its_first_round_without_a_snapshot_after_a_reconnecti
     [catch_up] = run.received(3, CatchUp)
     assert catch_up.is_empty
     assert run.member(3).straggler_aggregator is straggler
-
-
-@pytest.mark.parametrize(
-    ("selection", "top_k", "is_thin"), [(None, 10, True), (None, 0, False), (SelectionKind.TOPK, 10, False)]
-)
-def test_restarted_server_recognizes_a_thin_link_by_its_last_round(
-    selection: SelectionKind | None, top_k: int, is_thin: bool
-) -> None:
-    run, position = Run(100, selection), Position(1, 5)
-    plan = RoundPlan(5, RoundKind.ASYNC, SelectionKind.RANGE, 1000, WireDtype.INT4, top_k=top_k)
-    state = {"position": position, "digest": 1, "recent_rounds": (HistoryEntry(position, plan, 1),)}
-    config = replace(run.machine.config, main_worker="w1")
-    run.hello(2, measures_link=True, run_id=run.machine.run_id, config=config, **state)
-    assert run.error(2) is None
-    assert any(record.thin_link for record in run.machine.split_run.links.values()) == is_thin
 
 
 def test_restarted_server_applies_no_asynchronous_update_before_its_first_commit() -> None:
