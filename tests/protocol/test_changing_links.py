@@ -72,13 +72,15 @@ def test_checkpoints_go_on_while_a_slow_link_returns_to_a_restarted_server(
     num_machines: int, splits_work: bool
 ) -> None:
     run = ChangingLinks([FAST_KBIT] * (num_machines - 1), splits_work=splits_work)
-    run.change_link(1, 10, link(1.5 * SLOW_KBIT))
-    run.restart_server(50)
+    slow = range(1, min(3, num_machines))
+    for index in slow:
+        run.change_link(index, 10, link(1.5 * SLOW_KBIT))
+    run.restart_server(60)
     is_torn = []
-    for time_s in range(65, 180):
+    for time_s in range(75, 180):
         run.at(time_s, lambda: is_torn.append(run.server.handler.aggregator.is_torn))
     finish(run)
-    assert run.choice_at(1, 65) is run.choice_at(1, RUN_S - 10) is TOP_K
+    assert {run.choice_at(index, time_s) for index in slow for time_s in (75, RUN_S - 10)} == {TOP_K}
     assert len(is_torn) > 100
     assert not any(is_torn)
 

@@ -95,9 +95,8 @@ def must_wait(server: ServerState, hello: Hello) -> bool:
     rate = 1.0 if config.split_work else SLOWEST_RATE
     early = hello.link if hello.link and hello.term == 0 else LinkSpeed(rate, rate, 0.0)
     measured = _measure_newcomer(server, LinkRecord(hello.name, hello.vector_checksum), early)
-    return (
-        choose_participation(Participation.NONE, replace(measured, is_bottleneck=True)) is not Participation.SYNCHRONOUS
-    )
+    choice = choose_participation(Participation.NONE, replace(measured, is_bottleneck=True))
+    return choice is not Participation.SYNCHRONOUS
 
 
 def ask_for_measurement(server: ServerState, hello: Hello) -> LinkPendingError:
@@ -252,10 +251,9 @@ def _estimate_round_latency_s(sync: SyncAggregator, member: Member) -> float | N
 def dismiss_drained(server: ServerState) -> None:
     """Remove the members that get no more work and have nothing left to send, so that no round waits for them."""
     for member in list(server.members.workers()):
-        record = server.links.get(member.incarnation)
-        if record is None or record.participation is not Participation.NONE or not member.hello.measures_link:
+        if participation_of(server, member) is not Participation.NONE or not member.hello.measures_link:
             continue
-        worker = server.split_run.scheduler.workers.get(member.incarnation)
+        record, worker = server.links[member.incarnation], server.split_run.scheduler.workers.get(member.incarnation)
         if not (worker and worker.held) and not server.count_unsent_micro_batches(member):
             record.speed = None  # Its next probe shows what is too slow, even if that is unlike the rate of its rounds.
             record.asked_s = server.now
@@ -277,6 +275,12 @@ def ensure_record(server: ServerState, hello: Hello) -> LinkRecord:
     if len(server.links) > 2 * server.limits.max_workers:  # Every restart of a worker adds a record.
         del server.links[next(iter(server.links))]
     return record
+
+
+def participation_of(server: ServerState, member: Member) -> Participation:
+    """Return the latest choice for a member. Unlike `ensure_record`, this admits nobody."""
+    record = server.links.get(member.incarnation)
+    return Participation.SYNCHRONOUS if record is None else record.participation
 
 
 def _set_participation(server: ServerState, record: LinkRecord, participation: Participation) -> None:
@@ -389,7 +393,7 @@ def _count_download_bytes(server: ServerState, record: LinkRecord) -> int:
 def _find_peers(server: ServerState, name: str) -> list[Member]:
     """Return the members that belong in the synchronous rounds, except for the named one."""
     others = (member for member in server.members.workers() if member.name != name)
-    return [each for each in others if ensure_record(server, each.hello).participation is Participation.SYNCHRONOUS]
+    return [each for each in others if participation_of(server, each) is Participation.SYNCHRONOUS]
 
 
 def _main_worker_rate(server: ServerState) -> float:

@@ -67,7 +67,7 @@ def on_micro_batch_report(server: ServerState, member: Member, report: MicroBatc
         # A worker that has missed a round or is catching up would train an outdated model.
         straggler = member.straggler_aggregator
         is_in_rounds = not straggler.is_catching_up if isinstance(straggler, StragglerAggregator) else member.is_ready
-        is_too_slow = link_verdict.ensure_record(server, member.hello).participation is Participation.NONE
+        is_too_slow = link_verdict.participation_of(server, member) is Participation.NONE
         worker.is_excluded = is_too_slow or not is_in_rounds
         # Its first steps show its speed. The check visits all workers, so it runs only when these steps have doubled.
         if num_trained.bit_length() < min(worker.num_trained, MIN_UPDATES_PER_WORKER).bit_length():

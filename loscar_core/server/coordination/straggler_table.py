@@ -185,10 +185,7 @@ class StragglerTable:
         for member in active:
             is_limited = member.stats.link_rate < math.inf or member.is_slowed_by_its_limit
             is_due = member is slowest and (is_limited or sync.planner.tuner.is_due(server.now))
-            if (
-                is_due
-                or link_verdict.ensure_record(server, member.hello).participation is not Participation.SYNCHRONOUS
-            ):
+            if is_due or link_verdict.participation_of(server, member) is not Participation.SYNCHRONOUS:
                 candidates.append(member)
         return [member for member in candidates if link_verdict.review(server, sync, member).is_asynchronous]
 
