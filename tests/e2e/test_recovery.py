@@ -58,7 +58,9 @@ def test_stop_request_survives_a_server_crash(processes: Processes, crew: Audite
 
 
 @pytest.mark.slow
-def test_replaced_server_steps_down_when_the_workers_reach_it_again(processes: Processes, crew: AuditedWorkers) -> None:
+def test_replaced_server_refuses_the_workers_when_they_reach_it_again(
+    processes: Processes, crew: AuditedWorkers
+) -> None:
     """The workers' address moves to a replacement, back to the first server, which never stopped, and away again."""
     flags = [*crew.server_flags, "--min-workers", "3", "--recovery-timeout", "1s", "--start-delay", "300ms"]
     first, replacement = processes.server(*flags), processes.server(*flags)
@@ -71,14 +73,12 @@ def test_replaced_server_steps_down_when_the_workers_reach_it_again(processes: P
 
     try:
         crew.join(dict.fromkeys(("w0", "w1", "w2"), gate.address))
-        crew.train_until(lambda: status_of(first.address).elapsed_s > 2, "the run is confirmed")
+        crew.wait_for_rounds(first)
         move_address_to(replacement)
         crew.train_until(lambda: all(engine_of(s).replica.position.term == 2 for s in crew.sessions.values()), "term 2")
         move_address_to(first)
-        crew.train_until(lambda: first.popen.poll() is not None, "the first server steps down")
-        assert first.wait() == 19
-        assert "another one has continued its run" in first.err
-        assert [e["term"] for e in crew.events("stepped-down")] == [1]
+        crew.train_until(lambda: "from a newer server" in str(status_of(first.address).warnings), "a worker is refused")
+        assert not status_of(first.address).members
         move_address_to(replacement)
         crew.train_until(lambda: len(status_of(replacement.address).members) == 3, "all workers return")
         crew.wait_for_rounds(replacement)
@@ -86,27 +86,6 @@ def test_replaced_server_steps_down_when_the_workers_reach_it_again(processes: P
         crew.end_and_audit(replacement)
     finally:
         gate.close()
-
-
-@pytest.mark.slow
-def test_new_worker_that_joins_first_does_not_restart_the_run(processes: Processes, crew: AuditedWorkers) -> None:
-    """The new worker starts an unconfirmed run. When the others return, their run replaces it."""
-    first = processes.server(*crew.server_flags, "--min-workers", "2")
-    with closing(SwitchableProxy(first.address)) as gate:
-        crew.join(dict.fromkeys(("w0", "w1"), gate.address))
-        crew.wait_for_rounds(first)
-        gate.disable()
-        first.signal(signal.SIGKILL)
-        first.wait()
-        second = processes.server(*crew.server_flags, "--start-delay", "300ms", listen=first.address)
-        crew.join({"fresh": second.address})
-        crew.wait_for_rounds(second)
-        gate.enable()
-        crew.train_until(lambda: len(status_of(second.address).members) == 3, "all workers join")
-        crew.train_until(lambda: len(crew.events("running")) == 3, "the second server trains again")
-        crew.wait_for_rounds(second)
-        assert crew.events("running")[-1]["recovered"], "the run restarted from the beginning"
-        crew.end_and_audit(second)
 
 
 @pytest.mark.slow

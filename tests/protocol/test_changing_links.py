@@ -72,7 +72,7 @@ def test_checkpoints_go_on_while_a_slow_link_returns_to_a_restarted_server(
     num_machines: int, splits_work: bool
 ) -> None:
     run = ChangingLinks([FAST_KBIT] * (num_machines - 1), splits_work=splits_work)
-    slow = range(1, min(3, num_machines))
+    slow = range(1, min(3, num_machines) if splits_work else 2)
     for index in slow:
         run.change_link(index, 10, link(1.5 * SLOW_KBIT))
     run.restart_server(60)

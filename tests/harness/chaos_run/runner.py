@@ -125,6 +125,7 @@ class ChaosRun:
         specs = [LinkSpec.parse(LINKS[-1 - i % len(LINKS)]) for i in range(options.workers)]
         self._links = [ControlledLink("127.0.0.1", self._port, spec, seed=i) for i, spec in enumerate(specs)]
         self._ending = False
+        self._seen_warnings: set[str] = set()
         self._killing = asyncio.Lock()
         self._client = AdminClient(f"127.0.0.1:{self._port}", ClientSecurity())
 
@@ -286,6 +287,14 @@ class ChaosRun:
 
     # --- shutdown-------------------------------------------------------------------------------------------
 
+    def _restart_refused_workers(self, status: RunStatus) -> None:
+        """Follow the server's advice for workers that have returned after it had continued from an older state."""
+        for warning in set(status.warnings) - self._seen_warnings:
+            self._seen_warnings.add(warning)
+            for worker in self.workers:
+                if warning.startswith(f"worker {worker.name} holds round"):
+                    worker.kill(0.0)
+
     async def _until(self, what: str, timeout_s: float, condition: Callable[[RunStatus], bool]) -> RunStatus:
         """Poll the status until the condition holds."""
         reply = None
@@ -294,6 +303,7 @@ class ChaosRun:
                 while True:
                     with contextlib.suppress(LoscarError):
                         reply = await self._client.status()
+                        self._restart_refused_workers(reply)
                         if condition(reply):
                             return reply
                     if any(w.ended.is_set() for w in self.workers):
