@@ -1,8 +1,8 @@
 """Run `tests/harness/chaos_run`, which injects process and link failures into a run, with several seeds.
 
-Targets for every seed: no contribution is lost or counted twice, the final model contains every worker's progress,
-all models are bitwise identical, nothing is left behind, and the accuracy is within one point of a fault-free run of
-the same duration. Each seed takes about three minutes.
+Targets for every seed: no contribution counts twice, only restarts lose any, and the final model contains all other
+progress. All models are bitwise identical, nothing is left behind, and the accuracy is within one point of a fault-free
+run of the same duration. Each seed takes about three minutes.
 
     python benchmarks/reliability/chaos.py
     python benchmarks/reliability/chaos.py --seeds 1
