@@ -386,7 +386,9 @@ class WorkerStateMachine:
 
         self.contribution_log.resolve()
         resolved = ContributionsResolved(record.plan.round)
-        included = record.included_values()
+        included, first = record.included_values(), record.messages[0]
+        if included is not None and first.update_steps:  # The next update does not contain these steps either.
+            self.builder.unsent_steps.on_included(record.plan.count, first.total_steps)
         return [resolved] if included is None else [CorrectionUpdate(record.indexer, -included.decode()), resolved]
 
     def _end_run(self) -> list[WorkerEffect]:

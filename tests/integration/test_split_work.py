@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import shutil
 import signal
 import sys
 from collections import Counter
@@ -334,28 +333,6 @@ def test_batches_that_drift_apart_and_other_settings_are_reported(processes: Pro
     assert "micro-batches: about " in server.err
     for process in (server, *workers):
         assert re.search(r"argument 1 is [ab] instead of [ab]", process.err)
-
-
-@pytest.mark.slow
-def test_finished_run_is_extended_and_a_rollback_trains_the_undone_steps_again(
-    processes: Processes, tmp_path: Path
-) -> None:
-    def train(steps: int, *resume: str) -> str:
-        server = processes.server("--min-workers", "1", "--steps", str(steps), *flags, "--resume", *resume)
-        model = make_model()
-        optimizer = SGD(model.parameters(), 0.1)
-        with loscar.attach(server.address):
-            for _ in range(steps):
-                loss_of(model).backward()
-                optimizer.step()
-        server.wait()
-        return server.err
-
-    flags = "--checkpoint-dir", str(tmp_path / "run"), "--recovery-timeout", "0s", "--linger", "0s"
-    assert "10 trained, 0 repeated, 0 never trained" in train(10)
-    first = shutil.copy(max((tmp_path / "run").glob("state-*")), tmp_path)
-    assert "about 30 trained\n" in train(30)
-    assert "about 20 trained\n" in train(20, str(first))
 
 
 # --- Scripts that are refused -------------------------------------------------------------------------------

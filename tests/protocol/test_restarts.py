@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from cluster import Cluster
+from cluster import Cluster, make_cluster
 from recovery_scenarios import RecoveryScenario, replica_report, server_after_rounds
 from scripted_server import RUN_ID, ScriptedServer, incarnation
 
@@ -239,3 +239,28 @@ def test_run_with_only_empty_rounds_is_recovered() -> None:
     run.connect_all()
     run.run()
     run.check_end()
+
+
+def test_steps_of_a_contribution_that_counts_as_included_are_not_reported_again() -> None:
+    """Otherwise the next update would look tiny for its steps, and the guard would find the others' updates harmful."""
+    cluster = make_cluster(2, rounds=100, density=1.0, local_steps=5)
+    worker = cluster.workers[0]
+    cluster.run(until=lambda: cluster.machine.replica is not None and cluster.machine.replica.position.round > 2)
+    cluster.run(until=lambda: worker.engine.contribution_log.record is not None)
+    record = worker.engine.contribution_log.record
+    assert record is not None
+
+    # The worker misses the commit, and a new server continues from the other worker's replica.
+    while worker.stream is not None and worker.stream.up:
+        cluster.deliver_up(worker)
+    other = cluster.workers[1]
+    while other.engine.replica.position.round < record.plan.round:
+        cluster.train(other)
+        cluster.drain(other)
+    cluster.kill_server()
+    cluster.start_server()
+    cluster.connect_all()
+    cluster.run(until=lambda: worker.engine.contribution_log.sent > record.messages[0].number)
+    assert worker.engine.contribution_log.record is not None
+    first = worker.engine.contribution_log.record.messages[0]
+    assert first.update_steps == first.total_steps - record.messages[0].total_steps
