@@ -221,10 +221,13 @@ class Accountant:
             candidates[-1],
         )
         indices = self.indices_of(contribution)
-        content.mark_included(contribution, -1)
-        content.add(content.in_residual, contribution, indices, contribution.sent)
+        deferred = sum(1 << index for index, weights in enumerate(update.weights) if not weights.speeds)
+        content.mark_included(contribution, ~deferred)
+        content.add(content.in_residual, contribution, indices, self.values_in(contribution, ~deferred))
         buckets = update.plan.buckets(self._seed, self._num_parameters, sizes=self._sizes)
         for bucket, weights in zip(buckets, update.weights, strict=False):  # The last weights are those of the buffers.
+            if not weights.speeds:
+                continue  # The divergence guard has deferred this bucket, so the worker sends it again.
             positions = slice(bucket.start, bucket.stop)
             sent = contribution.sent[positions]
             norms = [_block_norms(sent, update.plan)]
