@@ -361,4 +361,6 @@ def _is_harmful(worker: _Worker, peer: _Worker, size_ratio: float) -> bool:
     # A few hard samples dominate a loss near zero, so it fluctuates widely. A quarantine by mistake would make the
     # model forget a site's data, and the site's loss would then never fall below the limit again.
     small_loss = SMALL_LOSS_FRACTION * (worker.latest.first_loss or 0.0)
-    return not worker.latest.loss < max(limit, min(SMALL_LOSS_FACTOR * limit, small_loss))
+    # A worker that was away may have overfitted its own data, so the others' loss is usual for it too.
+    usual_loss = max(limit, peer.loss_limit) if worker.arrival_steps else limit
+    return not worker.latest.loss < max(limit, min(SMALL_LOSS_FACTOR * usual_loss, small_loss))
