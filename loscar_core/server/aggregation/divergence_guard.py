@@ -82,6 +82,7 @@ class _Worker:
         tried_size: The `size` with which it has passed a trial, as long as its updates stay large; otherwise 0.
         losses: Step counts and losses of its recent accepted updates, oldest first.
         arrival_steps: Step count at which it last returned from an absence, or 0.
+        has_trained_apart: Whether an update has held more steps than a trial, as after an absence or on a slow link.
         excused_loss, excused_until: A loss that is no evidence of harm, and the step count at which that ends.
         checked_steps: Step count at the last update that was checked.
         verdict_steps: Step count at which `verdict` began.
@@ -98,6 +99,7 @@ class _Worker:
     tried_size: float = 0.0
     losses: deque[tuple[int, float]] = field(default_factory=deque)
     arrival_steps: int = 0
+    has_trained_apart: bool = False
     excused_loss: float = -math.inf
     excused_until: int = 0
     checked_steps: int = 0
@@ -211,6 +213,7 @@ class DivergenceGuard:
         if worker.steps < first_chunk.total_steps or not worker.checked_steps:
             self._excuse_others(worker, first_chunk)
         worker.latest = replace(first_chunk, values=b"")
+        worker.has_trained_apart |= first_chunk.update_steps > TRIAL_STEPS
         if first_chunk.loss is not None and abs(first_chunk.loss) < ZERO_LOSS and self._factor < math.inf:
             self._factor = math.inf
             self.notices.append((name, f"the divergence guard is off, because the loss of worker {name} can be 0"))
@@ -361,6 +364,6 @@ def _is_harmful(worker: _Worker, peer: _Worker, size_ratio: float) -> bool:
     # A few hard samples dominate a loss near zero, so it fluctuates widely. A quarantine by mistake would make the
     # model forget a site's data, and the site's loss would then never fall below the limit again.
     small_loss = SMALL_LOSS_FRACTION * (worker.latest.first_loss or 0.0)
-    # A worker that was away may have overfitted its own data, so the others' loss is usual for it too.
-    usual_loss = max(limit, peer.loss_limit) if worker.arrival_steps else limit
+    # A worker that has trained apart may have overfitted its own data, so the others' loss is usual for it too.
+    usual_loss = max(limit, peer.loss_limit) if worker.has_trained_apart else limit
     return not worker.latest.loss < max(limit, min(SMALL_LOSS_FACTOR * usual_loss, small_loss))
