@@ -221,12 +221,12 @@ class Accountant:
             candidates[-1],
         )
         indices = self.indices_of(contribution)
-        deferred = sum(1 << index for index, weights in enumerate(update.weights) if not weights.speeds)
+        deferred = sum(1 << index for index, weights in enumerate(update.weights) if weights.speeds in ((), []))
         content.mark_included(contribution, ~deferred)
         content.add(content.in_residual, contribution, indices, self.values_in(contribution, ~deferred))
         buckets = update.plan.buckets(self._seed, self._num_parameters, sizes=self._sizes)
         for bucket, weights in zip(buckets, update.weights, strict=False):  # The last weights are those of the buffers.
-            if not weights.speeds:
+            if deferred >> bucket.index & 1:
                 continue  # The divergence guard has deferred this bucket, so the worker sends it again.
             positions = slice(bucket.start, bucket.stop)
             sent = contribution.sent[positions]
