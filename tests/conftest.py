@@ -105,11 +105,11 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    """Let the processes of a fast test take the shortcuts of `preloaded_script` and `sitecustomize`."""
-    if any(item.get_closest_marker(name) for name in ("slow", "long", "cold_start")):
+    """Let the training scripts of a test start as forks that have imported PyTorch already."""
+    if any(item.get_closest_marker(name) for name in ("long", "cold_start")):
         os.environ.pop("FAST_START", None)
     else:
-        os.environ["FAST_START"] = "join"
+        os.environ["FAST_START"] = "1"
 
 
 @pytest.fixture

@@ -92,7 +92,7 @@ class Commands(ExitStack):
         home = self._directory / name
         home.mkdir(parents=True)
         self.allow([name], 0)
-        environment = os.environ | {"OMP_NUM_THREADS": "1", "PRELOAD": PRELOADED, "FAST_START": "launch join"}
+        environment = os.environ | {"OMP_NUM_THREADS": "1", "PRELOAD": PRELOADED, "FAST_START": "1"}
         process = self.processes[name] = ForkedCommand(command[1:], home / "log", home / "log", home, environment)
         self.callback(process.wait)
         self.callback(process.send_signal, signal.SIGTERM)

@@ -4,8 +4,8 @@ Run as a script, this module is the fork server, which starts no threads and com
 socket runs one command: the client sends a JSON line, and the server replies with the process id and later with the
 exit code.
 
-The variable PRELOAD in a command's environment lists further modules to import. Each list has its own fork server.
-With that variable, `python SCRIPT` is forked too. FAST_START lists the commands that fork their training script.
+With the variable FAST_START in its environment, a command forks its training scripts too, as `preloaded_script`
+describes. The variable PRELOAD lists further modules to import, and each list has its own fork server.
 """
 
 from __future__ import annotations
@@ -16,7 +16,6 @@ import gc
 import importlib
 import json
 import os
-import runpy
 import select
 import shutil
 import signal
@@ -43,7 +42,11 @@ MODULES = (
         "encodings.idna",
     ),
     *("multiprocessing.synchronize", "cryptography.x509"),
+    # These take most of the time that Lightning and Transformers need to start. The trainers themselves are imported by
+    # the script, because they must find the patches of the start-up hook.
+    *("torch._dynamo", "torch.distributed.tensor", "scipy.optimize", "scipy.signal", "matplotlib.pyplot"),
 )
+MAX_FORKS = 8
 
 
 @cache
@@ -55,10 +58,8 @@ def start_fork_server(*libraries: str) -> tuple[str, subprocess.Popen[bytes]]:
     path = os.path.join(tempfile.mkdtemp(prefix="loscar-warm-"), "socket")
     # These variables are read when the interpreter starts or a library is imported.
     environment = {**os.environ, "OMP_NUM_THREADS": "1", "GRPC_VERBOSITY": "NONE", "PYTHONHASHSEED": "0"}
-    for name in ("FAST_START", "REAL_DYNAMO"):  # They belong to the current test, which the server outlives.
-        environment.pop(name, None)
-    if libraries:  # They may import the compiler, whose stub works only in the process that has installed it.
-        environment["REAL_DYNAMO"] = "1"
+    environment.update(PYTHONUNBUFFERED="1", REAL_DYNAMO="1")
+    environment.pop("FAST_START", None)  # It belongs to the current test, which the server outlives.
     command = [sys.executable, __file__, path, *libraries]
     server = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=environment)
     assert server.stdout is not None
@@ -117,24 +118,33 @@ def run_command(request: dict[str, Any]) -> NoReturn:
     os.environ.clear()
     os.environ.update(request["environment"])
     os.chdir(request["cwd"])
-    sys.path[0:1] = [request["cwd"], *filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))]
     if request["arguments"][:2] != ["-m", "loscar_cli"]:
-        sys.argv = request["arguments"]
-        runpy.run_path(sys.argv[0], run_name="__main__")
-        exit_quickly(0)
+        from preloaded_script import run_script
+
+        run_script([sys.executable, *request["arguments"]], request["environment"])
+    sys.path[0:1] = [request["cwd"], *filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))]
     sys.argv = ["loscar", *request["arguments"][2:]]
+    from preloaded_script import fork_workers
+
     from loscar_cli.entry import main
 
-    runs_python = "--task" in sys.argv or ("--", sys.executable) in pairwise(sys.argv)
-    if runs_python and sys.argv[1] in os.environ.get("FAST_START", "").split():
-        from preloaded_script import fork_first_worker
-
-        fork_first_worker()
+    if "FAST_START" in os.environ:
+        fork_workers(count_python_workers(sys.argv))
     try:
         code = main()
     except SystemExit as exit_request:
         code = exit_request.code if isinstance(exit_request.code, int) else 0
     exit_quickly(code)
+
+
+def count_python_workers(command: Sequence[str]) -> int:
+    """Return the number of Python scripts that a `loscar` command line starts, as far as it shows that."""
+    if not {"join", "launch", "run"} & set(command[1:2]):
+        return 0
+    if "--task" not in command and ("--", sys.executable) not in pairwise(command):
+        return 0
+    count = dict(pairwise(command)).get("--workers", "1")
+    return min(int(count), MAX_FORKS) if count.isdigit() else 0
 
 
 def exit_quickly(code: int) -> NoReturn:

@@ -1,7 +1,7 @@
-"""Spares the training script of a preloaded `loscar join` the import of PyTorch.
+"""Spares the training scripts of a preloaded `loscar` command the import of PyTorch.
 
-A process that uses gRPC cannot fork safely, so the command forks before it starts. The fork waits until the command
-would start its script, and then runs the real start-up hook and the script. It is a true child of the command, in the
+A process that uses gRPC cannot fork safely, so the command forks before it starts. A fork waits until the command
+would start a script, and then runs the real start-up hook and the script. It is a true child of the command, in the
 same process group, and exits through the interpreter. Unlike a new process, it has imported PyTorch before the script's
 first line, and shows the command line of the fork server. Tests to which that matters are marked `cold_start`.
 """
@@ -24,6 +24,7 @@ import numpy as np
 import torch
 
 from loscar_cli.launch import script
+from loscar_core.system.script_report import ATTACH_ENV_VAR
 
 
 class AdoptedChild(subprocess.Popen[bytes]):
@@ -47,36 +48,52 @@ class EmptyImporter(importlib.abc.MetaPathFinder, importlib.abc.Loader):
         pass
 
 
-def fork_first_worker() -> None:
-    """Fork the process that becomes the first worker of this command. Only the parent returns."""
-    read_end, write_end = os.pipe()
-    pid = os.fork()
-    if pid == 0:
-        os.close(write_end)
-        try:
-            with open(read_end, encoding="utf-8") as pipe:
-                command, environment = json.load(pipe)
-        except (ValueError, KeyboardInterrupt):  # The command has ended without starting a worker.
-            os._exit(0)
-        run_script(command, environment)
-    os.close(read_end)
+def fork_workers(count: int) -> None:
+    """Fork the processes that become the first `count` workers of this command. Only the parent returns."""
+    waiting: list[tuple[int, int]] = []
+    for _ in range(count):
+        read_end, write_end = os.pipe()
+        pid = os.fork()
+        waiting.append((pid, write_end))
+        if pid == 0:
+            for _, descriptor in waiting:
+                os.close(descriptor)
+            await_script(read_end)
+        os.close(read_end)
     start_command = script.start_command
 
-    def start_in_fork(command: Sequence[str], environment: Mapping[str, str], output: IO[bytes] | None) -> AdoptedChild:
-        assert output is None, "the fork shares the command's terminal"
-        script.start_command = start_command
+    def start_in_fork(
+        command: Sequence[str], environment: Mapping[str, str], output: IO[bytes] | None
+    ) -> subprocess.Popen[bytes]:
+        if not waiting:
+            return start_command(command, environment, output)
+        pid, write_end = waiting.pop(0)
         with open(write_end, "w", encoding="utf-8") as pipe:
-            json.dump([command, environment], pipe)
+            json.dump([command, environment, output and output.name], pipe)
         return AdoptedChild(command, pid)
 
     script.start_command = start_in_fork
+
+
+def await_script(read_end: int) -> NoReturn:
+    """Wait until the command sends the script of this fork through a pipe, and run it."""
+    try:
+        with open(read_end, encoding="utf-8") as pipe:
+            command, environment, log_file = json.load(pipe)
+    except (ValueError, KeyboardInterrupt):  # The command has ended without starting this worker.
+        os._exit(0)
+    if log_file is not None:
+        with open(log_file, "ab") as output:
+            os.dup2(output.fileno(), 1)
+            os.dup2(output.fileno(), 2)
+    run_script(command, environment)
 
 
 def run_script(command: list[str], environment: dict[str, str]) -> NoReturn:
     """Turn this fork into `python FILE ...` or `python -c CODE ...`. Any other command is executed as usual."""
     _, first, *arguments = command
     # The fork server's hash seed is 0, the default seed of a run, and cannot be changed.
-    if not (first == "-c" or first.endswith(".py")) or environment.get("PYTHONHASHSEED", "0") != "0":
+    if not (first == "-c" or os.path.isfile(first)) or environment.get("PYTHONHASHSEED", "0") != "0":
         os.execve(command[0], command, environment)
     os.environ.clear()
     os.environ.update(environment)
@@ -93,16 +110,15 @@ def run_script(command: list[str], environment: dict[str, str]) -> NoReturn:
         sys.path.insert(0, str(Path(first).resolve().parent))
         main.__file__ = os.path.abspath(first)
         code = compile(Path(first).read_bytes(), main.__file__, "exec", dont_inherit=True)
-    run_startup_hook()
+    if ATTACH_ENV_VAR in environment:
+        run_startup_hook()
     exec(code, vars(main))
     raise SystemExit
 
 
 def run_startup_hook() -> None:
     """Import `sitecustomize` from the script's path, and let its hook see the imports that have happened already."""
-    finder = sys.modules.pop("sitecustomize").FINDER  # The hook imports the harness's module again.
-    if finder in sys.meta_path:  # A fork server with further libraries has the real compiler.
-        sys.meta_path.remove(finder)
+    del sys.modules["sitecustomize"]  # The hook has the same name as the harness's module.
     importlib.import_module("sitecustomize")
     [hook] = (finder for finder in sys.meta_path if type(finder).__name__ == "TorchImportHook")
     for module in (np.random, torch):

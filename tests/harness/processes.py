@@ -102,7 +102,8 @@ class Process:
         self._out, self._err = log.with_suffix(".out"), log.with_suffix(".err")
         self.arguments = list(arguments)
         self.popen: subprocess.Popen[bytes] | ForkedCommand
-        if arguments[1:3] == ["-m", "loscar_cli"] or "PRELOAD" in environment:
+        is_script = arguments[0] == sys.executable and arguments[1].endswith(".py")
+        if arguments[1:3] == ["-m", "loscar_cli"] or (is_script and "FAST_START" in environment):
             self._out.touch()
             self._err.touch()
             self.popen = ForkedCommand(arguments[1:], self._out, self._err, cwd, environment)

@@ -55,7 +55,7 @@ def _run(combination: Combination, directory: Path, processes: Processes) -> Out
     for home in homes:
         home.mkdir()
     preloaded = " ".join(library for library in combination.libraries if library != "loscar")
-    environment = {"PYTHONPATH": str(HARNESS), "FAST_START": "join", "PRELOAD": preloaded}
+    environment = {"PYTHONPATH": str(HARNESS), "FAST_START": "1", "PRELOAD": preloaded}
     alone = processes.python(str(script), cwd=homes[0], **environment)
     assert alone.wait(DEADLINE_S) == 0, f"the script fails without LOSCAR: {_error_of(alone)}"
 

@@ -2,8 +2,7 @@
 
 Optimizers, process groups and DistributedDataParallel import the compiler only to exclude code from compilation,
 which takes as long as importing torch itself. The stub here imports the real module when anything else is used.
-The environment variable REAL_DYNAMO disables the stub. FAST_START, which the fast tests set, makes garbage collection
-rare.
+The environment variable REAL_DYNAMO disables the stub. FAST_START, which most tests set, makes garbage collection rare.
 """
 
 from __future__ import annotations
