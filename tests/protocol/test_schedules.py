@@ -58,6 +58,12 @@ def test_straggler_that_is_recalled_during_its_catch_up_is_not_rejected() -> Non
     assert any(event.get("detail") == "returning to the synchronous rounds" for event in cluster.log)
 
 
+@pytest.mark.extended
+def test_final_round_awaits_a_finished_straggler_that_reconnects() -> None:
+    """The straggler's hello arrives before the heartbeat that says again that its loop has ended."""
+    SCHEDULES["top-k joiners"].run(10_004)
+
+
 # The int2 schedules are skipped: a byte holds four values, but a message holds only two values here.
 @pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name in SCHEDULES if name != "int2"])

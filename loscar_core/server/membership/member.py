@@ -12,7 +12,7 @@ from __future__ import annotations
 import math
 import statistics
 from collections import deque
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 
 from loscar_core.backports import StrEnum
@@ -245,6 +245,7 @@ class MemberStats:
 
     def copy_from_previous_connection(self, previous: MemberStats) -> None:
         """Take over the history of the same worker's previous stream, since its link and speed are unchanged."""
+        self.report = replace(self.report, done=previous.report.done)  # The end must still await its last update.
         self.last_transfer_s = previous.last_transfer_s
         self.rounds_contributed = previous.rounds_contributed
         self.num_demotions = previous.num_demotions
