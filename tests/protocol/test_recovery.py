@@ -50,6 +50,13 @@ def test_invariants_hold_when_servers_crash(name: str, seeds: range) -> None:
         DEATHS[name].run(seed)
 
 
+@pytest.mark.extended
+def test_new_server_does_not_judge_a_worker_without_a_loss_by_one_update_of_another() -> None:
+    """The other worker's first update holds only quantization errors, although it reports steps."""
+    cluster = DEATHS["split work"].run(10_018)
+    assert not any("may be diverging" in str(event) for event in cluster.events)
+
+
 FAST_LARGE_MODEL_CASES = ["dense rounds", "stops"]
 
 

@@ -85,6 +85,7 @@ class _Worker:
         has_trained_apart: Whether an update has held more steps than a trial, as after an absence or on a slow link.
         excused_loss, excused_until: A loss that is no evidence of harm, and the step count at which that ends.
         checked_steps: Step count at the last update that was checked.
+        checked_sweeps: How often the updates that were checked have covered the model.
         verdict_steps: Step count at which `verdict` began.
         verdict_sweeps: How often its updates have covered the model since then.
         quarantine_steps: Step count at which its quarantine began, or None. A new trial does not end the quarantine.
@@ -103,6 +104,7 @@ class _Worker:
     excused_loss: float = -math.inf
     excused_until: int = 0
     checked_steps: int = 0
+    checked_sweeps: float = 0.0
     verdict: Verdict = Verdict.ACCEPT
     verdict_steps: int = 0
     verdict_sweeps: float = 0.0
@@ -135,6 +137,7 @@ class _Worker:
             # Only some tensors have the largest updates, so the decay also waits for whole sweeps.
             self.size *= 0.5 ** min(max(0, self.steps - self.checked_steps) / TRIAL_STEPS, fraction / 2)
         self.checked_steps = self.steps
+        self.checked_sweeps += fraction * bool(rms)
         self.verdict_sweeps += fraction * bool(rms)
         if self.latest.update_steps:  # Otherwise the update only repeats quantization errors.
             self.size = max(self.size, rms / math.sqrt(min(self.latest.update_steps, MAX_UPDATE_STEPS)))
@@ -271,8 +274,9 @@ class DivergenceGuard:
         elif is_alone:  # There is nobody to protect.
             self._accept(name, is_large=False)
         elif ratio > min_ratio and usual_size and _is_harmful(worker, peer, ratio):
-            # A plain loop joins after its first backward pass, so only its second step has a loss.
-            if worker.latest.loss is None and worker.steps == 1 and not is_last:
+            # A plain loop joins after its first backward pass, so only its second step has a loss. Without a loss, the
+            # peer's size is the only standard, and a part of the model may have had no training by chance.
+            if worker.latest.loss is None and (worker.steps == 1 or peer.checked_sweeps < 1) and not is_last:
                 worker.set_verdict(Verdict.DEFER)
             else:
                 self._quarantine(name)
