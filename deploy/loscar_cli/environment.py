@@ -49,12 +49,12 @@ def read_environment(parser: ArgumentParser, arguments: Sequence[str]) -> dict[s
         text = os.environ.get(to_variable(name))
         if not text or given.intersection(action.option_strings):
             continue
-        if action.nargs in (0, argparse.OPTIONAL) and text.lower() in BOOLEANS:
-            settings[name] = BOOLEANS[text.lower()]
-        elif action.nargs == 0:
-            raise ConfigError(f"{to_variable(name)} must be true or false, got {text!r}")
-        else:
+        if action.nargs != 0:
             settings[name] = text.split(",") if isinstance(action, argparse._AppendAction) else text
+        elif text.lower() in BOOLEANS:
+            settings[name] = BOOLEANS[text.lower()]
+        else:
+            raise ConfigError(f"{to_variable(name)} must be true or false, got {text!r}")
     return settings
 
 

@@ -28,7 +28,7 @@ from loscar_core.server.config import ServerLimits
 from loscar_core.server.membership.member import Member
 from loscar_core.server.membership.member_table import MemberTable
 from loscar_core.server.membership.participation import LinkRecord
-from loscar_core.server.run_termination import RunEndState
+from loscar_core.server.run_end_state import RunEndState
 from loscar_core.split_work.micro_batch_schedule import MicroBatchScheduler
 from loscar_core.split_work.micro_batches import TICKS_PER_STEP
 from loscar_core.split_work.split_run import SplitRun

@@ -57,7 +57,7 @@ from loscar_core.server.coordination.worker_warnings import warn_about_buffers
 from loscar_core.server.membership.member import CallerIdentity, Member, OneTimeWarning
 from loscar_core.server.phases.base import PhaseHandler
 from loscar_core.server.phases.recovery import Recovery
-from loscar_core.server.run_termination import RunEndState
+from loscar_core.server.run_end_state import RunEndState
 from loscar_core.server.state import TURNED_AWAY, ServerPhase, ServerState
 from loscar_core.split_work.micro_batch_schedule import MicroBatchScheduler
 from loscar_core.split_work.micro_batches import TICKS_PER_STEP

@@ -210,7 +210,7 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         return grpc.stream_stream_rpc_method_handler(handle_unauthenticated)
 
     async def _reply_to_health_check(self, context: Context) -> None:
-        """Reply SERVING to a health check without a token, such as a Kubernetes probe, without reading its request."""
+        """Reply SERVING to a health check that has no token, without reading its request."""
         host = self._host_of(peer_address(context))
         if self._probes_by_host[host] >= MAX_HEALTH_CHECKS_PER_HOST:
             await self.reject(

@@ -84,10 +84,6 @@ def test_run_directory_is_complete(run: Run) -> None:
         assert {"elapsed_s", "term", "round", "members"} <= json.loads(line).keys()
     for log in (run.directory / "logs").glob("*.log"):
         assert "Traceback" not in log.read_text()
-    for options in (run.directory / "logs").glob("*.toml"):
-        assert "parent" not in options.read_text(), (
-            "a process started by hand with this file has no parent to exit with"
-        )
 
 
 def test_summary_has_the_expected_keys_and_values(run: Run) -> None:

@@ -42,12 +42,10 @@ class DriftMeter:
     Attributes:
         drift: Mean cosine between a worker's last two vectors, minus that between different workers' vectors from these
             two windows. It is near 0 for noise, and at least 1 for steady opposition. None until it is measured.
-        compared_keys: The workers that `drift` covers. A worker that joins later counts from its second window.
     """
 
     def __init__(self) -> None:
         self.drift: float | None = None
-        self.compared_keys: set[int] = set()
         self._previous: dict[int, np.ndarray] = {}
 
     def add_window(self, vectors: Mapping[int, Floats]) -> None:
@@ -58,7 +56,6 @@ class DriftMeter:
         previous, self._previous = self._previous, directions
         if len(directions.keys() & previous.keys()) < 2:
             previous = {key: FIRST_WINDOW_DISCOUNT * direction for key, direction in directions.items()}
-        self.compared_keys = directions.keys() & previous.keys()
         old, new = np.stack([(previous[key], directions[key]) for key in directions if key in previous], axis=1)
         self.drift = float(((old - old.mean(axis=0)) * new).sum()) / (len(new) - 1)
 

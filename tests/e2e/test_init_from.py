@@ -1,4 +1,4 @@
-"""Tests of the initial model, rolling back and extending a run, and options that change on resuming."""
+"""Tests of the initial model, new runs from a checkpoint, and options that change on resuming."""
 
 from __future__ import annotations
 
