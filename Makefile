@@ -23,7 +23,7 @@ GENERATED := proto/loscar_proto/_generated
 # With this variable set, every process recompiles PyTorch and takes three times as long to start.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help run test test-all test-extra lint bench docs proto up down release clean
+.PHONY: help run test test-all containers-half simulations-half test-extra lint bench docs proto up down release clean
 
 run: $(VENV)/worker.stamp ## Train the demo with a server and four local workers.
 	$(BIN)/loscar run $(ARGS)
@@ -131,11 +131,17 @@ test-extra: $(needs.$(NAME)) ## Run the suite NAME=..., or list the suites.
 # Everything that an ordinary Linux machine can test. Without an engine, container tests are skipped.
 test-all: export LOSCAR_TEST_MINUTES ?= 90
 test-all: PYTEST += --hypothesis-profile=random
-test-all: test $(needs.slow) ## Run all tests, which takes hours.
-	$(suite.types)
-	$(suite.extended)
-	$(suite.slow)
+test-all: test $(needs.slow) ## Run all tests, which takes an hour on two cores.
+	$(PYTEST) -m "(extended or slow) and not long" --ignore tests/protocol --numprocesses $$(($(JOBS) + 1)) $(ARGS)
+	$(MAKE) --no-print-directory --jobs 2 containers-half simulations-half
+
+# Containers mostly wait, and simulations only compute. So the simulations use the time that the containers leave.
+containers-half:
 	$(suite.compose)
+
+simulations-half:
+	$(suite.types)
+	nice $(PYTEST) --hypothesis-profile=random -m "(extended or slow) and not long" tests/protocol $(ARGS)
 
 # `make bench NAME=...` runs the script of that name in benchmarks/, or the fuzzer. ARGS=--help describes it.
 BENCHMARKS := fuzz $(filter-out _%,$(basename $(notdir $(wildcard benchmarks/*/*.py))))

@@ -23,7 +23,7 @@ from processes import Processes, wait_until
 DIRECTORY = Path(__file__).parent
 TESTS = DIRECTORY.parent
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.slow, pytest.mark.cold_start, pytest.mark.timeout(300)]
 
 Build = Callable[[str], Path]
 

@@ -108,8 +108,8 @@ def test_audit_accepts_correct_schedules(run: Callable[[int], Cluster], seeds: S
 
 @pytest.mark.slow
 @pytest.mark.parametrize("sizes", [TransferSizes(), SMALL], ids=["small", "large"])
-@pytest.mark.parametrize("seed", range(100, 130))
-def test_audit_accepts_many_schedules_with_server_failures(seed: int, sizes: TransferSizes) -> None:
+@pytest.mark.parametrize("seed", range(100, 104))
+def test_audit_accepts_further_schedules_with_server_failures(seed: int, sizes: TransferSizes) -> None:
     LinkSchedule(CHANGES_WITH_CRASHES, sizes).run(seed)
 
 

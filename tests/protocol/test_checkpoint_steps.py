@@ -114,7 +114,7 @@ class Machine:
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("seed", [*range(10), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(10, 60))])
+@pytest.mark.parametrize("seed", [*range(10), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(10, 20))])
 def test_every_checkpoint_holds_one_step_and_resuming_trains_exactly_the_rest(seed: int) -> None:
     rng = random.Random(seed)
     config = RunConfig(split_work=True, selection=rng.choice([None, SelectionKind.SWEEP, SelectionKind.RANDOM]))

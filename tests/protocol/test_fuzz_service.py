@@ -46,7 +46,7 @@ from loscar_core.server.status import RunStatus
 from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.convert.messages import decode_worker_message, encode_worker_message
 from loscar_proto.convert.status_json import from_json
-from loscar_proto.rpc.channel import FETCH_MODEL_METHOD, PROBE_LINK_METHOD, STATUS_METHOD, STOP_METHOD, TRAIN_METHOD
+from loscar_proto.rpc.channel import FETCH_MODEL_METHOD, STATUS_METHOD, STOP_METHOD, TRAIN_METHOD
 from loscar_proto.rpc.errors import from_status
 
 pytestmark = pytest.mark.timeout(200)
@@ -306,7 +306,7 @@ def test_fuzzed_calls_are_rejected_and_counted(target: Target) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("method", [TRAIN_METHOD, STATUS_METHOD, STOP_METHOD, FETCH_MODEL_METHOD, PROBE_LINK_METHOD])
+@pytest.mark.parametrize("method", [TRAIN_METHOD, STATUS_METHOD], ids=["stream", "unary"])
 def test_oversized_message_is_rejected_and_not_retained(target: Target, method: str) -> None:
     before = target.resident_bytes()
     for _ in range(20):

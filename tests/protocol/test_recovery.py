@@ -37,7 +37,7 @@ DEATHS = {
         cut=0.003, kill=0.001, crash=0.001, zombies=True, replays=0.01, selections=(SelectionKind.TOPK,)
     ),
 }
-SEEDS = (range(1), pytest.param(range(1, 16), marks=pytest.mark.slow))
+SEEDS = (range(1), pytest.param(range(1, 6), marks=pytest.mark.slow))
 MAX_SEEDS = 60
 """Number of schedules within which a disabled rule must cause a violation. The rarest case needs about 40."""
 

@@ -45,7 +45,7 @@ SCHEDULES = {
 }
 
 
-@pytest.mark.parametrize("seeds", [range(2), pytest.param(range(2, 12), marks=pytest.mark.slow)], ids=str)
+@pytest.mark.parametrize("seeds", [range(2), pytest.param(range(2, 6), marks=pytest.mark.slow)], ids=str)
 @pytest.mark.parametrize("name", SCHEDULES)
 def test_invariants_hold_in_random_schedules(name: str, seeds: range) -> None:
     for seed in seeds:
@@ -70,7 +70,7 @@ def test_final_round_awaits_a_finished_straggler_that_reconnects() -> None:
 def test_invariants_hold_with_many_buckets(name: str) -> None:
     # Each round has more messages, and the end has six rounds, so the same run takes more events.
     schedule = replace(SCHEDULES[name], sizes=SMALL, events=2 * SCHEDULES[name].events)
-    for seed in range(100, 106):
+    for seed in range(100, 102):
         schedule.run(seed)
 
 

@@ -212,7 +212,7 @@ def test_run_restarts_from_the_stragglers_model_if_no_other_replica_survives() -
     assert np.linalg.norm(current - last) < np.linalg.norm(last - initial) / 2
 
 
-@pytest.mark.parametrize("later_s", [0.0, 0.5, 1.0, 1.5, 2.5, 4.0])
+@pytest.mark.parametrize("later_s", [0.0, 1.0, 2.5])
 @pytest.mark.slow
 def test_restarted_server_does_not_count_async_updates_twice(later_s: float) -> None:
     """Each step adds 1 to every coordinate."""

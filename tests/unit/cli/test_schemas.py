@@ -10,10 +10,11 @@ from importlib.resources import files
 from pathlib import Path
 from typing import Any
 
+import psutil
 import pytest
 from jsonschema import Draft202012Validator
 from paths import HARNESS, ROOT
-from processes import Processes, descendants, wait_until
+from processes import Processes, wait_until
 from status_schema import build_json_schema
 
 from loscar_cli.main import main
@@ -99,7 +100,7 @@ def _run_with_killed_worker(processes: Processes, out: Path) -> RunOutput:
         return bool(lines) and all(w["loss"] is not None for w in json.loads(lines[-1])["members"] or [{"loss": None}])
 
     wait_until(reported, "both workers have reported a loss")
-    [victim] = [p for p in descendants(process.pid) if '"name": "w1"' in p.environ().get("LOSCAR_ATTACH", "")]
+    _, victim = (child for child in psutil.Process(process.pid).children() if "server" not in child.cmdline())
     victim.kill()
 
     def noticed() -> bool:

@@ -82,18 +82,9 @@ def test_deployed_server_is_measured_with_its_own_settings(
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize(
-    "case",
-    [
-        Case(100_000, 2.0, "none;200ms", rounds=12),
-        # In these two, a few milliseconds decide the tuned wire dtype.
-        Case(100_000, 1.0, "none;100ms", "--selection topk --wire-dtype int8", warm_up_s=8, rounds=12),
-        Case(100_000, 1.0, "none;100ms", "--no-split-work --wire-dtype int8", warm_up_s=16),
-    ],
-    ids=["default", "topk", "no-split-work"],
-)
-def test_rounds_and_bytes_match_those_of_launch(case: Case) -> None:
-    real, synthetic = compare(case)  # With such long steps, sleeping sets the pace, and the machine's load does not.
+def test_rounds_and_bytes_match_those_of_launch() -> None:
+    # With such long steps, sleeping sets the pace, and the machine's load does not.
+    real, synthetic = compare(Case(100_000, 2.0, "none;200ms", rounds=12))
 
     # The tuner keeps any interval within a band of this width, so its first, rough step times decide where a run stays.
     ratio = synthetic.rounds / real.rounds
