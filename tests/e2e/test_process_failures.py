@@ -148,7 +148,8 @@ def test_run_survives_a_killed_worker_and_leaves_no_processes_when_killed(proces
     run = start_run(processes, tmp_path / "out", "--workers", "2", "--duration", "10m")
     run.wait_for_output("w0 joined run")
     children = wait_for_children(run, 3)
-    next(c for c in children if '"name": "w1"' in c.environ().get("LOSCAR_ATTACH", "")).kill()
+    _, second_worker = sorted((c for c in children if "server" not in c.cmdline()), key=lambda c: c.pid)
+    second_worker.kill()
     run.wait_for_output("exited with status 137; see ")
     metrics = tmp_path / "out" / "metrics.jsonl"
 
@@ -245,6 +246,7 @@ def test_second_signal_stops_a_server_and_a_worker_immediately(processes: Proces
 
 @pytest.mark.slow
 def test_worker_waiting_for_the_run_to_start_leaves_immediately(processes: Processes) -> None:
+    """With `torch._dynamo` of PyTorch 2.13 imported, Python 3.11 exits with 1 after an uncaught KeyboardInterrupt."""
     server = processes.server("--min-workers", "2")
     waiting = worker(processes, server.address, "--name", "alone")
     wait_until(lambda: [m.name for m in status_of(server.address).members] == ["alone"], "the worker joins")

@@ -212,16 +212,21 @@ class ScriptProcess:
             print(f"loscar: {error}{hint}", file=sys.stderr)
 
     def _at_exit(self) -> None:
-        session = self._outer_block.session
-        if session is None or os.getpid() != self._pid:
+        if os.getpid() != self._pid:
             return
-        error = self._exit_watcher.find_failure()
-        if not (session.finished or session.closed):
+        session, error = self._outer_block.session, self._exit_watcher.find_failure()
+        if session is not None and not (session.finished or session.closed):
             # Scripts cast, move or merge their model to save it. Their training must still reach the final round.
             session._worker.flat_model.reclaim_parameters()
             if self._stop_signal:  # Lightning and many scripts catch the interrupt, and exit with another status.
                 error = KeyboardInterrupt()
-                FailureRecord(128 + self._stop_signal, "the script was interrupted").write(self._report_dir)
+
+        # Once an optimizer has imported PyTorch's compiler, even an uncaught interrupt gives the status 1.
+        if isinstance(error, KeyboardInterrupt):
+            status = 128 + (self._stop_signal or signal.SIGINT)
+            FailureRecord(status, "the script was interrupted").write(self._report_dir)
+        if session is None:
+            return
         signal.signal(signal.SIGINT, signal.SIG_DFL)  # Ctrl+C now ends any wait. Lightning has disabled it.
         try:
             self._outer_block.__exit__(type(error) if error else None, error, None)
