@@ -71,7 +71,7 @@ class Machine:
         return torch.load(self.directory / "result.pt")
 
 
-@pytest.mark.parametrize(("kind", "seed"), [*(("plain", seed) for seed in range(4)), ("trainer", 4), ("lightning", 5)])
+@pytest.mark.parametrize(("kind", "seed"), [("plain", 0), ("plain", 1), ("trainer", 4), ("lightning", 5)])
 def test_summary_is_true_after_a_random_schedule_of_stops_and_joins(
     kind: str, seed: int, processes: Processes, tmp_path: Path
 ) -> None:

@@ -128,8 +128,7 @@ def test_stalled_worker_is_suspended_removed_and_can_return(processes: Processes
     process.signal(signal.SIGKILL)
     crew.train_until(lambda: state() == "active", "the new process is active")
     crew.wait_for_rounds(server)
-    crew.end_and_audit(server, "stalling")
-    assert again.wait() == 0
+    crew.end_and_audit(server, stalling=again)
 
 
 @pytest.mark.slow

@@ -15,7 +15,7 @@ import torch
 from chaos_run.audit import AuditResult, RunRecords, audit
 from chaos_run.audit_log import AuditLog
 from event_log_reader import read_events
-from processes import Server, free_address, status_of, wait_until
+from processes import Process, Server, free_address, status_of, wait_until
 from session_engine import engine_of
 
 import loscar
@@ -146,22 +146,24 @@ class AuditedWorkers:
         for session in self.sessions.values():
             assert (session.status.reconnects, session.status.contributions["deferred"]) == (1, 0)
 
-    def end_and_audit(self, server: Server, *others: str) -> None:
+    def end_and_audit(self, server: Server, **others: Process) -> None:
         """End the run, and check that no contribution was lost or counted twice."""
         server.end_run()
-        result = self.finish_and_audit(others)
+        result = self.finish_and_audit(others, others.values())
         assert result.failures == []
         assert result.lost == result.doubled == 0
         assert server.wait() == 0, server.err
         assert "Traceback" not in server.err
 
-    def finish_and_audit(self, others: Iterable[str] = ()) -> AuditResult:
-        """Train until the run finishes, then audit it. `others` names workers that ran as separate processes."""
+    def finish_and_audit(self, others: Iterable[str] = (), processes: Iterable[Process] = ()) -> AuditResult:
+        """Train until the run finishes, then audit it. `others` have left, or run in `processes`."""
         self.paused = set()
         self.train_until(lambda: all(s.finished for s in self.sessions.values()), "the run ends")
         for name, session in self.sessions.items():
             session.close()
             self.audit_logs[name].close(session)
+        for process in processes:  # A worker completes its audit log when it exits.
+            assert process.wait() == 0, process.err
         names = [*self.sessions, *others]
         return audit(RunRecords.read(self.directory, names), names, CONFIG.seed, self.initial)
 

@@ -11,7 +11,7 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from processes import Processes, status_of
+from processes import Processes, status_of, wait_until
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, Dataset, Subset
@@ -67,8 +67,9 @@ def to_tokens(values: Tensor) -> Tensor:
 
 
 def augment_one_sample(values: Tensor) -> Tensor:
-    """The probe does not include this sample."""
-    return add_own_noise(values) if torch.equal(values, FEATURES[34]) else values
+    """The probe does not include this sample. Two draws of a single number are often alike enough to be rounding."""
+    noise = torch.from_numpy(np.random.default_rng().normal(scale=3, size=8)).float()
+    return values + noise if torch.equal(values, FEATURES[34]) else values
 
 
 def shards(transform: Callable[[Tensor], Tensor]) -> Epoch:
@@ -99,6 +100,10 @@ def overwritten(features: Tensor, epoch: int) -> Iterable[Any]:
         yield batch
 
 
+def wait_for_report(address: str, num_steps: int) -> None:
+    wait_until(lambda: status_of(address).members[0].steps >= num_steps, "the server knows the worker's last steps")
+
+
 def train(address: str, make_epoch: Epoch, features: Tensor, *, seed: int, is_first: bool, asks: bool) -> None:
     """Train for four epochs. The first start is interrupted after three."""
     torch.manual_seed(seed)
@@ -108,7 +113,10 @@ def train(address: str, make_epoch: Epoch, features: Tensor, *, seed: int, is_fi
         for epoch in range(4):
             if is_first and epoch == 3:
                 raise KeyboardInterrupt
-            for batch in make_epoch(features, epoch):
+            for index, batch in enumerate(make_epoch(features, epoch)):
+                # The server compares the batches meanwhile, and the last epoch may be shorter than a round trip.
+                if epoch == 3 and index in (3, 6):
+                    wait_for_report(address, index - 1)
                 if not asks or loscar.should_compute(batch):
                     cross_entropy(model(batch["x"].float()), batch["y"]).backward()
                 optimizer.step()

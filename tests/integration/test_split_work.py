@@ -288,7 +288,7 @@ name, rate, corrupt = sys.argv[1], float(sys.argv[2]), int(sys.argv[3])
 torch.manual_seed(0)
 model = torch.nn.Linear(8, 1, bias=False)
 model.register_forward_hook(lambda *_: time.sleep(0.03))
-optimizer, start = torch.optim.SGD(model.parameters(), rate), model.weight.detach().clone()
+optimizer = torch.optim.SGD(model.parameters(), rate)
 for index, inputs in enumerate(torch.rand(150, 16, 8)):
     loss = model(inputs * (float("inf") if index == corrupt else 1)).mean()
     if not loss.isfinite():
@@ -296,7 +296,7 @@ for index, inputs in enumerate(torch.rand(150, 16, 8)):
     optimizer.zero_grad()
     loss.backward()
     optimizer.step()
-print("distance", (start - model.eval().weight).mean().item() / (150 * 0.5 * rate))
+model.eval()
 """
 
 
@@ -306,20 +306,6 @@ def start_small_script(processes: Processes, server: Server, directory: Path, na
         script.write_text(SMALL_SCRIPT)
     command = sys.executable, str(script), name, *arguments
     return processes.loscar("join", server.address, "--name", name, "--", *command, cwd=directory)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("names", ["ab", "abc"])
-def test_sgd_without_accumulation_moves_almost_as_far_as_on_one_machine(
-    names: str, processes: Processes, tmp_path: Path
-) -> None:
-    server = processes.server("--min-workers", str(len(names)), "--steps", "100")  # Too few, which must not matter.
-    workers = [start_small_script(processes, server, tmp_path, name, "0.01", "-1") for name in names]
-    assert [worker.wait(WORKER_DEADLINE_S) for worker in workers] == [0] * len(names), workers[0].err
-    [distance] = {float(worker.out.split()[-1]) for worker in workers}
-    # The plain mean would give 1 / n. The outer step aims at 1, but it fades in, and the final round lacks it.
-    assert 1 / len(names) + 0.2 <= distance <= 1.2
-    assert f"micro-batches: 150 trained, {len(names) - 1} repeated, 0 never trained" in workers[0].err
 
 
 @pytest.mark.slow

@@ -7,6 +7,9 @@ from functools import partial
 from pathlib import Path
 
 import pytest
+import torch
+from torch import Tensor, nn
+from torch.optim import SGD, Optimizer
 
 from benchmarks import figures
 from benchmarks.learning import _scripts
@@ -43,6 +46,27 @@ def test_long_run_with_many_steps_in_each_update_ends_near_the_script_alone() ->
     alone = train_data_parallel(make_recipe, num_machines=1, seed=0)
     # Seeds end up to 2% above the script alone, and up to 5% with a slower moving average in the outer momentum.
     assert simulate(make_recipe, [1, 1, 1], seed=0, run_s=300)["loss"] <= 1.03 * alone
+
+
+def make_slope() -> _scripts.Recipe:
+    """Return a script whose loss falls by about the same amount in each step, from 0."""
+    model = nn.Linear(8, 1, bias=False)
+    nn.init.zeros_(model.weight)
+
+    def draw(_: str, count: int, generator: torch.Generator) -> tuple[Tensor, Tensor]:
+        return torch.rand(count, 8, generator=generator), torch.zeros(count)
+
+    optimizers: list[Optimizer] = [SGD(model.parameters(), 0.01)]
+    return _scripts.Recipe(model, optimizers, draw, 150, 16, schedule=lambda _: 1.0, loss=lambda out, _: out.mean())
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("num_machines", [2, 3])
+def test_sgd_without_accumulation_moves_almost_as_far_as_on_one_machine(num_machines: int) -> None:
+    alone = train_data_parallel(make_slope, num_machines=1, seed=0)
+    together = simulate(make_slope, [1] * num_machines, seed=0, run_s=5)["loss"]
+    # The plain mean would give 1 / n. The outer step aims at 1, but it fades in, and the final round lacks it.
+    assert 0.7 <= together / alone <= 1.2
 
 
 @pytest.mark.extended
