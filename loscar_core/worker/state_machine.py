@@ -458,17 +458,17 @@ class WorkerStateMachine:
         if snapshot is not None and snapshot.is_replaying:
             snapshot.add_replayed_chunk(chunk)
             return self._apply_snapshot(snapshot) if snapshot.is_complete else []
-        open_round = self.open_round
-        if open_round is None or chunk.round != open_round.plan.round:
-            raise MalformedMessageError(f"received an aggregate for round {chunk.round}, which is not open")
-        open_round.add_chunk(chunk, may_be_empty=snapshot is not None)
+        self._require_open_round(chunk.round, "an aggregate for").add_chunk(chunk, may_be_empty=snapshot is not None)
         return []
 
+    def _require_open_round(self, round_: int, message_name: str) -> WorkerRound:
+        if self.open_round is None or round_ != self.open_round.plan.round:
+            raise MalformedMessageError(f"received {message_name} round {round_}, which is not open")
+        return self.open_round
+
     def _on_commit(self, commit: Commit) -> list[WorkerEffect]:
-        open_round = self.open_round
+        open_round = self._require_open_round(commit.round, "a commit of")
         snapshot = self.snapshot
-        if open_round is None or commit.round != open_round.plan.round:
-            raise MalformedMessageError(f"received a commit of round {commit.round}, which is not open")
         if not open_round.is_complete:
             raise MalformedMessageError(f"round {commit.round} was committed before its aggregate was complete")
         if snapshot is None:

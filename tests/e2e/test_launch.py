@@ -117,6 +117,7 @@ def find_server(launch: Process) -> psutil.Process:
 
 
 @pytest.mark.smoke
+@pytest.mark.cold_start
 def test_printed_line_adds_a_machine_and_both_save_the_same_model(desktop: Machine, old_pc: Machine) -> None:
     launch, join = start_pair(desktop, old_pc)
     assert desktop.loscar("status").wait() == 0
@@ -386,6 +387,7 @@ def test_machines_that_train_at_their_own_pace_are_not_seeded(desktop: Machine, 
 
 
 @pytest.mark.slow
+@pytest.mark.cold_start
 def test_own_seed_wins_and_processes_of_a_pool_draw_different_numbers(desktop: Machine) -> None:
     (desktop.directory / "draw.py").write_text(
         "import multiprocessing, random\n"

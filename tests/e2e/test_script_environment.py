@@ -17,6 +17,8 @@ from processes import Processes, status_of, wait_until
 
 from loscar_core.errors import ConfigError
 
+pytestmark = pytest.mark.cold_start
+
 ROOT = Path(__file__).parents[2]
 
 TRAIN = "import torch; torch.optim.SGD(torch.nn.Linear(2, 1).parameters()).step()"
@@ -56,7 +58,6 @@ def test_script_joins_without_the_workers_python_path(launch: str, installed_pyt
     assert "without LOSCAR" not in worker.err
 
 
-@pytest.mark.cold_start
 def test_script_that_imports_torch_in_a_thread_joins_and_leaves_on_sigterm(processes: Processes) -> None:
     server = processes.server("--min-workers", "1", "--duration", "1h")
     script = (

@@ -103,7 +103,9 @@ def test_each_batch_is_trained_once_and_all_scripts_save_the_final_model(
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
-    "with_callback", [pytest.param(False, marks=pytest.mark.ci), True], ids=["command", "callback"]
+    "with_callback",
+    [pytest.param(False, marks=[pytest.mark.ci, pytest.mark.cold_start]), True],
+    ids=["command", "callback"],
 )
 @pytest.mark.parametrize(("kind", "library"), [("trainer", "transformers"), ("lightning", "lightning")])
 def test_trainers_skip_whole_training_steps_and_log_their_own_losses(

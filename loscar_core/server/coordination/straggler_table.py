@@ -7,10 +7,7 @@ from dataclasses import replace
 
 import numpy as np
 
-from loscar_core.protocol.messages import (
-    Hello,
-    LeaveReason,
-)
+from loscar_core.protocol.messages import Hello, LeaveReason
 from loscar_core.server import effects as fx
 from loscar_core.server.coordination import link_verdict
 from loscar_core.server.membership.member import Member, MemberState, OneTimeWarning
@@ -98,10 +95,8 @@ class StragglerTable:
 
     def demote(self, member: Member) -> None:
         """Switch a slow worker to asynchronous updates, or log once why that is impossible."""
-        record, obstacle = (
-            link_verdict.ensure_record(self._server, member.hello),
-            self._sync.policy.reason_without_stragglers,
-        )
+        record = link_verdict.ensure_record(self._server, member.hello)
+        obstacle = self._sync.policy.reason_without_stragglers
         if obstacle is None and self.demote_to_straggler(member, self._server.now):
             uses_top_k = record.participation is Participation.ASYNCHRONOUS_TOP_K
             cause = "slow connection" if uses_top_k else f"latency {member.stats.recent_latency_s:.2g} s"
