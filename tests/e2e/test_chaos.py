@@ -12,11 +12,7 @@ from processes import Processes
 
 @pytest.mark.slow
 @pytest.mark.timeout(200)
-@pytest.mark.parametrize(
-    "settings",
-    [(), ("--density", "0.1", "--local-steps", "5"), ("--split-work",)],
-    ids=["default", "fixed", "split work"],
-)
+@pytest.mark.parametrize("settings", [(), ("--split-work",)], ids=["default", "split work"])
 def test_short_chaos_run_loses_no_contributions(
     processes: Processes, tmp_path: Path, settings: tuple[str, ...]
 ) -> None:

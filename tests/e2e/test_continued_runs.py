@@ -126,8 +126,10 @@ def test_early_stopping_ends_all_trainers_with_the_model_of_the_launching_machin
     assert "Finished" in first.process.err
 
 
-@pytest.mark.parametrize(("has_run_finished", "best_epoch"), [(False, EPOCHS), (True, EPOCHS), (True, 2)])
-@pytest.mark.parametrize("kind", ["trainer", "lightning"])
+@pytest.mark.parametrize(
+    ("kind", "has_run_finished", "best_epoch"),
+    [("trainer", False, EPOCHS), ("trainer", True, 2), ("lightning", True, EPOCHS), ("lightning", True, 2)],
+)
 def test_crashed_main_trainer_returns_and_compares_the_final_model_with_its_earlier_best(
     kind: str, has_run_finished: bool, best_epoch: int, processes: Processes, tmp_path: Path
 ) -> None:

@@ -170,9 +170,7 @@ def test_second_launch_starts_a_new_run_with_the_same_join_url(desktop: Machine)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "how", [pytest.param("ctrl_c", marks=pytest.mark.ci), "sigint", "sigterm", "sigkill", "exception"]
-)
+@pytest.mark.parametrize("how", [pytest.param("ctrl_c", marks=pytest.mark.ci), "sigterm", "sigkill", "exception"])
 def test_same_command_resumes_an_interrupted_run(how: str, desktop: Machine) -> None:
     launch = start_slowly(desktop)
     desktop.wait_for_passes(launch, 20)

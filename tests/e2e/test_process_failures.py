@@ -146,7 +146,7 @@ def test_ctrl_c_ends_a_run_and_all_of_its_processes(processes: Processes, tmp_pa
 @pytest.mark.slow
 def test_run_survives_a_killed_worker_and_leaves_no_processes_when_killed(processes: Processes, tmp_path: Path) -> None:
     run = start_run(processes, tmp_path / "out", "--workers", "2", "--duration", "10m")
-    run.wait_for_output("w0 joined run")
+    run.wait_for_output("w0 joined run")  # The run starts only with both workers.
     children = wait_for_children(run, 3)
     _, second_worker = sorted((c for c in children if "server" not in c.cmdline()), key=lambda c: c.pid)
     second_worker.kill()
@@ -154,12 +154,13 @@ def test_run_survives_a_killed_worker_and_leaves_no_processes_when_killed(proces
     metrics = tmp_path / "out" / "metrics.jsonl"
 
     def last() -> dict[str, Any]:
-        line: dict[str, Any] = json.loads(metrics.read_text().splitlines()[-1])
+        line: dict[str, Any] = json.loads(metrics.read_text().split("\n")[-2])  # The last line may be incomplete.
         return line
 
     def last_round() -> int:
         return int(last()["round"])
 
+    wait_until(lambda: metrics.exists() and metrics.read_text().endswith("\n"), "a status is recorded")
     before = last_round()
     wait_until(lambda: last_round() >= before + 3, "rounds advance")
     assert [d["reason"] for d in last()["departures"]] == ["stream-closed"]

@@ -62,6 +62,7 @@ class RandomSchedule:
         top_k_joiners: Give these workers the initial model, and rounds of their own with top-k messages.
         stops: Request an early stop at some point, and again after a server crash.
         attackers: Number of additional workers that turn malicious at some point (see `_Schedule._misbehave`).
+        betrayal: Probability per event that such a worker turns malicious.
         worker_requests_stop: Run without a round limit until one worker requests the end.
         unready: Make one worker never report that it is ready.
         step_choices: Possible local steps (N) and overlap steps (Q). None lets the server choose.
@@ -94,6 +95,7 @@ class RandomSchedule:
     top_k_joiners: bool = False
     stops: bool = False
     attackers: int = 0
+    betrayal: float = 0.001
     worker_requests_stop: bool = False
     unready: bool = False
     step_choices: tuple[tuple[int | None, ...], tuple[int | None, ...]] = ((0, 1, 3, None, None), (None, None, 1, 4))
@@ -373,7 +375,7 @@ class _Schedule:
         """
         cluster, stream = self.cluster, attacker.stream
         if not attacker.malicious:
-            attacker.malicious = self.random.random() < 0.001
+            attacker.malicious = self.random.random() < self.chaos.betrayal
             return
         if stream is None:
             return

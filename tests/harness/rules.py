@@ -120,6 +120,12 @@ def wait_for_idle_members(patch: pytest.MonkeyPatch) -> RandomSchedule:
     return ATTACKERS
 
 
+def no_donor_timeout(patch: pytest.MonkeyPatch) -> RandomSchedule:
+    """Never replace a donor that does not send the requested model."""
+    patch.setattr(Recovery, "tick", lambda self: None)
+    return replace(ATTACKERS, workers=(1,), joiners=0, cut=0.0, betrayal=1.0)
+
+
 def delay_final_aggregate(patch: pytest.MonkeyPatch) -> RandomSchedule:
     """Delay the aggregate of the final round by the Q overlap steps, which are then lost."""
     original = SyncSchedule.next_action
@@ -185,6 +191,7 @@ RULES: dict[str, Callable[[pytest.MonkeyPatch], RandomSchedule]] = {
         ignore_slot_of_open_round,
         no_name_ownership,
         wait_for_idle_members,
+        no_donor_timeout,
         no_wait_in_final_round,
         delay_final_aggregate,
         delay_every_aggregate,

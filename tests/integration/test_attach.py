@@ -85,7 +85,7 @@ def test_unmodified_scripts_join_through_the_join_command(processes: Processes, 
 def test_script_that_ends_or_dies_early_blocks_no_other_worker(
     processes: Processes, script: Path, tmp_path: Path
 ) -> None:
-    server = processes.server("--min-workers", "4", "--duration", "1h")
+    server = processes.server("--min-workers", "4", "--duration", "1h", "--recovery-timeout", "1s")
 
     def member_count() -> int:
         return len(status_of(server.address).members)
@@ -104,7 +104,7 @@ def test_script_that_ends_or_dies_early_blocks_no_other_worker(
     wait_until(lambda: member_count() == 2, "the failed workers have left")
     killed.signal(signal.SIGTERM)
     assert killed.wait() == 128 + signal.SIGTERM
-    assert ends.wait() == 0, ends.err  # All remaining workers have finished, which ends the run.
+    assert ends.wait() == 0, ends.err  # The terminated worker does not return, so the run ends.
     assert status_of(server.address).phase == "finished"
 
 
