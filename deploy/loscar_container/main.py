@@ -94,8 +94,8 @@ class EntryPoint:
 def main(arguments: Sequence[str]) -> int:
     """Run a role of `EntryPoint` with the arguments that follow it, and return the container's exit status."""
     own_arguments, loscar_arguments = parse_container_arguments(arguments[1:])
-    supervisor = Supervisor()
-    status = EntryPoint(arguments[0], own_arguments, supervisor).run(loscar_arguments)
+    with Supervisor() as supervisor:
+        status = EntryPoint(arguments[0], own_arguments, supervisor).run(loscar_arguments)
     if status == 0 and own_arguments.idle_after_success:
         with suppress(SystemExit):  # A signal ends the idling.
             while not supervisor.is_stopping:

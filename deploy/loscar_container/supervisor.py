@@ -6,16 +6,18 @@ import os
 import signal
 import subprocess
 from collections.abc import Sequence
+from contextlib import ExitStack
 from pathlib import Path
 from types import FrameType
 from typing import Any
 
+from loscar_cli.launch.processes import module_command
 from loscar_core.system.processes import to_exit_status
 
 STOPPED_STATUS = 128 + signal.SIGTERM
 
 
-class Supervisor:
+class Supervisor(ExitStack):
     """Passes SIGTERM and SIGINT on to the running command as SIGTERM. Between commands, they raise SystemExit.
 
     Attributes:
@@ -23,6 +25,7 @@ class Supervisor:
     """
 
     def __init__(self) -> None:
+        super().__init__()
         self.is_stopping = False
         self._child: subprocess.Popen[bytes] | None = None
         for number in (signal.SIGTERM, signal.SIGINT):
@@ -53,3 +56,18 @@ class Supervisor:
                 child.returncode = os.waitstatus_to_exitcode(status)
         self._child = None
         return to_exit_status(child.wait())
+
+    def start_service(self, module: str, *arguments: str) -> str:
+        """Start a Python module that runs until this context ends, and return the line that it prints when ready.
+
+        Raises:
+            SystemExit: With the module's exit status, if it fails instead. It has printed its error.
+        """
+        command = module_command(module, *arguments)
+        process = self.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE, text=True))
+        self.callback(process.kill)
+        assert process.stdout is not None
+        line: str = process.stdout.readline()
+        if not line:
+            raise SystemExit(to_exit_status(process.wait()))
+        return line

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import math
 import os
 import re
@@ -196,15 +197,31 @@ class WorkerContainer:
         self._settings.withhold("threads", "device")
 
     def _connect(self, project: Project | None) -> None:
-        """Select the emulated link, and add the project's credentials to the addresses in LOSCAR_JOIN."""
-        if self._container.link:
-            os.environ["LOSCAR_LINK"] = self._container.link
-        if project is None or self._placement is Placement.SEPARATE or self._settings.args.server is not None:
+        """Add the project's credentials to the addresses in LOSCAR_JOIN, and route them through emulated links."""
+        args = self._settings.args
+        link = self._container.link or os.environ.get("LOSCAR_LINK")
+        self._settings.withhold("link")  # Otherwise `loscar join` would add a second link.
+        if args.server is not None:
+            if link:
+                raise ConfigError("an emulated link needs the server in LOSCAR_JOIN, not on the command line")
             return
 
         # A worker that shares the server's files reads the certificate's fingerprint and the token from them.
-        wait_for_file(project.listening_marker)
-        url = parse_server(f"@{project.join_url_file}")
-        assert isinstance(url, JoinUrl)
-        targets = (f"{SCHEME}{server}/{url.fingerprint}.{url.token}" for server in parse_servers(None))
+        shares_credentials = self._placement is not Placement.SEPARATE
+        if not (link or shares_credentials):
+            return
+
+        targets = []
+        for server in parse_servers(None):
+            url = server
+            if project is not None and shares_credentials:
+                wait_for_file(project.listening_marker)
+                url = parse_server(f"@{project.join_url_file}")
+            address = self._start_link(link, server.split(",")[0]) if link else server
+            targets.append(f"{SCHEME}{address}/{url.fingerprint}.{url.token}" if isinstance(url, JoinUrl) else address)
         os.environ["LOSCAR_JOIN"] = ";".join(targets)
+
+    def _start_link(self, link: str, server: str) -> str:
+        """Start an emulator in front of the address `server`, and return the emulator's address."""
+        announcement = self._supervisor.start_service("loscar_cli", "link", link, "--to", server, "--json")
+        return str(json.loads(announcement)["listening"])
