@@ -134,6 +134,7 @@ def test_edited_module_starts_a_new_run_and_the_old_run_can_still_continue(
     assert "Resuming run-1" in project.run()
 
 
+@pytest.mark.cold_start
 def test_files_that_the_script_and_its_loader_have_read_are_named(project: Project) -> None:
     project.run(STOP_3_5="pause")
     project.edit("configs/base.json", "0.01", "0.02")

@@ -42,10 +42,19 @@ MODULES = (
         "encodings.idna",
     ),
     *("multiprocessing.synchronize", "cryptography.x509"),
-    # These take most of the time that Lightning and Transformers need to start. The trainers themselves are imported by
-    # the script, because they must find the patches of the start-up hook.
-    *("torch._dynamo", "torch.distributed.tensor", "scipy.optimize", "scipy.signal", "matplotlib.pyplot"),
 )
+TRAINER_DEPENDENCIES = (
+    "torch._dynamo",
+    "torch.distributed.tensor",
+    "scipy.optimize",
+    "scipy.signal",
+    "matplotlib.pyplot",
+)
+"""These take most of the time that Lightning and Transformers need to start, and need not be installed.
+
+The script imports the trainers themselves, because they must find the patches of the start-up hook.
+"""
+
 MAX_FORKS = 8
 
 
@@ -195,6 +204,9 @@ def serve(path: str) -> None:
 
 if __name__ == "__main__":
     gc.disable()
+    for name in TRAINER_DEPENDENCIES:
+        with contextlib.suppress(ModuleNotFoundError):
+            importlib.import_module(name)
     for name in (*MODULES, *sys.argv[2:]):
         importlib.import_module(name)
     gc.freeze()  # Garbage collection in the forks would otherwise copy the shared pages.

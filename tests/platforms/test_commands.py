@@ -24,7 +24,7 @@ from safetensors.numpy import load_file
 from loscar_cli.commands import COMMAND_GROUPS, UNIX_COMMANDS
 from loscar_core.errors import ConfigError
 
-pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+pytestmark = [pytest.mark.slow, pytest.mark.cold_start, pytest.mark.timeout(600)]
 
 DEADLINE_S = 240.0
 """Timeout of each wait. Under Wine, importing PyTorch can take a minute on a busy machine."""

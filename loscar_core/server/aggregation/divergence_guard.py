@@ -15,7 +15,7 @@ or returns raises the others' losses too, so these may be as high as that site's
 
 The guard protects against accidents. It is no defense against a worker that reports false losses.
 
-tests/protocol/test_divergence_guard_rules.py has a case for each rule, which fails without that rule.
+Each rule has a case that fails without it, in tests/protocol/test_divergence_guard_rules.py or test_recovery.py.
 """
 
 from __future__ import annotations
