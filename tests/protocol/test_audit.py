@@ -81,6 +81,24 @@ def residual_lost(seed: int) -> Cluster:
     return run
 
 
+def checkpoint_after_recovery(seed: int) -> Cluster:
+    """Let a server that has lost the residual write a checkpoint before its first round, and resume from that."""
+    run = UnstableLinks(seed)
+    run.change("a slow link")
+    run.run_until_straggler()
+    run.run_for(10)
+    run.kill_server()
+    run.start_server()
+    run.connect_all()
+    while run.machine.replica is None:
+        run.pass_time(FAST_S)
+        run.drain()
+    run.change("the server is paused")
+    run.run_for(10)
+    run.finish_and_check_models()
+    return run
+
+
 # --- Correct runs -------------------------------------------------------------------------------------------
 
 
@@ -93,8 +111,9 @@ def residual_lost(seed: int) -> Cluster:
         pytest.param(default_settings, (0,), marks=pytest.mark.slow),
         pytest.param(large_model, (0,), marks=pytest.mark.slow),
         (residual_lost, (0,)),
+        (checkpoint_after_recovery, (0,)),
     ],
-    ids=["fixed", "links", "default", "large", "residual lost"],
+    ids=["fixed", "links", "default", "large", "residual lost", "checkpoint after recovery"],
 )
 def test_audit_accepts_correct_schedules(run: Callable[[int], Cluster], seeds: Sequence[int]) -> None:
     results = [AuditRecords.from_cluster(run(seed)).run_audit() for seed in seeds]

@@ -88,6 +88,7 @@ class CommittedRound:
         residual_lost: Whether the server recovered the previous state from a worker, which has no residual.
         saved_residual: If it resumed from a checkpoint instead, the CRC-32 of that residual, and the straggler updates
             of the previous server after the same round, of which the checkpoint has the first few.
+        follows_loss: Whether an earlier server had recovered that state from a worker, and may have saved it since.
     """
 
     plan: RoundPlan
@@ -97,6 +98,7 @@ class CommittedRound:
     async_updates: tuple[AppliedAsyncUpdate, ...] = ()
     residual_lost: bool = False
     saved_residual: tuple[int, tuple[AppliedAsyncUpdate, ...]] | None = None
+    follows_loss: bool = False
 
 
 @dataclass
@@ -246,6 +248,8 @@ class Accountant:
             self.drop_residual(content)
         if committed.saved_residual is not None:
             checksum, earlier_updates = committed.saved_residual
+            if committed.follows_loss and checksum == zlib.crc32(bytes(content.residual.nbytes)):
+                self.drop_residual(content)
             for async_update in earlier_updates:
                 if zlib.crc32(content.residual.tobytes()) != checksum:
                     self.apply_async_update(content, async_update)

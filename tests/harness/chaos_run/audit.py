@@ -147,11 +147,17 @@ def history(events: Sequence[Event], digest: int, round_: int) -> list[tuple[Eve
     applied_at: dict[tuple[int, int], list[AppliedAsyncUpdate]] = defaultdict(list)  # Keyed by the preceding position.
     async_updates: list[AppliedAsyncUpdate] = []  # Applied since this server's last round.
     start: dict[str, Any] = {}  # What this server's first round has to know about the residual.
+    lost_at: set[tuple[int, int]] = set()  # The positions at which a server has started without a residual.
     for e in events:
         match e["event"]:
             case "running":
-                checksum, earlier = e["residual_checksum"], tuple(applied_at[tuple(e["position"])])
-                start = {"residual_lost": True} if checksum is None else {"saved_residual": (checksum, earlier)}
+                checksum, position = e["residual_checksum"], tuple(e["position"])
+                if checksum is None:
+                    start = {"residual_lost": True}
+                    lost_at.add(position)
+                else:
+                    saved_residual = checksum, tuple(applied_at[position])
+                    start = {"saved_residual": saved_residual, "follows_loss": position in lost_at}
                 async_updates = []
             case "async-update":
                 weights = weights_from_fields(e)
