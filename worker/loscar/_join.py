@@ -22,8 +22,8 @@ from weakref import ref
 from torch import nn
 from torch.optim import Optimizer
 
-from loscar._sync.ddp_ranks import RankBroadcast, resolve_process_group
 from loscar._sync.model_sync import SyncScheduleOverrides, make_sync_schedule
+from loscar._sync.ranks import RankGroup, resolve_process_group
 from loscar._sync.server_group import ServerGroup, make_server_group
 from loscar._sync.update_observer import SyncObserver
 from loscar._sync.worker import Worker
@@ -348,7 +348,7 @@ def join(
         group = resolve_process_group(model, process_group)
         settings = {**model_metadata(model), **(metadata or {})}
         flat_model = FlatModel(model, extra_buffers, sync_frozen=sync_frozen, metadata=settings)
-        ranks = None if group is None else RankBroadcast(group, flat_model, network.connect_timeout_s)
+        ranks = None if group is None else RankGroup(group, flat_model, network.connect_timeout_s)
         worker = Worker(flat_model, ranks, make_servers, overrides, optimizer, project)
     except BaseException:
         if name is None:

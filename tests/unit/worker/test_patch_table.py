@@ -25,7 +25,7 @@ DATA_ATTRIBUTES = {
     "batch_loading": "_num_yielded _sampler_iter _tasks_outstanding",
     "buffers": "self.key",
     "connection": "is_remote",
-    "ddp_ranks": "__cause__",
+    "ranks": "__cause__",
     "flat_model": "buffers is_enabled",
     "huggingface": "best_model_checkpoint callbacks eval_on_start is_world_process_zero "
     "should_evaluate should_log should_save should_training_stop",

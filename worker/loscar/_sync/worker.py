@@ -18,10 +18,10 @@ from typing import TypeVar
 import torch
 from torch.optim import Optimizer
 
-from loscar._sync.ddp_ranks import RankBroadcast
 from loscar._sync.drift_correction import CorrectionChange, DriftCorrection
 from loscar._sync.loop_reporter import LoopReporter
 from loscar._sync.model_sync import SyncScheduleOverrides
+from loscar._sync.ranks import RankGroup
 from loscar._sync.sample_counter import SampleCounter
 from loscar._sync.server_group import ServerGroup
 from loscar._sync.status import SessionStatus
@@ -74,7 +74,7 @@ class Worker:
     def __init__(
         self,
         flat_model: FlatModel,
-        ranks: RankBroadcast | None,
+        ranks: RankGroup | None,
         make_servers: Callable[[], ServerGroup],
         overrides: SyncScheduleOverrides,
         optimizer: Optimizer | None,

@@ -85,7 +85,7 @@ class _Outcome(NamedTuple):
 
 
 @critical_section
-class RankBroadcast:
+class RankGroup:
     """Executes session calls on rank 0, and gives every rank the result and the resulting model.
 
     Args:
