@@ -48,7 +48,6 @@ def train(session: loscar.Session, model: nn.Module, steps: int | None = None) -
     data = torch.Generator().manual_seed(10 * session.slot + RANK)
     until = None if steps is None else session.steps + steps
     while not session.finished and session.steps != until:
-        merged = session.round
         x = torch.randn(16, 20, generator=data).to(DEVICE)
         loss = (model(x) - x[:, :1].sin()).square().mean()
         loss.backward()  # type: ignore[no-untyped-call]
@@ -59,9 +58,6 @@ def train(session: loscar.Session, model: nn.Module, steps: int | None = None) -
         values = session.copy_local_values()
         assert same_on_all_ranks(
             (session.finished, session.round, zlib.crc32(values[: session.layout.num_parameters].tobytes()))
-        )
-        assert session.round == merged or same_on_all_ranks(zlib.crc32(values.tobytes())), (
-            "the buffers differ after a merge"
         )
 
 
@@ -185,20 +181,10 @@ def errors(server: str) -> None:
             loscar.join(server, model_of(0), network=loscar.NetworkOptions(connect_timeout_s=1))
 
 
-def pieces(server: str) -> None:
-    from torch.distributed.device_mesh import init_device_mesh  # slow to import
-    from torch.distributed.fsdp import FullyShardedDataParallel, fully_shard
-
-    mesh = init_device_mesh("cpu", (2,))
-    for model in (fully_shard(model_of(0), mesh=mesh), FullyShardedDataParallel(model_of(0), device_id="cpu")):
-        with pytest.raises(loscar.ConfigError, match="only a part of parameter"):
-            loscar.join(server, model)
-
-
 if __name__ == "__main__":
     backends = {"cpu": "gloo", DEVICE.type: dist.Backend.default_device_backend_map[DEVICE.type]}
     backend = ",".join(map(":".join, backends.items()))
     dist.init_process_group(backend, f"file://{os.environ['LOSCAR_STORE']}", rank=RANK, world_size=2)
-    scenarios = {f.__name__: f for f in (wrap_first, join_first, errors, pieces, mixvr, corrected)}
+    scenarios = {f.__name__: f for f in (wrap_first, join_first, errors, mixvr, corrected)}
     scenarios[sys.argv[1]](sys.argv[2])
     dist.destroy_process_group()  # otherwise its threads may abort the process at its end

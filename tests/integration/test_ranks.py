@@ -80,12 +80,6 @@ def test_several_ranks_need_no_subclass_of_session() -> None:
     assert Session.__subclasses__() == []
 
 
-@pytest.mark.slow
-def test_sharded_parameters_are_rejected(processes: Processes, tmp_path: Path) -> None:
-    for process in start_ranks(processes, tmp_path, "pieces", "127.0.0.1:1"):
-        assert process.wait(WAIT_S) == 0, process.err
-
-
 def test_torchrun_without_a_process_group_is_rejected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TORCHELASTIC_RUN_ID", "a run")
     monkeypatch.setenv("WORLD_SIZE", "2")

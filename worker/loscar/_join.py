@@ -283,8 +283,8 @@ def join(
         network: The token, TLS settings, timeouts and bandwidth limit of the connection.
         on_round: Called in the training thread with a `RoundRecord` after each round was merged.
         process_group: The `torch.distributed` ranks that form one worker, all of which must call this function. Rank 0
-            joins with its arguments, and the other ranks mirror its model. "auto" uses the group of
-            DistributedDataParallel, or else the default group. None makes this process a worker by itself.
+            joins with its arguments, and the other ranks hold copies or FSDP2's shards of its model. "auto" uses the
+            group of DistributedDataParallel, or else the default group. None makes this process a worker by itself.
         optimizer: An optimizer whose steps are counted automatically, so that the loop need not call `Session.step`.
         project: Restores constraints on the weights in place, for example by clamping or normalizing them. It is called
             without gradients whenever the session has changed the weights, including for the final model.
@@ -347,8 +347,8 @@ def join(
     try:
         group = resolve_process_group(model, process_group)
         settings = {**model_metadata(model), **(metadata or {})}
-        flat_model = FlatModel(model, extra_buffers, sync_frozen=sync_frozen, metadata=settings)
-        ranks = None if group is None else RankGroup(group, flat_model, network.connect_timeout_s)
+        ranks = None if group is None else RankGroup(group, network.connect_timeout_s)
+        flat_model = FlatModel(model, extra_buffers, sync_frozen=sync_frozen, metadata=settings, ranks=ranks)
         worker = Worker(flat_model, ranks, make_servers, overrides, optimizer, project)
     except BaseException:
         if name is None:

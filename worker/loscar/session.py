@@ -281,6 +281,8 @@ class Session:
     def copy_local_values(self) -> Floats:
         """Return a copy of the local model's trainable parameters, followed by its averaged buffers.
 
+        If FSDP2 has sharded the model, all ranks must call this method, and before the session is closed.
+
         Returns:
             A new float32 NumPy array of shape `(layout.num_parameters + layout.buffer_size,)`.
 
@@ -288,7 +290,7 @@ class Session:
             >>> session.copy_local_values().shape
             (10,)
         """
-        return self._worker.flat_model.read_values()
+        return self._worker.read_local_values()
 
     # --- Controlling the run and leaving it -----------------------------------------------------------------
 

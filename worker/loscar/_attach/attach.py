@@ -28,7 +28,7 @@ from typing_extensions import Self
 from loscar._attach.found_training import FoundTraining
 from loscar._attach.life_cycle import LifeCycle, Phase
 from loscar._attach.loop_gate import LoopFactory, LoopGate
-from loscar._attach.loops.interception import is_tuning
+from loscar._attach.loops.interception import is_preparing_checkpoint, is_tuning
 from loscar._attach.loops.loop import Loop
 from loscar._attach.main_worker import record_role
 from loscar._attach.model_discovery import (
@@ -148,6 +148,8 @@ class AttachContext:
             watch_weight_files(self._patches)
         self._patches.before_step(self._before_step, is_guard=True)
         watch_optimizers(self._patches)
+        if torch.distributed.is_available():
+            self._patches.replace(torch.distributed, "destroy_process_group", self._on_teardown)
         set_observing(self._record_call, observing=True)
         self._patches.callback(set_observing, self._record_call, observing=False)
         self.gate = LoopGate(self.life)
@@ -211,6 +213,12 @@ class AttachContext:
             if worker.status.connected and not worker.drain(DRAIN_TIMEOUT_S):
                 log.warning("the last steps could not be sent within %.0f s", DRAIN_TIMEOUT_S)
 
+    def _on_teardown(self, destroy: Callable[..., None], group: object = None) -> None:
+        """Finish the run while the ranks can still exchange their values, unless the script is failing."""
+        if self.worker is not None and group in (None, torch.distributed.group.WORLD) and sys.exc_info()[1] is None:
+            self.worker.finish_before_teardown()
+        destroy(group)
+
     def _close_gate(self, error: BaseException | None = None) -> None:
         if self.gate is not None:
             self.gate.close(error)
@@ -272,6 +280,8 @@ class AttachContext:
             if is_tuning():
                 self._close_gate()  # The passes so far are not part of the training.
                 self.gate = LoopGate(self.life)
+            elif is_preparing_checkpoint():
+                return
             elif is_in_backward():
                 after_backward(partial(self._join_after_step, optimizer))
             else:
@@ -303,7 +313,8 @@ class AttachContext:
         if optimizer is worker.step_counter.optimizer and self.gate is None:
             if worker.servers is not None:
                 self._schedule.before_step(optimizer, has_run_finished=worker.finished)
-            if worker.finished:  # The run has not split the work, but now all remaining passes are skipped.
+            # The run has not split the work, but now all remaining passes are skipped. Shards cannot be replayed.
+            if worker.finished and not worker.flat_model.is_sharded:
                 self.gate = LoopGate(self.life)
                 self.gate.start(worker, optimizer)
 

@@ -22,6 +22,7 @@ from loscar._attach.unfreezing import find_followed
 from loscar._sync.worker import Worker
 from loscar._torch.optimizer_hooks import parameters_of
 from loscar._torch.shadow_weights import find_exact_copies
+from loscar._torch.sharding import find_fsdp_modules, reshard
 from loscar_core.errors import ConfigError
 
 _optimizer_groups: WeakKeyDictionary[Optimizer, object] = WeakKeyDictionary()
@@ -41,6 +42,7 @@ class FoundTraining:
     """
 
     def __init__(self, optimizer: Optimizer, *, is_plain_loop: bool) -> None:
+        reshard(find_fsdp_modules(live_instances(torch.nn.Module)))  # The modules then have the optimizer's tensors.
         self.optimizers = [optimizer, *_group_with_live_optimizers(optimizer)]
         if any(is_in_open_session(worker, optimizer) for worker in live_instances(Worker)):
             raise ConfigError("this model has joined a run already through an explicit call").with_hint(

@@ -110,6 +110,8 @@ def _check_start(worker: Worker, *, is_in_backward: bool) -> None:
         raise repeated_training_error("model")
     elif is_in_backward:
         raise cannot_split_error(*STEP_IN_BACKWARD)
+    elif worker.flat_model.is_sharded:
+        raise cannot_split_error("FSDP2 has sharded its model", "give each GPU a worker with the whole model")
     elif worker.ranks is not None:
         raise cannot_split_error("it runs in several processes, as with DDP", "start one worker for each GPU")
 

@@ -44,7 +44,7 @@ class OptimizerRoles:
         """Warn if the first step has given gradients to parameters that no later optimizer will be allowed to train."""
         known = self._synced_ids | {id(p) for optimizer in optimizers for p in parameters_of(optimizer)}
         unknown = [p for key, p in self._first_loss_inputs.items() if key not in known and isinstance(p, nn.Parameter)]
-        if unknown:
+        if unknown and not self._worker.flat_model.is_sharded:  # FSDP2 computes with copies of its parameters.
             log.warning(
                 "%d parameters receive gradients but have no optimizer yet, so the script is refused if it trains them "
                 "later. Give them to an optimizer before the first step, or freeze them if they are never trained",

@@ -435,7 +435,7 @@ class Communicator:
             self._flat_model.load_parameters(values.vector)
         elif self._flat_model.has_float64:
             self._flat_model.round_to_float32()  # All workers must start from identical values.
-        self._flat_model.buffers.load(values.buffers)
+        self._flat_model.load_buffers(values.buffers)
         self.deferred_initialization = None
 
     def _prepare_round(self, announcement: RoundOpened) -> PendingRound:

@@ -17,6 +17,7 @@ from loscar._sync.step_counter import StepCounter
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.loop_observer import BackwardLossObserver, find_enlargement
 from loscar._torch.patches import Patches
+from loscar._torch.sharding import local_values
 from loscar._torch.validation import watch_validation
 from loscar_core.errors import (
     ModelChangedError,
@@ -107,7 +108,8 @@ class LoopReporter:
         specs = self._flat_model.layout.parameters
         offsets = tensor_offsets(specs)
         for index in indices:
-            values = self._flat_model.parameters[index].detach().flatten()[:NUM_COMPARED_EDITED_VALUES].float().cpu()
+            parameter = local_values(self._flat_model.parameters[index])  # The first rank has the first rows.
+            values = parameter.detach().flatten()[:NUM_COMPARED_EDITED_VALUES].float().cpu()
             global_values = servers.read_global_values(offsets[index], offsets[index] + values.numel())
             if (factor := find_enlargement(torch.from_numpy(global_values), values)) is not None:
                 raise ModelChangedError(

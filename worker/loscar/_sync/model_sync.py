@@ -200,7 +200,7 @@ class ModelSync:
         run_end = self.run_end
         if run_end is not None and run_end.vector is not None and run_end.buffers is not None:
             self._flat_model.load_parameters(run_end.vector)
-            self._flat_model.buffers.load(run_end.buffers)
+            self._flat_model.load_buffers(run_end.buffers)
 
     # --- Between two steps ----------------------------------------------------------------------------------
 
@@ -322,7 +322,7 @@ class ModelSync:
                 self._resolve_contribution(round_number)
         if isinstance(update, AggregateUpdate | CatchUpUpdate) and update.buffers is not None:
             self.copier.save_buffers()
-            self._flat_model.buffers.load(update.buffers, only_changed=True)
+            self._flat_model.load_buffers(update.buffers, only_changed=True)
 
         if observer is not None:
             observer.after_merge(update)
@@ -349,7 +349,7 @@ class ModelSync:
             in_place=bool(prepared.encoded_terms),
         )
         if is_final:
-            model.shadow_weights.reset_to_model(model.storages)
+            model.reset_shadow_weights()
 
     def _resolve_contribution(self, round_number: int, aggregate: AggregateUpdate | None = None) -> bool:
         """Record that all rounds up to `round_number` have ended. Return whether an upload awaited their result."""

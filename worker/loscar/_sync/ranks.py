@@ -1,14 +1,16 @@
-"""Lets several `torch.distributed` ranks act as one worker: rank 0 takes part in the run, and the others mirror it.
+"""Lets several `torch.distributed` ranks act as one worker, with DistributedDataParallel, FSDP2 or HSDP.
 
-All ranks make the same session calls between the same steps. Rank 0 executes each call and broadcasts the outcome. If
-the call changed the model, rank 0 also broadcasts the complete model. That is half the traffic of one step of
-DistributedDataParallel, and it keeps the ranks bitwise identical.
+All ranks make the same session calls between the same steps. The first rank, the *leader*, takes part in the run: it
+executes each call, and broadcasts the outcome. Until then, the other ranks follow its *orders*, with which `FlatModel`
+reads and writes the values that a round has selected. Orders and outcomes travel over a gloo group, so that they never
+wait for a GPU, and values on a GPU over the script's own group.
 """
 
 from __future__ import annotations
 
 import os
 import pickle
+import threading
 from collections.abc import Callable, Iterable
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
@@ -38,7 +40,7 @@ NUM_CHECKSUM_SAMPLES = 4096
 """Approximate number of values per flat parameter tensor compared to check that all ranks have the same model."""
 
 SHORT_MESSAGE_BYTES = 2048
-"""Size of the fixed buffer in which small outcomes are broadcast."""
+"""Size of the fixed buffer in which small orders and outcomes are broadcast."""
 
 
 def resolve_process_group(model: nn.Module, process_group: ProcessGroup | str | None) -> ProcessGroup | None:
@@ -74,86 +76,92 @@ def resolve_process_group(model: nn.Module, process_group: ProcessGroup | str | 
     return group if group is not None and group.size() > 1 else None
 
 
+class _Order(NamedTuple):
+    """A call of `function(flat_model, *arguments)` that the other ranks make together with the leader."""
+
+    function: Callable[..., object]
+    arguments: tuple[Any, ...]
+
+
 class _Outcome(NamedTuple):
-    """The result or error of a session call on rank 0, with the session's new state, as sent to the other ranks."""
+    """The result or error of a session call on the leader, with the session's new state."""
 
     description: str
     error: LoscarError | None = None
     result: Any = None
-    model_changed: bool = False
     status: SessionStatus | None = None
 
 
 @critical_section
 class RankGroup:
-    """Executes session calls on rank 0, and gives every rank the result and the resulting model.
+    """Executes session calls on the leader, and gives every rank the result and its part of the resulting model.
 
     Args:
-        process_group: The ranks that form the worker. All of them must create this object.
+        process_group: The ranks that form the worker. All of them must create this object, and then call `set_model`.
         timeout_s: How long to wait for the other ranks to create theirs.
 
     Attributes:
-        status: Rank 0's status as of the last call. It is equal on all ranks, so a training loop takes the same
+        global_ranks: The ranks' numbers in the default process group, beginning with the leader's.
+        status: The leader's status as of the last call. It is equal on all ranks, so a training loop takes the same
             branches everywhere.
 
     Raises:
         ConfigError: If not all ranks arrive in time.
-        ModelMismatchError: If the models of the ranks have different layouts.
     """
 
     status: SessionStatus
+    _flat_model: FlatModel
 
-    def __init__(self, process_group: ProcessGroup, flat_model: FlatModel, timeout_s: float) -> None:
+    def __init__(self, process_group: ProcessGroup, timeout_s: float) -> None:
         self._process_group = process_group
-        self._ranks = dist.get_process_group_ranks(process_group)
-        self.world_size = len(self._ranks)
-        self._is_leader = dist.get_rank() == self._ranks[0]
-        self._flat_model = flat_model
-        self._broadcast_version: list[int] = []  # The `_model_version` that the other ranks have.
+        self.global_ranks = dist.get_process_group_ranks(process_group)
+        self.is_leader = dist.get_rank() == self.global_ranks[0]
+        self._is_in_call = False
+        self._lock = threading.RLock()  # During the call that joins, the I/O thread reads and writes the model.
         # The first group only checks that all ranks arrive in time. Neither group is ever destroyed: PyTorch names a
         # group by the number of existing groups, so a later group would get a name that is in use.
         try:
             for timeout in (timedelta(seconds=timeout_s), FOLLOWER_TIMEOUT):
-                # Use gloo, so that control messages never wait for a GPU.
-                self._cpu_group = dist.new_group(self._ranks, timeout, "gloo", use_local_synchronization=True)
+                self._cpu_group = dist.new_group(self.global_ranks, timeout, "gloo", use_local_synchronization=True)
         except RuntimeError as error:
             raise ConfigError(
                 f"rank {dist.get_rank()} joins, but not all ranks of its worker do: {str(error).splitlines()[0]}"
             ).with_hint(
                 "call join on all ranks; with join(process_group=None), each rank is a worker of its own"
             ) from None
-        layouts: list[Any] = [None] * len(self._ranks)
+
+    def set_model(self, flat_model: FlatModel) -> None:
+        """Take this rank's part of the model. Raises ModelMismatchError or ConfigError if the ranks' models differ."""
+        self._flat_model = flat_model
+        layouts: list[Any] = [None] * len(self.global_ranks)
         dist.all_gather_object(layouts, flat_model.layout, self._cpu_group)
         for layout in layouts:
             require_same_layout(layouts[0], layout)
-            if layout.parameters != layouts[0].parameters:  # The ranks exchange their parameters without conversion.
+            if layout.parameters != layouts[0].parameters:  # Each rank rounds a merge to its own dtype.
                 raise ConfigError("the ranks of one worker must hold their parameters in the same dtypes")
+
+    # --- Session calls --------------------------------------------------------------------------------------
 
     def describe_step(self) -> str:
         """Return the name of a step for `call`. After 0, 1, 2, 4, ... steps, it differs if the ranks' models do."""
         steps = self.status.steps
         return f"step with model {self._checksum():08x}" if steps & (steps - 1) == 0 else "step"
 
-    def mark_model_changed(self) -> None:
-        """Make the current call broadcast the model, although the versions of its storages may be unchanged."""
-        self._broadcast_version = []
-
-    def average(self, tensors: Iterable[Tensor]) -> None:
-        """Replace each tensor in place by its mean over the ranks."""
-        for tensor in tensors:
-            dist.all_reduce(tensor, group=self._process_group)
-            tensor /= len(self._ranks)
-
     def call(self, description: str, function: Callable[[], T], get_status: Callable[[], SessionStatus]) -> T:
-        """Call `function` and then `get_status` on rank 0, and return or raise the function's result on every rank.
+        """Call `function` and then `get_status` on the leader, and return or raise the function's result on every rank.
 
         Raises:
-            ConfigError: On a rank that passes another `description` than rank 0, and thus makes another call.
+            ConfigError: On a rank that passes another `description` than the leader, and thus makes another call.
+            SessionFailedError: If another rank has exited.
         """
-        outcome = self._broadcast_outcome(self._execute(description, function, get_status) if self._is_leader else None)
+        self._is_in_call = True
+        try:
+            outcome = self._lead(description, function, get_status) if self.is_leader else self._follow()
+        finally:
+            self._is_in_call = False
         if description != outcome.description:
             raise ConfigError(
-                f"rank {dist.get_rank()} calls {description}, but rank {self._ranks[0]} {outcome.description}"
+                f"rank {dist.get_rank()} calls {description}, but rank {self.global_ranks[0]} {outcome.description}"
             ).with_hint(
                 "all ranks of a worker make the same calls with the same model: wrap it in DistributedDataParallel; "
                 "with join(process_group=None), each rank is a worker of its own"
@@ -162,71 +170,90 @@ class RankGroup:
             raise outcome.error
         assert outcome.status is not None
         self.status = outcome.status
-        if outcome.model_changed:
-            self._broadcast_model()
         result: T = outcome.result
         return result
 
-    def _execute(
+    def _lead(
         self, description: str, function: Callable[[], object], get_status: Callable[[], SessionStatus]
     ) -> _Outcome:
-        """Call `function` on rank 0, and package its result or error and the session's state for the other ranks."""
+        """Call `function`, and send its result or error and the session's state to the other ranks."""
+        outcome = _Outcome(description, InterruptedRunError(f"rank {self.global_ranks[0]} was interrupted"))
         try:
-            result = function()
+            outcome = _Outcome(description, result=function(), status=get_status())
         except LoscarError as error:
-            return _Outcome(description, error)
+            outcome = _Outcome(description, error)
         except Exception as error:  # A user's callback may raise an error that cannot be pickled.
-            wrapped = SessionFailedError(f"rank {self._ranks[0]}: {error!r}")
+            wrapped = SessionFailedError(f"rank {self.global_ranks[0]}: {error!r}")
             wrapped.__cause__ = error
-            return _Outcome(description, wrapped)
-        except BaseException as error:  # After Ctrl+C, for example, the other ranks would otherwise wait forever.
-            self._broadcast_outcome(_Outcome(description, InterruptedRunError(f"rank {self._ranks[0]}: {error!r}")))
-            raise
-        status = get_status()
-        model_changed = self._broadcast_version != self._model_version(status.round)
-        return _Outcome(description, result=result, model_changed=model_changed, status=status)
+            outcome = _Outcome(description, wrapped)
+        finally:  # After Ctrl+C too, because the other ranks would wait forever.
+            with self._lock:
+                self._is_in_call = False
+                self._broadcast_message(outcome)
+        return outcome
 
-    def _broadcast_outcome(self, outcome: _Outcome | None) -> _Outcome:
-        """Return the result or error of rank 0's call on every rank. The other ranks pass None.
+    def _follow(self) -> _Outcome:
+        while isinstance(message := self._broadcast_message(None), _Order):
+            message.function(self._flat_model, *message.arguments)
+        return message
 
-        A small outcome, as after most steps, is sent in one fixed-size buffer, which is four times faster than
+    def _broadcast_message(self, message: _Order | _Outcome | None) -> _Order | _Outcome:
+        """Return the leader's message on every rank. The other ranks pass None.
+
+        A small message, as after most steps, takes one buffer of a fixed size, which is four times faster than
         `broadcast_object_list`.
         """
-        pickled = pickle.dumps(outcome)
-        if len(pickled) > SHORT_MESSAGE_BYTES:
-            pickled = pickle.dumps(None)
-        buffer = bytearray(pickled.ljust(SHORT_MESSAGE_BYTES, b"\0"))
-        dist.broadcast(torch.frombuffer(buffer, dtype=torch.uint8), self._ranks[0], self._cpu_group)
-        received: list[Any] = [pickle.loads(buffer)]
-        if received[0] is None:
-            received = [outcome]
-            dist.broadcast_object_list(received, self._ranks[0], self._cpu_group)
-        return outcome or received[0]  # Rank 0 keeps the original, whose error has a traceback.
-
-    def _model_version(self, round_number: int) -> list[int]:
-        """Return a value that changes whenever the session, but not an optimizer, changes the model.
-
-        It includes the round number because a round may change only the buffers.
-        """
-        return [round_number, *self._flat_model.versions]
-
-    def _broadcast_model(self) -> None:
-        model = self._flat_model
-        model.reattach_parameters()
-        # Waiting makes the result equal on all ranks.
-        model.shadow_weights.find_shadow_weights(model.storages, wait=True)
-        for storage in (*model.storages, *model.shadow_weights.tensors):
-            self._broadcast_tensor(storage)
-        model.buffers.broadcast(self._broadcast_tensor)
-        self._broadcast_version = self._model_version(self.status.round)
-
-    def _broadcast_tensor(self, tensor: Tensor) -> None:
-        dist.broadcast(tensor, self._ranks[0], self._cpu_group if tensor.device.type == "cpu" else self._process_group)
+        pickled = pickle.dumps(message)
+        framed = bytearray(len(pickled).to_bytes(8, "little") + pickled)
+        head = framed[:SHORT_MESSAGE_BYTES].ljust(SHORT_MESSAGE_BYTES, b"\0")
+        self._exchange(dist.broadcast, torch.frombuffer(head, dtype=torch.uint8))
+        tail_size = 8 + int.from_bytes(head[:8], "little") - SHORT_MESSAGE_BYTES
+        if tail := framed[SHORT_MESSAGE_BYTES:].ljust(tail_size, b"\0"):
+            self._exchange(dist.broadcast, torch.frombuffer(tail, dtype=torch.uint8))
+        return message or pickle.loads(head[8:] + tail)  # The leader keeps the original, whose error has a traceback.
 
     def _checksum(self) -> int:
-        """Return the CRC-32 of a sample of the parameters. This waits for the GPU."""
-        samples = []
-        for storage in self._flat_model.storages:
+        """Return the CRC-32 of a sample of the parameters that all ranks hold. This waits for the GPU."""
+        checksum = 0
+        for storage in self._flat_model.complete_storages:
             stride = 1 + storage.numel() // NUM_CHECKSUM_SAMPLES
-            samples.append(storage[::stride].float().cpu())
-        return crc32(torch.cat(samples).numpy().data)
+            checksum = crc32(storage[::stride].float().cpu().numpy().tobytes(), checksum)
+        return checksum
+
+    # --- The model's values ---------------------------------------------------------------------------------
+
+    def run(self, function: Callable[..., T], *arguments: Any, **own_arguments: Any) -> T:
+        """Return `function(flat_model, *arguments, **own_arguments)`, which the other ranks call too within a call.
+
+        They receive `function` and `arguments` by pickling, and do not receive `own_arguments`.
+        """
+        with self._lock:
+            if self._is_in_call:
+                self._broadcast_message(_Order(function, arguments))
+            return function(self._flat_model, *arguments, **own_arguments)
+
+    def broadcast(self, values: Tensor) -> None:
+        """Overwrite `values` with the leader's. Outside of a call, the leader is alone, and this does nothing."""
+        if self._is_in_call:
+            self._exchange(dist.broadcast, values)
+
+    def add_up(self, values: Tensor) -> None:
+        """Replace the leader's `values` by their sum over the ranks. Raises SessionFailedError outside of a call."""
+        if not self._is_in_call:
+            raise SessionFailedError("the other ranks have left, and this rank has only a part of the model").with_hint(
+                "end the session's `with` block on all ranks before the script calls destroy_process_group"
+            )
+        self._exchange(dist.reduce, values)
+
+    def average(self, tensors: Iterable[Tensor]) -> None:
+        """Replace each tensor in place by its mean over the ranks, all of which must call this method."""
+        for tensor in tensors:
+            dist.all_reduce(tensor, group=self._process_group)
+            tensor /= len(self.global_ranks)
+
+    def _exchange(self, collective: Callable[..., object], tensor: Tensor) -> None:
+        """Perform a collective operation whose root is the leader."""
+        try:
+            collective(tensor, self.global_ranks[0], group=self._cpu_group if tensor.is_cpu else self._process_group)
+        except RuntimeError as error:
+            raise SessionFailedError(f"another rank of this worker has exited: {error}") from None

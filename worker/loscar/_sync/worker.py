@@ -1,7 +1,7 @@
 """`Worker`, which implements a `Session`. `loscar.attach` and the integrations use it directly.
 
 The training thread owns it. If several ranks form one worker, only rank 0 has servers: `Worker._call` runs an operation
-there, and gives the other ranks its result, the new status and the model.
+there, and gives the other ranks its result, the new status and their parts of the model.
 """
 
 from __future__ import annotations
@@ -33,6 +33,7 @@ from loscar._torch.loop_observer import ConstraintObserver, EditObserver
 from loscar._torch.merge_check import MergeCheck
 from loscar._torch.patches import Patches
 from loscar._torch.shadow_weights import unwrap_optimizer
+from loscar._torch.sharding import reshard
 from loscar._torch.validation import watch_validation
 from loscar_core.errors import (
     NO_SPLIT_REMEDY,
@@ -40,6 +41,7 @@ from loscar_core.errors import (
     SessionFailedError,
 )
 from loscar_core.protocol.config import RunConfig
+from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.messages import LeaveReason
 from loscar_core.redaction import redact_message
 
@@ -89,26 +91,32 @@ class Worker:
         self.on_step: Callable[[], None] = lambda: None
         self.on_final_model: Callable[[], None] = lambda: None
         self.is_in_block = False
-        self._merge_check = MergeCheck(flat_model)
+        self._merge_check = MergeCheck(flat_model, has_replicas=ranks is not None)
         self._pid = os.getpid()
         self._warned_about_late_steps = False
         self._patches = Patches()
         self._drift_correction: DriftCorrection | None = None
 
         def join() -> RunConfig | None:
+            if ranks is not None:  # Rewriting all values gives every replica those of the first one.
+                flat_model.round_to_float32()
             servers = self.servers = make_servers()
             self.synchronizer = Synchronizer(servers, flat_model, self._on_finished)
-            self.reporter = LoopReporter(servers, flat_model, self.samples, ranks.world_size if ranks else 1)
+            self.reporter = LoopReporter(servers, flat_model, self.samples, len(ranks.global_ranks) if ranks else 1)
             for sync in servers.model_syncs:
-                sync.spreads_merges = ranks is None  # Every time slice would cost a broadcast of the model.
+                sync.spreads_merges = ranks is None  # A time slice may be shorter than one exchange of the ranks.
             servers.connect(WaitLogger(servers).log_if_due)
             servers.start_training(overrides)
             self.synchronizer.synchronize()  # With `local_steps=0`, a contribution is due before the first step.
             return servers.primary.communicator.status.config
 
+        if ranks is not None:
+            ranks.set_model(flat_model)
         try:
             config = self._call("join", join)
             if config is not None and config.drift_correction:
+                if flat_model.is_sharded:
+                    raise ConfigError("--drift-correction does not work with a model that FSDP2 has sharded")
                 self._drift_correction = DriftCorrection(flat_model, self.servers)
         except BaseException as error:
             self._close_after(error)
@@ -141,6 +149,7 @@ class Worker:
 
     def _call(self, description: str, function: Callable[[], T]) -> T:
         """Call `function` in the process that talks to the servers. With several ranks, all get rank 0's result."""
+        reshard(self.flat_model.fsdp_modules)
         if self.ranks is None:
             return function()
         if self.closed:
@@ -206,7 +215,7 @@ class Worker:
         # Another worker has computed this step, so it does not count here. The rounds must go on nevertheless.
         if self.step_counter.is_step_skipped:
             if servers is not None and not self.finished and any(sync.has_work for sync in servers.model_syncs):
-                with servers.stats.count_overhead():
+                with servers.stats.count_overhead(), self._checking_merges(self.steps):
                     self.synchronizer.require_local_model(visits_all=False)
                     self._synchronize_after_step()
             return
@@ -214,7 +223,8 @@ class Worker:
         if self.finished:
             self._restore_final_model(keep_parameters=False)
         else:
-            changes = self._call("step" if self.ranks is None else self.ranks.describe_step(), self._record_step)
+            with self._checking_merges(self.steps + 1):
+                changes = self._call("step" if self.ranks is None else self.ranks.describe_step(), self._record_step)
             if self._drift_correction is not None:
                 self._drift_correction.apply(changes)
         self.on_step()
@@ -240,13 +250,17 @@ class Worker:
             return [] if self._drift_correction is None else self._drift_correction.exchange(stats.steps)
 
     def _synchronize_after_step(self) -> None:
-        """Synchronize, and check that training neither overwrites the merges nor changes frozen tensors."""
-        servers = self._servers
-        with self._merge_check.observe_merges(servers.stats.steps):
-            self.synchronizer.synchronize()
-        if servers.finished:
+        """Synchronize, and check that training does not change frozen tensors."""
+        self.synchronizer.synchronize()
+        self.flat_model.frozen_check.on_step(is_last=self._servers.finished)
+
+    @contextlib.contextmanager
+    def _checking_merges(self, steps: int) -> Iterator[None]:
+        """Check that the next optimizer step keeps what the block merges after `steps` steps."""
+        with self._merge_check.observe_merges(steps):
+            yield
+        if self.finished:
             self._merge_check.forget_merges()
-        self.flat_model.frozen_check.on_step(is_last=servers.finished)
 
     def _on_finished(self) -> None:
         self.samples.stop_observing()
@@ -264,11 +278,8 @@ class Worker:
             if final is None or not self.flat_model.parameters:
                 return
             parameters, buffers = final
-            if not self.flat_model.restore(None if keep_parameters else parameters, buffers):
-                return
-            if self.ranks is not None:
-                self.ranks.mark_model_changed()
-            if not self._warned_about_late_steps:
+            has_changed = self.flat_model.restore(None if keep_parameters else parameters, buffers)
+            if has_changed and not self._warned_about_late_steps:
                 self._warned_about_late_steps = True
                 log.warning(
                     "%s: steps after the run's end are undone. The model keeps the run's final values until the "
@@ -287,6 +298,10 @@ class Worker:
             self._call("global_model", lambda: stack.enter_context(self.synchronizer.swap_in_global_model()))
             yield
             self._call("the end of global_model", stack.close)
+
+    def read_local_values(self) -> Floats:
+        model = self.flat_model
+        return self._call("copy_local_values", model.read_values) if model.is_sharded else model.read_values()
 
     # --- Leaving --------------------------------------------------------------------------------------------
 
@@ -321,6 +336,11 @@ class Worker:
             raise
         finally:
             self._close_after(error)
+
+    def finish_before_teardown(self) -> None:
+        """Wait for the final model now, because the script is about to destroy the process group of its ranks."""
+        if self.ranks is not None and self._can_call and not self.finished:
+            self._call("the end of the block", self._finish_unless_leaving)
 
     def _finish_unless_leaving(self) -> None:
         if self._is_open and not self.synchronizer.is_interrupted and not self._servers.primary.drain_started:

@@ -21,6 +21,7 @@ from torch import Tensor, nn
 
 from loscar._torch.module_wrappers import unwrapped_name
 from loscar._torch.private_api import NormBase
+from loscar._torch.sharding import HeldRange, find_held_range, is_sharded, local_values
 from loscar.devices import copy_to_device
 from loscar_core.compression.integer_encoding import (
     FLOATS_PER_INTEGER_DTYPE,
@@ -38,22 +39,34 @@ log = logging.getLogger("loscar.worker")
 
 @dataclass(frozen=True, slots=True)
 class TensorRef:
-    """A reference to a tensor by module and attribute name, which stays valid if the module assigns a new tensor."""
+    """A reference to a tensor by module and attribute name, which stays valid if the module assigns a new tensor.
+
+    Attributes:
+        held: This rank's part of a frozen parameter that FSDP2 has sharded; otherwise None.
+    """
 
     owner: nn.Module
     key: str
     spec: TensorSpec
+    held: HeldRange | None = None
 
     @property
     def tensor(self) -> Tensor | None:
-        """The current tensor, or None if it is missing or its shape has changed, as when a cache grows."""
+        """This rank's current tensor, or None if it is missing or its shape has changed, as when a cache grows."""
         value = getattr(self.owner, self.key, None)
         value = _as_real(value.detach()) if isinstance(value, Tensor) else None
-        return value if value is not None and value.shape == self.spec.shape else None
+        return local_values(value) if value is not None and value.shape == self.spec.shape else None
+
+    def gather(self) -> Tensor | None:
+        """Return `tensor` with the values of all ranks, which must call this method at the same time."""
+        return self.tensor if self.held is None else getattr(self.owner, self.key).detach().full_tensor()
 
     def assign(self, tensor: Tensor, values: Tensor) -> None:
         """Overwrite `tensor`, which this reference points to, with `values` of the same shape and device."""
-        if any(stride == 0 and size > 1 for stride, size in zip(tensor.stride(), tensor.shape, strict=True)):
+        if self.held is not None:
+            shard = local_values(getattr(self.owner, self.key)).data
+            shard.view(-1).copy_(values.flatten()[self.held.start : self.held.stop])
+        elif any(stride == 0 and size > 1 for stride, size in zip(tensor.stride(), tensor.shape, strict=True)):
             setattr(self.owner, self.key, values.to(tensor))  # An expanded tensor's elements share memory.
         else:
             # Autograd must not see the write: a GAN keeps the generator's graph across the critic's step.
@@ -64,6 +77,7 @@ class BufferSync:
     """Reads and writes a model's synchronized buffers as one float32 vector.
 
     An integer that float32 cannot represent exactly is split into several elements of the vector, called digits.
+    Sharded tensors are frozen, so they are gathered only once, when all ranks create this object.
 
     Args:
         trainable: The model's trainable parameters, by which moving averages of the weights are recognized.
@@ -79,6 +93,9 @@ class BufferSync:
         self.size = starts[-1]
         self._entries = [(ref, slice(*bounds)) for ref, bounds in zip(refs, pairwise(starts), strict=True)]
         self._global_values = np.zeros(self.size, np.float32)  # The global model's buffers at the last load.
+        for ref, span in self._entries:
+            if ref.held is not None and (values := ref.gather()) is not None:
+                self._global_values[span] = values.flatten().float().cpu().numpy()
         self._warned = False
         self.keeps_moving_averages = False
         originals = {(spec.name.rpartition(".")[2], spec.shape) for spec in trainable}
@@ -121,24 +138,17 @@ class BufferSync:
             host = torch.from_numpy(group_values if digits == 1 else join_floats_into_integers(group_values, digits))
             _write(group, copy_to_device(host, group[0][1].device))
 
-    def broadcast(self, broadcast: Callable[[Tensor], None]) -> None:
-        """Pass each group of buffers to `broadcast` as a flat tensor, and write the modified tensor back."""
-        for group, digits in self._group_tensors(self._entries):
-            flat = _concatenate(group, digits)
-            broadcast(flat)
-            _write(group, flat)
-
     def _group_tensors(
         self, entries: Sequence[tuple[TensorRef, slice]]
     ) -> Iterator[tuple[list[tuple[TensorRef, Tensor]], int]]:
         """Group consecutive buffers by device and number of floats per element. Yield each group with that number.
 
-        A buffer that is missing or has changed its shape is replaced by a copy of its value in the global model.
+        A buffer that is sharded or missing, or has changed its shape, is replaced by its value in the global model.
         """
         resolved = []
         for ref, span in entries:
             tensor, digits = ref.tensor, FLOATS_PER_INTEGER_DTYPE.get(ref.spec.dtype, 1)
-            if tensor is None:
+            if tensor is None or ref.held is not None:
                 self._warn_if_reshaped(ref)
                 tensor, digits = torch.from_numpy(self._global_values[span].copy()), 1
             resolved.append((ref, tensor, digits))
@@ -147,7 +157,8 @@ class BufferSync:
 
     def _warn_if_reshaped(self, ref: TensorRef) -> None:
         """Warn once if a persistent buffer has changed its shape. Non-persistent buffers, such as caches, often do."""
-        if ref.spec.persistent and not self._warned and isinstance(getattr(ref.owner, ref.key, None), Tensor):
+        is_reshaped = ref.tensor is None and isinstance(getattr(ref.owner, ref.key, None), Tensor)
+        if is_reshaped and ref.spec.persistent and not self._warned:
             self._warned = True
             log.warning(
                 "buffer %s has changed its shape since this worker joined and is not averaged. If buffers get their "
@@ -220,7 +231,8 @@ def classify_tensors(
     for owner, key, name, tensor, is_state in _iter_untrained(module):
         persistent = is_state and key not in owner._non_persistent_buffers_set and not tensor.is_complex()
         real = _as_real(tensor)
-        ref = TensorRef(owner, key, make_tensor_spec(name, real, saved=persistent))
+        held = find_held_range(tensor) if is_sharded(tensor) else None
+        ref = TensorRef(owner, key, make_tensor_spec(name, real, saved=persistent), held)
         if name in extra_buffers or (isinstance(owner, NormBase) and key in ("running_mean", "running_var")):
             require_plain_tensor(name, tensor)
             extra_buffers = extra_buffers - {name}
@@ -253,7 +265,7 @@ def _fill_budgets(
     for group, budget in ((state, max(sizes.memory.synced_buffer_budget, num_trainable)), (frozen, num_trainable)):
         for ref, tensor in sorted(group, key=lambda item: item[0].spec.size):
             budget -= ref.spec.size
-            is_dense = type(tensor) in (Tensor, nn.Parameter) and tensor.layout is torch.strided
+            is_dense = type(local_values(tensor)) in (Tensor, nn.Parameter) and tensor.layout is torch.strided
             is_float_or_small = tensor.is_floating_point() or tensor.numel() <= sizes.memory.max_integer_buffer_size
             if budget >= 0 and is_dense and is_float_or_small:
                 synced.append(ref)

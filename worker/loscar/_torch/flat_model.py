@@ -3,17 +3,21 @@
 The trainable parameters are moved into one flat tensor per device and dtype (a *storage*), so that a selection takes
 one indexed read or write instead of one per parameter. The vector's elements (*coordinates*) follow the order in which
 the parameters were registered. Updates and merges are computed in float32 and rounded once, when they are stored.
+
+If several ranks form a worker, each has a `FlatModel`, and the first one's methods reach the values on all of them. A
+sharded parameter stays in FSDP's memory, and is a storage of its own. Indices refer to the whole parameter, of which
+each rank holds one range.
 """
 
 from __future__ import annotations
 
 import operator
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from copy import copy
 from dataclasses import dataclass, replace
 from itertools import accumulate
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 import numpy as np
 import torch
@@ -32,6 +36,8 @@ from loscar._torch.indexing import (
     Segment,
     StorageIndex,
     index_for_chunk,
+    index_on,
+    index_size,
     iter_index_chunks,
     read_at,
     write_at,
@@ -40,6 +46,14 @@ from loscar._torch.model_metadata import encode_metadata
 from loscar._torch.module_wrappers import iter_wrapped_modules, unwrapped_name
 from loscar._torch.replaced_parameter_check import ModelChangeDetector
 from loscar._torch.shadow_weights import ShadowWeights
+from loscar._torch.sharding import (
+    find_fsdp_modules,
+    find_held_range,
+    is_sharded,
+    local_values,
+    require_supported_parallelism,
+    reshard,
+)
 from loscar.devices import GPU_DEVICE_TYPES, copy_to_device
 from loscar_core.array_pool import ArrayPool
 from loscar_core.compression.checksum import crc32
@@ -49,6 +63,8 @@ from loscar_core.protocol.model_layout import Layout, TensorSpec, metadata_key
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import Indices
 from loscar_core.system.memory import release_freed_memory
+
+T = TypeVar("T")
 
 FLOAT_DTYPES = (torch.float32, torch.bfloat16, torch.float16, torch.float64)
 
@@ -61,6 +77,22 @@ MALLOC_TRIM_INTERVAL_BYTES = 1 << 25
 FLAT_STORAGE_DEVICE_TYPES = ("cpu", *GPU_DEVICE_TYPES)
 """Device types on which several parameters can share one allocation."""
 
+EXCHANGE_SIZE = 1 << 21
+"""Number of values that the ranks of a worker exchange at a time. It bounds the temporary memory of each rank."""
+
+
+class Ranks(Protocol):
+    """The processes that hold one model together. `RankGroup` documents the members."""
+
+    global_ranks: list[int]
+    is_leader: bool
+
+    def run(self, function: Callable[..., T], *arguments: Any, **own_arguments: Any) -> T: ...
+
+    def broadcast(self, values: Tensor) -> None: ...
+
+    def add_up(self, values: Tensor) -> None: ...
+
 
 @dataclass(frozen=True, slots=True)
 class StorageMap:
@@ -69,7 +101,7 @@ class StorageMap:
     A *span* is a range of consecutive coordinates that are also consecutive in one storage.
 
     Attributes:
-        storages: The flat tensors.
+        storages: The flat tensors. That of a sharded parameter has only the values of this rank.
         storage_offsets: For each parameter, the index of its storage and its offset in that storage.
         pointers: Each parameter's address and number of elements.
         strides: Each parameter's strides, which are contiguous or those of `channels_last`.
@@ -79,9 +111,9 @@ class StorageMap:
         span_kernels: For each span, the input channels and kernel elements of a `channels_last` weight, or else ones.
     """
 
-    storages: tuple[Tensor, ...]
+    storages: list[Tensor]
     storage_offsets: tuple[tuple[int, int], ...]
-    pointers: tuple[tuple[int, int], ...]
+    pointers: list[tuple[int, int]]
     strides: tuple[tuple[int, ...], ...]
     span_starts: NDArray[np.int64]
     span_storage: NDArray[np.int64]
@@ -126,12 +158,15 @@ class FlatModel:
         sizes: Chunk sizes for copies and merges, and size limits for synchronized buffers.
         sync_frozen: If False, frozen and constant tensors are left alone and may differ between workers.
         metadata: Settings that must be equal on all workers. None excludes a setting or a non-persistent buffer.
+        ranks: The ranks that form the worker, all of which create a `FlatModel` now. None for a single process.
 
     Attributes:
         module: The model, without wrappers such as DDP.
         layout: Names, shapes and dtypes of the tensors.
         total_parameters: Number of coordinates of the entire module, even in a view from `range_view`.
         parameters: The trainable parameters.
+        fsdp_modules: The submodules that FSDP2 has sharded.
+        is_sharded: Whether there are any. Their parameters may all be frozen.
         buffers: The synchronized buffers.
         change_detector: Detects parameters that are trained but not averaged.
         frozen_check: Detects changes of frozen tensors that are not averaged.
@@ -140,7 +175,7 @@ class FlatModel:
 
     Raises:
         ConfigError: If nothing is trainable, a dtype or a tensor subclass is unsupported, an extra buffer does not
-            exist, or the model is lazy, offloaded or split across processes.
+            exist, or the model is lazy, offloaded, or divided among processes by other means than FSDP2.
     """
 
     def __init__(
@@ -151,15 +186,21 @@ class FlatModel:
         *,
         sync_frozen: bool = True,
         metadata: Mapping[str, Any] | None = None,
+        ranks: Ranks | None = None,
     ) -> None:
         self._sizes = sizes
+        self._ranks = ranks
         *_, module = iter_wrapped_modules(module)
         self.module = module
-        _require_complete_model(module)
+        self.fsdp_modules = find_fsdp_modules(module.modules())
+        self.is_sharded = bool(self.fsdp_modules)
+        reshard(self.fsdp_modules)
+        _require_initialized(module)
+        require_supported_parallelism(module, ranks.global_ranks if ranks else ())
 
         named: list[tuple[str, Tensor]] = [(n, p) for n, p in module.named_parameters() if p.requires_grad]
         for name, parameter in named:
-            require_plain_tensor(name, parameter)
+            require_plain_tensor(name, local_values(parameter))
             if parameter.dtype not in FLOAT_DTYPES:
                 raise ConfigError(f"parameter {name} has dtype {parameter.dtype}, which cannot be averaged").with_hint(
                     "freeze it, or store complex numbers as real pairs and use `torch.view_as_complex`"
@@ -187,6 +228,12 @@ class FlatModel:
         # Make the parameters views of flat storages, in which a range of coordinates is cheap to copy and merge.
         self._first_coordinate = 0
         self._storage_map = _move_to_storages(self.parameters)
+        self._held_ranges = {  # By the number of the storage, for the sharded parameters.
+            storage: find_held_range(p)
+            for p, (storage, _) in zip(self.parameters, self._storage_map.storage_offsets, strict=True)
+            if is_sharded(p)
+        }
+        self._backup = ExitStack()
         self.shadow_weights = ShadowWeights(self.parameters, self._storage_map.storage_offsets)
         self.project: Callable[[], object] | None = None
         self._views: list[FlatModel] = []
@@ -195,11 +242,11 @@ class FlatModel:
         self.change_detector = ModelChangeDetector(module, dict(named))
         self.buffers = BufferSync(buffers, self.layout.parameters)
         synced = {spec.name for spec in self.layout.buffers}
-        unsynced = [ref for ref in frozen if ref.spec.name not in synced]
+        unsynced = [ref for ref in frozen if ref.held is not None or ref.spec.name not in synced]
         self.frozen_check = FrozenTensorCheck(unsynced + non_persistent, self.layout.frozen, self.layout.non_persistent)
 
     @property
-    def storages(self) -> tuple[Tensor, ...]:
+    def storages(self) -> Sequence[Tensor]:
         """The flat parameter tensors: one per device and dtype, or one per parameter after `unflatten`."""
         return self._storage_map.storages
 
@@ -208,10 +255,26 @@ class FlatModel:
         """The flat parameter tensors' version counters. Writes by this class increase them; optimizer steps do not."""
         return [storage._version for storage in self.storages]
 
-    @torch.no_grad()
+    @property
+    def complete_storages(self) -> list[Tensor]:
+        """The storages of which every rank holds all values."""
+        return [storage for number, storage in enumerate(self.storages) if number not in self._held_ranges]
+
+    def _on_all_ranks(self, function: Callable[..., None], *arguments: Any) -> None:
+        """Call `function(model, *arguments)` with each rank's model. It must not call this method again."""
+        if self._ranks is None:
+            function(self, *arguments)
+        else:
+            self._ranks.run(function, *arguments)
+
     def apply_constraints(self) -> None:
         if self.project is not None:
-            self.project()
+            self._on_all_ranks(FlatModel._project)
+
+    @torch.no_grad()
+    def _project(self) -> None:
+        assert self.project is not None
+        self.project()
 
     def unflatten(self) -> None:
         """Give each parameter its own allocation again, so that it can be freed and saved separately.
@@ -229,6 +292,7 @@ class FlatModel:
     def release(self) -> None:
         """Refer to an empty module from now on, so that the owner can free the model. Only the layout stays valid."""
         self.parameters.clear()
+        self.fsdp_modules.clear()
         self.shadow_weights.release()
         self.frozen_check.disable()
         for view in (self, *self._views):
@@ -255,17 +319,24 @@ class FlatModel:
         Raises:
             ModelChangedError: If a parameter has changed its size, dtype or device, as by `.to()` or `.half()`.
         """
-        places = zip(map(Tensor.data_ptr, self.parameters), map(Tensor.numel, self.parameters), strict=True)
-        if all(map(operator.eq, places, self._storage_map.pointers)):
+        tensors = list(map(local_values, self.parameters)) if self._held_ranges else self.parameters
+        storage_map = self._storage_map
+        places = zip(map(Tensor.data_ptr, tensors), map(Tensor.numel, tensors), strict=True)
+        if all(map(operator.eq, places, storage_map.pointers)):
             return
-        for index, (p, (pointer, size)) in enumerate(zip(self.parameters, self._storage_map.pointers, strict=True)):
+        for index, (p, (pointer, size)) in enumerate(zip(tensors, storage_map.pointers, strict=True)):
             if (p.data_ptr() != pointer or p.numel() != size) and size:
-                storage = self.storages[self._storage_map.storage_offsets[index][0]]
+                number, _ = storage_map.storage_offsets[index]
+                storage = self.storages[number]
                 if (p.numel(), p.dtype, p.device) != (size, storage.dtype, storage.device):
                     raise ModelChangedError(
                         f"parameter {self._names[index]} was moved or cast after joining, so the run cannot average it"
                     )
-                p.data = self._storage_map.view(index, p.shape).copy_(p.data)
+                if is_sharded(self.parameters[index]):  # FSDP2 may pad a loaded shard in its first pass.
+                    storage_map.storages[number] = p.data.view(-1)
+                    storage_map.pointers[index] = p.data_ptr(), size
+                else:
+                    p.data = storage_map.view(index, p.shape).copy_(p.data)
 
     def stop_checks(self) -> None:
         """Accept changes of the module's structure and of its frozen tensors from now on."""
@@ -279,6 +350,8 @@ class FlatModel:
         """
         self.stop_checks()  # The owner may have merged an adapter to export it.
         for index, (p, spec) in enumerate(zip(self.parameters, self.layout.parameters, strict=True)):
+            if is_sharded(p):
+                continue
             view = self._storage_map.view(index, spec.shape)
             if (p.shape, p.dtype, p.device) != (view.shape, view.dtype, view.device):
                 p.data = view
@@ -354,23 +427,33 @@ class FlatModel:
                 out.add(values, chunk.part if positions is None else index_for_chunk(positions, chunk.part))
 
     def _group_chunks(self, selection: PreparedSelection, size: int, *, in_place: bool) -> Iterator[list[_Chunk]]:
-        """Yield the selection's chunks one by one, or several at once where each copy would wait for the device."""
-        is_batched = all(storage.is_mps for storage in self.storages)
+        """Yield the selection's chunks one by one, or several at once where each would wait for a device or a rank."""
+        min_group_size = MAX_DEVICE_CHUNK_SIZE if all(storage.is_mps for storage in self.storages) else 0
+        if self._ranks is not None:
+            min_group_size, in_place = EXCHANGE_SIZE, False
         group, group_size = [], 0
         for number, segment in enumerate(selection.segments):
             storage = self.storages[segment.storage]
             for part in iter_index_chunks(storage, segment, size, in_place=in_place):
-                index = index_for_chunk(segment.indices, part, storage.device)
+                index = index_for_chunk(segment.indices, part, CPU_DEVICE if self._ranks else storage.device)
+                if self._ranks and isinstance(index, Tensor):
+                    index = index.clone()  # Pickling a view would send all indices of the segment.
                 group.append(_Chunk(segment.storage, index, number, part))
                 group_size += part.stop - part.start
-                if not is_batched or group_size >= MAX_DEVICE_CHUNK_SIZE:
+                if group_size >= min_group_size:
                     yield group
                     group, group_size = [], 0
         if group:
             yield group
 
     def _read(self, chunks: list[_Chunk]) -> Sequence[Tensor]:
-        return _move_together([read_at(self.storages[c.storage], c.indices).float() for c in chunks], CPU_DEVICE)
+        """Return the float32 values of each chunk, on any device."""
+        if self._ranks is None:
+            return _move_together([read_at(self.storages[c.storage], c.indices).float() for c in chunks], CPU_DEVICE)
+        if self._held_ranges:
+            return self._ranks.run(FlatModel._collect, chunks)
+        storages = (self.storages[chunk.storage] for chunk in chunks)
+        return [read_at(s, index_on(c.indices, s.device)).float() for s, c in zip(storages, chunks, strict=True)]
 
     @staticmethod
     def split_by_segment(selection: PreparedSelection, values: Floats) -> list[Tensor]:
@@ -421,33 +504,84 @@ class FlatModel:
                 which costs more than a chunk if there are hundreds.
             in_place: Whether `update_fn` makes no temporary copies, which allows larger chunks.
         """
-        self.reattach_parameters()
-        self.shadow_weights.find_shadow_weights(self.storages)
+        self._on_all_ranks(FlatModel._prepare_writes)
         for count, chunks in enumerate(self._group_chunks(selection, self._sizes.merge_block_size, in_place=in_place)):
             if count and should_pause():
                 yield
-                self.reattach_parameters()
-                self.shadow_weights.find_shadow_weights(self.storages)
+                self._on_all_ranks(FlatModel._prepare_writes)
             self._update_chunks(chunks, update_fn)
+
+    def _prepare_writes(self) -> None:
+        self.reattach_parameters()
+        # All ranks must find the same copies at the same merge, so they wait for their devices.
+        self.shadow_weights.find_shadow_weights(self.storages, wait=self._ranks is not None)
 
     @torch.no_grad()
     def _update_chunks(self, chunks: list[_Chunk], update_fn: Callable[[Tensor, int, slice], Tensor]) -> None:
         # `update_fn` may work in place, but the shadows need the difference to the old values.
         old = map(torch.clone, self._read(chunks)) if self.shadow_weights.tensors else self._read(chunks)
         new = [update_fn(values, chunk.segment_number, chunk.part) for chunk, values in zip(chunks, old, strict=True)]
+        if self._ranks is not None:
+            self._ranks.run(FlatModel._distribute, chunks, own_values=new)
+            return
         for chunk, after in zip(chunks, _move_together(new, self.storages[0].device), strict=True):
-            storage, index = self.storages[chunk.storage], chunk.indices
-            for shadow in self.shadow_weights.for_storage(chunk.storage):
-                before = read_at(storage, index).float()
-                write_at(shadow, index, read_at(shadow, index).float() + (after.to(before) - before))
-            write_at(storage, index, after)
+            self._write(chunk.storage, chunk.indices, after)
+
+    def _write(self, number: int, index: StorageIndex, after: Tensor) -> None:
+        """Write to storage `number` of this process, and add the same change to optimizers' copies of it."""
+        storage = self.storages[number]
+        for shadow in self.shadow_weights.for_storage(number):
+            before = read_at(storage, index).float()
+            write_at(shadow, index, read_at(shadow, index).float() + (after.to(before) - before))
+        write_at(storage, index, after)
 
     def add_to_parameter(self, index: int, stride: int, change: Tensor) -> None:
-        """Add `change` to every `stride`-th value of parameter number `index`, and of optimizers' copies of it."""
+        """Add `change` to every `stride`-th local value of parameter number `index`, and of optimizers' copies."""
         self.reattach_parameters()
         storage, start = self._storage_map.storage_offsets[index]
         for tensor in (self.storages[storage], *self.shadow_weights.for_storage(storage)):
-            tensor[start : start + self.parameters[index].numel() : stride] += change
+            tensor[start : start + local_values(self.parameters[index]).numel() : stride] += change
+
+    # --- exchanges between ranks, which all of them call at the same time -----------------------------------
+
+    def _collect(self, chunks: list[_Chunk]) -> Sequence[Tensor]:
+        """Return the float32 values of each chunk. Only the first rank's result is complete."""
+        assert self._ranks is not None
+        self.reattach_parameters()
+        values, parts = self._allocate_exchange(chunks)
+        for chunk, part in zip(chunks, parts, strict=True):
+            storage, held = self.storages[chunk.storage], self._held_ranges.get(chunk.storage)
+            if held.is_source if held else self._ranks.is_leader:
+                positions, index = self._locate(chunk, values.device)
+                write_at(part, positions, read_at(storage, index))
+        # All ranks but one contribute a zero, and a sum of integers then preserves every bit.
+        self._ranks.add_up(values.view(torch.int32))
+        return parts
+
+    @torch.no_grad()
+    def _distribute(self, chunks: list[_Chunk], own_values: Sequence[Tensor] = ()) -> None:
+        """Write the first rank's `own_values` to the chunks, on each rank that holds a part of them."""
+        assert self._ranks is not None
+        values, parts = self._allocate_exchange(chunks)
+        for part, source in zip(parts, own_values, strict=False):
+            part.copy_(source, non_blocking=source.is_cpu)
+        self._ranks.broadcast(values)
+        for chunk, part in zip(chunks, parts, strict=True):
+            positions, index = self._locate(chunk, values.device)
+            self._write(chunk.storage, index, read_at(part, positions))
+        torch.autograd.graph.increment_version(self.storages[0])  # This rank may hold none of the values.
+
+    def _allocate_exchange(self, chunks: list[_Chunk]) -> tuple[Tensor, Sequence[Tensor]]:
+        """Return float32 zeros for all chunks on the model's device, and a view of them for each chunk."""
+        sizes = [index_size(chunk.indices) for chunk in chunks]
+        values = torch.zeros(sum(sizes), dtype=torch.float32, device=self.storages[0].device)
+        return values, values.split_with_sizes(sizes)
+
+    def _locate(self, chunk: _Chunk, device: torch.device) -> tuple[StorageIndex, StorageIndex]:
+        """Return the positions of this rank's values in a chunk on `device`, and their indices in its storage."""
+        held = self._held_ranges.get(chunk.storage)
+        positions, index = held.intersect(chunk.indices) if held else (slice(None), chunk.indices)
+        return index_on(positions, device), index_on(index, self.storages[chunk.storage].device)
 
     # --- complete states ------------------------------------------------------------------------------------
 
@@ -493,20 +627,41 @@ class FlatModel:
         selected = self.select(None)
         tensors = self.split_by_segment(selected, values)
         self.update_values(selected, lambda live, index, chunk: copy_to_device(tensors[index][chunk], live.device))
+        self.reset_shadow_weights()
+
+    def reset_shadow_weights(self) -> None:
+        """Overwrite the optimizers' copies of the weights with the model's values."""
+        self._on_all_ranks(FlatModel._reset_shadow_weights)
+
+    def _reset_shadow_weights(self) -> None:
         self.shadow_weights.reset_to_model(self.storages)
+
+    def load_buffers(self, values: Floats, *, only_changed: bool = False) -> None:
+        """Call `BufferSync.load` on all ranks."""
+        if self.buffers.size:  # Only one of the model's views has the buffers.
+            self._on_all_ranks(FlatModel._load_buffers, values, only_changed, self.buffers.keeps_moving_averages)
+
+    def _load_buffers(self, values: Floats, only_changed: bool, keeps_moving_averages: bool) -> None:
+        self.buffers.keeps_moving_averages = keeps_moving_averages
+        self.buffers.load(values, only_changed=only_changed)
 
     def restore(self, vector: Floats | None, buffers: Floats) -> bool:
         """Overwrite the buffers, and the parameters unless `vector` is None. Return whether any value changed.
 
-        This also works if the parameters were moved out of the storages.
+        In a single process, this also works if the parameters were moved out of the storages.
         """
         before = self.read_buffers()
-        self.buffers.load(buffers)
+        self.load_buffers(buffers)
         changed = not np.array_equal(before, self.read_buffers(), equal_nan=True)
         if vector is None:
             return changed
-        start = 0
-        for tensor in self.parameters:
+        changed |= self._restore_own(vector) if self._ranks is None else self._restore_on_all_ranks(vector)
+        self.apply_constraints()
+        return changed
+
+    def _restore_own(self, vector: Floats) -> bool:
+        changed, start = False, 0
+        for tensor in map(local_values, self.parameters):
             values = torch.from_numpy(vector[start : start + tensor.numel()]).view(tensor.shape)
             start += tensor.numel()
             # Use chunks to limit the memory for dtype conversion. On a GPU, each chunk would synchronize.
@@ -516,28 +671,40 @@ class FlatModel:
                 if not torch.equal(live, expected := chunk.to(live)):
                     changed = True
                     live.copy_(expected)
-        self.apply_constraints()
         return changed
+
+    def _restore_on_all_ranks(self, vector: Floats) -> bool:
+        selected = self.select(None)
+        expected = self.split_by_segment(selected, vector)
+        for live, number, part in self.read_chunks(selected):
+            dtype = self.storages[selected.segments[number].storage].dtype
+            if not torch.equal(live, expected[number][part].to(dtype).to(live)):
+                self.load_parameters(vector)
+                return True
+        return False
 
     @contextmanager
     def swap_values(self, vector: Floats, buffers: Floats) -> Iterator[None]:
         """Load the given parameters and buffers for the duration of the block, then restore the old values exactly."""
-        self.reattach_parameters()
-        self.shadow_weights.find_shadow_weights(self.storages)
-        tensors = [*self.storages, *self.shadow_weights.tensors]
-        backups = [tensor.to("cpu", copy=True) for tensor in tensors]  # A second model may not fit on the GPU.
-        restore_buffers = self.buffers.back_up()
+        self._on_all_ranks(FlatModel._back_up)
         try:
             self.load_parameters(vector)
-            self.buffers.load(buffers)
+            self.load_buffers(buffers)
             self.apply_constraints()
-            self.reattach_parameters()  # A projection may have given parameters other memory.
+            self._on_all_ranks(FlatModel.reattach_parameters)  # A projection may have given parameters other memory.
             yield
         finally:
-            with torch.no_grad():
-                for tensor, values in zip(tensors, backups, strict=True):
-                    tensor.copy_(values)
-            restore_buffers()
+            self._on_all_ranks(FlatModel._restore_backup)
+
+    def _back_up(self) -> None:
+        self._prepare_writes()
+        for tensor in (*self.storages, *self.shadow_weights.tensors):
+            self._backup.callback(tensor.copy_, tensor.to("cpu", copy=True))  # A second model may not fit on the GPU.
+        self._backup.callback(self.buffers.back_up())
+
+    @torch.no_grad()
+    def _restore_backup(self) -> None:
+        self._backup.close()
 
     def read_buffers(self) -> Floats:
         """Return all synchronized buffers as a new float32 array."""
@@ -564,13 +731,14 @@ def _move_to_storages(parameters: Sequence[Tensor], *, separate: bool = False) -
     sizes: list[int] = []
     offsets: list[tuple[int, int]] = []
     for index, p in enumerate(parameters):
-        private_key = index if separate or p.device.type not in FLAT_STORAGE_DEVICE_TYPES else None
+        is_private = separate or is_sharded(p) or p.device.type not in FLAT_STORAGE_DEVICE_TYPES
+        private_key = index if is_private else None
         storage = keys.setdefault((p.device, p.dtype, private_key), len(keys))
         if storage == len(sizes):
             sizes.append(0)
         start = sizes[storage] + -sizes[storage] % (ALIGNMENT_BYTES // p.itemsize)
         offsets.append((storage, start))
-        sizes[storage] = start + p.numel()
+        sizes[storage] = 0 if is_sharded(p) else start + p.numel()
     with torch.no_grad():
         specs = [(device, dtype, size) for (device, dtype, _), size in zip(keys, sizes, strict=True)]
         storages = _fill_storages(parameters, specs, offsets, strides, via_host=not separate)
@@ -585,7 +753,7 @@ def _move_to_storages(parameters: Sequence[Tensor], *, separate: bool = False) -
     return StorageMap(
         storages,
         tuple(offsets),
-        tuple((p.data_ptr(), p.numel()) for p in parameters),
+        [(p.data_ptr(), p.numel()) for p in map(local_values, parameters)],
         strides,
         np.array([*(starts[i] for i in span_heads), starts[-1]], np.int64),
         np.array([shifts[i][0] for i in span_heads], np.int64),
@@ -601,18 +769,17 @@ def _fill_storages(
     strides: Sequence[tuple[int, ...]],
     *,
     via_host: bool,
-) -> tuple[Tensor, ...]:
+) -> list[Tensor]:
     """Allocate a tensor for each of `specs`, and make each parameter a view at its storage index and offset."""
     host_copies: dict[Tensor, Tensor] = {}  # A GPU may lack the memory for a second copy of the model.
     for p in parameters:
-        if via_host and p.device.type not in ("cpu", "meta"):
+        if via_host and p.device.type not in ("cpu", "meta") and not is_sharded(p):
             host_copies[p] = p.detach().cpu()
             p.data = p.new_empty(0)  # Stay on the device, or DDP would lose the gradients.
 
     try:
-        storages = tuple(  # Zeros, because the padding is copied and compared too.
-            torch.zeros(size, device=device, dtype=dtype) for device, dtype, size in specs
-        )
+        # Zeros, because the padding is copied and compared too.
+        storages = [torch.zeros(size, device=device, dtype=dtype) for device, dtype, size in specs]
     except RuntimeError:
         for p, values in host_copies.items():
             p.data = values.to(p.device)
@@ -620,6 +787,9 @@ def _fill_storages(
 
     freed = 0
     for p, (storage, start), stride in zip(parameters, offsets, strides, strict=True):
+        if is_sharded(p):  # FSDP2 refers to the memory of its shards. `data` has a version counter of its own.
+            storages[storage] = local_values(p).data.view(-1)
+            continue
         values = host_copies.pop(p, p.data)
         p.data = _independent_view(storages[storage], start, values.shape, stride).copy_(values)
         freed += values.nbytes
@@ -647,8 +817,8 @@ def _independent_view(storage: Tensor, start: int, shape: torch.Size, strides: S
     return view.set_(storage.untyped_storage()[first:last]).as_strided(shape, strides)
 
 
-def _require_complete_model(module: nn.Module) -> None:
-    """Raise ConfigError if the model has uninitialized, offloaded or distributed tensors."""
+def _require_initialized(module: nn.Module) -> None:
+    """Raise ConfigError if the model has uninitialized or offloaded tensors."""
     tensors = [*module.named_parameters(), *module.named_buffers()]
     for name, tensor in tensors:
         if is_lazy(tensor):
@@ -657,13 +827,6 @@ def _require_complete_model(module: nn.Module) -> None:
             raise ConfigError(f"{name} has no values here: it is on the meta device").with_hint(
                 "offloaded layers are not supported: load the whole model into the memory of the machine or its GPUs, "
                 "without `cpu` or `disk` in accelerate's device_map"
-            )
-    uses_fsdp = any("_fsdp_wrapped_module" in name for name, _ in module.named_modules())
-    for name, parameter in module.named_parameters():
-        if uses_fsdp or hasattr(parameter, "device_mesh"):  # A DTensor has a device mesh.
-            raise ConfigError(f"this process has only a part of parameter {name}").with_hint(
-                "FSDP and DTensors are not supported; each process needs the whole model, as with "
-                "DistributedDataParallel"
             )
 
 

@@ -58,6 +58,8 @@ class FrozenTensorCheck:
     ) -> None:
         self._frozen = frozen
         self._expected = {spec.name: spec for spec in (*expected, *non_persistent)}
+        shards = [(ref.spec.name, ref.tensor) for ref in frozen if ref.held is not None]
+        self._expected |= {spec.name: spec for spec in _describe(shards)}  # A rank can check only its own part.
         self._non_persistent = {spec.name for spec in non_persistent}
         tensors = (getattr(ref.owner, ref.key) for ref in frozen)
         self._versioned = [weakref.ref(tensor) for tensor in tensors if not tensor.is_inference()]
@@ -121,8 +123,17 @@ class FrozenTensorCheck:
 
 
 def fingerprint_tensors(frozen: Sequence[TensorRef]) -> tuple[TensorSpec, ...]:
-    """Describe each tensor, or each part of a quantized or sparse one, with a few numbers that summarize its values."""
-    tensors = list(_iter_dense([(ref.spec.name, ref.tensor) for ref in frozen]))
+    """Describe each tensor, or each part of a quantized or sparse one, with a few numbers that summarize its values.
+
+    If any tensors are sharded, all ranks must call this function. They gather one of these tensors at a time.
+    """
+    if any(ref.held is not None for ref in frozen):
+        return tuple(spec for ref in frozen for spec in _describe([(ref.spec.name, ref.gather())]))
+    return _describe([(ref.spec.name, ref.tensor) for ref in frozen])
+
+
+def _describe(named: Sequence[tuple[str, Tensor | None]]) -> tuple[TensorSpec, ...]:
+    tensors = list(_iter_dense(named))
     with torch.no_grad():
         # Queue all computations before reading any result, because each read waits for the GPU.
         queued = [(name, tensor, _fingerprint(tensor)) for name, tensor in tensors]

@@ -67,8 +67,7 @@ class Segment(NamedTuple):
 
     @property
     def size(self) -> int:
-        indices = self.indices
-        return indices.numel() if isinstance(indices, Tensor) else int(indices.stop - indices.start)
+        return index_size(self.indices)
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,6 +76,15 @@ class PreparedSelection:
 
     size: int
     segments: tuple[Segment, ...]
+
+
+def index_size(index: StorageIndex) -> int:
+    return index.numel() if isinstance(index, Tensor) else int(index.stop - index.start)
+
+
+def index_on(index: StorageIndex, device: torch.device) -> StorageIndex:
+    """Return `index` in a form that is valid for tensors on `device`."""
+    return copy_to_device(index, device) if isinstance(index, Tensor) else index
 
 
 def read_at(storage: Tensor, index: StorageIndex) -> Tensor:

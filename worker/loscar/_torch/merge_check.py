@@ -23,6 +23,7 @@ from loscar._torch.flat_model import FlatModel
 from loscar._torch.host_copy import HostCopy, copy_to_host
 from loscar._torch.optimizer_hooks import parameters_of
 from loscar._torch.patches import Patches
+from loscar._torch.sharding import local_values
 from loscar_core.errors import ConfigError
 
 IS_WITHHELD_BY_TRIAL = (False, False, True, True, False)
@@ -52,12 +53,20 @@ class _Trial(NamedTuple):
 
 
 class MergeCheck:
-    """Compares some merges of one parameter at a time with the optimizer step that follows them."""
+    """Compares some merges of one parameter at a time with the optimizer step that follows them.
 
-    def __init__(self, flat_model: FlatModel) -> None:
+    Each rank of a worker checks the values that it holds.
+
+    Args:
+        has_replicas: Whether other ranks may hold the same values. They must all withhold a merge in the same step, so
+            they wait for their GPUs after a trial.
+    """
+
+    def __init__(self, flat_model: FlatModel, *, has_replicas: bool = False) -> None:
         self._model = flat_model
+        self._has_replicas = has_replicas
         self._dim_orders = [sorted(range(p.dim()), key=p.stride, reverse=True) for p in flat_model.parameters]
-        sizes = [parameter.numel() for parameter in flat_model.parameters]
+        sizes = [local_values(parameter).numel() for parameter in flat_model.parameters]
         self._min_merged_values = min(MIN_MERGED_VALUES, max(sizes))
         largest_first = sorted(range(len(sizes)), key=lambda index: -sizes[index])
         self._indices = cycle(index for index in largest_first if sizes[index] >= self._min_merged_values)
@@ -90,7 +99,7 @@ class MergeCheck:
         """
         self._steps = steps
         self._end_trial()  # The optimizer's step may have raised an exception.
-        if self._result is not None and self._result[1].is_ready:
+        if self._result is not None and (self._has_replicas or self._result[1].is_ready):
             self._evaluate(*self._result)
         self._num_waiting_steps += self._merge is not None
         if self._result is None and self._num_waiting_steps > MAX_WAITING_STEPS:
@@ -137,9 +146,7 @@ class MergeCheck:
         self._num_waiting_steps = 0
         if self._result is not None:
             return
-        # LBFGS may reach the same minimum from any start. At powers of two, the ranks of a worker compare their models
-        # bit by bit, and only the first rank would have the rounding errors of a withheld merge.
-        if isinstance(optimizer, LBFGS) or self._steps.bit_count() == 1:
+        if isinstance(optimizer, LBFGS):  # It may reach the same minimum from any start.
             return
         is_withheld = IS_WITHHELD_BY_TRIAL[self._num_failed_trials]
         if is_withheld:
@@ -166,9 +173,9 @@ class MergeCheck:
     @property
     def _stride(self) -> int:
         """Distance between the sampled values. It is odd, so that they rarely lie in one column of a matrix."""
-        return self._model.parameters[self._index].numel() // MAX_SAMPLED_VALUES | 1
+        return local_values(self._model.parameters[self._index]).numel() // MAX_SAMPLED_VALUES | 1
 
     def _read(self) -> Tensor:
         """Sample the parameter in the order of its flat storage, even if the optimizer has made it contiguous."""
-        parameter = self._model.parameters[self._index].detach().permute(self._dim_orders[self._index])
+        parameter = local_values(self._model.parameters[self._index]).detach().permute(self._dim_orders[self._index])
         return parameter.flatten()[:: self._stride].to(torch.float32, copy=True)

@@ -46,6 +46,7 @@ PATCHES = (
     Patch("torch.amp:GradScaler.step", "loop_gate", "Counts a step that overflows or has no gradients."),
     Patch("torch.amp:GradScaler.unscale_", "loop_gate", "Accepts a step whose passes were all skipped."),
     Patch("torch.nn.utils:clip_grad_norm_", "zero_gradients", "Returns 0 in a skipped step, and saves a traversal."),
+    Patch("torch.distributed:destroy_process_group", "attach", "Finishes the run while all ranks can take part."),
     Patch("torch.optim:Optimizer.__init__", "model_discovery", "Records the order and first state of optimizers."),
     Patch("types:CellType.cell_contents", "loop_gate", "Omits an optimizer's update rule, but runs its hooks."),
     Patch("torch.nn:Module._compiled_call_impl", "module_calls interception", "Observes or replays a forward pass."),

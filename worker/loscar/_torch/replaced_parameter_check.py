@@ -16,6 +16,7 @@ import torch
 from torch import Tensor, nn
 
 from loscar._torch.private_api import NormBase
+from loscar._torch.sharding import local_values
 from loscar_core.errors import ModelChangedError
 
 log = logging.getLogger("loscar.worker")
@@ -134,5 +135,6 @@ def _has_persistent_buffers(module: nn.Module) -> bool:
 
 def _checksum(parameter: Tensor) -> int:
     """Return the sum of the parameter's values, reinterpreted as integers. This synchronizes with a GPU."""
-    values = torch.view_as_real(parameter.detach()) if parameter.is_complex() else parameter.detach()
+    values = local_values(parameter).detach()
+    values = torch.view_as_real(values) if values.is_complex() else values
     return int(values.view(INT_DTYPE_BY_ITEMSIZE[values.itemsize]).sum())

@@ -21,6 +21,7 @@ from loscar._torch.host_copy import HostCopy, copy_to_host
 from loscar._torch.master_weights import reject_master_weights
 from loscar._torch.optimizer_hooks import parameters_of
 from loscar._torch.patches import Patches
+from loscar._torch.sharding import is_sharded, local_values
 from loscar_core.errors import ConfigError
 
 MAX_SHADOW_RELATIVE_DISTANCE = 0.5
@@ -104,7 +105,7 @@ class ShadowWeights:
         self._structures: dict[int, tuple[int, list[_StatePath]]] = {}  # Of each state at the last scan, by its owner.
         self._is_shadow: dict[tuple[int, _StatePath], bool] = {}  # By optimizer id and path.
         self._pending_distances: dict[tuple[int, _StatePath], HostCopy] = {}  # A GPU may still be computing these.
-        self._flat: dict[tuple[int, _StatePath], tuple[Tensor, ...]] = {}
+        self._flat: dict[tuple[int, _StatePath], dict[int, Tensor]] = {}
 
     def watch(self, patches: Patches) -> None:
         """Start detecting the model's optimizers from their steps."""
@@ -214,7 +215,8 @@ class ShadowWeights:
             inner_path = path if is_parameter else (*path, key)
             if isinstance(value, dict | list):
                 yield from self._iter_state(value, inner_path, index)
-            elif type(value) in (Tensor, nn.Parameter) and index is not None:  # Quantized states cannot be subtracted.
+            # Quantized states cannot be subtracted.
+            elif type(local_values(value)) in (Tensor, nn.Parameter) and index is not None:
                 yield inner_path, _StateEntry(index, container, key)
 
     def _squared_distance(self, entries: Sequence[_StateEntry]) -> Tensor:
@@ -222,7 +224,7 @@ class ShadowWeights:
         sums = []
         for entry in entries:
             pair = self._parameters[entry.parameter_index], entry.container[entry.key]
-            parameter, other = (tensor.detach().reshape(-1)[:NUM_COMPARED_VALUES].float() for tensor in pair)
+            parameter, other = (local_values(t).detach().reshape(-1)[:NUM_COMPARED_VALUES].float() for t in pair)
             sums.append(torch.stack([(other.to(parameter) - parameter).square().sum(), parameter.square().sum()]))
         return torch.stack([tensor.to(sums[0].device, non_blocking=True) for tensor in sums]).sum(0)
 
@@ -233,22 +235,24 @@ class ShadowWeights:
         for entry in entries:
             storage, start = self._storage_offsets[entry.parameter_index]
             shadow: Tensor = entry.container[entry.key]
-            if key not in self._flat:
-                self._flat[key] = tuple(torch.zeros_like(tensor, dtype=shadow.dtype) for tensor in storages)
-            view = self._flat[key][storage].as_strided(
-                shadow.shape, self._parameters[entry.parameter_index].stride(), start
-            )
+            flat = self._flat.setdefault(key, {})
+            if is_sharded(shadow):  # Like its parameter, it stays in place.
+                flat[storage] = local_values(shadow).data.view(-1)
+                continue
+            if storage not in flat:
+                flat[storage] = torch.zeros_like(storages[storage], dtype=shadow.dtype)
+            view = flat[storage].as_strided(shadow.shape, self._parameters[entry.parameter_index].stride(), start)
             if shadow.data_ptr() != view.data_ptr():
                 entry.container[entry.key] = view.copy_(shadow.detach())
 
     def for_storage(self, storage: int) -> Iterator[Tensor]:
         """Yield the optimizers' copies of the model's flat parameter tensor number `storage`."""
-        return (flat[storage] for flat in self._flat.values())
+        return (flat[storage] for flat in self._flat.values() if storage in flat)
 
     @property
     def tensors(self) -> list[Tensor]:
         """All flat tensors that hold optimizers' copies of the weights."""
-        return [tensor for flat in self._flat.values() for tensor in flat]
+        return [tensor for flat in self._flat.values() for tensor in flat.values()]
 
     def reset_to_model(self, storages: Sequence[Tensor]) -> None:
         """Overwrite the optimizers' copies of the weights with the model's flat parameter tensors, `storages`."""

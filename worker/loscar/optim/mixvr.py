@@ -21,6 +21,7 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from loscar._torch.module_wrappers import iter_wrapped_modules
+from loscar._torch.sharding import is_sharded
 from loscar.session import Session, SessionStatus
 from loscar_core.errors import ConfigError, MissingStateError
 from loscar_core.methods.mixvr import STATE_BUFFERS, MixVr
@@ -60,7 +61,7 @@ class MixVR(torch.optim.Optimizer):
             several times to refresh d.
 
     Raises:
-        ConfigError: If the parameters are not all float32 on one device.
+        ConfigError: If the parameters are not all float32 on one device, or are sharded.
 
     Example:
         >>> from loscar.optim import MixVR
@@ -77,6 +78,8 @@ class MixVR(torch.optim.Optimizer):
         self._parameters = [p for p in model.parameters() if p.requires_grad]
         if {(p.dtype, p.device) for p in self._parameters} != {(torch.float32, self._parameters[0].device)}:
             raise ConfigError("method mixvr: the model's parameters have to be float32, on one device")
+        if any(map(is_sharded, self._parameters)):
+            raise ConfigError("method mixvr does not work with a model that FSDP2 has sharded")
         # `t` is the number of the next step, from 1. `steps_left` counts the steps until the contribution to `round`.
         # `d_round` is the last round to which this worker contributed its d.
         super().__init__(self._parameters, {"lr": lr, "t": 1, "round": 0, "steps_left": 0, "d_round": 0})

@@ -51,6 +51,12 @@ def is_tuning() -> bool:
     return any(name.startswith(("lightning.pytorch.tuner.", "pytorch_lightning.tuner.")) for name in names)
 
 
+def is_preparing_checkpoint() -> bool:
+    """Return whether the caller is `torch.distributed.checkpoint`, which steps a new optimizer to create its state."""
+    names = (frame.f_globals.get("__name__", "") for frame in iter_frames(sys._getframe()))
+    return "torch.distributed.checkpoint.state_dict" in names
+
+
 class ModuleInterceptor:
     """Passes the calls of the outermost modules that hold any of `parameters` to `handler(module, call, args, kwargs)`.
 
