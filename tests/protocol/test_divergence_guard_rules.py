@@ -121,14 +121,15 @@ def converged_site_is_kept(newcomer_loss: float = 5.0, steps_after_arrival: int 
     return not checker.is_quarantined("a")
 
 
-def fluctuation_is_accepted(usual_loss: float = 0.06, loss: float = 0.09, first_steps: int = 16) -> bool:
-    """Site b has learned its few classes, so the updates of site a suddenly look large. Both began at a loss of 2.3."""
+def fluctuation_is_accepted(
+    usual_loss: float = 0.06, loss: float = 0.09, first_steps: int = 16, first_loss: float = 2.3
+) -> bool:
+    """Site b has learned its few classes, so the updates of site a suddenly look large. Site b began at 2.3."""
     checker = DivergenceGuard(3.0, is_idle=lambda _: False)
     for number, (size, reported) in enumerate([(1.0, usual_loss)] * 40 + [(4.0, loss)] * 4, start=1):
         chunk = Contribution(1, number, 0, b"", 0, total_steps=16 * number, update_steps=16, first_loss=2.3)
-        checker.on_contribution(
-            "a", b"a", replace(chunk, loss=reported, update_steps=first_steps if number == 1 else 16)
-        )
+        steps = first_steps if number == 1 else 16
+        checker.on_contribution("a", b"a", replace(chunk, loss=reported, update_steps=steps, first_loss=first_loss))
         checker.on_contribution("b", b"b", replace(chunk, loss=0.01))
         checker.check_updates({"a": size, "b": 1.0}, 2, 1.0, is_last=False)
     return not checker.notices and checker.verdict("a") is guard.Verdict.ACCEPT
@@ -235,3 +236,7 @@ def test_large_first_step_waits_for_the_loss_of_the_second(loss: float | None, i
 
 def test_worker_that_has_overfitted_apart_may_return_to_the_loss_of_the_others() -> None:
     assert fluctuation_is_accepted(usual_loss=0.001, loss=0.01, first_steps=500)
+
+
+def test_loss_near_zero_may_fluctuate_on_a_worker_that_has_joined_a_trained_model() -> None:
+    assert fluctuation_is_accepted(usual_loss=0.008, loss=0.017, first_loss=0.008)

@@ -35,7 +35,7 @@ LOSS_TOLERANCE = 0.1
 """Relative rise above the highest recent loss that is evidence of harm."""
 
 SMALL_LOSS_FRACTION, SMALL_LOSS_FACTOR = 0.1, 3.0
-"""Below this fraction of a worker's first loss, a loss may exceed its usual limit by this factor."""
+"""Below this fraction of the workers' highest first loss, a loss may exceed its usual limit by this factor."""
 
 ZERO_LOSS = 1e-6
 """A loss that has been this close to zero does not measure quality. That of a policy gradient rises with a reward."""
@@ -170,6 +170,7 @@ class DivergenceGuard:
         self._factor = factor
         self._is_idle = is_idle
         self._workers: dict[str, _Worker] = {}
+        self._first_loss = 0.0  # The highest of any worker. A late one's first loss is that of a trained model.
 
     def verdict(self, name: str) -> Verdict:
         worker = self._workers.get(name)
@@ -200,6 +201,7 @@ class DivergenceGuard:
             worker = self._workers[name] = _Worker(incarnation, first_chunk)
         if not worker.losses and first_chunk.first_loss is not None and math.isfinite(first_chunk.first_loss):
             worker.losses.append((0, first_chunk.first_loss))
+            self._first_loss = max(self._first_loss, first_chunk.first_loss)
 
         # A restarted server knows only the first loss, against which the harm done during its outage would not show.
         if first_chunk.is_quarantined and not worker.checked_steps:
@@ -273,7 +275,7 @@ class DivergenceGuard:
                 worker.set_verdict(Verdict.DISCARD if is_last else Verdict.DEFER)
         elif is_alone:  # There is nobody to protect.
             self._accept(name, is_large=False)
-        elif ratio > min_ratio and usual_size and _is_harmful(worker, peer, ratio):
+        elif ratio > min_ratio and usual_size and _is_harmful(worker, peer, ratio, self._first_loss):
             # A plain loop joins after its first backward pass, so only its second step has a loss. Without a loss, the
             # peer's size is the only standard, and a part of the model may have had no training by chance.
             if worker.latest.loss is None and (worker.steps == 1 or peer.checked_sweeps < 1) and not is_last:
@@ -349,7 +351,7 @@ class DivergenceGuard:
                 self.notices.append((name, f"the loss has risen on all workers, so worker {name} is trusted again"))
 
 
-def _is_harmful(worker: _Worker, peer: _Worker, size_ratio: float) -> bool:
+def _is_harmful(worker: _Worker, peer: _Worker, size_ratio: float, first_loss: float) -> bool:
     """Return whether there is evidence against a worker whose updates are `size_ratio` times too large."""
     if worker.latest.loss is None:
         return size_ratio > EXTREME_SIZE_FACTOR
@@ -367,7 +369,7 @@ def _is_harmful(worker: _Worker, peer: _Worker, size_ratio: float) -> bool:
 
     # A few hard samples dominate a loss near zero, so it fluctuates widely. A quarantine by mistake would make the
     # model forget a site's data, and the site's loss would then never fall below the limit again.
-    small_loss = SMALL_LOSS_FRACTION * (worker.latest.first_loss or 0.0)
+    small_loss = SMALL_LOSS_FRACTION * first_loss
     # A worker that has trained apart may have overfitted its own data, so the others' loss is usual for it too.
     usual_loss = max(limit, peer.loss_limit) if worker.has_trained_apart else limit
     return not worker.latest.loss < max(limit, min(SMALL_LOSS_FACTOR * usual_loss, small_loss))
