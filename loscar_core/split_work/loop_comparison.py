@@ -6,17 +6,20 @@ this module looks for one way in which that is false, and returns the difference
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from itertools import islice
 from statistics import mode
 
 from loscar_core.errors import ConfigError, LoscarError
 from loscar_core.split_work.micro_batches import (
+    MicroBatchReport,
     StepFingerprint,
     behind_run_error,
 )
 from loscar_core.split_work.scheduled_worker import ScheduledWorker
 from loscar_core.split_work.sketches import find_different_tensors
+from loscar_core.units import ceil_div
 
 NUM_COMPARED_STEPS = 4
 """Loops differ if this many steps in a row do. A single step may differ by chance."""
@@ -28,6 +31,7 @@ MAX_SCHEDULE_LAG_STEPS, RATE_TOLERANCE = 8, 0.05
 """Some loops omit their scheduler's step after an overflow, which only the machine that computes the step notices."""
 
 MAX_REPORTED_DIFFERENCES = 8
+MAX_SUGGESTED_BATCH_SIZE = 1 << 16
 
 OTHER_SAMPLES = "its dataset has other samples than the run's at the same indices"
 
@@ -141,12 +145,35 @@ def _check_dataset(steps: CommonSteps) -> ConfigError | None:
 
 
 def _check_samples_per_step(steps: CommonSteps) -> ConfigError | None:
-    has_fixed_sizes = len(set(steps.values("num_samples"))) == 1
-    if not (has_fixed_sizes and steps.always_differ("num_samples")):
+    report = steps.worker.report
+    ours, theirs = report.samples_per_step, steps.reference.report.samples_per_step
+    if len(set(steps.values("num_samples"))) == 1 and steps.always_differ("num_samples"):
+        ours, theirs = steps.values("num_samples")[0]
+    if not 0 != ours != theirs != 0:
         return None
-    own, other = steps.latest[0]
-    difference = f"this script has {own.num_samples} samples in step {own.step + 1} instead of {other.num_samples}"
-    return _refusal(steps.reference, difference, "Use the same product of batch size, accumulation and GPUs per worker")
+    difference = f"this script has {ours} samples in a step instead of {theirs}"
+    remedy = _suggest_batch_size(report, ours, theirs, steps.reference.report)
+    return _refusal(
+        steps.reference, f"{difference}. {remedy}", "Use the same product of batch size, accumulation and ranks"
+    )
+
+
+def _suggest_batch_size(own: MicroBatchReport, ours: int, theirs: int, other: MicroBatchReport) -> str:
+    """Return arguments with which the steps of two loops, which have `ours` and `theirs` samples, would be equal."""
+    own_ranks, other_ranks = max(1, own.num_ranks), max(1, other.num_ranks)
+    multiple = math.lcm(own_ranks, other_ranks)
+    target = multiple * ceil_div(theirs, multiple)
+
+    def describe(ranks: int, per_step: int, samples: int) -> str:
+        # A larger batch than the current one may not fit on the GPU.
+        limit = min(MAX_SUGGESTED_BATCH_SIZE, max(1, samples // (ranks * per_step)))
+        size = max(size for size in range(1, limit + 1) if target // ranks % size == 0)
+        return f"per_device_train_batch_size={size} and gradient_accumulation_steps={target // ranks // size}"
+
+    advice = f"Here, {describe(own_ranks, own.per_step, ours)} would fit"
+    if target == theirs:
+        return advice
+    return f"{advice} a new run whose main worker has {describe(other_ranks, other.per_step, theirs)}"
 
 
 def _check_learning_rate(steps: CommonSteps) -> LoscarError | None:
@@ -171,7 +198,7 @@ def _check_epoch_boundaries(steps: CommonSteps) -> ConfigError | None:
     return _refusal(steps.reference, difference, remedy)
 
 
-REFUSING_CHECKS = _check_length, _check_dataset, _check_samples_per_step, _check_learning_rate, _check_epoch_boundaries
+REFUSING_CHECKS = _check_dataset, _check_samples_per_step, _check_length, _check_learning_rate, _check_epoch_boundaries
 
 
 # --- Differences that cause a warning -----------------------------------------------------------------------
@@ -204,6 +231,8 @@ def check_comparability(steps: CommonSteps) -> str | None:
 def check_order(steps: CommonSteps) -> str | None:
     """Find a loop whose data loader draws other indices."""
     if not (steps.always_differ("order") and steps.always_equal("num_micro_batches")):
+        return None
+    if all(0 != own == other for own, other in steps.values("first_sample")):  # Ranks divide a step in their own way.
         return None
 
     # With independent orders and equal shares, a sample is in both halves, or in neither, with probability 1/4.

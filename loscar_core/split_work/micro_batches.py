@@ -126,6 +126,7 @@ class StepFingerprint:
 
     Attributes:
         sketch: The sketch of the step's first batch, which is empty in most steps.
+        num_micro_batches: Number of the step's micro-batches on all ranks of the worker together.
         num_samples: Number of samples in all micro-batches of the step, or 0 if it is unknown.
         order: A 32-bit hash of the indices of the first batch's samples, or 0 if they are unknown.
         dataset_size: Number of samples in the dataset of those indices, or 0.
@@ -215,6 +216,8 @@ class MicroBatchReport:
         next_pause: The tick at which the loop is expected to evaluate or save next, or 0 while it catches up.
         steps_per_group: If above 1, each group of this many steps should go to one worker.
         probes: One for each dataset that the loop's first step reads, until the first reply.
+        num_ranks: Number of processes that form the worker, each of which has `per_step` micro-batches in a step.
+        samples_per_step: Number of samples in a full step on all ranks together, or 0 if only `steps` show it.
     """
 
     per_step: int
@@ -240,6 +243,8 @@ class MicroBatchReport:
     next_pause: int = 0
     steps_per_group: int = 0
     probes: tuple[DatasetProbe, ...] = ()
+    num_ranks: int = 1
+    samples_per_step: int = 0
 
     @property
     def wants_work(self) -> bool:

@@ -246,7 +246,13 @@ class ScheduledWorker:
         settings = tuple(self.settings.values())[:MAX_REPORTED_SETTINGS]
         steps = tuple(self.steps.values())[-MAX_REPORTED_STEPS:]
         return MicroBatchReport(
-            self.report.per_step, self.report.total_steps, steps=steps, settings=settings, probes=self.probes
+            self.report.per_step,
+            self.report.total_steps,
+            steps=steps,
+            settings=settings,
+            probes=self.probes,
+            num_ranks=self.report.num_ranks,
+            samples_per_step=self.report.samples_per_step,
         )
 
     @property

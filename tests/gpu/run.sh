@@ -20,6 +20,11 @@ fi
 mkdir -p runs
 status=0
 "$python" -m pytest -W default tests/unit/worker/test_devices.py || status=1
+# With two GPUs, these sites exchange their values over NCCL.
+if "$python" -c 'import sys, torch; sys.exit(torch.cuda.device_count() < 2)'; then
+    "$python" -m pytest -W default tests/integration/test_sharded_sites.py tests/integration/test_split_ranks.py \
+        -k "nccl or rank_dies or (each_sample_once and plain)" || status=1
+fi
 PYTHONPATH="$PWD${PYTHONPATH:+:$PYTHONPATH}" "$python" benchmarks/speedup/language_model.py --size large \
     --device "$device" --workers 2 --batch 8 --steps 200 --megabytes 20 \
     --link rtt=50ms,rate=1gbit --output runs/gpu.json "$@" || status=1

@@ -27,7 +27,8 @@ NUM_TOKENS, WIDTH = 23, 16
 RANK = int(os.environ.get("RANK", 0))
 DEVICE = choose_device("auto")
 if DEVICE.type != "cpu":
-    DEVICE = torch.device(DEVICE.type, RANK)
+    DEVICE = torch.device(DEVICE.type, RANK % torch.accelerator.device_count())
+    torch.accelerator.set_device_index(DEVICE)
 
 
 class Model(nn.Module):
@@ -180,13 +181,17 @@ def refusals(_: str, server: str) -> None:
     assert_refused(stage.submod, "pipeline parallelism is not")
 
 
-if __name__ == "__main__":
+def start_process_group() -> None:
     backends = {"cpu": "gloo", DEVICE.type: dist.Backend.default_device_backend_map[DEVICE.type]}
     store = os.environ.get("LOSCAR_STORE")
     size = int(os.environ["WORLD_SIZE"])
     dist.init_process_group(
         ",".join(map(":".join, backends.items())), store and f"file://{store}", rank=RANK, world_size=size
     )
+
+
+if __name__ == "__main__":
+    start_process_group()
     {f.__name__: f for f in (train, unchanged, schedule_free, refusals)}[sys.argv[1]](*sys.argv[2:])
     if dist.is_initialized():
         dist.destroy_process_group()  # Otherwise its threads may abort the process at its end.

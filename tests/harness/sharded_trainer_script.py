@@ -1,30 +1,15 @@
-"""An ordinary `Trainer` script, which uses FSDP2 if torchrun starts it. Each rank saves its own shards in the end.
-
-Accelerate 1.15.0 silently uses DistributedDataParallel on CPUs when it is asked for FSDP2 (`AcceleratorState.__init__`
-in accelerate/state.py). The script overrides that choice, and checks that its parameters are sharded.
-"""
+"""An ordinary `Trainer` script, which uses FSDP2 if torchrun starts it. Each rank saves its own shards in the end."""
 
 import os
 import sys
-from typing import Any
 
 import torch
-from accelerate.state import AcceleratorState
-from accelerate.utils import DistributedType
+from fsdp_on_cpu import allow_fsdp_on_cpu
 from torch.distributed.tensor import DTensor
 from transformers import LlamaConfig, LlamaForCausalLM, Trainer, TrainingArguments
 
 NAME, IS_SHARDED = sys.argv[1], "RANK" in os.environ
-initialize_state = AcceleratorState.__init__
-
-
-def allow_fsdp_on_cpu(state: Any, *args: Any, fsdp_plugin: Any = None, **kwargs: Any) -> None:
-    initialize_state(state, *args, fsdp_plugin=fsdp_plugin, **kwargs)
-    if fsdp_plugin is not None:
-        state.distributed_type, state.fsdp_plugin = DistributedType.FSDP, fsdp_plugin
-
-
-AcceleratorState.__init__ = allow_fsdp_on_cpu
+allow_fsdp_on_cpu()
 torch.manual_seed(0)
 sizes = {"hidden_size": 16, "intermediate_size": 20, "num_hidden_layers": 2, "num_attention_heads": 2}
 model = LlamaForCausalLM(LlamaConfig(vocab_size=23, tie_word_embeddings=True, **sizes))

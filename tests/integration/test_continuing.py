@@ -349,7 +349,7 @@ def augment(samples: Any) -> Any:
         ({"shuffle": True}, None),
         ({"dataset": torch.rand(64, 4)}, "other samples than the run's at the same indices"),
         ({"dataset": torch.rand(68, 4)}, "dataset has 68 samples instead of 64"),
-        ({"batch_size": 2}, "has 2 samples in step .* instead of 4"),
+        ({"batch_size": 2}, "has 2 samples in a step instead of 4"),
     ],
 )
 def test_only_different_data_is_refused_and_only_a_different_order_is_reported(

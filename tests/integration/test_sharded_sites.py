@@ -6,6 +6,7 @@ import signal
 import sys
 from pathlib import Path
 
+import fsdp_behaviors
 import pytest
 import sharded_script
 import torch
@@ -149,11 +150,13 @@ def test_other_kinds_of_parallelism_are_refused_on_all_ranks(sites: Sites, proce
         assert rank.wait(WAIT_S) == 0, rank.err
 
 
-def test_sharded_script_cannot_split_its_work(sites: Sites, processes: Processes) -> None:
+def test_loop_that_does_not_ask_cannot_split_its_work_and_learns_its_choices(
+    sites: Sites, processes: Processes
+) -> None:
     site = sites.torchrun(processes.server("--min-workers", "1", "--split-work"), "fsdp", 2)
     assert site.wait(WAIT_S) == ConfigError.exit_code
-    assert "FSDP2 has sharded its model" in site.err
-    assert "--no-split-work" in site.err
+    for choice in ("loscar.should_compute()", "`loscar.join`", "--no-split-work"):
+        assert choice in site.err
 
 
 def test_unchanged_trainer_ends_with_one_model_on_a_sharded_and_a_plain_site(
@@ -174,3 +177,38 @@ def test_unchanged_trainer_ends_with_one_model_on_a_sharded_and_a_plain_site(
         assert torch.equal(torch.cat([rank["shards"][name] for rank in ranks]), values), name
     assert ranks[0]["loss"] == pytest.approx(plain["loss"], abs=0.2)
     assert plain["loss"] < 1.5  # An untrained model has a loss of 3.1.
+
+
+def test_fsdp2_behaves_as_the_sessions_expect(processes: Processes, tmp_path: Path) -> None:
+    command = *TORCHRUN, f"--nproc-per-node={fsdp_behaviors.NUM_RANKS}", fsdp_behaviors.__file__
+    site = processes.start(*command, cwd=tmp_path, CUDA_VISIBLE_DEVICES="")
+    assert site.wait(WAIT_S) == 0, site.err
+    assert all(site.out.count(check.__name__) == fsdp_behaviors.NUM_RANKS for check in fsdp_behaviors.CHECKS)
+
+
+def test_accelerate_does_not_shard_on_cpus_by_itself(processes: Processes, tmp_path: Path) -> None:
+    """Accelerate 1.15.0 uses FSDP2 only with accelerators (`AcceleratorState.__init__`), and says nothing otherwise.
+
+    Once this fails, `fsdp_on_cpu` and the guide's note about CPUs are obsolete.
+    """
+    pytest.importorskip("accelerate")
+    (tmp_path / "script.py").write_text(
+        "import accelerate, torch\n"
+        "plugin = accelerate.FullyShardedDataParallelPlugin(fsdp_version=2)\n"
+        "model = accelerate.Accelerator(cpu=True, fsdp_plugin=plugin).prepare(torch.nn.Linear(4, 4))\n"
+        "print(type(model).__name__)\n"
+        "torch.distributed.destroy_process_group()\n"
+    )
+    site = processes.start(*TORCHRUN, "--nproc-per-node=2", "script.py", cwd=tmp_path)
+    assert site.wait(WAIT_S) == 0, site.err
+    assert site.out.count("DistributedDataParallel") == 2
+
+
+@pytest.mark.skipif(torch.cuda.device_count() < 2, reason="needs two GPUs")
+@pytest.mark.parametrize("kind", ["fsdp", "ddp"])
+@pytest.mark.parametrize("selection", ["range", "topk"])
+def test_site_with_nccl_ends_with_the_model_of_a_single_gpu(
+    kind: str, selection: str, sites: Sites, processes: Processes
+) -> None:
+    server = processes.server("--min-workers", "2", "--max-steps", "80", "--selection", selection)
+    sites.assert_one_trained_model(sites.start(server, "train", kind, 2), sites.start(server, "train", "plain", 1))

@@ -241,7 +241,7 @@ def test_two_ranks_cannot_split_work_but_save_after_an_early_end(
     worker = processes.loscar("join", server.address, "--", *torchrun, SCRIPT, "ddp", f"{tmp_path}/a.pt")
     if limit == "--steps":
         assert worker.wait(WORKER_DEADLINE_S) == ConfigError.exit_code
-        assert "start one worker for each GPU" in worker.err
+        assert "a loop that calls should_compute" in worker.err
     else:
         assert worker.wait(WORKER_DEADLINE_S) == 0, worker.err
         record = torch.load(tmp_path / "a.pt")

@@ -40,7 +40,7 @@ def warn_about_batches(server: ServerState, member: Member) -> None:
     text = (
         f"workers {_list_names([member, *concerned])} train on identical batches, so they only repeat each other's "
         "work. Let the run split the work, as `loscar launch` and `loscar server --split-work` do, or give each worker "
-        "its own data or seed"
+        "its own data or seed. A DistributedSampler needs its own argument `seed`, and a Trainer its own `data_seed`"
     )
     unwarned = [m for m in (member, *concerned) if m.should_warn_once(OneTimeWarning.BATCHES)]
     if unwarned:

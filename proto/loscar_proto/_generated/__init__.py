@@ -1,3 +1,3 @@
 """Generated from proto/loscar/v1/parameter_server.proto: `make proto`."""
 
-SHA256 = "3d24ff6223475b541b542d5db77be978152945b295e92eee46806bb01952a873"
+SHA256 = "3344d855bdfe561ab6c904a866e27c2b59ce14f399864deab7ef04f70cab09bd"

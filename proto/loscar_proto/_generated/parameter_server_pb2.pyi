@@ -506,7 +506,7 @@ class ScriptSetting(_message.Message):
     def __init__(self, name: _Optional[str] = ..., value: _Optional[str] = ..., must_match: bool = ..., is_argument: bool = ...) -> None: ...
 
 class MicroBatchReport(_message.Message):
-    __slots__ = ("per_step", "total_steps", "takes_whole_steps", "position", "frontier", "held", "trained", "compute_s", "skip_s", "steps", "settings", "is_interrupted", "next_pause", "steps_per_group", "num_omitted", "empty", "watermark", "busy_s", "num_prefetched", "is_early", "has_ended", "num_timed", "probes")
+    __slots__ = ("per_step", "total_steps", "takes_whole_steps", "position", "frontier", "held", "trained", "compute_s", "skip_s", "steps", "settings", "is_interrupted", "next_pause", "steps_per_group", "num_omitted", "empty", "watermark", "busy_s", "num_prefetched", "is_early", "has_ended", "num_timed", "probes", "num_ranks", "samples_per_step")
     PER_STEP_FIELD_NUMBER: _ClassVar[int]
     TOTAL_STEPS_FIELD_NUMBER: _ClassVar[int]
     TAKES_WHOLE_STEPS_FIELD_NUMBER: _ClassVar[int]
@@ -530,6 +530,8 @@ class MicroBatchReport(_message.Message):
     HAS_ENDED_FIELD_NUMBER: _ClassVar[int]
     NUM_TIMED_FIELD_NUMBER: _ClassVar[int]
     PROBES_FIELD_NUMBER: _ClassVar[int]
+    NUM_RANKS_FIELD_NUMBER: _ClassVar[int]
+    SAMPLES_PER_STEP_FIELD_NUMBER: _ClassVar[int]
     per_step: int
     total_steps: int
     takes_whole_steps: bool
@@ -553,7 +555,9 @@ class MicroBatchReport(_message.Message):
     has_ended: bool
     num_timed: int
     probes: _containers.RepeatedCompositeFieldContainer[DatasetProbe]
-    def __init__(self, per_step: _Optional[int] = ..., total_steps: _Optional[int] = ..., takes_whole_steps: bool = ..., position: _Optional[int] = ..., frontier: _Optional[int] = ..., held: _Optional[_Iterable[int]] = ..., trained: _Optional[_Iterable[int]] = ..., compute_s: _Optional[float] = ..., skip_s: _Optional[float] = ..., steps: _Optional[_Iterable[_Union[StepFingerprint, _Mapping]]] = ..., settings: _Optional[_Iterable[_Union[ScriptSetting, _Mapping]]] = ..., is_interrupted: bool = ..., next_pause: _Optional[int] = ..., steps_per_group: _Optional[int] = ..., num_omitted: _Optional[int] = ..., empty: _Optional[_Iterable[int]] = ..., watermark: _Optional[_Union[Watermark, _Mapping]] = ..., busy_s: _Optional[float] = ..., num_prefetched: _Optional[int] = ..., is_early: bool = ..., has_ended: bool = ..., num_timed: _Optional[int] = ..., probes: _Optional[_Iterable[_Union[DatasetProbe, _Mapping]]] = ...) -> None: ...
+    num_ranks: int
+    samples_per_step: int
+    def __init__(self, per_step: _Optional[int] = ..., total_steps: _Optional[int] = ..., takes_whole_steps: bool = ..., position: _Optional[int] = ..., frontier: _Optional[int] = ..., held: _Optional[_Iterable[int]] = ..., trained: _Optional[_Iterable[int]] = ..., compute_s: _Optional[float] = ..., skip_s: _Optional[float] = ..., steps: _Optional[_Iterable[_Union[StepFingerprint, _Mapping]]] = ..., settings: _Optional[_Iterable[_Union[ScriptSetting, _Mapping]]] = ..., is_interrupted: bool = ..., next_pause: _Optional[int] = ..., steps_per_group: _Optional[int] = ..., num_omitted: _Optional[int] = ..., empty: _Optional[_Iterable[int]] = ..., watermark: _Optional[_Union[Watermark, _Mapping]] = ..., busy_s: _Optional[float] = ..., num_prefetched: _Optional[int] = ..., is_early: bool = ..., has_ended: bool = ..., num_timed: _Optional[int] = ..., probes: _Optional[_Iterable[_Union[DatasetProbe, _Mapping]]] = ..., num_ranks: _Optional[int] = ..., samples_per_step: _Optional[int] = ...) -> None: ...
 
 class MicroBatchReceipt(_message.Message):
     __slots__ = ("num_trained", "checkpoint_step", "different_tensors")

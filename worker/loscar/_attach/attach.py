@@ -28,7 +28,7 @@ from typing_extensions import Self
 from loscar._attach.found_training import FoundTraining
 from loscar._attach.life_cycle import LifeCycle, Phase
 from loscar._attach.loop_gate import LoopFactory, LoopGate
-from loscar._attach.loops.interception import is_preparing_checkpoint, is_tuning
+from loscar._attach.loops.interception import is_called_from, is_tuning
 from loscar._attach.loops.loop import Loop
 from loscar._attach.main_worker import record_role
 from loscar._attach.model_discovery import (
@@ -38,7 +38,6 @@ from loscar._attach.model_discovery import (
 )
 from loscar._attach.optimizer_roles import OptimizerRoles, new_parameters_error
 from loscar._attach.schedule_check import ScheduleCutOffCheck
-from loscar._attach.splitting.batch_fingerprint import BatchFingerprinter
 from loscar._attach.splitting.local_state import state_root
 from loscar._attach.splitting.work_splitting import DRAIN_TIMEOUT_S
 from loscar._attach.unfreezing import FrozenWriteCheck
@@ -199,7 +198,7 @@ class AttachContext:
     def send_remaining_progress(self) -> None:
         """Send the training that no round has collected yet before the script ends early, if its weights are finite."""
         worker = self.worker
-        if worker is None or worker.finished or worker.closed or worker.ranks is not None:
+        if worker is None or not worker.can_drain:
             return
 
         with suppress(Exception, KeyboardInterrupt):  # The device may have failed, and the user may not want to wait.
@@ -214,9 +213,15 @@ class AttachContext:
                 log.warning("the last steps could not be sent within %.0f s", DRAIN_TIMEOUT_S)
 
     def _on_teardown(self, destroy: Callable[..., None], group: object = None) -> None:
-        """Finish the run while the ranks can still exchange their values, unless the script is failing."""
-        if self.worker is not None and group in (None, torch.distributed.group.WORLD) and sys.exc_info()[1] is None:
-            self.worker.finish_before_teardown()
+        """Finish the run, or leave it after an interrupt, while the ranks can still exchange their values."""
+        worker = self.worker
+        if worker is not None and worker.ranks is not None and group in (None, torch.distributed.group.WORLD):
+            if worker.ranks.stops_together or sys.exc_info()[1] is not None:
+                self.send_remaining_progress()
+            elif self.loop is not None and not worker.closed:
+                self.loop.on_script_end()
+            else:
+                worker.finish_before_teardown()
         destroy(group)
 
     def _close_gate(self, error: BaseException | None = None) -> None:
@@ -280,7 +285,7 @@ class AttachContext:
             if is_tuning():
                 self._close_gate()  # The passes so far are not part of the training.
                 self.gate = LoopGate(self.life)
-            elif is_preparing_checkpoint():
+            elif is_called_from("torch.distributed.checkpoint.state_dict"):  # It steps to create an optimizer's state.
                 return
             elif is_in_backward():
                 after_backward(partial(self._join_after_step, optimizer))
@@ -355,7 +360,8 @@ class AttachContext:
                 gate.before_question = lambda: self._refuse_new_parameters(worker.step_counter.optimizer, worker)
                 gate.start(worker, optimizer, make_loop)
             else:
-                self._train_all_batches(worker)
+                self.life.enter(Phase.TRAINING)
+                self._close_gate()
 
         # Joining has replaced the weights by the global model.
         splitter = self.loop.splitter if self.loop else None
@@ -376,13 +382,6 @@ class AttachContext:
         record_role(is_main=session.status.is_main_worker)
         log.info("%s joined run %s with %s", session.name, session.status.run_name, type(model).__name__)
         return session._worker
-
-    def _train_all_batches(self, worker: Worker) -> None:
-        """Remove the gate in a run that splits no work, and check that this worker has batches of its own."""
-        self.life.enter(Phase.TRAINING)
-        if worker.servers is not None:
-            BatchFingerprinter(worker.servers, self._patches)
-        self._close_gate()
 
 
 @cache

@@ -22,7 +22,7 @@ from loscar._attach.unfreezing import find_followed
 from loscar._sync.worker import Worker
 from loscar._torch.optimizer_hooks import parameters_of
 from loscar._torch.shadow_weights import find_exact_copies
-from loscar._torch.sharding import find_fsdp_modules, reshard
+from loscar._torch.sharding import find_fsdp_modules, local_values, reshard
 from loscar_core.errors import ConfigError
 
 _optimizer_groups: WeakKeyDictionary[Optimizer, object] = WeakKeyDictionary()
@@ -84,14 +84,14 @@ class FoundTraining:
         """Record what depends on the current weights, which joining replaces by the global model."""
         if self.has_own_checkpoint:
             tensors = [*(p for p in model.parameters() if p.requires_grad), *model.buffers()]
-            self._checkpoint = [(tensor, tensor.detach().to("cpu", copy=True)) for tensor in tensors]
+            self._checkpoint = [(tensor, local_values(tensor).detach().to("cpu", copy=True)) for tensor in tensors]
         else:
             self._optimizer_copies = [pair for owner in self.optimizers for pair in find_exact_copies(owner).items()]
 
     def restore_checkpoint(self, worker: Worker) -> None:
         """Give the model the weights back that the script had loaded."""
         for tensor, values in self._checkpoint:
-            tensor.data.copy_(values)
+            local_values(tensor).data.copy_(values)
         worker.flat_model.shadow_weights.reset_to_model(worker.flat_model.storages)
 
     def update_optimizer_copies(self) -> None:

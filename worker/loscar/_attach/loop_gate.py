@@ -30,7 +30,7 @@ from loscar._attach.loops.script_history import ScriptHistory
 from loscar._attach.model_discovery import live_instances, trainable_parameters
 from loscar._attach.random_numbers import OwnRandomNumbers, unless_checkpointed
 from loscar._attach.replay.replayed_loop import ReplayedLoop
-from loscar._attach.splitting.work_splitting import cannot_split_error
+from loscar._attach.splitting.work_splitting import ASK_REMEDY, cannot_split_error
 from loscar._sync.worker import Worker
 from loscar._torch.backward_pass import iter_graph
 from loscar._torch.patches import Patches
@@ -43,7 +43,11 @@ from loscar_core.system.script_report import no_optimizer_step_error
 log = logging.getLogger("loscar.worker")
 
 STEP_IN_BACKWARD = "its optimizer steps inside the backward pass", "step after the backward pass"
-"""The reason and the remedy of a refusal."""
+LOOP_WITH_RANKS = (
+    "its ranks can skip a step together only in the Trainer of Transformers, or in a loop that calls should_compute",
+    f"{ASK_REMEDY}. To train at each machine's own pace instead, call `loscar.join` in the script",
+)
+"""The reasons and the remedies of refusals."""
 
 MIN_PASSES_WITHOUT_OPTIMIZER = 4
 """From this number of backward passes on, each power of two checks whether the script updates its weights by hand."""
@@ -110,10 +114,6 @@ def _check_start(worker: Worker, *, is_in_backward: bool) -> None:
         raise repeated_training_error("model")
     elif is_in_backward:
         raise cannot_split_error(*STEP_IN_BACKWARD)
-    elif worker.flat_model.is_sharded:
-        raise cannot_split_error("FSDP2 has sharded its model", "give each GPU a worker with the whole model")
-    elif worker.ranks is not None:
-        raise cannot_split_error("it runs in several processes, as with DDP", "start one worker for each GPU")
 
 
 class LoopGate:
@@ -191,15 +191,17 @@ class LoopGate:
         splits_work = worker.status.splits_work
         first_parameter = worker.flat_model.parameters[0]
         _check_start(worker, is_in_backward=self._is_in_backward)
-        if worker.ranks is not None:
-            for ddp in live_instances(DistributedDataParallel):
-                ddp.broadcast_buffers = False  # Ranks whose batches differ in shape do not replay the same calls.
 
         # Choose the adapter by what the script has done in its first step.
         history = self.history
         self._step_depth = module_depth(call_site())
         history.backward_sites[:] = [site for site in history.backward_sites if module_depth(site) <= self._step_depth]
         make_loop = make_loop or (AskingLoop if history.num_questions and splits_work else ReplayedLoop)
+        if worker.ranks is not None and not getattr(make_loop, "func", make_loop).supports_ranks:  # type: ignore[union-attr]
+            if splits_work:
+                raise cannot_split_error(*LOOP_WITH_RANKS)
+            for ddp in live_instances(DistributedDataParallel):
+                ddp.broadcast_buffers = False  # Ranks whose batches differ in shape do not replay the same calls.
         self.adapter = make_loop(worker, optimizer, self._patches, history)
         self.loop = self.adapter.loop
         _joined_runs[first_parameter] = worker.status.start_id

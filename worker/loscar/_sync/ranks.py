@@ -11,7 +11,8 @@ from __future__ import annotations
 import os
 import pickle
 import threading
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 from zlib import crc32
@@ -90,6 +91,8 @@ class _Outcome(NamedTuple):
     error: LoscarError | None = None
     result: Any = None
     status: SessionStatus | None = None
+    view: Any = None
+    stop_signal: int | None = None
 
 
 @critical_section
@@ -104,6 +107,11 @@ class RankGroup:
         global_ranks: The ranks' numbers in the default process group, beginning with the leader's.
         status: The leader's status as of the last call. It is equal on all ranks, so a training loop takes the same
             branches everywhere.
+        make_view: Returns further state at the end of each call. Only the leader calls it.
+        on_view: Receives that state on every rank.
+        received_signal: A signal that has asked this process to stop, or None.
+        stop_signal: The leader's `received_signal` as of the last call.
+        stops_together: Whether all ranks act on that signal at the same step, so that they can still make calls.
 
     Raises:
         ConfigError: If not all ranks arrive in time.
@@ -116,6 +124,11 @@ class RankGroup:
         self._process_group = process_group
         self.global_ranks = dist.get_process_group_ranks(process_group)
         self.is_leader = dist.get_rank() == self.global_ranks[0]
+        self.make_view: Callable[[], Any] = lambda: None
+        self.on_view: Callable[[Any], None] = lambda _: None
+        self.received_signal: int | None = None
+        self.stop_signal: int | None = None
+        self.stops_together = False
         self._is_in_call = False
         self._lock = threading.RLock()  # During the call that joins, the I/O thread reads and writes the model.
         # The first group only checks that all ranks arrive in time. Neither group is ever destroyed: PyTorch names a
@@ -133,12 +146,18 @@ class RankGroup:
     def set_model(self, flat_model: FlatModel) -> None:
         """Take this rank's part of the model. Raises ModelMismatchError or ConfigError if the ranks' models differ."""
         self._flat_model = flat_model
-        layouts: list[Any] = [None] * len(self.global_ranks)
-        dist.all_gather_object(layouts, flat_model.layout, self._cpu_group)
+        layouts = self.gather(flat_model.layout)
         for layout in layouts:
             require_same_layout(layouts[0], layout)
             if layout.parameters != layouts[0].parameters:  # Each rank rounds a merge to its own dtype.
                 raise ConfigError("the ranks of one worker must hold their parameters in the same dtypes")
+
+    def gather(self, value: T) -> list[T]:
+        """Return the values that the ranks pass to this method, all of which must call it."""
+        values: list[Any] = [None] * len(self.global_ranks)
+        with _explain_failure():
+            dist.all_gather_object(values, value, self._cpu_group)
+        return values
 
     # --- Session calls --------------------------------------------------------------------------------------
 
@@ -154,6 +173,8 @@ class RankGroup:
             ConfigError: On a rank that passes another `description` than the leader, and thus makes another call.
             SessionFailedError: If another rank has exited.
         """
+        if self._is_in_call:  # The leader makes this call as a part of another.
+            return function()
         self._is_in_call = True
         try:
             outcome = self._lead(description, function, get_status) if self.is_leader else self._follow()
@@ -163,13 +184,16 @@ class RankGroup:
             raise ConfigError(
                 f"rank {dist.get_rank()} calls {description}, but rank {self.global_ranks[0]} {outcome.description}"
             ).with_hint(
-                "all ranks of a worker make the same calls with the same model: wrap it in DistributedDataParallel; "
-                "with join(process_group=None), each rank is a worker of its own"
+                "all ranks of a worker take the same steps with the same model: wrap it in DistributedDataParallel or "
+                "shard it, and give them equally many batches; with join(process_group=None), each rank is a worker of "
+                "its own"
             )
         if outcome.error is not None:
             raise outcome.error
         assert outcome.status is not None
         self.status = outcome.status
+        self.stop_signal = outcome.stop_signal
+        self.on_view(outcome.view)
         result: T = outcome.result
         return result
 
@@ -179,7 +203,8 @@ class RankGroup:
         """Call `function`, and send its result or error and the session's state to the other ranks."""
         outcome = _Outcome(description, InterruptedRunError(f"rank {self.global_ranks[0]} was interrupted"))
         try:
-            outcome = _Outcome(description, result=function(), status=get_status())
+            result = function()
+            outcome = _Outcome(description, None, result, get_status(), self.make_view(), self.received_signal)
         except LoscarError as error:
             outcome = _Outcome(description, error)
         except Exception as error:  # A user's callback may raise an error that cannot be pickled.
@@ -253,7 +278,13 @@ class RankGroup:
 
     def _exchange(self, collective: Callable[..., object], tensor: Tensor) -> None:
         """Perform a collective operation whose root is the leader."""
-        try:
+        with _explain_failure():
             collective(tensor, self.global_ranks[0], group=self._cpu_group if tensor.is_cpu else self._process_group)
-        except RuntimeError as error:
-            raise SessionFailedError(f"another rank of this worker has exited: {error}") from None
+
+
+@contextmanager
+def _explain_failure() -> Iterator[None]:
+    try:
+        yield
+    except RuntimeError as error:
+        raise SessionFailedError(f"another rank of this worker has exited: {error}") from None

@@ -1,6 +1,6 @@
 """`Worker`, which implements a `Session`. `loscar.attach` and the integrations use it directly.
 
-The training thread owns it. If several ranks form one worker, only rank 0 has servers: `Worker._call` runs an operation
+The training thread owns it. If several ranks form one worker, only rank 0 has servers: `Worker.call` runs an operation
 there, and gives the other ranks its result, the new status and their parts of the model.
 """
 
@@ -19,6 +19,7 @@ import torch
 from torch.optim import Optimizer
 
 from loscar._sync.drift_correction import CorrectionChange, DriftCorrection
+from loscar._sync.identical_batches import NUM_OBSERVED_STEPS, BatchFingerprinter
 from loscar._sync.loop_reporter import LoopReporter
 from loscar._sync.model_sync import SyncScheduleOverrides
 from loscar._sync.ranks import RankGroup
@@ -53,6 +54,10 @@ MAX_ERROR_DETAIL_LENGTH = 500
 
 NUM_FULLY_CHECKED_STEPS = 16
 """After these steps, the model's structure is checked only when values are copied for a round."""
+
+
+def _is_error(record: logging.LogRecord) -> bool:
+    return record.levelno >= logging.ERROR
 
 
 class Worker:
@@ -92,6 +97,7 @@ class Worker:
         self.on_final_model: Callable[[], None] = lambda: None
         self.is_in_block = False
         self._merge_check = MergeCheck(flat_model, has_replicas=ranks is not None)
+        self._batches = BatchFingerprinter(lambda: self.steps)
         self._pid = os.getpid()
         self._warned_about_late_steps = False
         self._patches = Patches()
@@ -102,7 +108,7 @@ class Worker:
                 flat_model.round_to_float32()
             servers = self.servers = make_servers()
             self.synchronizer = Synchronizer(servers, flat_model, self._on_finished)
-            self.reporter = LoopReporter(servers, flat_model, self.samples, len(ranks.global_ranks) if ranks else 1)
+            self.reporter = LoopReporter(servers, flat_model, self.samples, self.num_ranks)
             for sync in servers.model_syncs:
                 sync.spreads_merges = ranks is None  # A time slice may be shorter than one exchange of the ranks.
             servers.connect(WaitLogger(servers).log_if_due)
@@ -112,8 +118,11 @@ class Worker:
 
         if ranks is not None:
             ranks.set_model(flat_model)
+            if not ranks.is_leader:  # The first rank speaks for the worker.
+                log.addFilter(_is_error)
+                self._patches.callback(log.removeFilter, _is_error)
         try:
-            config = self._call("join", join)
+            config = self.call("join", join)
             if config is not None and config.drift_correction:
                 if flat_model.is_sharded:
                     raise ConfigError("--drift-correction does not work with a model that FSDP2 has sharded")
@@ -142,12 +151,15 @@ class Worker:
             is_step_skipped = partial(getattr, self.step_counter, "is_step_skipped")
             EditObserver(model, self.reporter.on_edit, is_step_skipped).watch(patches)
             ConstraintObserver(model, is_step_skipped).watch(patches)
+        if not (self.status.splits_work or self.finished):
+            self._batches.start_observing()
+            patches.callback(self._batches.stop_observing)
         model.project = project
         if optimizer is not None:
             model.shadow_weights.match_memory_order(unwrap_optimizer(optimizer))  # It may be about to take a step.
             self.step_counter.optimizer = unwrap_optimizer(optimizer)
 
-    def _call(self, description: str, function: Callable[[], T]) -> T:
+    def call(self, description: str, function: Callable[[], T]) -> T:
         """Call `function` in the process that talks to the servers. With several ranks, all get rank 0's result."""
         reshard(self.flat_model.fsdp_modules)
         if self.ranks is None:
@@ -156,9 +168,17 @@ class Worker:
             raise SessionFailedError("the session was closed")
         return self.ranks.call(description, function, lambda: self._servers.status)
 
+    def gather(self, value: T) -> list[T]:
+        """Return the `value` of each of the worker's processes, all of which must call this method."""
+        return [value] if self.ranks is None else self.ranks.gather(value)
+
+    @property
+    def num_ranks(self) -> int:
+        return 1 if self.ranks is None else len(self.ranks.global_ranks)
+
     @property
     def _servers(self) -> ServerGroup:
-        """The servers, for code that runs within `_call`."""
+        """The servers, for code that runs within `call`."""
         assert self.servers is not None
         return self.servers
 
@@ -169,8 +189,13 @@ class Worker:
 
     @property
     def _can_call(self) -> bool:
-        """Whether `_call` is still possible. A script may destroy its process group before the session."""
+        """Whether `call` is still possible. A script may destroy its process group before the session."""
         return not self.closed and (self.ranks is None or torch.distributed.is_initialized())
+
+    @property
+    def can_drain(self) -> bool:
+        """Whether a script that ends early can still send its training. Its ranks must have stopped together."""
+        return self._can_call and not self.finished and (self.ranks is None or self.ranks.stops_together)
 
     @property
     def status(self) -> SessionStatus:
@@ -201,33 +226,44 @@ class Worker:
             self._require_open("sync")
             return self.synchronizer.run_round()
 
-        return self._call("sync", sync)
+        return self.call("sync", sync)
 
     def _require_open(self, method: str) -> None:
         if not self._is_open:
             raise SessionFailedError(f"{method}() after the session was closed, or in a forked process")
 
     def _count_step(self) -> None:
-        servers = self.servers
-        if servers is not None:
+        if self.servers is not None:
             self.reporter.collect_losses(self.step_counter)
 
         # Another worker has computed this step, so it does not count here. The rounds must go on nevertheless.
         if self.step_counter.is_step_skipped:
-            if servers is not None and not self.finished and any(sync.has_work for sync in servers.model_syncs):
-                with servers.stats.count_overhead(), self._checking_merges(self.steps):
-                    self.synchronizer.require_local_model(visits_all=False)
-                    self._synchronize_after_step()
+            if not self.finished and (self.ranks or any(sync.has_work for sync in self._servers.model_syncs)):
+                with self._checking_merges(self.steps):
+                    self.call("a skipped step", self._record_skipped_step)
             return
 
         if self.finished:
             self._restore_final_model(keep_parameters=False)
         else:
             with self._checking_merges(self.steps + 1):
-                changes = self._call("step" if self.ranks is None else self.ranks.describe_step(), self._record_step)
+                changes = self.call("step" if self.ranks is None else self.ranks.describe_step(), self._record_step)
             if self._drift_correction is not None:
                 self._drift_correction.apply(changes)
+            if self.steps == NUM_OBSERVED_STEPS and not self.status.splits_work:
+                self._report_batches()
         self.on_step()
+
+    def _report_batches(self) -> None:
+        fingerprint = self._batches.finish(self.gather)
+        if fingerprint and self.servers is not None:
+            self.servers.stats.batch_fingerprint = fingerprint
+            self.servers.primary_connection.request_heartbeat()
+
+    def _record_skipped_step(self) -> None:
+        with self._servers.stats.count_overhead():
+            self.synchronizer.require_local_model(visits_all=False)
+            self._synchronize_after_step()
 
     def _record_step(self) -> list[CorrectionChange]:
         """Count a step and synchronize. Return the changes of the drift correction, which all ranks need."""
@@ -264,6 +300,7 @@ class Worker:
 
     def _on_finished(self) -> None:
         self.samples.stop_observing()
+        self._batches.stop_observing()
         self.on_final_model()
 
     def _restore_final_model(self, *, keep_parameters: bool) -> None:
@@ -288,25 +325,25 @@ class Worker:
                 )
 
         if self._can_call:
-            self._call("the end", restore)
+            self.call("the end", restore)
 
     @contextlib.contextmanager
     def global_model(self) -> Iterator[None]:
         if self.finished:
             self._restore_final_model(keep_parameters=self.step_counter.keeps_edits)
         with contextlib.ExitStack() as stack:
-            self._call("global_model", lambda: stack.enter_context(self.synchronizer.swap_in_global_model()))
+            self.call("global_model", lambda: stack.enter_context(self.synchronizer.swap_in_global_model()))
             yield
-            self._call("the end of global_model", stack.close)
+            self.call("the end of global_model", stack.close)
 
     def read_local_values(self) -> Floats:
         model = self.flat_model
-        return self._call("copy_local_values", model.read_values) if model.is_sharded else model.read_values()
+        return self.call("copy_local_values", model.read_values) if model.is_sharded else model.read_values()
 
     # --- Leaving --------------------------------------------------------------------------------------------
 
     def drain(self, timeout_s: float) -> bool:
-        return self._call("drain", lambda: self.synchronizer.drain(timeout_s))
+        return self.call("drain", lambda: self.synchronizer.drain(timeout_s))
 
     def finish(self, timeout_s: float | None = None, should_leave: Callable[[], bool] = lambda: False) -> bool:
         """Wait for the final model, at most until `should_leave` returns True. Return whether it has arrived."""
@@ -315,7 +352,7 @@ class Worker:
             self._require_open("finish")
             return self.synchronizer.finish(timeout_s, should_leave)
 
-        return self.finished or self._call("finish", finish)
+        return self.finished or self.call("finish", finish)
 
     def exit_block(self, error: BaseException | None) -> None:
         """Leave the run at the end of a `with` block: after an error at once, and otherwise after the run's end."""
@@ -328,7 +365,7 @@ class Worker:
                 if not (self.status.splits_work and self.step_counter.keeps_edits):
                     self._restore_final_model(keep_parameters=self.step_counter.keeps_edits)
             elif self._can_call:
-                self._call("the end of the block", self._finish_unless_leaving)
+                self.call("the end of the block", self._finish_unless_leaving)
             elif self.servers is not None:  # Rank 0 finishes without the other ranks.
                 self._finish_unless_leaving()
         except BaseException as exit_error:
@@ -339,8 +376,8 @@ class Worker:
 
     def finish_before_teardown(self) -> None:
         """Wait for the final model now, because the script is about to destroy the process group of its ranks."""
-        if self.ranks is not None and self._can_call and not self.finished:
-            self._call("the end of the block", self._finish_unless_leaving)
+        if self._can_call and not self.finished:
+            self.call("the end of the block", self._finish_unless_leaving)
 
     def _finish_unless_leaving(self) -> None:
         if self._is_open and not self.synchronizer.is_interrupted and not self._servers.primary.drain_started:

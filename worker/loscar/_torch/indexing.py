@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import NamedTuple
@@ -133,3 +134,11 @@ def index_for_chunk(index: StorageIndex, chunk: slice, device: torch.device = CP
         return replace(index, start=index.start + chunk.start, stop=index.start + chunk.stop)
     covers_all = chunk.start == 0 and chunk.stop >= index.numel()
     return copy_to_device(index if covers_all else index[chunk], device)
+
+
+def find_stride(size: int, max_count: int) -> int:
+    """Return a stride that selects at most `max_count` of `size` values, from all columns of any matrix of them."""
+    stride = max(1, ceil_div(size, max_count))
+    while math.gcd(stride, size) > 1:
+        stride += 1
+    return stride

@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
-from loscar._torch.indexing import StorageIndex, index_size
+from loscar._torch.indexing import StorageIndex
 from loscar_core.errors import ConfigError, LoscarError
 from loscar_core.units import ceil_div
 
@@ -49,8 +49,7 @@ class HeldRange(NamedTuple):
         if isinstance(index, Tensor):
             positions = ((index >= self.start) & (index < self.stop)).nonzero().flatten()
             return positions, index[positions] - self.start
-        if not isinstance(index, slice):  # FSDP2 accepts no `channels_last` weights, so this tensor is complete.
-            return slice(0, index_size(index)), index
+        assert isinstance(index, slice), "FSDP2 accepts no `channels_last` weights"
         start = max(index.start, self.start)
         stop = max(start, min(index.stop, self.stop))
         return slice(start - index.start, stop - index.start), slice(start - self.start, stop - self.start)
@@ -95,6 +94,8 @@ def require_supported_parallelism(model: nn.Module, ranks: Collection[int]) -> N
     uses_fsdp = bool(find_fsdp_modules(model.modules()))
     parameter: Any
     for name, parameter in model.named_parameters():
+        if hasattr(parameter, "ds_id"):
+            raise _unsupported("DeepSpeed's ZeRO-3")
         if not is_sharded(parameter):
             continue
         # Tensor parallelism adds a cut, or a dimension of the mesh after the one of FSDP2.

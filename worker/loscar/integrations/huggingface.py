@@ -59,7 +59,8 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
 
     Otherwise give each worker its own data or `data_seed`, and use `loscar.lr_scheduler` for a schedule that spans the
     run; equal batches and a schedule that is cut off cause warnings. Each worker also needs its own `output_dir`.
-    A trainer with several processes is one worker.
+
+    A trainer with several processes is one worker, with DistributedDataParallel or FSDP2.
 
     An exception that leaves `Trainer.train` closes the session and is reported to the server. As a context manager,
     the callback does the same for a subclass that has replaced that method.
@@ -74,7 +75,7 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
         progress: The completed fraction of the run: 0 before joining, and None if the run has no fixed length.
 
     Raises:
-        ConfigError: From `train()`, if the trainer uses DeepSpeed or FSDP, another thread trains with a callback,
+        ConfigError: From `train()`, if the trainer uses DeepSpeed or FSDP1, another thread trains with a callback,
             or another worker saves checkpoints in the same directory.
         LoscarError: From `train()`, for the same reasons as in `loscar.join` and `Session.step`.
 
@@ -106,7 +107,7 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
         self._exit(error)
 
     def on_init_end(self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any) -> None:
-        self._predict_role(args.world_size)
+        self._predict_role()
         if self._role is Role.TRAINS_ONLY:
             _mute(_find_trainer())
 
@@ -114,7 +115,7 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
         self, train: Callable[..., Any], trainer: Any, resume_from_checkpoint: Any = None, *args: Any, **kwargs: Any
     ) -> Any:
         """Call the trainer's `train`, after preparing a worker that only trains."""
-        self._predict_role(trainer.args.world_size)
+        self._predict_role()
         self._resumed_checkpoint = _find_complete_checkpoint(resume_from_checkpoint, trainer.args.output_dir)
         if self._role is Role.TRAINS_ONLY:  # This worker saves none. Without a checkpoint, it skips forward instead.
             _mute(trainer)

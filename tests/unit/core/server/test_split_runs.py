@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from dataclasses import replace
 from typing import Any
 
@@ -105,7 +106,7 @@ def steps(*values: int, passes: int = 4, samples: int = 32) -> tuple[StepFingerp
         ({"steps": steps(0, 0, 0, 0, 0)}, None),
         ({"steps": steps(1, 3, 4, 5, 6)}, None),
         ({"steps": steps(9, 9, 9, 9, passes=8), "per_step": 8}, None),
-        ({"steps": steps(9, 9, 9, 9, passes=8, samples=64), "per_step": 8}, "has 64 samples in step 4 instead of 32"),
+        ({"steps": steps(9, 9, 9, 9, passes=8, samples=64), "per_step": 8}, "has 64 samples in a step instead of 32"),
         ({"total_steps": 50}, "takes 50 steps instead of 100"),
     ],
 )
@@ -119,6 +120,23 @@ def test_newer_worker_is_stopped_if_its_loop_differs(fields: dict[str, Any], err
         report(server, 2, **fields | {"steps": ()})
     assert server.error(1) is None
     assert error in str(server.error(2)) if error else server.error(2) is None
+
+
+@pytest.mark.parametrize(
+    ("num_ranks", "samples", "advice"),
+    [
+        (4, 64, "size=8 and gradient_accumulation_steps=1 would fit. "),
+        (2, 12, "size=4 and gradient_accumulation_steps=4 would fit. "),
+        (3, 48, "size=12 and gradient_accumulation_steps=1 would fit a new run whose main worker has .*size=9 .*=2"),
+    ],
+)
+def test_trainer_with_other_steps_learns_arguments_that_fit_without_a_larger_batch(
+    num_ranks: int, samples: int, advice: str
+) -> None:
+    server = start(1, 2)
+    report(server, 1, per_step=1, total_steps=100, num_ranks=2, samples_per_step=32)
+    report(server, 2, per_step=1, total_steps=3200 // samples, num_ranks=num_ranks, samples_per_step=samples)
+    assert re.search(f"has {samples} samples in a step instead of 32.*{advice}", str(server.error(2)))
 
 
 @pytest.mark.parametrize("first_sample", [7, 8, 0], ids=["same", "other", "unknown"])

@@ -42,6 +42,7 @@ class AskingLoop(LoopAdapter):
         "script must not rely on what the loop's body leaves behind (docs/reference/scripts.md)."
     )
     log_note = "means and totals that the script computes with its model cover only this machine's batches"
+    supports_ranks = True
 
     def __init__(self, worker: Worker, optimizer: Optimizer, patches: Patches, history: ScriptHistory) -> None:
         position = StepPosition(lambda: self._per_step)
@@ -95,9 +96,14 @@ class AskingLoop(LoopAdapter):
         if self._position.weight:
             self.loop.has_run_model = self._has_own_pass = True
             self._own_generators.enter_context(self.loop.random_numbers)
-        else:
-            self.after_step()
+        elif self._worker.ranks is None or (self._skips_updates and self._position.index == 0):
+            self.after_step()  # Ranks end the run here, which must not be followed by a part of the step.
         return self._position.weight > 0
+
+    @property
+    def _skips_updates(self) -> bool:
+        """Whether the loop has so far left out its optimizer's step after each skipped pass."""
+        return self.loop.splitter is not None and self.loop.splitter.settings.takes_whole_steps
 
     def use_script_random_numbers(self) -> None:
         """Give the script its random numbers back, because code that every machine runs may follow."""

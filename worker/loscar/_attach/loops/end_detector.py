@@ -2,6 +2,9 @@
 
 Such a loop does not say when it has taken its last step. But the script uses its model afterward, so each use of a
 module between two passes asks `TrainingLoops` whether another optimizer step can still follow.
+
+If several ranks form the worker, one of them may save the model while the others wait at a barrier. They therefore end
+the run at the last step, where all of them are, if the script's loops show which one that is.
 """
 
 from __future__ import annotations
@@ -24,8 +27,8 @@ from torch.optim.lr_scheduler import LRScheduler
 from loscar._attach.loops.loop_end import TrainingLoops
 from loscar._attach.loops.script_history import ScriptHistory
 from loscar._attach.loops.step_position import StepPosition
+from loscar._attach.splitting.rank_splitting import Splitter
 from loscar._attach.splitting.script_settings import scheduled_steps
-from loscar._attach.splitting.work_splitting import WorkSplitter
 from loscar._torch.frames import iter_frames
 from loscar._torch.patches import Patches
 from loscar._torch.private_api import NormBase
@@ -50,12 +53,15 @@ class EndDetector:
 
     def __init__(
         self,
-        splitter: WorkSplitter,
+        splitter: Splitter,
         position: StepPosition,
         loops: TrainingLoops,
         history: ScriptHistory,
         on_end: Callable[[], None],
+        *,
+        has_ranks: bool,
     ) -> None:
+        self._has_ranks = has_ranks
         self.loops = loops
         self.is_between_passes = False
         self.is_own_use: Callable[[], bool] = lambda: False
@@ -93,7 +99,7 @@ class EndDetector:
 
     def on_read(self, *, is_save: bool = False) -> None:
         """End the run before the script uses its model, if no optimizer step can follow."""
-        if not self.is_between_passes or self._history.is_interrupted or self.is_own_use():
+        if not self.is_between_passes or self._has_ranks or self._history.is_interrupted or self.is_own_use():
             return
         if (os.getpid(), threading.get_ident()) != self._owner:  # A loader's forked process has the same call stack.
             return
@@ -131,9 +137,14 @@ class EndDetector:
             self._splitter.settings = replace(settings, total_steps=0)
 
     def after_step(self) -> None:
-        """End the run after `--steps` steps if the script's source is unavailable, as in an interactive session."""
-        is_last = self._position.step == self._splitter.expected_steps
-        if is_last and self._splitter.is_active and not self.loops.has_source:
+        """End the run after the last step if no later use of the model can do so, as in an interactive session."""
+        if not (self._has_ranks or self._splitter.expected_steps) or not self._splitter.is_active:
+            return
+        if self._splitter.expected_steps is None:
+            is_last = self.loops.is_last_step(self._history.loader_position)
+        else:
+            is_last = self._position.step == self._splitter.expected_steps
+        if is_last and (self._has_ranks or not self.loops.has_source):
             self._on_end()
 
     def estimate_total_steps(self, num_steps: int, schedulers: Sequence[LRScheduler]) -> int | None:
@@ -165,10 +176,11 @@ class EndDetector:
             )
         elif splitter.is_main and self._shares_training:
             is_recent = self._saved_at_step is not None and step - self._saved_at_step <= 1
+            remedy = f"--steps {step}" if self._has_ranks else "call model.eval() after the loop"
             log.warning(
                 "the end of the script's training was not visible before its exit, so its own results lack the other "
                 "workers' last updates. Use the run's final model, and next time %s",
-                f"--steps {self._saved_at_step}" if is_recent else "call model.eval() after the loop",
+                f"--steps {self._saved_at_step}" if is_recent else remedy,
             )
 
 

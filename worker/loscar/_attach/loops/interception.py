@@ -47,14 +47,12 @@ def module_depth(site: CallSite) -> int:
 
 def is_tuning() -> bool:
     """Return whether the caller is Lightning's search for a learning rate or a batch size, which restores the model."""
-    names = (frame.f_globals.get("__name__", "") for frame in iter_frames(sys._getframe()))
-    return any(name.startswith(("lightning.pytorch.tuner.", "pytorch_lightning.tuner.")) for name in names)
+    return is_called_from("lightning.pytorch.tuner.", "pytorch_lightning.tuner.")
 
 
-def is_preparing_checkpoint() -> bool:
-    """Return whether the caller is `torch.distributed.checkpoint`, which steps a new optimizer to create its state."""
-    names = (frame.f_globals.get("__name__", "") for frame in iter_frames(sys._getframe()))
-    return "torch.distributed.checkpoint.state_dict" in names
+def is_called_from(*prefixes: str) -> bool:
+    """Return whether the name of any module on the call stack begins with one of `prefixes`."""
+    return any(frame.f_globals.get("__name__", "").startswith(prefixes) for frame in iter_frames(sys._getframe()))
 
 
 class ModuleInterceptor:

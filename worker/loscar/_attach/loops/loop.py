@@ -34,6 +34,7 @@ from loscar._attach.model_discovery import live_instances
 from loscar._attach.random_numbers import OwnRandomNumbers
 from loscar._attach.splitting.batch_fingerprint import MicroBatch, has_tensors
 from loscar._attach.splitting.local_state import LocalState
+from loscar._attach.splitting.rank_splitting import RankSplitter, Splitter
 from loscar._attach.splitting.script_settings import describe_script
 from loscar._attach.splitting.work_splitting import ASK_REMEDY, LoopSettings, WorkSplitter, cannot_split_error
 from loscar._sync.worker import Worker
@@ -41,7 +42,7 @@ from loscar._torch.optimizer_hooks import set_fast_path
 from loscar._torch.patches import Patches
 from loscar._torch.private_api import pytree
 from loscar._torch.script_clock import script_clock
-from loscar._torch.shadow_weights import unwrap_optimizer
+from loscar._torch.shadow_weights import is_schedule_free, unwrap_optimizer
 from loscar_core.errors import ConfigError
 from loscar_core.split_work.micro_batches import NUM_FIRST_STEPS
 from loscar_core.system import file_watcher
@@ -109,26 +110,29 @@ class Loop:
         self._patches = patches
         self._history = history
         self._log_note = log_note
-        self._splitter: WorkSplitter | None = None
+        self._splitter: Splitter | None = None
         self._restart: RestartState | None = None
         self._has_to_restore_files = False
         self._applies_update = False
         self._num_steps_after_end = 0
         self._is_training_mode = True  # Of the model in the latest pass.
 
-    def start_splitting(self, first_step: int, settings: dict[str, object]) -> WorkSplitter:
+    def start_splitting(self, first_step: int, settings: dict[str, object]) -> Splitter:
         """Share the work of a script that has started at `first_step`. All machines must have the same `settings`."""
+        if self._worker.ranks is not None and is_schedule_free(self._optimizer):
+            raise cannot_split_error("its ranks use a schedule-free optimizer", "use another optimizer")
         self.schedulers = _find_schedulers(self._worker)
         has_begun = first_step + self._history.num_omitted_steps > 0  # Only some machines may have had overflows.
         script = describe_script(self._optimizer, self.schedulers, settings, has_begun=has_begun)
-        self._splitter = WorkSplitter(
+        make_splitter = WorkSplitter if self._worker.ranks is None else RankSplitter
+        self._splitter = make_splitter(
             self._worker, self._history.life, LoopSettings(first_step, script), self._history.find_datasets
         )
         self._has_to_restore_files = True
         self._patches.callback(set_fast_path(self.call_record.follow_step))
         return self._splitter
 
-    def start_splitting_plain_loop(self) -> WorkSplitter:
+    def start_splitting_plain_loop(self) -> Splitter:
         """Share the work of a loop that the script has written itself, whose start and end have to be inferred."""
         history, start_id = self._history, self._worker.status.start_id
         first_step = find_first_step(self._optimizer, start_id)
@@ -138,9 +142,11 @@ class Loop:
         splitter = self.start_splitting(first_step, {"the loop": epochs} if epochs else {})
         self.position.begin_step(first_step + history.num_omitted_steps)
 
-        self._restart = RestartState(splitter, self.position, self._optimizer, start_id)
+        self._restart = RestartState(self._worker, splitter, self.position, self._optimizer)
         self._restart.watch(self._patches)
-        self.end_detector = EndDetector(splitter, self.position, loops, history, self.finish)
+        self.end_detector = EndDetector(
+            splitter, self.position, loops, history, self.finish, has_ranks=self._worker.ranks is not None
+        )
         self.end_detector.watch(self._patches)
         return splitter
 
@@ -151,7 +157,7 @@ class Loop:
         return self._history.life.has_ended
 
     @property
-    def splitter(self) -> WorkSplitter | None:
+    def splitter(self) -> Splitter | None:
         """The object that assigns passes, or None if there is nothing left to train."""
         return self._splitter if self._splitter is not None and self._splitter.is_active else None
 
@@ -311,12 +317,11 @@ class Loop:
         if detector is None:
             return
         assert self._restart is not None
-        assert servers is not None
         detector.is_between_passes = False
         if not self.call_record.is_fast:
             detector.loops.record_step()
         self._restart.on_step(detector.loops.may_stop_early)
-        if not (self.call_record.is_audited and self.splitter):
+        if not (self.call_record.is_audited and self.splitter and servers):
             return
 
         work = servers.stats.work
@@ -363,9 +368,11 @@ class LoopAdapter:
 
     Attributes:
         skip_note: What to tell the user about an exception while `may_fail_from_skipping` is true.
+        supports_ranks: Whether the loop asks before a pass begins, so that several ranks can skip it together.
     """
 
     skip_note: str
+    supports_ranks = False
 
     def __init__(self, loop: Loop, history: ScriptHistory) -> None:
         self.loop = loop

@@ -266,6 +266,18 @@ class TrainingLoops:
             fraction = (position[0] + fraction) / position[1]
         return fraction if loops else None
 
+    def is_last_step(self, loader_position: tuple[int, int] | None) -> bool:
+        """Return whether the loops around the caller are in their last iterations, and no other training follows."""
+        if self._is_source_outdated or self.completed_fraction(loader_position) != 1:
+            return False
+        for frame in self._training_frames():
+            loop_ends = (loop.node.end_lineno for loop in self._enclosing_loops(frame))
+            if self._last_lines.get(frame.f_code, 0) > max(
+                loop_ends, default=_end_of_call(frame.f_code, frame.f_lineno)
+            ):
+                return False
+        return True
+
     def is_before_step(self) -> bool:
         """Return whether `may_step_again` is true at the caller's lines in every iteration of the script's loops."""
         frames = [frame for frame in self._training_frames() if frame.f_code in self._last_lines]

@@ -12,7 +12,9 @@ from torch.optim import Optimizer
 from loscar._attach.loops.step_position import StepPosition
 from loscar._attach.model_discovery import has_stepped
 from loscar._attach.splitting.local_state import POSITION_KEY
-from loscar._attach.splitting.work_splitting import WorkSplitter, cannot_split_error
+from loscar._attach.splitting.rank_splitting import Splitter
+from loscar._attach.splitting.work_splitting import cannot_split_error
+from loscar._sync.worker import Worker
 from loscar._torch.patches import Patches
 from loscar._torch.weight_files import MODEL_WRITERS
 from loscar_core.split_work.micro_batches import behind_run_error
@@ -40,17 +42,14 @@ def find_first_step(optimizer: Optimizer, start_id: str) -> int:
 
 
 class RestartState:
-    """Labels the script's checkpoints with their step, and notices if skipping forward has misled the script.
+    """Labels the script's checkpoints with their step, and notices if skipping forward has misled the script."""
 
-    Args:
-        start_id: Identifies the run, even among runs with the same name.
-    """
-
-    def __init__(self, splitter: WorkSplitter, position: StepPosition, optimizer: Optimizer, start_id: str) -> None:
+    def __init__(self, worker: Worker, splitter: Splitter, position: StepPosition, optimizer: Optimizer) -> None:
+        self._fsdp_modules = worker.flat_model.fsdp_modules
         self._splitter = splitter
         self._position = position
         self._optimizer = optimizer
-        self._start_id = start_id
+        self._start_id = worker.status.start_id
         self._files = splitter.optimizers.local_state
         self._pid = os.getpid()
         self._skipped_until = 0
@@ -68,20 +67,25 @@ class RestartState:
         for owner, name in MODEL_WRITERS:
             patches.replace(owner, name, self._on_write)
         patches.callback(self._optimizer.register_state_dict_post_hook(self._add_position).remove)
+        for module in self._fsdp_modules[:1]:  # Each rank must label its own shards, although only one may write.
+            patches.callback(module.register_state_dict_pre_hook(self._record_position).remove)
 
     def _add_position(self, _: Optimizer, state_dict: dict[str, Any]) -> None:
         # In the optimizer itself, a changing value would make `torch.compile` compile every step again.
         state_dict["param_groups"][0][POSITION_KEY] = f"{self._start_id}:{self._position.step}"
 
     def _on_write(self, write: Callable[..., Any], obj: object, f: object, *args: Any, **kwargs: Any) -> Any:
-        """Record the step of the current weights, because a script may save them without its optimizer."""
         self._files.record_output(f)
+        self._record_position()
+        return write(obj, f, *args, **kwargs)
+
+    def _record_position(self, *_: object) -> None:
+        """Record the step of the current weights, because a script may save them without its optimizer."""
         step = self._position.step
         has_own_weights = self._splitter.is_active and not self._splitter.is_behind(step) and os.getpid() == self._pid
         # After a first step with a learning rate of 0, the weights are those of a new start.
         if has_own_weights and step > 1:
             self._files.record_position(self._optimizer, f"{self._start_id}:{step}")
-        return write(obj, f, *args, **kwargs)
 
     def on_step(self, may_stop_early: Callable[[], bool]) -> None:
         """Track whether early stopping could now be a mistake.

@@ -36,6 +36,8 @@ from loscar._attach.model_discovery import hide_existing_objects
 from loscar._attach.process.final_model import FinalModelWriter
 from loscar._attach.trainers.trackers import mute_future_trackers
 from loscar._join import intercept_joins, internal_join_options
+from loscar._sync.ranks import RankGroup
+from loscar._sync.worker import Worker
 from loscar._torch.patches import Patches
 from loscar._torch.weight_files import watch_weight_files
 from loscar.client.early_link import EarlyLink
@@ -64,6 +66,9 @@ SIGNAL_RETRY_S = 0.01
 MAX_UPDATE_WAIT_S = 5.0
 """A signal waits this long for the optimizers of a step. One of them may hang, or take no step this time."""
 
+MAX_RANK_WAIT_S = 20.0
+"""A signal waits this long for a step at which all ranks can act on it. After 30 s, torchrun kills them."""
+
 
 class _Shutdown(Enum):
     """The kind of signal on which the process has acted last."""
@@ -89,6 +94,9 @@ class ScriptProcess:
         self._first_signal_s = math.inf
         self._shutdown = _Shutdown.NONE
         self._script_owns_session = False  # Whether the script has called `loscar.join`.
+        self._rank_timer = threading.Timer(MAX_RANK_WAIT_S, _thread.interrupt_main)
+        self._rank_timer.daemon = True
+        self._rank_patches = Patches()
         self._json_formatter = self._configure_log()
         hide_existing_objects()
         watch_weight_files(Patches())
@@ -159,6 +167,8 @@ class ScriptProcess:
         if not session.status.is_main_worker:
             # A copy on a slow GPU would keep the command running, and replace the first copy's files.
             self._block.is_superfluous = (self._report_dir / FIRST_EXITED_FILE).exists
+        if session._worker.ranks is not None:
+            self._rank_patches.before_step(partial(self._stop_ranks_together, session._worker.ranks), is_guard=True)
         self._report_join(session)
         return session
 
@@ -249,8 +259,11 @@ class ScriptProcess:
         if (gate := self._block.gate) is not None:
             gate.history.is_interrupted = True
 
-        # The signal may arrive in the middle of a change to the weights. It is then raised again a little later.
         self._first_signal_s = min(self._first_signal_s, time.monotonic())
+        if self._waits_for_ranks(session._worker, number):
+            return False
+
+        # The signal may arrive in the middle of a change to the weights. It is then raised again a little later.
         would_tear_model = gate and gate.is_updating and time.monotonic() < self._first_signal_s + MAX_UPDATE_WAIT_S
         if would_tear_model or is_in_critical_section(frame):
             threading.Timer(SIGNAL_RETRY_S, _thread.interrupt_main, [number]).start()
@@ -264,6 +277,29 @@ class ScriptProcess:
         elif self._script_owns_session and previous is _Shutdown.NONE:  # A second Ctrl+C ends the wait.
             self._block.send_remaining_progress()  # An `attach` block does that itself after the KeyboardInterrupt.
         return True
+
+    def _waits_for_ranks(self, worker: Worker, number: int) -> bool:
+        """Return whether a signal is left to `_stop_ranks_together`, because only all ranks can send their training."""
+        ranks = worker.ranks
+        is_training = not (worker.finished or worker.closed or (worker.servers and worker.servers.stats.draining))
+        if ranks is None or ranks.stops_together or not is_training:
+            return False
+        if ranks.received_signal is None:
+            ranks.received_signal = number
+            self._rank_timer.args = [number]
+            self._rank_timer.start()
+        return time.monotonic() < self._first_signal_s + MAX_RANK_WAIT_S
+
+    def _stop_ranks_together(self, ranks: RankGroup, _: object) -> None:
+        """Act on the first rank's signal before an optimizer step, which all ranks reach in the same state."""
+        gate = self._block.gate
+        if ranks.stop_signal is not None and not (gate and gate.is_updating):
+            self._rank_patches.close()
+            self._rank_timer.cancel()
+            ranks.stops_together = True
+            # After any signal, torchrun exits with the status 1.
+            FailureRecord(128 + ranks.stop_signal, "the script was interrupted").write(self._report_dir)
+            signal.raise_signal(ranks.stop_signal)
 
 
 class ExitWatcher:

@@ -1,7 +1,6 @@
 """Summarizes a script's batches in numbers that the server compares between workers.
 
-If a run splits the script's work, all workers must read the same batches (`DataComparison`). In any other run, they
-should read different ones (`BatchFingerprinter`).
+If a run splits the script's work, all workers must read the same batches (`DataComparison`).
 """
 
 from __future__ import annotations
@@ -10,7 +9,7 @@ import logging
 import math
 import time
 from array import array
-from collections import defaultdict, deque
+from collections import deque
 from collections.abc import Callable, Collection, Iterable
 from contextlib import suppress
 from dataclasses import replace
@@ -21,14 +20,14 @@ from zlib import crc32
 
 import numpy as np
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 from torch.optim import Optimizer
 
-from loscar._sync.server_group import ServerGroup
-from loscar._torch.module_calls import iter_tensors, set_observing
+from loscar._torch.indexing import find_stride
+from loscar._torch.module_calls import iter_tensors
 from loscar._torch.optimizer_hooks import parameters_of
-from loscar._torch.patches import Patches
 from loscar._torch.private_api import disable_dynamo
+from loscar._torch.sharding import local_values
 from loscar_core.split_work.micro_batches import (
     AUDIT_INTERVAL_STEPS,
     MAX_PROBED_BATCHES,
@@ -45,7 +44,6 @@ from loscar_core.split_work.sketches import (
     find_different_tensors,
     sketch_values,
 )
-from loscar_core.units import ceil_div
 
 log = logging.getLogger("loscar.worker")
 
@@ -65,42 +63,6 @@ MAX_HASHED_TENSORS, MAX_SAMPLED_TENSORS = 8, 256
 
 SCRAMBLING_FACTOR, SCRAMBLING_MODULUS = 40503, 65521
 """Their ratio is near the golden one, so that close integers get distant remainders."""
-
-
-class BatchFingerprinter:
-    """Reports a hash of the modules' inputs in the calling thread's steps 1 and 2, unless compiled code calls them."""
-
-    def __init__(self, servers: ServerGroup, patches: Patches) -> None:
-        self._servers = servers
-        self._inputs: dict[int, list[bytes]] = defaultdict(list)  # A digest of each observed call, by its step.
-        self._observation = patches.enter_context(Patches())
-        self._observation.before_step(self._before_step)
-        self._observation.callback(set_observing, self._record_call, observing=False)
-        set_observing(self._record_call, observing=True)
-
-    def _before_step(self, _: Optimizer) -> None:
-        if self._servers.stats.steps < 2:  # A plain loop has computed its step 0 before joining.
-            return
-        self._observation.close()
-        first, second = self._inputs[1], self._inputs[2]
-        if first and set(second) - set(first):  # Otherwise the inputs are constants, such as masks.
-            summary = blake2b(b"".join(first + second), digest_size=8).digest()
-            self._servers.stats.batch_fingerprint = int.from_bytes(summary, "little")
-            self._servers.primary_connection.request_heartbeat()
-
-    @disable_dynamo
-    def _record_call(self, _: nn.Module, inputs: object) -> None:
-        """Record the data among a module's inputs. Activations are left out, because they depend on the weights."""
-        with suppress(Exception):  # Tensors under `vmap` or on the meta device, for example, have no readable values.
-            tensors = [tensor for tensor in iter_tensors(inputs) if tensor.grad_fn is None]
-            if any(type(tensor).__name__ == "FakeTensor" for tensor in tensors):
-                return  # The compiler of PyTorch 2.4 calls modules like this, and fails if their values are read.
-            if any(tensor.is_cuda for tensor in tensors) and torch.cuda.is_current_stream_capturing():
-                return
-            # Rounding hides most differences between the arithmetic of two machines.
-            samples = [_sample(tensor) for tensor in tensors if not isinstance(tensor, nn.Parameter)]
-            rounded = (s.bfloat16() if s.is_floating_point() else s for s in samples)
-            self._inputs[self._servers.stats.steps].append(_digest(rounded))
 
 
 class DatasetReader(NamedTuple):
@@ -153,11 +115,15 @@ class MicroBatch(NamedTuple):
 class DataComparison:
     """Summarizes the data of each step of a loop that has started at `first_step`, for the server to compare.
 
+    The batches of a worker's ranks count as micro-batches of one step. The first rank reads the step's first sample,
+    however many ranks there are, so its `first_sample` and the probes can be compared with those of any other worker.
+
     Attributes:
         probes: The samples of the loop's datasets, or None before `probe_datasets`.
     """
 
-    def __init__(self, first_step: int) -> None:
+    def __init__(self, first_step: int, num_ranks: int = 1) -> None:
+        self._num_ranks = num_ranks
         # The unreported steps. The training thread only appends to them, and the I/O thread only pops.
         self._first_steps: deque[StepFingerprint] = deque(maxlen=NUM_FIRST_STEPS)
         self._later_steps: deque[StepFingerprint] = deque(maxlen=MAX_REPORTED_STEPS - NUM_FIRST_STEPS)
@@ -202,9 +168,12 @@ class DataComparison:
 
     def record(self, batch: MicroBatch) -> None:
         step, samples = self._current, batch.samples
+        num_samples = batch.num_samples * self._num_ranks
         if step is not None and step.step == batch.step:
             self._current = replace(
-                step, num_micro_batches=step.num_micro_batches + 1, num_samples=step.num_samples + batch.num_samples
+                step,
+                num_micro_batches=step.num_micro_batches + self._num_ranks,
+                num_samples=step.num_samples + num_samples,
             )
             return
         if step is not None:
@@ -228,8 +197,8 @@ class DataComparison:
         self._current = StepFingerprint(
             step=batch.step,
             sketch=sketch,
-            num_micro_batches=1,
-            num_samples=batch.num_samples,
+            num_micro_batches=self._num_ranks,
+            num_samples=num_samples,
             order=order,
             dataset_size=dataset_size,
             learning_rate=batch.learning_rate,
@@ -354,7 +323,7 @@ def digest_indices(indices: Any, count: int | None = None) -> int:
 
 def digest_weights(optimizer: Optimizer) -> str:
     trained = [p for p in parameters_of(optimizer) if p.requires_grad and not p.is_sparse]
-    return _digest(map(_sample, trained[-MAX_HASHED_TENSORS:])).hex()
+    return _digest(_sample(local_values(p)) for p in trained[-MAX_HASHED_TENSORS:]).hex()
 
 
 def has_tensors(data: object) -> bool:
@@ -363,10 +332,7 @@ def has_tensors(data: object) -> bool:
 
 def _sample(tensor: Tensor) -> Tensor:
     """Return at most `MAX_SKETCHED_VALUES` evenly spaced values of a tensor, as a flat tensor on the CPU."""
-    stride = max(1, ceil_div(tensor.numel(), MAX_SKETCHED_VALUES))
-    while math.gcd(stride, tensor.numel()) > 1:  # Such a stride could miss some columns in all rows.
-        stride += 1
-    return tensor.detach().reshape(-1)[::stride].cpu()
+    return tensor.detach().reshape(-1)[:: find_stride(tensor.numel(), MAX_SKETCHED_VALUES)].cpu()
 
 
 def _digest(samples: Iterable[Tensor]) -> bytes:

@@ -114,10 +114,14 @@ class LocalState:
 
     Attributes:
         created_at: The `time.time()` at which the run first had a worker in this directory, or None if that is now.
+        last_save: The arguments of the latest call of `save_optimizers`, or zeros.
     """
 
     def __init__(self, worker: Worker) -> None:
+        self.last_save = 0, 0
         self._worker = worker
+        # Each rank has its own file, whose shards fit only the same number of ranks.
+        self._rank_suffix = "" if worker.ranks is None else f"-rank{torch.distributed.get_rank()}of{worker.num_ranks}"
         self._directory = state_root() / f"state-{worker.status.start_id}"
         self._indices: WeakKeyDictionary[Optimizer, int] = WeakKeyDictionary()
         self._updated: WeakSet[Optimizer] = WeakSet()
@@ -169,7 +173,7 @@ class LocalState:
         """Return a name for `optimizer` that it has after a restart too, if all steps pass it to this method."""
         if optimizer not in self._indices:
             self._indices[optimizer] = self._num_optimizers = self._num_optimizers + 1
-        return f"optimizer-{type(optimizer).__name__}{self._indices[optimizer]}"
+        return f"optimizer-{type(optimizer).__name__}{self._indices[optimizer]}{self._rank_suffix}"
 
     def _schedule_save(self, duration_s: float) -> None:
         interval_s = max(MIN_SAVE_INTERVAL_S, duration_s / MAX_SAVING_FRACTION, self._worker.status.elapsed_s / 50)
@@ -190,6 +194,7 @@ class LocalState:
         After a power failure, the run returns to the server's checkpoint. That is at `checkpoint_step` now, and the
         next one may still precede `step`, so the last state up to each of the two remains.
         """
+        self.last_save = step, checkpoint_step
         started_s = time.perf_counter()
         for optimizer in self._updated:
             older = [state for state in self._find_states(optimizer) if state.is_own and state.step != step]
@@ -206,7 +211,8 @@ class LocalState:
         """Load the last state up to `step` before the first update, if it follows the script's own `first_step`."""
         states = [state for state in self._find_states(optimizer) if state.step > first_step]
         outcome = "keeps the state that it has" if has_stepped(optimizer) else "starts afresh"
-        usable = [state for state in states if step / 2 <= state.step <= step]
+        common_steps = set.intersection(*self._worker.gather({state.step for state in states}))
+        usable = [state for state in states if step / 2 <= state.step <= step and state.step in common_steps]
         # A further optimizer may belong to a later stage of the training, and have had no state yet.
         is_restarted = self.created_at is not None and self._worker.status.is_main_worker
         had_state = any(state.is_own for state in states) or (is_restarted and self._indices[optimizer] == 1)
@@ -215,7 +221,7 @@ class LocalState:
         state_step = first_step
         if usable:
             try:
-                _load_state(optimizer, *_read(usable[-1].path))
+                _load_state(optimizer, *self._read_on_all_ranks(usable[-1].path))
                 state_step = usable[-1].step
                 log.info("continuing at step %d with the optimizer's state of step %d", step, state_step)
             except Exception as error:
@@ -232,6 +238,17 @@ class LocalState:
             model.shadow_weights.reset_to_model(model.storages)
         if usable and is_schedule_free(optimizer):
             optimizer.train()  # type: ignore[attr-defined]  # The script may have been stopped in an evaluation.
+
+    def _read_on_all_ranks(self, path: Path) -> Any:
+        """Load a file, or raise an error on all ranks if any cannot. Replicas with unequal states would diverge."""
+        saved = None
+        try:
+            saved = _read(path)
+        finally:
+            are_all_read = all(self._worker.gather(saved is not None))
+        if not are_all_read:
+            raise ValueError("the file of another rank is damaged")
+        return saved
 
     def remove(self) -> None:
         """Delete the files of a finished run, or only the large ones if the script may still fail and start again."""

@@ -4,18 +4,22 @@ from __future__ import annotations
 
 import time
 from contextlib import ExitStack
-from weakref import WeakKeyDictionary, ref
+from functools import partial
+from weakref import WeakKeyDictionary, WeakSet, ref
 
 from torch.optim import Optimizer
 
 from loscar._attach.model_discovery import has_stepped
 from loscar._attach.splitting.local_state import LocalState
-from loscar._attach.splitting.step_scaling import OptimizerScaler, scale_running_statistics
-from loscar._sync.server_group import ServerGroup
+from loscar._attach.splitting.step_scaling import (
+    OptimizerScaler,
+    record_changes,
+    repeat_changes,
+    scale_running_statistics,
+)
 from loscar._sync.worker import Worker
 from loscar._torch.private_api import NormBase
 from loscar._torch.shadow_weights import averaged_weights
-from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.training_policy import TrainingPolicy
 from loscar_core.split_work.micro_batches import (
     TICKS_PER_STEP,
@@ -35,17 +39,23 @@ class SplitOptimizers:
         local_state: The files with which this machine continues after a restart.
     """
 
-    def __init__(self, worker: Worker, servers: ServerGroup, config: RunConfig, first_step: int) -> None:
+    def __init__(self, worker: Worker, first_step: int) -> None:
         self.local_state = LocalState(worker)
+        self._worker = worker
+        self._first_step = first_step
+        self._restored: WeakSet[Optimizer] = WeakSet()
+        self._scalers: WeakKeyDictionary[Optimizer, OptimizerScaler] = WeakKeyDictionary()
+        self._norm_layers = [ref(m) for m in worker.flat_model.module.modules() if isinstance(m, NormBase)]
+        self._scaled_statistics = ExitStack()
+        if (servers := worker.servers) is None:  # The other ranks call only `scale_step`.
+            return
+        config = servers.primary.communicator.status.config
+        assert config is not None
+        self._policy = TrainingPolicy.for_run(config)
         self._sync = servers.primary
         self._connection = servers.primary_connection
         self._cursor = self._connection.micro_batches.cursor
         self._stats = servers.stats
-        self._policy = TrainingPolicy.for_run(config)
-        self._first_step = first_step
-        self._scalers: WeakKeyDictionary[Optimizer, OptimizerScaler] = WeakKeyDictionary()
-        self._norm_layers = [ref(m) for m in worker.flat_model.module.modules() if isinstance(m, NormBase)]
-        self._scaled_statistics = ExitStack()
         self._sync.copies_sweeps = False  # `save_if_due` makes these copies, between two of the script's steps.
 
     def scale_statistics(self, stride: int) -> None:
@@ -57,9 +67,19 @@ class SplitOptimizers:
 
     def scale_step(self, optimizer: Optimizer, undo: ExitStack) -> None:
         """Let the optimizer make up for the steps that this worker omits, until `undo` is closed."""
-        if (scaler := self._scalers.get(optimizer)) is None:
-            step = ceil_div(self._cursor.position, TICKS_PER_STEP) - 1
+        worker = self._worker
+        if optimizer not in self._restored:
+            self._restored.add(optimizer)
+            step = worker.call("the first update", lambda: ceil_div(self._cursor.position, TICKS_PER_STEP) - 1)
             self.local_state.restore_optimizer(optimizer, step, self._first_step)
+        if worker.ranks is None:
+            self._scale(optimizer, undo)
+        else:  # Each rank may see other gradients, but all of them must use the same learning rate.
+            scale = partial(self._scale, optimizer)
+            repeat_changes(optimizer, worker.call("an update", partial(record_changes, optimizer, scale)), undo)
+
+    def _scale(self, optimizer: Optimizer, undo: ExitStack) -> None:
+        if (scaler := self._scalers.get(optimizer)) is None:
             missed_steps = 0 if has_stepped(optimizer) else max(0, self._stats.script_steps[0] - 1)
             scaler = self._scalers[optimizer] = OptimizerScaler(optimizer, missed_steps)
         with self._connection.micro_batches.condition:

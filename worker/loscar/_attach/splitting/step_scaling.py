@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import ExitStack
 from itertools import chain
 from operator import attrgetter, itemgetter
@@ -26,6 +26,8 @@ from torch.optim import Optimizer, RMSprop
 
 from loscar._torch.host_copy import HostCopy, copy_to_host
 from loscar._torch.optimizer_probe import Momentum, map_momenta, measure_momentum, measure_shrinking_steps, read_momenta
+from loscar._torch.private_api import pytree
+from loscar._torch.sharding import local_values
 from loscar_core.protocol.training_policy import MAX_SCALED_WORKERS, TrainingPolicy
 from loscar_core.split_work.micro_batches import MicroBatchAssignment
 from loscar_core.units import ceil_div
@@ -180,10 +182,10 @@ def _round_factor(factor: float) -> float:
 
 
 def _sample_gradient(optimizer: Optimizer) -> Tensor:
-    """Return evenly spaced values of the last dense gradients, as a new float32 vector."""
+    """Return evenly spaced values of this rank's last dense gradients, as a new float32 vector."""
     samples: list[Tensor] = []
     for parameter in chain.from_iterable(map(reversed, map(itemgetter("params"), reversed(optimizer.param_groups)))):
-        gradient = parameter.grad
+        gradient = local_values(parameter.grad)
         if gradient is not None and gradient.numel() and gradient.is_floating_point() and not gradient.is_sparse:
             values, stride = gradient.flatten(), ceil_div(gradient.numel(), NUM_SAMPLED_VALUES)
             samples.append(values[::stride] if stride > 1 else values)
@@ -200,6 +202,23 @@ def scale_running_statistics(layers: Iterable[nn.Module], stride: int, undo: Exi
     for attributes in map(vars, layers):
         if stride > 1 and attributes["momentum"]:
             _override(attributes, "momentum", 1 - (1 - attributes["momentum"]) ** stride, undo)
+
+
+def record_changes(optimizer: Optimizer, change: Callable[[ExitStack], None]) -> list[dict[str, Any]]:
+    """Return the options that `change(undo)` gives each parameter group, with tensors on the CPU, and undo them."""
+    originals = [dict(group) for group in optimizer.param_groups]
+    with ExitStack() as undo:
+        change(undo)
+        pairs = zip(optimizer.param_groups, originals, strict=True)
+        changes = [{name: group[name] for name in old if group[name] is not old[name]} for group, old in pairs]
+    return list(pytree.tree_map_only(Tensor, Tensor.cpu, changes))
+
+
+def repeat_changes(optimizer: Optimizer, changes: list[dict[str, Any]], undo: ExitStack) -> None:
+    """Apply a result of `record_changes` until `undo` is closed."""
+    for group, options in zip(optimizer.param_groups, changes, strict=True):
+        for name, value in options.items():
+            _override(group, name, value.to(group[name]) if isinstance(value, Tensor) else value, undo)
 
 
 def _override(settings: dict[str, Any], key: str, value: object, undo: ExitStack) -> None:

@@ -9,6 +9,8 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from itertools import islice
+from typing import NamedTuple
 
 from loscar._attach.life_cycle import LifeCycle, Phase
 from loscar._attach.splitting.assignment_waiter import AssignmentWaiter
@@ -21,10 +23,12 @@ from loscar_core.split_work.loop_comparison import OTHER_SAMPLES
 from loscar_core.split_work.micro_batches import (
     MAX_MICRO_BATCHES_PER_STEP,
     MAX_PROBED_DATASETS,
+    MAX_TICK,
     TICKS_PER_STEP,
     MicroBatchReport,
     PauseForecast,
     ScriptSetting,
+    TickRange,
 )
 from loscar_core.system.critical_section import critical_section
 from loscar_core.units import ceil_div
@@ -32,6 +36,9 @@ from loscar_core.units import ceil_div
 log = logging.getLogger("loscar.worker")
 
 ASK_REMEDY = "put each batch's computation under `if loscar.should_compute():`, and counters and schedulers after it"
+
+MAX_VIEWED_RANGES = 32
+"""Number of the next assigned ranges that the other ranks learn. Their loaders load all batches beyond these."""
 
 DRAIN_TIMEOUT_S = 20.0
 """Seconds for which a script that ends early sends its remaining progress. Kubernetes kills a process after 30."""
@@ -54,6 +61,7 @@ class LoopSettings:
         total_steps: Number of steps that the script is expected to take, or 0 if it is unknown.
         takes_whole_steps: Whether the loop can only compute or skip all micro-batches of a step together.
         steps_per_group: If above 1, each group of this many steps should go to one worker.
+        samples_per_step: Number of samples in a full step on all ranks together, or 0 if only the batches show it.
     """
 
     first_step: int
@@ -61,6 +69,26 @@ class LoopSettings:
     total_steps: int = 0
     takes_whole_steps: bool = False
     steps_per_group: int = 0
+    samples_per_step: int = 0
+
+
+class LoopView(NamedTuple):
+    """What the other ranks of a worker need to know about the first rank's `WorkSplitter`.
+
+    Attributes:
+        catch_up_step: The loop is behind the run at the steps before this one.
+        possible_work: Ranges that include all later ticks that this worker will compute.
+        last_save: The arguments with which the optimizers were last saved.
+        keeps_edits: The value of `StepCounter.keeps_edits`.
+        has_left: Whether the worker has left a run that goes on.
+    """
+
+    has_peers: bool
+    catch_up_step: int
+    possible_work: tuple[TickRange, ...]
+    last_save: tuple[int, int]
+    keeps_edits: bool
+    has_left: bool
 
 
 @critical_section
@@ -87,7 +115,7 @@ class WorkSplitter:
         self.settings = replace(settings, total_steps=run.config.steps or 0)
         self.expected_steps = run.config.steps
         self.owns_next_step = False
-        self.optimizers = SplitOptimizers(worker, servers, run.config, settings.first_step)
+        self.optimizers = SplitOptimizers(worker, settings.first_step)
         self.timer = PassTimer(worker.flat_model, servers.stats)
         self._worker = worker
         self._servers = servers
@@ -102,7 +130,7 @@ class WorkSplitter:
         self._cursor = self._mailbox.cursor
         self._cursor.position = settings.first_step * TICKS_PER_STEP
         self._leftovers_end = 0  # The run's step when this loop began with leftovers; 0 once it gets later work.
-        self._comparison = DataComparison(settings.first_step)
+        self._comparison = DataComparison(settings.first_step, worker.num_ranks)
         self._waiter = AssignmentWaiter(worker, servers)
         self._num_prefetched = 0
         self._is_interrupted = False  # Whether an error or a signal has ended the loop.
@@ -141,13 +169,30 @@ class WorkSplitter:
 
     def is_behind(self, step: int) -> bool:
         """Return whether the run has trained at least `step` steps before this loop has caught up with it."""
+        return step < self._catch_up_step
+
+    @property
+    def _catch_up_step(self) -> int:
         assignment = self._cursor.assignment
         if self._life.has_ended or (self._life.phase is Phase.TRAINING and not self._leftovers_end):
-            return False
+            return -1
         if assignment.loop_end:
-            return step * TICKS_PER_STEP < assignment.loop_end
+            return ceil_div(assignment.loop_end, TICKS_PER_STEP)
         run_step = max(assignment.trained_end // TICKS_PER_STEP, self._sync.communicator.status.global_steps)
-        return step < run_step or (0 < step == run_step and not self._worker.finished)
+        return run_step + (run_step > 0 and not self._servers.finished)
+
+    def make_view(self) -> LoopView:
+        with self._mailbox.condition:
+            ranges = list(islice(self._cursor.upcoming, MAX_VIEWED_RANGES))
+            horizon = ranges[-1][1] if len(ranges) == MAX_VIEWED_RANGES else self._cursor.assignment.frontier
+        return LoopView(
+            has_peers=self.has_peers,
+            catch_up_step=self._catch_up_step,
+            possible_work=(*ranges, (horizon, MAX_TICK)),
+            last_save=self.optimizers.local_state.last_save,
+            keeps_edits=self._worker.step_counter.keeps_edits,
+            has_left=self._worker.closed,
+        )
 
     def _has_run_passed(self) -> bool:
         assignment = self._cursor.assignment
@@ -309,6 +354,8 @@ class WorkSplitter:
             total_steps=self.settings.total_steps,
             takes_whole_steps=self.settings.takes_whole_steps,
             steps_per_group=self.settings.steps_per_group,
+            num_ranks=self._worker.num_ranks,
+            samples_per_step=self.settings.samples_per_step,
             compute_s=self.timer.compute_s,
             num_timed=self.timer.computed.num_timed,
             skip_s=self.timer.skipped.mean_s,

@@ -64,7 +64,7 @@ class LightningHooks(TrainerIntegration):
 
     def run_training(self, train: Callable[..., Any], trainer: Any, *args: Any, **kwargs: Any) -> Any:
         """Call the trainer's `fit`, after preparing a worker that only trains."""
-        self._predict_role(trainer.world_size)
+        self._predict_role()
         has_trained = trainer.interrupted and trainer.global_step > 0
         if self._role is not Role.EQUAL and has_trained and kwargs.get("ckpt_path") is None:
             raise repeated_training_error("trainer")  # It would keep its step, but begin its epoch and schedule anew.

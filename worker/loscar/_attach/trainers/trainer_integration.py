@@ -8,6 +8,7 @@ import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from enum import Enum, auto
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +19,7 @@ from loscar._attach.attach import AttachContext, attached_blocks, watch_training
 from loscar._attach.loop_gate import LoopFactory
 from loscar._attach.main_worker import is_main_worker
 from loscar._attach.random_numbers import record_generators
-from loscar._attach.splitting.work_splitting import WorkSplitter
+from loscar._attach.splitting.rank_splitting import Splitter
 from loscar._join import preview_join
 from loscar._torch.patches import Patches
 from loscar._torch.shadow_weights import unwrap_optimizer
@@ -82,19 +83,19 @@ class TrainerIntegration:
         return None if session is None or session.closed or self._run.life.has_ended else session
 
     @property
-    def _splitter(self) -> WorkSplitter | None:
+    def _splitter(self) -> Splitter | None:
         return self._run.loop.splitter if self._run.loop else None
 
     def _make_block(self) -> AttachContext:
         return AttachContext(self._servers, exit_on_finish=False, options=self._options)
 
-    def _predict_role(self, world_size: int) -> None:
+    def _predict_role(self) -> None:
         """Ask the server for this worker's role, because a trainer opens its trackers and files before it can join."""
         self._role = Role.EQUAL
         if self.is_automatic and not attached_blocks:
             return
         block = attached_blocks[-1] if attached_blocks else self._make_block()
-        if world_size > 1 or block.session is not None:  # Neither training can be split.
+        if block.session is not None:  # A second training cannot be split.
             return
 
         if ATTACH_ENV_VAR in os.environ and not is_main_worker():  # The supervisor has asked already.
@@ -189,15 +190,17 @@ class TrainerIntegration:
 
     def _load_results(self) -> Any:
         """Return what an earlier process has saved if the trainer has to skip forward, or else None."""
-        loop = self._run.loop
-        saved = loop.local_state.load("trainer") if loop and loop.local_state and loop.is_behind else None
+        loop, worker, saved = self._run.loop, self._run.worker, None
+        if worker and loop and loop.local_state and loop.is_behind:
+            saved = worker.call("the trainer's results", partial(loop.local_state.load, "trainer"))
         self._evaluated_until, results = saved or (0, None)
         return results
 
     def _save_results(self, step: int, results: object) -> None:
         """Keep the trainer's record of its evaluations, which a restarted trainer does not repeat."""
         self._has_new_results = False
-        if self._role is Role.MAIN and self._splitter is not None and not self._is_quiet(step):
+        is_first_rank = self._run.worker is not None and self._run.worker.servers is not None
+        if self._role is Role.MAIN and is_first_rank and self._splitter is not None and not self._is_quiet(step):
             self._splitter.optimizers.local_state.save("trainer", (step, results))
 
     def _is_quiet(self, step: int) -> bool:

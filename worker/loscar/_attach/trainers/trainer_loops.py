@@ -24,7 +24,7 @@ from loscar._attach.loops.loop import Loop, LoopAdapter
 from loscar._attach.loops.script_history import ScriptHistory
 from loscar._attach.loops.side_effects import DataFlowTracker, ModuleState
 from loscar._attach.loops.step_position import StepPosition
-from loscar._attach.splitting.work_splitting import WorkSplitter
+from loscar._attach.splitting.rank_splitting import Splitter
 from loscar._attach.trainers.transformers_logs import TransformersLogs
 from loscar._sync.worker import Worker
 from loscar._torch.buffers import keep_statistics
@@ -78,12 +78,12 @@ class _TrainerLoop(LoopAdapter):
     def _per_step(self) -> int:
         raise NotImplementedError
 
-    def _start(self, total_steps: int, settings: dict[str, object]) -> None:
+    def _start(self, total_steps: int, settings: dict[str, object], samples_per_step: int = 0) -> None:
         """Start splitting the trainer's `total_steps` (0 if unknown). `settings` should be equal on all machines."""
         splitter = self.loop.start_splitting(self._position.step, settings)
         if total_steps and splitter.expected_steps not in (None, total_steps):
             log.warning("ignoring --steps %d, because the trainer takes %d", splitter.expected_steps, total_steps)
-        splitter.settings = replace(splitter.settings, total_steps=total_steps)
+        splitter.settings = replace(splitter.settings, total_steps=total_steps, samples_per_step=samples_per_step)
         if splitter.is_behind(self._position.step + 1):
             log.info("catching up: the trainer skips the steps that the run has already trained")
 
@@ -140,13 +140,16 @@ class _TrainerLoop(LoopAdapter):
 class TransformersLoop(_TrainerLoop):
     """The loop of `transformers.Trainer` and its descendants."""
 
+    supports_ranks = True
+
     def __init__(
         self, trainer: Any, worker: Worker, optimizer: Optimizer, patches: Patches, history: ScriptHistory
     ) -> None:
         super().__init__(trainer, worker, optimizer, patches, history)
         names = "lr_scheduler_type", "warmup_steps", "max_grad_norm", "data_seed"
         settings: dict[str, object] = {f"the trainer's {name}": getattr(trainer.args, name, None) for name in names}
-        self._start(int(trainer.state.max_steps), settings)
+        samples_per_step = trainer.args.train_batch_size * self._per_step * worker.num_ranks
+        self._start(int(trainer.state.max_steps), settings, samples_per_step)
         self._has_buffer = hasattr(trainer, "_buffered_inputs")  # TRL generates several micro-batches at once.
         if self._has_buffer and self.loop.splitter is not None:
             self._assign_whole_generations(self.loop.splitter)
@@ -165,7 +168,7 @@ class TransformersLoop(_TrainerLoop):
         if hasattr(trainer, "_get_num_items_in_batch"):
             patches.replace(trainer, "_get_num_items_in_batch", self._count_labels)
 
-    def _assign_whole_generations(self, splitter: WorkSplitter) -> None:
+    def _assign_whole_generations(self, splitter: Splitter) -> None:
         """Ask that the worker which generates samples gets all micro-batches that use them."""
         args, per_step = self._trainer.args, self._per_step
         num_passes = getattr(args, "steps_per_generation", per_step) * getattr(args, "num_iterations", 1)
@@ -181,7 +184,9 @@ class TransformersLoop(_TrainerLoop):
     def _count_labels(self, count: Callable[..., Any], batches: list[Any], *args: Any, **kwargs: Any) -> Any:
         """Count the labels of a step, which loads its batches. Postpone that if the whole step may be skipped."""
         count_step = partial(count, batches, *args, **kwargs)
-        self._count_step_labels = cache(count_step) if all(map(has_stand_ins, batches)) else None
+        # The count adds up the ranks' labels, so it must not depend on which batches each of them has loaded.
+        is_postponed = self._worker.ranks is not None or all(map(has_stand_ins, batches))
+        self._count_step_labels = cache(count_step) if is_postponed else None
         return None if self._count_step_labels else count_step()
 
     @property
@@ -208,8 +213,12 @@ class TransformersLoop(_TrainerLoop):
         fraction = self._fraction_of_step(inputs, num_items_in_batch)
         with self.logs.find_counters():
             loss: Tensor = self._compute(self._trainer.model, lambda: training_step(model, inputs, num_items_in_batch))
-        self.logs.on_computed_pass(loss, fraction, is_scaled=self._position.weight != 1)
-        self._worker.reporter.report_loss(loss.detach().float() / fraction)
+        mean_loss = loss.detach().to(torch.float32, copy=True)
+        if self._worker.ranks is not None:
+            self._worker.ranks.average([mean_loss])
+        self.logs.on_computed_pass(mean_loss, fraction, is_scaled=self._position.weight != 1)
+        if self._worker.servers is not None:
+            self._worker.reporter.report_loss(mean_loss / fraction)
         return loss
 
     def _fraction_of_step(self, inputs: Any, num_items_in_batch: Any) -> Any:
