@@ -95,6 +95,7 @@ nav:
       - Train over a slow connection: guides/slow-links.md
       - Monitor a run: guides/monitoring.md
       - Use GPUs: guides/gpus.md
+      - Shard a large model: guides/sharded-models.md
       - Train on different data: guides/split-data.md
       - Write a training loop: guides/training-loop.md
       - Training libraries: guides/libraries.md

@@ -44,7 +44,7 @@ def train(sites: Sequence[tuple[str, int]], num_steps: int, *, joins: bool, pyth
             stack.callback(server.wait)
             stack.callback(server.terminate)
             assert server.stdout is not None
-            address = json.loads(server.stdout.readline())["join"]
+            address = json.loads(server.stdout.readline())["listening"]
 
         launchers = []
         for seed, (kind, num_ranks) in enumerate(sites):

@@ -177,6 +177,9 @@ def refusals(_: str, server: str) -> None:
     assert_refused(make_model("fsdp"), "--drift-correction does not work")
     with pytest.raises(loscar.ConfigError, match="mixvr does not work"):
         MixVR(make_model("fsdp"), lr=0.1, minibatch=time.time)
+    partitioned = nn.Linear(4, 4)
+    partitioned.weight.ds_id = 0  # DeepSpeed 0.20.4 marks it like this (runtime/zero/partition_parameters.py).
+    assert_refused(partitioned, "ZeRO-3 is not")
     stage = PipelineStage(nn.Linear(4, 4), RANK, 2, torch.device("cpu"))
     assert_refused(stage.submod, "pipeline parallelism is not")
 

@@ -248,7 +248,7 @@ def test_refused_worker_does_not_delay_the_end() -> None:
     server = start(1, 2)
     report(server, 1, steps=steps(1, 2, 3, 4))
     report(server, 2, steps=steps(9, 9, 9, 9, passes=8, samples=64), per_step=8)
-    assert "product of batch size, accumulation and GPUs per worker on all machines" in str(server.error(2))
+    assert "product of batch size, accumulation and ranks on all machines" in str(server.error(2))
     report(server, 1, position=TICKS_PER_STEP, trained=micro_batches(0, 1, 2, 3), has_ended=True)
     for _ in ("open round", "final round"):
         server.contribute(1)
