@@ -127,7 +127,11 @@ class Commands(ExitStack):
         while not (result := condition()):
             has_failed = any(process.poll() not in (None, *FINISHED_CODES) for process in self.processes.values())
             if has_failed or time.monotonic() > self._deadline_s:
-                sys.exit(f"a run has failed; see the logs in {self._directory}")
+                ends = (
+                    f"{name} ({process.poll()}):\n{self.read(f'{name}/log')[-2000:]}"
+                    for name, process in self.processes.items()
+                )
+                sys.exit("\n".join([f"a run has failed in {self._directory}", *ends]))
             time.sleep(0.05)
         return result
 

@@ -26,6 +26,9 @@ from benchmarks._bench import Target
 
 SCRIPT = Path(__file__).with_name("_sharded_script.py")
 SERVER_OPTIONS = "--listen 127.0.0.1:0 --density 0.125 --local-steps 1 --overlap-steps 1 --round-timeout 5m --json"
+VARIABLES = {"OMP_NUM_THREADS": "1", "MALLOC_MMAP_THRESHOLD_": str(1 << 20)}
+"""Otherwise glibc keeps the buffers that FSDP2 frees, and a rank's peak varies by more than the model's size."""
+
 NUM_STEPS_ALONE = 4
 """The peak memory of the script without LOSCAR is reached in its second step."""
 
@@ -50,7 +53,7 @@ def train(sites: Sequence[tuple[str, int]], num_steps: int, *, joins: bool, pyth
         for seed, (kind, num_ranks) in enumerate(sites):
             torchrun = python, "-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={num_ranks}"
             command = *torchrun, SCRIPT, kind, str(seed), str(num_steps), directory, address
-            launchers.append(subprocess.Popen(command, env=os.environ | {"OMP_NUM_THREADS": "1"}, cwd=directory))
+            launchers.append(subprocess.Popen(command, env=os.environ | VARIABLES, cwd=directory))
             stack.callback(launchers[-1].terminate)
 
         server_peak = 0
@@ -76,7 +79,7 @@ def read_peak_bytes(pid: int) -> int:
 
 def main() -> int:
     parser = _bench.parser(__doc__)
-    parser.add_argument("--steps", type=int, default=36, help="steps of each site (default %(default)s)")
+    parser.add_argument("--steps", type=int, default=24, help="steps of each site (default %(default)s)")
     _bench.add_baseline_option(parser)
     arguments = parser.parse_args()
 

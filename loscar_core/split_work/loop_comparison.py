@@ -246,7 +246,8 @@ def check_order(steps: CommonSteps) -> str | None:
 
 def _describe_division(steps: CommonSteps) -> str:
     ours, theirs = mode(steps.values("num_micro_batches"))  # The last step of an epoch may have another number.
-    return f"{ours} micro-batches per step instead of {theirs}"
+    has_ranks = max(steps.worker.report.num_ranks, steps.reference.report.num_ranks) > 1
+    return f"{ours} micro-batches per step{' on all ranks' * has_ranks} instead of {theirs}"
 
 
 def _has_other_rate(own: StepFingerprint, reference: ScheduledWorker) -> bool:

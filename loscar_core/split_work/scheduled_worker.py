@@ -235,7 +235,10 @@ class ScheduledWorker:
                 continue  # One of the fingerprints describes the last batch of an evaluation.
             has_indices = own.order and other.order
             if own.num_micro_batches != other.num_micro_batches or (has_indices and own.order != other.order):
-                self.has_equal_batches = False
+                # Ranks divide a step in their own way, but its first sample and its size still identify it.
+                is_same_step = 0 != own.first_sample == other.first_sample and own.num_samples == other.num_samples
+                has_ranks = max(self.report.num_ranks, reference.report.num_ranks) > 1
+                self.has_equal_batches = has_ranks and is_same_step and self.has_equal_batches is not False
                 continue
             has_values = own.sketch and other.sketch
             has_equal_values = has_values and self.data.compare_values(own, other)

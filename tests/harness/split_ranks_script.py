@@ -6,6 +6,9 @@ appends the steps that it computes to NAME-RANK.jsonl, and saves the model that 
 Variants:
     accumulates: Each step has two micro-batches.
     skips_updates: The optimizer's step is under the `if`.
+    two_optimizers: A loop over two optimizers takes the step.
+    reads_ahead: Accelerate wraps the loader, and loads one batch ahead.
+    processes: The loader has a process.
     unequal: Each rank has four samples in a step, however many ranks there are.
     pauses: From the second epoch on, steps are slow until the file `proceed` exists.
     checkpoints: The script saves each epoch with `torch.distributed.checkpoint`, and resumes from it.
@@ -41,9 +44,14 @@ def train(kind: str, variants: list[str]) -> None:
     accumulation = 2 if "accumulates" in variants else 1
     batch_size = 4 if "unequal" in variants else SAMPLES_PER_STEP // num_ranks // accumulation
     sampler: DistributedSampler[int] = DistributedSampler(range(NUM_SAMPLES))  # type: ignore[arg-type]
-    loader = DataLoader(range(NUM_SAMPLES), batch_size, sampler=sampler)  # type: ignore[arg-type,var-annotated]
+    loader = DataLoader(range(NUM_SAMPLES), batch_size, sampler=sampler, num_workers=int("processes" in variants))
+    if "reads_ahead" in variants:
+        from accelerate.data_loader import DataLoaderShard
+
+        loader = DataLoaderShard(range(NUM_SAMPLES), batch_size=batch_size, sampler=sampler)
     model = make_model(kind)
-    optimizer = torch.optim.AdamW(model.parameters(), lr=0.01)
+    count, parameters = 2 if "two_optimizers" in variants else 1, list(model.parameters())
+    optimizer, *_ = optimizers = [torch.optim.AdamW(parameters[start::count], lr=0.01) for start in range(count)]
     settings: list[tuple[float, float]] = []
     prepare = torch.optim.AdamW._init_group
 
@@ -70,8 +78,9 @@ def train(kind: str, variants: list[str]) -> None:
                 is_paused = "pauses" in variants and epoch > 0 and not Path("proceed").exists()
                 time.sleep(1.0 if is_paused else STEP_S)
             if ends_step and (is_own or "skips_updates" not in variants):
-                optimizer.step()
-                optimizer.zero_grad()
+                for each in optimizers:
+                    each.step()
+                    each.zero_grad()
             if is_own:
                 with open(f"{name}-{RANK}.jsonl", "a") as file:
                     print(json.dumps([epoch, samples.tolist()]), file=file)

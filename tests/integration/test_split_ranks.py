@@ -54,7 +54,8 @@ def count_repeated_samples(directory: Path) -> int:
     [
         pytest.param([("fsdp", 2), ("plain", 1, "accumulates")], marks=pytest.mark.ci),
         [("fsdp", 3, "accumulates", "skips_updates"), ("ddp", 2, "skips_updates")],
-        [("ddp", 2, "accumulates"), ("hsdp", 4)],
+        [("ddp", 2, "accumulates", "two_optimizers"), ("hsdp", 4, "two_optimizers")],
+        [("fsdp", 2, "reads_ahead"), ("ddp", 2, "reads_ahead")],
     ],
     ids=str,
 )
@@ -97,7 +98,7 @@ def test_ranks_whose_loop_hides_its_last_step_need_the_number_of_steps(
     options: list[str], processes: Processes, tmp_path: Path
 ) -> None:
     source = Path(SCRIPT).read_text().replace("12, 20, 4", "12, 20, 2")
-    (tmp_path / "script.py").write_text(source.replace("range(first_epoch, NUM_EPOCHS)", "iter(range(NUM_EPOCHS))"))
+    (tmp_path / "script.py").write_text(source.replace("enumerate(loader)", "enumerate(iter(loader))"))
     server = processes.server("--min-workers", "2", *options)
     [main] = start_ranks(processes, server, tmp_path, "ddp", 2, script="script.py")[:1]
     wait_until(lambda: status_of(server.address).main_worker, "the main worker joins", WAIT_S)
@@ -119,7 +120,7 @@ def test_sites_whose_samplers_have_the_default_seed_are_told_to_change_it(proces
 
 @pytest.mark.parametrize(
     ("number", "later_ranks", "variants"),
-    [(signal.SIGINT, 2, []), (signal.SIGTERM, 3, []), (signal.SIGINT, 2, ["checkpoints"])],
+    [(signal.SIGINT, 2, ["processes"]), (signal.SIGTERM, 3, ["processes"]), (signal.SIGINT, 2, ["checkpoints"])],
     ids=["Ctrl+C", "another number of ranks", "own checkpoint"],
 )
 def test_stopped_launch_continues_without_losing_a_step(
@@ -187,6 +188,7 @@ def test_example_trainer_ends_with_one_model_under_torchrun_and_accelerate(
         assert int(re.findall(r"computed (\d+) of the script's 200", site.err)[0]) in range(20, 181)
     assert float(re.findall(r"'eval_loss': '?([\d.]+)", sites[0].out)[-1]) < 0.5  # It begins at 5.5.
     assert "eval_loss" not in sites[1].out
+    assert "is an estimate" not in sites[0].err
 
     saved = load_file(tmp_path / "main/.loscar/run-1/model.safetensors")
     torch.testing.assert_close(load_file(tmp_path / "main/output/model.safetensors"), saved, rtol=0, atol=0)

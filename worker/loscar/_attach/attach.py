@@ -204,7 +204,7 @@ class AttachContext:
         with suppress(Exception, KeyboardInterrupt):  # The device may have failed, and the user may not want to wait.
             self.global_model_scope.close()
             storages = worker.flat_model.storages
-            if not all(values.sum(dtype=torch.float32).isfinite() for values in storages):
+            if not all(worker.gather(all(values.sum(dtype=torch.float32).isfinite() for values in storages))):
                 return
 
             if self.loop is not None and self.loop.splitter is not None:

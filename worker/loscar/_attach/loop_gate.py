@@ -20,7 +20,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.utils.weak import WeakTensorKeyDictionary
 
-from loscar._attach.life_cycle import LifeCycle
+from loscar._attach.life_cycle import LifeCycle, Phase
 from loscar._attach.loading.batch_loading import BatchLoading
 from loscar._attach.loops.asking_loop import AskingLoop
 from loscar._attach.loops.interception import call_site, module_depth
@@ -231,6 +231,8 @@ class LoopGate:
         self.history.num_questions += 1
         self.before_question()
         self._early_pass.close()
+        if self._worker and self._worker.ranks and self.history.life.phase is Phase.ENDED:
+            log.warning("the run has ended, and this machine trains on alone; if it has ended too early, give --steps")
         if self.loop is None:
             self._early_pass.enter_context(self._early_random_numbers)
         return (
@@ -430,7 +432,8 @@ class LoopGate:
         if self.adapter is not None and not self._is_in_step and self._is_own(optimizer):
             self._finished.append(ref(optimizer))
             self.adapter.loop.wait_if_audited()
-            self.adapter.after_step()
+            if not (self._worker and self._worker.ranks and self.is_updating):  # Ranks may end the run there.
+                self.adapter.after_step()
 
 
 def should_compute(batch: object = None) -> bool:

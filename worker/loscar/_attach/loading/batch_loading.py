@@ -407,6 +407,7 @@ class BatchLoading:
                 )
                 if length := epoch.length or epoch.count_batches(iterator):
                     history.loader_position = iterator._num_yielded - 1, length
+                    history.loader_first_pass = epoch.first_pass
         return batch
 
     def _take_batch(

@@ -29,6 +29,7 @@ from loscar._attach.loops.script_history import ScriptHistory
 from loscar._attach.loops.step_position import StepPosition
 from loscar._attach.splitting.rank_splitting import Splitter
 from loscar._attach.splitting.script_settings import scheduled_steps
+from loscar._sync.worker import Worker
 from loscar._torch.frames import iter_frames
 from loscar._torch.patches import Patches
 from loscar._torch.private_api import NormBase
@@ -58,10 +59,11 @@ class EndDetector:
         loops: TrainingLoops,
         history: ScriptHistory,
         on_end: Callable[[], None],
-        *,
-        has_ranks: bool,
+        worker: Worker,
     ) -> None:
-        self._has_ranks = has_ranks
+        self._worker = worker
+        self._has_ranks = worker.ranks is not None
+        self._is_last_pass = False
         self.loops = loops
         self.is_between_passes = False
         self.is_own_use: Callable[[], bool] = lambda: False
@@ -131,20 +133,23 @@ class EndDetector:
     def on_pass(self) -> None:
         """Record that the loop goes on, possibly beyond the length that the user has given."""
         self.is_between_passes = False
+        if self._has_ranks and self._splitter.is_active:
+            self._is_last_pass = self._worker.call("a pass", self._find_if_last_pass)
         settings = self._splitter.settings
         if 0 < settings.total_steps <= self._position.step and self._splitter.is_active:
             log.info("the script takes more than %d steps, so the run continues until it ends", settings.total_steps)
             self._splitter.settings = replace(settings, total_steps=0)
 
+    def _find_if_last_pass(self) -> bool:
+        position = self._history.loader_position
+        if position is not None:  # A script may load ahead of its passes, as Accelerate does.
+            position = min(position[0], self._position.total_passes - self._history.loader_first_pass), position[1]
+        return self._splitter.expected_steps is None and self.loops.is_last_iteration(position)
+
     def after_step(self) -> None:
         """End the run after the last step if no later use of the model can do so, as in an interactive session."""
-        if not (self._has_ranks or self._splitter.expected_steps) or not self._splitter.is_active:
-            return
-        if self._splitter.expected_steps is None:
-            is_last = self.loops.is_last_step(self._history.loader_position)
-        else:
-            is_last = self._position.step == self._splitter.expected_steps
-        if is_last and (self._has_ranks or not self.loops.has_source):
+        is_last = self._is_last_pass or self._position.step == self._splitter.expected_steps
+        if is_last and self._splitter.is_active and (self._has_ranks or not self.loops.has_source):
             self._on_end()
 
     def estimate_total_steps(self, num_steps: int, schedulers: Sequence[LRScheduler]) -> int | None:

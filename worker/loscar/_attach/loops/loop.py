@@ -144,9 +144,7 @@ class Loop:
 
         self._restart = RestartState(self._worker, splitter, self.position, self._optimizer)
         self._restart.watch(self._patches)
-        self.end_detector = EndDetector(
-            splitter, self.position, loops, history, self.finish, has_ranks=self._worker.ranks is not None
-        )
+        self.end_detector = EndDetector(splitter, self.position, loops, history, self.finish, self._worker)
         self.end_detector.watch(self._patches)
         return splitter
 

@@ -21,7 +21,7 @@ import sysconfig
 from collections import ChainMap
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from itertools import takewhile
+from itertools import dropwhile, takewhile
 from pathlib import Path
 from types import CodeType, FrameType
 from typing import Any
@@ -168,6 +168,16 @@ class _TrainingLoop:
             return None if values is None else (values.index(_read_locals(frame)[self.node.target.id]), len(values))
         return None
 
+    def reads_loader(self, frame: FrameType) -> bool:
+        """Return whether the loop has one iteration for each batch of one `DataLoader`."""
+        source = self._bounds
+        while isinstance(source, ast.Call) and source.args and _callee_name(source) in ("enumerate", "tqdm"):
+            source = source.args[0]
+        with suppress(Exception):
+            value = _read_value(source, ChainMap(_read_locals(frame), frame.f_globals))
+            return isinstance(getattr(value, "iterable", value), torch.utils.data.DataLoader)  # Also in a progress bar.
+        return False
+
     def is_last_iteration(self, frame: FrameType) -> bool:
         position = self.position(frame)
         return position is not None and position[0] + 1 == position[1]
@@ -266,15 +276,18 @@ class TrainingLoops:
             fraction = (position[0] + fraction) / position[1]
         return fraction if loops else None
 
-    def is_last_step(self, loader_position: tuple[int, int] | None) -> bool:
+    def is_last_iteration(self, loader_position: tuple[int, int] | None) -> bool:
         """Return whether the loops around the caller are in their last iterations, and no other training follows."""
-        if self._is_source_outdated or self.completed_fraction(loader_position) != 1:
+        loops = self._running_loops()
+        if self._is_source_outdated or not loops:
             return False
-        for frame in self._training_frames():
+        innermost, inner_frame = loops[0]
+        if self.completed_fraction(loader_position if innermost.reads_loader(inner_frame) else None) != 1:
+            return False
+        for frame in dropwhile(lambda frame: frame is not inner_frame, self._training_frames()):
             loop_ends = (loop.node.end_lineno for loop in self._enclosing_loops(frame))
-            if self._last_lines.get(frame.f_code, 0) > max(
-                loop_ends, default=_end_of_call(frame.f_code, frame.f_lineno)
-            ):
+            end = max(loop_ends, default=_end_of_call(frame.f_code, frame.f_lineno))
+            if self._last_lines.get(frame.f_code, 0) > end:
                 return False
         return True
 

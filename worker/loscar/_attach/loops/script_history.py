@@ -32,6 +32,7 @@ class ScriptHistory:
         loaded_samples: The samples of that batch, or None if they are unknown.
         is_interrupted: Whether a signal has asked the script to stop, so that the end of its loop is not the run's.
         loader_position: The index of a `DataLoader`'s latest batch and its number of batches, or None if unknown.
+        loader_first_pass: Number of passes before that loader's current epoch.
         find_datasets: Returns the map-style datasets from which the calling thread is taking batches.
         on_training_end: Called when a plain loop has ended, and the script is about to use its model.
     """
@@ -50,5 +51,6 @@ class ScriptHistory:
     loaded_samples: SampleSelection | None = None
     is_interrupted: bool = False
     loader_position: tuple[int, int] | None = None
+    loader_first_pass: int = 0
     find_datasets: Callable[[], list[DatasetReader]] = list
     on_training_end: Callable[[], None] = lambda: None

@@ -31,6 +31,7 @@ import torch
 
 from loscar._attach.attach import AttachContext, RunFinishedExit, attached_blocks
 from loscar._attach.life_cycle import Phase
+from loscar._attach.loops.interception import is_called_from
 from loscar._attach.main_worker import is_main_worker, record_role, share_role
 from loscar._attach.model_discovery import hide_existing_objects
 from loscar._attach.process.final_model import FinalModelWriter
@@ -47,7 +48,7 @@ from loscar_core.errors import ConfigError, LoscarError, SessionFailedError
 from loscar_core.protocol.messages import LeaveReason
 from loscar_core.system.critical_section import is_in_critical_section
 from loscar_core.system.log_handler import JsonFormatter, TqdmLogHandler
-from loscar_core.system.processes import terminate_when_unlocked
+from loscar_core.system.processes import call_in_forked_children, terminate_when_unlocked
 from loscar_core.system.script_report import (
     ATTACH_ENV_VAR,
     FIRST_EXITED_FILE,
@@ -98,6 +99,8 @@ class ScriptProcess:
         self._rank_timer.daemon = True
         self._rank_patches = Patches()
         self._json_formatter = self._configure_log()
+        if "LOCAL_RANK" in os.environ:
+            call_in_forked_children(_shield_loader_process)
         hide_existing_objects()
         watch_weight_files(Patches())
         self._wait_for_server()
@@ -332,6 +335,12 @@ class ExitWatcher:
             if frame.f_globals.get("__name__") == "multiprocessing.process" and frame.f_locals.get("exitcode"):
                 return SystemExit(frame.f_locals["exitcode"])
         return self._uncaught or getattr(sys, "last_value", None)
+
+
+def _shield_loader_process() -> None:
+    """Take a loader's process out of the group that torchrun signals, because its rank needs further batches."""
+    if is_called_from(torch.utils.data.dataloader.__name__) and sys.platform != "win32":  # noqa: TID251
+        os.setpgrp()
 
 
 def _exit_if_finished(session: Session) -> None:

@@ -148,8 +148,10 @@ class TransformersLoop(_TrainerLoop):
         super().__init__(trainer, worker, optimizer, patches, history)
         names = "lr_scheduler_type", "warmup_steps", "max_grad_norm", "data_seed"
         settings: dict[str, object] = {f"the trainer's {name}": getattr(trainer.args, name, None) for name in names}
-        samples_per_step = trainer.args.train_batch_size * self._per_step * worker.num_ranks
-        self._start(int(trainer.state.max_steps), settings, samples_per_step)
+        self._batch_size = trainer.args.train_batch_size // (
+            worker.num_ranks if trainer.accelerator.split_batches else 1
+        )
+        self._start(int(trainer.state.max_steps), settings, self._batch_size * self._per_step * worker.num_ranks)
         self._has_buffer = hasattr(trainer, "_buffered_inputs")  # TRL generates several micro-batches at once.
         if self._has_buffer and self.loop.splitter is not None:
             self._assign_whole_generations(self.loop.splitter)
@@ -200,7 +202,7 @@ class TransformersLoop(_TrainerLoop):
     def _training_step(
         self, training_step: Callable[..., Tensor], model: Any, inputs: Any, num_items_in_batch: Any = None
     ) -> Tensor:
-        self._begin_pass(inputs, self._trainer.args.train_batch_size)
+        self._begin_pass(inputs, self._batch_size)
         if not self._position.weight:
             self.loop.is_skipping = True
             if self._has_buffer:  # If this worker takes over within a generation, TRL repeats it, as after resuming.
