@@ -34,7 +34,11 @@ def to_variable(name: str) -> str:
 def list_options(parser: ArgumentParser) -> dict[str, Action]:
     """Return the options of a command that a variable can set, by name."""
     actions = (action for action in parser._actions if action.option_strings)
-    return {action.dest: action for action in actions if action.dest not in ("help", "exit_with_parent", "failure_dir")}
+    return {
+        action.dest: action
+        for action in actions
+        if action.dest not in ("help", "exit_with_parent", "failure_dir", "unattended")
+    }
 
 
 def read_environment(parser: ArgumentParser, arguments: Sequence[str]) -> dict[str, Any]:

@@ -20,9 +20,7 @@ from safetensors.torch import load_file
 from ssh_hosts import PYTHON, PYTHON_310, Machine, SshHosts, make_key
 from user_project import COMMAND, write_project
 
-from loscar_cli.hosts.remote.job import STOP_TIMEOUT_S
-from loscar_cli.hosts.remote.workspace import LEASE_S
-from loscar_core.errors import WorkerFailedError
+from loscar_core.errors import ConfigError, ConnectError, WorkerFailedError
 
 WAIT_S = 400.0
 
@@ -70,6 +68,16 @@ def read_dashboard_hosts(hosts: SshHosts) -> dict[str, str]:
     return describe_hosts(json.loads(state)["hosts"])
 
 
+def read_notices(hosts: SshHosts, run_name: str = "run-1") -> str:
+    file = hosts.project / ".loscar" / run_name / "logs/hosts.log"
+    return file.read_text() if file.exists() else ""
+
+
+def speed_up(*machines: Machine) -> None:
+    for machine in machines:
+        next(machine.home.glob("**/slow")).unlink()
+
+
 def wait_for_batches(host: Machine) -> None:
     """Wait until the host's script has computed several further batches."""
 
@@ -86,7 +94,7 @@ def wait_until_idle(*machines: Machine, deadline_s: float = 20.0) -> None:
 
 @pytest.mark.ci
 def test_laptop_drives_two_hosts_of_which_one_needs_a_tunnel(hosts: SshHosts) -> None:
-    hosts.block_server(hosts.router)
+    hosts.block_server(hosts.router, server=hosts.gpu1)
     (hosts.project / ".gitignore").write_text("*.bin\nout/\n")
     (hosts.project / "archive.bin").write_bytes(bytes(12_000_000))
     with (hosts.project / "train.py").open("a") as script:
@@ -96,11 +104,14 @@ def test_laptop_drives_two_hosts_of_which_one_needs_a_tunnel(hosts: SshHosts) ->
     launch.wait_for_output("Dashboard:", WAIT_S)
     token = (hosts.project / ".loscar/join-url").read_text().strip().rpartition(".")[2]
     hosts.network.secrets += [token.encode(), b"optimizer.zero_grad()"]
-    launch.wait_for_output("box reaches the server through a tunnel", WAIT_S)
+    launch.wait_for_output("box reaches gpu1 only through this machine", WAIT_S)
     machines = hosts.laptop, hosts.gpu1, hosts.box
     commands = str([machine.list_user_processes() for machine in machines])
     assert "--name=box" in commands
     assert token not in commands
+    assert "loscar_cli server" in str(hosts.gpu1.list_user_processes())
+    assert "loscar_cli server" not in str(hosts.laptop.list_user_processes())
+    wait_until(lambda: set(read_dashboard_hosts(hosts)) == {"gpu1", "box"}, "the dashboard opens on the laptop", WAIT_S)
 
     output = output_of(launch)
     assert launch.out == "saved on gpu1\n"
@@ -108,8 +119,8 @@ def test_laptop_drives_two_hosts_of_which_one_needs_a_tunnel(hosts: SshHosts) ->
     assert "archive.bin (12.0 MB)" in output
     assert not (hosts.gpu1.workspace / "project/archive.bin").exists()
     python = "3.10" if PYTHON_310.exists() else "3"
-    assert re.search(rf"^box +CPU, \d+ cores +{python}\.\S+ +2\.\S+ +\S+ +starting$", output, re.MULTILINE)
-    assert "box: training\n" in output
+    assert re.search(rf"^box +CPU, \d+ cores +{python}\.\S+ +2\.\S+ +starting$", output, re.MULTILINE)
+    assert token not in output
     assert read_summary_hosts(hosts) == {"gpu1": "finished", "box": "finished"}
     assert sorted(re.findall(r"(\w+) +\d+% of the batches", output)) == ["box", "gpu1"]
     assert_final_model(hosts)
@@ -122,7 +133,7 @@ def test_second_launch_copies_only_changes_and_keeps_edited_results(hosts: SshHo
     arguments = f"--hosts box --main-worker box -- {COMMAND}"
     (hosts.project / ".gitignore").write_text("out/\n")
     (hosts.project / "old.yaml").touch()
-    assert "tunnel" not in output_of(hosts.launch(arguments)), "NAT allows outgoing connections"
+    output_of(hosts.launch(arguments))
 
     script = hosts.project / "train.py"
     script.write_text(script.read_text().replace("lr=0.01", "lr=0.02"))
@@ -132,8 +143,8 @@ def test_second_launch_copies_only_changes_and_keeps_edited_results(hosts: SshHo
     launch.wait_for_output("Preparing box", WAIT_S)
     (hosts.project / "out/batches").write_text("my notes")
     output = output_of(launch)
-    assert "box: copied 1 file " in output
-    assert "installing:" not in output
+    assert "box: copied 1 file " in read_notices(hosts, "run-2")
+    assert (hosts.box.workspace / "installation.log").stat().st_mtime < script.stat().st_mtime
     assert not (hosts.box.workspace / "project/old.yaml").exists()
     assert (hosts.box.workspace / "project/download").exists()
     assert_final_model(hosts, "run-2")
@@ -193,6 +204,9 @@ def test_launch_stops_if_every_host_fails_before_its_first_step(hosts: SshHosts)
     error = launch.err.splitlines()[-2]
     assert "gpu1 exited with status 1: KeyError: 'HF_TOKEN'" in error
     assert "box exited with status 24" in error
+    assert launch.err.index("Not passed, although the project reads them: HF_TOKEN") < launch.err.index(
+        "add --env HF_TOKEN"
+    )
     wait_until_idle(hosts.laptop, hosts.gpu1, hosts.box)
 
 
@@ -274,7 +288,7 @@ def test_file_that_only_a_host_wrote_survives_the_next_launches(hosts: SshHosts)
     (hosts.project / "out").rename(hosts.laptop.home / "archive")
     (hosts.project / "train.py").write_text("import time; time.sleep(1000)")
     launch = hosts.launch(f"--hosts gpu1 --no-split-work -- {COMMAND}", before=before)
-    launch.wait_for_output("gpu1: copied", WAIT_S)
+    wait_until(lambda: "gpu1: copied" in read_notices(hosts, "run-2"), "the copy is complete", WAIT_S)
     workspace = hosts.gpu1.workspace
     assert not (workspace / "project/out").exists()
     assert (workspace / "project/site").read_text() == "laptop\n"
@@ -326,19 +340,21 @@ def test_old_python_on_the_main_worker_fails_the_launch(hosts: SshHosts) -> None
     assert "gpu1: LOSCAR needs Python 3.10 or newer, but" in output_of(launch, WorkerFailedError.exit_code)
 
 
-def test_ctrl_c_pauses_all_machines_and_the_same_command_continues(hosts: SshHosts) -> None:
-    arguments, before = f"--hosts gpu1 -- {COMMAND}", "export PYTHONPATH=$(echo *.whl)"
+@pytest.mark.parametrize("options", ["--hosts gpu1", "--hosts gpu1,box --main-worker box"])
+def test_ctrl_c_pauses_all_machines_and_the_same_command_continues(options: str, hosts: SshHosts) -> None:
+    arguments, before = f"{options} -- {COMMAND}", "export PYTHONPATH=$(echo *.whl)"
     (hosts.project / "slow").touch()
     launch = hosts.launch(arguments, before=before)
     wait_for_batches(hosts.gpu1)
     launch.signal_group(signal.SIGINT)
     assert "Saved run-1" in output_of(launch, 128 + signal.SIGINT)
-    wait_until_idle(hosts.laptop, hosts.gpu1)
+    wait_until_idle(hosts.laptop, hosts.gpu1, hosts.box)
+    other = "--hosts gpu1 --main-worker gpu1 --run-name run-1"
+    assert "the checkpoint of run-1 is on" in output_of(hosts.launch(f"{other} -- {COMMAND}"), ConfigError.exit_code)
 
     launch = hosts.launch(arguments, before=before)
     wait_for_batches(hosts.gpu1)
-    for project in (hosts.project, hosts.gpu1.workspace / "project"):
-        (project / "slow").unlink()
+    speed_up(hosts.gpu1, hosts.box if "box" in options else hosts.laptop)
     assert "Resuming run-1" in output_of(launch)
     assert_final_model(hosts)
 
@@ -346,44 +362,140 @@ def test_ctrl_c_pauses_all_machines_and_the_same_command_continues(hosts: SshHos
 def test_worker_behind_a_tunnel_survives_outages_and_returns_after_a_reboot(hosts: SshHosts) -> None:
     hosts.block_server(hosts.gpu1)
     (hosts.project / "slow").touch()
-    launch = hosts.launch(f"--hosts gpu1 --main-worker gpu1 -- {COMMAND}")
+    launch = hosts.launch(f"--hosts gpu1 -- {COMMAND}", before="export PYTHONPATH=$(echo *.whl)")
     wait_for_batches(hosts.gpu1)
 
     # The host does not learn that this connection has ended, so its sshd keeps the tunnel's port.
     hosts.network.cut_off.add(hosts.gpu1.address)
     launch.wait_for_output("the SSH connection was lost", WAIT_S)
     hosts.network.cut_off.clear()
-    launch.wait_for_output("connected again", WAIT_S)
+    launch.wait_for_output("the SSH connection is open again", WAIT_S)
     wait_for_batches(hosts.gpu1)
-    assert launch.err.count("gpu1 joined run") == 1
+    assert (hosts.project / ".loscar/run-1/logs/worker-gpu1.log").read_text().count("gpu1 joined run") == 1
 
     hosts.gpu1.kill_user_processes()
-    (hosts.gpu1.workspace / "project/slow").unlink()
-    assert "starting it again" in output_of(launch)
+    launch.wait_for_output("starting it again", WAIT_S)
+    wait_for_batches(hosts.gpu1)
+    speed_up(hosts.laptop, hosts.gpu1)
+    output_of(launch)
     assert_final_model(hosts)
 
 
-def test_killed_launcher_leaves_no_process_and_the_next_one_fetches_the_files(hosts: SshHosts) -> None:
-    arguments = f"--hosts gpu1 --main-worker gpu1 -- {COMMAND}"
+def test_detached_run_ends_by_itself_while_the_laptop_is_cut_off(hosts: SshHosts) -> None:
+    """The project has a package, a configuration file, ignored data and a secret variable."""
+    files = {".gitignore": "data/\nout/\nslow\n", "data/scale": "1", "config.toml": "", "src/tagger/__init__.py": ""}
+    for name, text in {**files, "slow": ""}.items():
+        (hosts.project / name).parent.mkdir(parents=True, exist_ok=True)
+        (hosts.project / name).write_text(text)
+    start = "import src.tagger; open('config.toml'), open('data/scale'); assert os.environ['HF_TOKEN'] == 'hunter2'"
+    edit_script(hosts, start=f"{start}; print('started on', os.uname().nodename)", end="print('the end')")
+    options = "--hosts gpu1,box --main-worker gpu1 --detach --include data --include slow --env HF_TOKEN"
+    before = "export HF_TOKEN=hunter2"
+    assert "run-1 now runs on gpu1, box." in output_of(hosts.launch(f"{options} -- {COMMAND}", before=before))
+    wait_until_idle(hosts.laptop)
+    assert "hunter2" not in str([host.list_user_processes() for host in (hosts.gpu1, hosts.box)])
+
+    status = json.loads(output_of(hosts.loscar("status --json")))
+    assert sorted(member["name"] for member in status["members"]) == ["box", "gpu1"]
+    assert "started on gpu1" in output_of(hosts.loscar("logs"))
+    assert "started on box" in output_of(hosts.loscar("logs box"))
+    assert "is still going on" in output_of(hosts.launch(f"{options} -- python train.py"), ConfigError.exit_code)
+
+    hosts.network.cut_off.add(hosts.laptop.address)
+    speed_up(hosts.gpu1, hosts.box)
+    wait_until_idle(hosts.gpu1, hosts.box, deadline_s=WAIT_S)
+    assert "gpu1: ssh: connect" in output_of(hosts.loscar("status"), ConnectError.exit_code)
+    hosts.network.cut_off.clear()
+
+    assert "Repeat the launch command to fetch its files" in output_of(hosts.loscar("status"))
+    assert "the end" in output_of(hosts.loscar("logs"))
+    (hosts.project / "config.toml").write_text("# An edit must not prevent the fetching.")
+    output = output_of(hosts.launch(f"{options} -- {COMMAND}", before=before))
+    assert output.count("the end") == output.count("Finished in") == 1
+    assert_final_model(hosts)
+    assert read_summary_hosts(hosts) == {"gpu1": "finished", "box": "finished"}
+    assert "Report: .loscar/run-1/report.html" in output_of(hosts.loscar("status"))
+    assert not list(hosts.gpu1.workspace.glob("runs/run-1"))
+    assert not any(b"hunter2" in path.read_bytes() for path in hosts.project.glob(".loscar/run-1/**/*.*"))
+
+
+def test_closed_terminal_leaves_the_run_and_a_rebooted_main_host_continues_it(hosts: SshHosts) -> None:
+    arguments = f"--hosts gpu1,box --main-worker gpu1 -- {COMMAND}"
     (hosts.project / "slow").touch()
     launch = hosts.launch(arguments)
+    wait_for_batches(hosts.box)
+
+    # The attached command starts the main host again.
+    hosts.gpu1.kill_user_processes()
+    launch.wait_for_output("gpu1: its worker was stopped by an outage; starting it again", WAIT_S)
+    wait_for_batches(hosts.gpu1)
+    launch.signal_group(signal.SIGHUP)
+    output_of(launch)
+    wait_for_batches(hosts.gpu1)
+
+    # After another reboot, the next command does. It shares a connection that the user has opened.
+    hosts.gpu1.kill_user_processes()
+    assert "has stopped before its end" in output_of(hosts.loscar("status"), ConnectError.exit_code)
+    with (hosts.laptop.home / ".ssh/config").open("a") as config:
+        config.write("Host gpu1\n ControlPath ~/.ssh/shared-%h\n")
+    launch = hosts.launch(arguments, before="ssh -fNM gpu1")
+    wait_for_batches(hosts.gpu1)
+    speed_up(hosts.gpu1, hosts.box)
+    assert "Attaching to run-1" in output_of(launch)
+    assert_final_model(hosts)
+    assert (hosts.project / ".loscar/run-1/logs/worker-box.log").read_text().count("box joined run") == 1
+    assert not hosts.laptop.run_as_root("ss -Hltn4"), "the forwarded ports were closed"
+
+
+def test_killed_launcher_leaves_no_process_on_its_hosts(hosts: SshHosts) -> None:
+    (hosts.project / "slow").touch()
+    (hosts.project / "hosts.toml").write_text("[hosts.gpu1]\n[hosts.box]\nenv = {HANG = 1}")
+    edit_script(hosts, start="if os.getenv('HANG'): time.sleep(1000)")
+    before = "export PYTHONPATH=$(echo *.whl) LOSCAR_SERVER_TIMEOUT=5s"
+    launch = hosts.launch(f"--hosts hosts.toml --env LOSCAR_SERVER_TIMEOUT -- {COMMAND}", before=before)
     wait_for_batches(hosts.gpu1)
     launch.signal(signal.SIGKILL)
-    wait_until_idle(hosts.laptop, hosts.gpu1, deadline_s=LEASE_S + STOP_TIMEOUT_S + 20)
+    wait_until_idle(hosts.laptop, hosts.gpu1, hosts.box, deadline_s=WAIT_S)
     assert not (hosts.gpu1.workspace / "job/join-url.json").exists()
 
-    # This launch shares a connection that the user has opened, and could not log in by itself.
-    with (hosts.laptop.home / ".ssh/config").open("a") as config:
-        config.write("Host *\n ControlPath ~/.ssh/shared-%h\n")
-    launch = hosts.launch(arguments, before="ssh -fNM gpu1; rm ~/.ssh/id_ed25519")
-    launch.wait_for_output("gpu1: copied", WAIT_S)
-    assert (hosts.project / "out/batches").exists()
-    (hosts.gpu1.workspace / "project/slow").unlink()
-    output = output_of(launch)
-    assert "Resuming run-1" in output
-    assert "not replaced" not in output
-    assert_final_model(hosts)
-    assert len(hosts.gpu1.run_as_root("ss -Hltn4").splitlines()) == 1, "the tunnel's port was closed"
+
+@pytest.mark.parametrize("first", ["", "--hosts gpu1 --main-worker gpu1", "--hosts gpu1 --main-worker gpu1 --detach"])
+def test_failed_host_is_added_to_a_running_run_once_it_has_its_data(first: str, hosts: SshHosts) -> None:
+    (hosts.project / "slow").touch()
+    (hosts.project / ".gitignore").write_text("data\nout\n")
+    (hosts.project / "data").touch()
+    edit_script(hosts, start="if os.uname().nodename == 'box': open('data')")
+    before = "export PYTHONPATH=$(echo *.whl)"
+    launch = hosts.launch(f"{first} -- {COMMAND}", before=before)
+    launch.wait_for_output("Follow it with" if "detach" in first else "joined run", WAIT_S)
+
+    is_attaching = "detach" in first and launch.wait(WAIT_S) == 0
+    failed = hosts.launch(f"--hosts box --detach -- {COMMAND}")
+    assert "add --include data" in output_of(failed, 0 if is_attaching else WorkerFailedError.exit_code)
+    assert "box." in output_of(hosts.launch(f"--hosts box --detach --include data -- {COMMAND}"))
+    wait_for_batches(hosts.box)
+
+    output_of(hosts.loscar("stop"))
+    output = output_of(hosts.launch(f"-- {COMMAND}") if is_attaching else launch)
+    assert re.search(r"box +\d+% of the batches", output)
+    assert "failed" not in read_summary_hosts(hosts)["box"]
+    assert not re.search("(gpu1|laptop) joined run", output if is_attaching else output.partition("joined run")[2])
+    wait_until_idle(hosts.laptop, hosts.gpu1, hosts.box, deadline_s=WAIT_S)
+
+
+def test_each_host_shards_the_model_across_its_own_number_of_ranks(hosts: SshHosts) -> None:
+    shutil.copy(ROOT / "examples/fsdp.py", hosts.project)
+    tables = (f'[hosts.{name}]\nenv = {{PET_NPROC_PER_NODE = "{size}"}}\n' for name, size in (("gpu1", 2), ("box", 3)))
+    (hosts.project / "hosts.toml").write_text("".join(tables))
+    with (hosts.project / "fsdp.py").open("a") as script:
+        script.write("print('ranks:', os.environ['WORLD_SIZE'])\n")
+    options = "--hosts hosts.toml --main-worker gpu1 --min-workers 2"
+    output = output_of(hosts.launch(f"{options} -- torchrun --nnodes 1 --master-addr 127.0.0.1 fsdp.py"))
+    assert sorted(re.findall(r"(\w+) +\d+% of the batches", output)) == ["box", "gpu1"]
+    assert "ranks: 2" in output
+    assert "ranks: 3" in (hosts.project / ".loscar/run-1/logs/worker-box.log").read_text()
+    final = load_file(hosts.project / ".loscar/run-1/model.safetensors")
+    torch.testing.assert_close(torch.load(hosts.project / "model.pt"), final, rtol=0, atol=0)
 
 
 @pytest.mark.long
@@ -393,6 +505,6 @@ def test_host_without_pip_or_pytorch_gets_a_complete_environment(hosts: SshHosts
     subprocess.run(hosts.gpu1.make_command("python -m venv --without-pip bare"), check=True)
     table = '[hosts.gpu1]\npython = "~/bare/bin/python"\nenv = {PIP_FIND_LINKS = "/home/me/index"}'
     (hosts.project / "hosts.toml").write_text(table)
-    assert "installing:" in output_of(hosts.launch(f"--hosts hosts.toml --main-worker gpu1 -- {COMMAND}"))
+    output_of(hosts.launch(f"--hosts hosts.toml --main-worker gpu1 -- {COMMAND}"))
     assert list(hosts.gpu1.workspace.glob("environment/lib/*/site-packages/torch"))
     assert_final_model(hosts)

@@ -187,17 +187,19 @@ class SshHosts:
         (ssh / "known_hosts").write_text("".join(host.start_sshd(key, python) for host, python in pythons.items()))
         (ssh / "config").write_text(SSH_CONFIG)
 
-    def block_server(self, host: Machine) -> None:
-        """Let the laptop's firewall silently drop the connections that come from a machine."""
-        chain = f"type filter hook input priority filter; ip saddr {host.address} tcp sport != 22 drop;"
-        self.laptop.run_as_root(f"nft 'table ip firewall {{ chain received {{ {chain} }}; }}'")
+    def block_server(self, host: Machine, server: Machine | None = None) -> None:
+        """Let the firewall of the server's machine, by default the laptop, drop a host's connections except SSH."""
+        rule = f"ip saddr {host.address} tcp sport != 22 tcp dport != 22 drop"
+        chain = f"type filter hook input priority filter; {rule};"
+        (server or self.laptop).run_as_root(f"nft 'table ip firewall {{ chain received {{ {chain} }}; }}'")
 
     def launch(self, arguments: str, *, before: str = ":") -> Process:
         """Run `loscar launch` in the laptop's project, after the shell commands `before`."""
+        return self.loscar(f"launch {arguments}", before=before)
+
+    def loscar(self, arguments: str, *, before: str = ":") -> Process:
         self.laptop.own_home()
-        return self._processes.start(
-            *self.laptop.make_command(f"cd 'my project'; {before}; exec loscar launch {arguments}")
-        )
+        return self._processes.start(*self.laptop.make_command(f"cd 'my project'; {before}; exec loscar {arguments}"))
 
 
 @contextmanager

@@ -32,10 +32,13 @@ class Command(NamedTuple):
 COMMAND_GROUPS = {
     "training": {
         "launch": Command(
-            "start training here, and print the command for other machines",
+            "start training here, or also on SSH hosts with --hosts",
             main_options=(
                 "--hosts",
                 "--main-worker",
+                "--detach",
+                "--include",
+                "--env",
                 "--nat",
                 "--advertise",
                 "--workers",
@@ -47,6 +50,7 @@ COMMAND_GROUPS = {
             examples=(
                 "loscar launch -- python train.py --epochs 3",
                 "loscar launch --hosts gpu1,me@box -- python train.py",
+                "loscar launch --hosts gpu1,me@box --main-worker gpu1 --detach -- python train.py",
             ),
             arguments="[OPTIONS] -- COMMAND",
         ),
@@ -65,6 +69,12 @@ COMMAND_GROUPS = {
             main_options=("--watch", "--verbose", "--json"),
             examples=("loscar status loscar://... --watch",),
             arguments="[JOIN_URL] [OPTIONS]",
+        ),
+        "logs": Command(
+            "print the output of a host of this directory's run",
+            main_options=("--follow",),
+            examples=("loscar logs gpu1 --follow",),
+            arguments="[HOST] [OPTIONS]",
         ),
         "fetch": Command(
             "download the current global model",
@@ -191,7 +201,7 @@ COMMAND_GROUPS = {
 LAB_COMMANDS = frozenset({"run", "simulate", "compare", "loadtest", "evaluate", "doctor"})
 """The commands whose modules are in `loscar_lab.commands`."""
 
-UNIX_COMMANDS = frozenset({"launch", "server", "run", "loadtest", "link"})
+UNIX_COMMANDS = frozenset({"launch", "logs", "server", "run", "loadtest", "link"})
 """The commands that do not run on native Windows."""
 
 

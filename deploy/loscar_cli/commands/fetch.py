@@ -31,10 +31,10 @@ def run(args: Namespace) -> int:
     silence_grpc_log()
     import numpy as np
 
+    from loscar_cli.hosts.remote_run import reach_servers
     from loscar_core.protocol.shard import Shard, concat_shard_layouts
     from loscar_core.system import event_loops
     from loscar_proto.formats.model_file import model_file_bytes, save_model
-    from loscar_proto.rpc.address import parse_servers
     from loscar_proto.rpc.admin_client import AdminClient, FetchedModel
 
     async def fetch_shard(shard: Shard, address: str) -> tuple[RunStatus, FetchedModel]:
@@ -44,14 +44,14 @@ def run(args: Namespace) -> int:
                 raise RunMismatchError(f"{address} is shard {actual} of its run, not {shard}")
             return status, await client.fetch_model()
 
-    async def fetch_shards() -> list[tuple[RunStatus, FetchedModel]]:
-        return [await fetch_shard(Shard(i, len(shards)), address) for i, address in enumerate(shards)]
+    async def fetch_shards() -> tuple[list[str], list[tuple[RunStatus, FetchedModel]]]:
+        async with reach_servers(args.server) as shards:
+            return shards, [await fetch_shard(Shard(i, len(shards)), address) for i, address in enumerate(shards)]
 
     security = options.read_client_security(args)
-    shards = parse_servers(args.server)
     output = args.output
     check_writable("--output", output)
-    fetched = event_loops.run(fetch_shards())
+    shards, fetched = event_loops.run(fetch_shards())
     status, first = fetched[0]
     for (other, _), address in zip(fetched, shards, strict=True):
         if other.run_id != status.run_id:

@@ -8,6 +8,7 @@ from argparse import ArgumentParser, Namespace
 from pathlib import Path
 
 from loscar_cli import options
+from loscar_cli.hosts.remote_run import find_remote_run
 from loscar_cli.strict_json import print_json
 from loscar_cli.tls.clock_check import detect_wrong_clock
 from loscar_cli.tls.join_urls import default_state_dir, format_join_help, load_join_url_issuer
@@ -46,6 +47,12 @@ def run(args: Namespace) -> int:
 
     # The server keeps its key on disk, so join URLs are issued and revoked without a connection to it.
     directory = args.directory or (LAUNCH_DIR if LAUNCH_DIR.is_dir() else default_state_dir(DEFAULT_PORT))
+    if (remote := find_remote_run(directory)) is not None:
+        raise ConfigError(
+            f"the server of {remote.run_dir.name} and its key are on {remote.record.main_host}"
+        ).with_hint(
+            f"add a host with `loscar launch --hosts`; while you are attached, {directory}/join-url has a join URL"
+        )
     _wait_for_server(directory)
     issuer = load_join_url_issuer(directory)
 

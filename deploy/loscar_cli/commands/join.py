@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
+import math
+import signal
 from argparse import SUPPRESS, ArgumentParser, Namespace
 from pathlib import Path
 from typing import Any
@@ -13,6 +16,7 @@ from loscar_cli.interrupts import exit_on_interrupt
 from loscar_cli.worker_options import TASK_SCRIPT, TaskOptions, WorkerOptions, parse_metadata
 from loscar_core.errors import ConfigError, LoscarError
 from loscar_core.options import DEFAULT_SERVER
+from loscar_core.server.status import RunStatus
 
 SESSION_OPTIONS = ("slot", "local_steps", "sync_interval", "overlap_steps", "metadata")
 NETWORK_OPTIONS = ("connect_timeout", "server_timeout", "max_bandwidth")
@@ -20,6 +24,8 @@ NETWORK_OPTIONS = ("connect_timeout", "server_timeout", "max_bandwidth")
 
 SHARED_VARIABLES = frozenset({"data_dir", "seed", "output"})
 """Options of tasks whose variables the library or the server reads too, so they may be set beside a command."""
+
+EXIT_GRACE_S = 30.0
 
 
 def add_arguments(parser: ArgumentParser) -> None:
@@ -32,6 +38,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("--exit-on-finish", action="store_true", help=text)
     # A script may exit with any status, so a supervising process learns of LOSCAR's errors through this directory.
     parser.add_argument("--failure-dir", type=Path, help=SUPPRESS)
+    parser.add_argument("--unattended", action="store_true", help=SUPPRESS)  # Nobody would stop a script that hangs.
     options.add_log_format_option(parser)
     group = parser.add_argument_group(f"arguments of `python -m {TASK_SCRIPT}`, which --task runs as COMMAND")
     options.add_dataclass_options(group, TaskOptions)
@@ -72,6 +79,13 @@ def _read_network_options(args: Namespace) -> dict[str, Any]:
     if args.insecure:
         network["insecure"] = True
     return network
+
+
+def _find_max_silence_s(status: RunStatus, server_timeout_s: float) -> float:
+    """Return how long an unattended script may outlive its server. Without split work, its own results matter."""
+    if status.phase != "finished":
+        return server_timeout_s + EXIT_GRACE_S
+    return EXIT_GRACE_S if status.config["split_work"] else math.inf
 
 
 def run(args: Namespace) -> int:
@@ -127,7 +141,11 @@ def run(args: Namespace) -> int:
             monitor.traffic_log = TrafficLog(len(shards))
             config = monitor.status.config
             with workers.started(int(config["seed"]) if config["split_work"] else None, monitor):
-                return await workers.train(monitor)
+                training = asyncio.create_task(workers.train(monitor))
+                while args.unattended and not (await asyncio.wait([training], timeout=1.0))[0]:
+                    if monitor.silence_s > _find_max_silence_s(monitor.status, worker.server_timeout_s):
+                        workers.stop(signal.SIGTERM)
+                return await training
 
     try:
         return event_loops.run(train())

@@ -1,13 +1,13 @@
-"""`loscar launch`: starts or resumes a run, with its server and its first workers on this machine."""
+"""`loscar launch`: starts or resumes a run, whose server and first workers are here or on a main host."""
 
 from __future__ import annotations
 
 import os
 import shlex
+import shutil
 import socket
 import time
-from argparse import ArgumentParser, Namespace
-from collections.abc import Callable
+from argparse import SUPPRESS, ArgumentParser, Namespace
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -15,10 +15,19 @@ from typing import TYPE_CHECKING, Any
 from loscar_cli import options
 from loscar_cli.commands import silence_grpc_log
 from loscar_cli.extras import require_torch
+from loscar_cli.hosts.fleet_record import FleetRecord, has_checkpoint
+from loscar_cli.hosts.remote.workspace import ADDRESSES_FILE, write_json
+from loscar_cli.hosts.remote_run import find_remote_run
 from loscar_cli.launch.local_server import LocalServer, find_free_port, make_launch_settings
-from loscar_cli.launch.run_history import Invocation, RunHistory, SelectedRun, advise_restart
+from loscar_cli.launch.run_history import (
+    Invocation,
+    RunHistory,
+    SelectedRun,
+    advise_restart,
+    is_served_elsewhere,
+)
 from loscar_cli.log_format import announce
-from loscar_cli.run_dir.reader import HOSTS_FILE
+from loscar_cli.run_dir.reader import HOSTS_DIR
 from loscar_cli.run_dir.writer import DISPLACED_PREFIX, RunDirectory
 from loscar_cli.worker_options import WorkerOptions
 from loscar_core.errors import ConfigError, IncompleteRunError, LoscarError, PortInUseError
@@ -27,18 +36,18 @@ from loscar_core.protocol.config import RunConfig
 from loscar_core.redaction import PLACEHOLDER, redact_command
 from loscar_core.server.config import ServerLimits
 from loscar_core.system import event_loops
-from loscar_core.system.script_report import SCRIPT_PENDING_FILE, STATE_DIR_ENV_VAR
+from loscar_core.system.script_report import SCRIPT_PENDING_FILE, STATE_DIR_ENV_VAR, FailureRecord
 from loscar_proto.rpc.address import (
     LAUNCH_DIR,
     check_port_free,
     format_address,
-    local_host,
     parse_address,
 )
 from loscar_proto.rpc.join_url import JoinUrlIssuer
 from loscar_server.config import ServerOptions, StreamLimits
 
 if TYPE_CHECKING:
+    from loscar_cli.hosts.fleet import FleetWorkers
     from loscar_cli.hosts.plan import FleetPlan
     from loscar_core.server.status import RunStatus
 
@@ -64,6 +73,11 @@ _OWN_OPTIONS = frozenset(
         "handler",
         "hosts",
         "main_worker",
+        "detach",
+        "include",
+        "env",
+        "unattended",
+        "failure_dir",
     }
 )
 """All other options are passed to the server."""
@@ -72,10 +86,19 @@ _OWN_OPTIONS = frozenset(
 def add_arguments(parser: ArgumentParser) -> None:
     text = "let each machine train on its own data at its own pace, instead of splitting the script's batches"
     parser.add_argument("--no-split-work", action="store_true", help=text)
-    text = "also train on these SSH hosts, or on those in this file"
+    text = "also train on these SSH hosts, or on those in this file; adds them if the run is going on"
     parser.add_argument("--hosts", metavar="HOST,…|FILE.toml", help=text)
-    text = "let this host evaluate and save, and do not train here"
+    text = "run the server on this host, let it evaluate and save, and only watch here"
     parser.add_argument("--main-worker", metavar="HOST", help=text)
+    text = "return once the hosts train; the same command attaches again, or fetches the files"
+    parser.add_argument("--detach", action="store_true", help=text)
+    text = "copy this file or directory to the hosts although Git ignores it; may be repeated"
+    parser.add_argument("--include", metavar="PATH", action="append", help=text)
+    text = "give the hosts this variable of your terminal; may be repeated"
+    parser.add_argument("--env", metavar="NAME", action="append", help=text)
+    # A main host runs this command for another machine, which learns of its addresses and errors through files.
+    parser.add_argument("--unattended", action="store_true", help=SUPPRESS)
+    parser.add_argument("--failure-dir", type=Path, help=SUPPRESS)
     options.add_training_command(parser)
     options.add_dataclass_options(parser, WorkerOptions, "name", "link")
     options.add_extra_buffers_option(parser)
@@ -99,83 +122,129 @@ def add_arguments(parser: ArgumentParser) -> None:
     options.add_dataclass_options(parser.add_argument_group("limits"), ServerLimits, "divergence_factor")
 
 
-def run(args: Namespace) -> int:
-    trains_here = args.main_worker is None
-    if trains_here or not args.command:
+def _check_options(args: Namespace) -> None:
+    """Reject bad values before any file is created."""
+    if not args.command:
         options.check_training_command(args.command)
-    if args.hosts is None and not trains_here:
-        raise ConfigError("--main-worker needs --hosts, and must name one of them")
-    if args.link and not trains_here:
-        raise ConfigError("--link applies to this machine's workers, but with --main-worker it has none")
     if args.no_split_work and args.steps is not None:
         raise ConfigError("--steps cannot be combined with --no-split-work: use --max-steps")
     if not args.no_split_work and args.max_steps is not None:
         raise ConfigError("--max-steps needs --no-split-work: otherwise the script decides how many steps it takes")
-    for cls in (ServerOptions, ServerLimits, StreamLimits):  # Reject bad values before creating any files.
+    for cls in (ServerOptions, ServerLimits, StreamLimits):
         options.read_dataclass_options(cls, args)
-    args.link = options.read_dataclass_options(WorkerOptions, args, "link")["link"]
     if options.read_run_config(args).drift_correction and not args.no_split_work:
         raise ConfigError("--drift-correction needs --no-split-work: otherwise all machines read the same data")
 
-    main_worker = options.reject_empty("--name", args.name) or socket.gethostname().partition(".")[0]
-    plan = None
-    if args.hosts is not None:
-        from loscar_cli.hosts.plan import FleetPlan
 
-        plan = FleetPlan(args, main_worker)
-        main_worker = plan.main_host or main_worker
-
-    if trains_here:
-        require_torch()
+def run(args: Namespace) -> int:
+    _check_options(args)
+    args.link = options.read_dataclass_options(WorkerOptions, args, "link")["link"]
     silence_grpc_log()
     os.environ.pop("LOSCAR_TOKEN", None)  # The join URL has its own token.
+    local_name = options.reject_empty("--name", args.name) or socket.gethostname().partition(".")[0]
+    run_options = {**options.explicit_options(RunConfig, args), "no_split_work": args.no_split_work}
+    run_options |= {"init_from": args.init_from or False, "main_worker": args.main_worker or False}
+    invocation = Invocation.describe(args.command, run_options)
+
+    # A run may be going on already, under another command or on its main host. A new name abandons the latter.
+    remote = find_remote_run(args.output)
+    is_served = is_served_elsewhere(args.output)
+    if (is_served and args.hosts) or (remote and not is_served and args.run_name in (None, remote.run_dir.name)):
+        return _attach(args, local_name, invocation, is_only_adding=is_served)
+    plan = _plan_hosts(args, local_name)
 
     # Resume the unfinished run of the same command, or begin a new one.
     history = RunHistory(args.output)
-    run_options = {**options.explicit_options(RunConfig, args), "no_split_work": args.no_split_work}
-    run_options["init_from"] = args.init_from or False
-    invocation = Invocation.describe(args.command, run_options)
     selected = history.claim(history.select(invocation, args.run_name))
-    settings = _make_server_settings(args, selected.name, main_worker, history)
+    run_dir = args.output / selected.name
+    main_host = None if plan is None else plan.main_host
+    _check_server_location(run_dir, main_host)
+    if plan is not None and main_host:
+        launch = partial(_watch, args, selected, plan, _choose_ports(args, history, host="127.0.0.1"))
+    else:
+        launch = partial(_launch, args, selected, _make_server_settings(args, run_dir, local_name, history), plan)
     history.record(selected.name, invocation)
+    shutil.rmtree(run_dir / HOSTS_DIR, ignore_errors=True)  # The status must not show the hosts of an earlier launch.
 
     # A new run that ends before it has produced anything is removed, so that mistakes leave no empty runs.
-    run_dir = args.output / selected.name
     may_discard = selected.is_new
     try:
-        return event_loops.run(_launch(args, selected, settings, plan))
+        return event_loops.run(launch())
     except LoscarError as error:
         may_discard &= isinstance(error, ConfigError)  # After other errors, the user needs the server's log.
         raise
     finally:
-        has_model = _has_checkpoint(run_dir) or RunDirectory.is_complete(run_dir)
+        has_model = has_checkpoint(run_dir) or RunDirectory.is_complete(run_dir) or find_remote_run(args.output)
         may_discard &= not any(run_dir.glob(f"{DISPLACED_PREFIX}-*"))  # These are the user's files.
         if may_discard and not has_model and not any(log.stat().st_size for log in run_dir.glob("logs/worker-*")):
             history.discard(selected.name)
 
 
-def _make_server_settings(args: Namespace, run_name: str, main_worker: str, history: RunHistory) -> dict[str, Any]:
-    given = {
+def _plan_hosts(args: Namespace, local_name: str) -> FleetPlan | None:
+    """Return the hosts of a launch that starts a server. Raises ConfigError if this machine cannot play its part."""
+    given = [option for option in ("main_worker", "include", "env") if getattr(args, option)]
+    if given and args.hosts is None:
+        raise ConfigError(f"{options.to_flag(given[0])} needs --hosts")
+    if args.main_worker is None:
+        if args.detach:
+            raise ConfigError("--detach needs --main-worker, because otherwise this command trains and has the server")
+        options.check_training_command(args.command)
+        require_torch()
+    if args.hosts is None:
+        return None
+    from loscar_cli.hosts.plan import FleetPlan
+
+    return FleetPlan(args, local_name)
+
+
+def _check_server_location(run_dir: Path, main_host: str | None) -> None:
+    record = FleetRecord.read(run_dir)
+    earlier = record and record.main_host
+    if has_checkpoint(run_dir) and earlier != main_host:
+        raise ConfigError(f"the checkpoint of {run_dir.name} is on {earlier or 'this machine'}").with_hint(
+            f"{f'pass --main-worker {earlier}' if earlier else 'omit --main-worker'}, or choose another --run-name"
+        )
+
+
+def _attach(args: Namespace, local_name: str, invocation: Invocation, *, is_only_adding: bool) -> int:
+    """Follow a run that is going on, and give it the hosts that it lacks."""
+    from loscar_cli.hosts.plan import FleetPlan
+
+    history = RunHistory(args.output)
+    selected = history.select_running(invocation, args.run_name)
+    plan = FleetPlan(args, local_name, FleetRecord.read(args.output / selected.name))
+    ports = (0, "") if is_only_adding else _choose_ports(args, history, host="127.0.0.1")
+    return event_loops.run(_watch(args, selected, plan, ports))
+
+
+def _choose_ports(args: Namespace, history: RunHistory, host: str, port: int = 0) -> tuple[int, str]:
+    """Return the server's port, which is the given one unless that is 0, and the dashboard's address."""
+    # Other machines may still have the previous join URL, so the directory's earlier port is preferred.
+    preferred_port = 0 if args.listen else parse_address(DEFAULT_SERVER, "server")[1]
+    history.port = port or history.port or find_free_port(host, preferred_port)
+    dashboard_host, dashboard_port = parse_address(args.dashboard or "127.0.0.1:0", "--dashboard")
+    dashboard_port = dashboard_port or find_free_port(dashboard_host, 0 if args.dashboard else DASHBOARD_PORT)
+    return history.port, format_address(dashboard_host, dashboard_port)
+
+
+def _list_server_options(args: Namespace) -> dict[str, Any]:
+    return {
         name: value
         for name, value in vars(args).items()
         if name not in _OWN_OPTIONS and value is not None and not isinstance(value, options.DefaultOptionValue)
     }
 
-    # Other machines may still have the previous join URL, so the directory's earlier port is preferred.
-    host, port = parse_address(args.listen or "0.0.0.0:0", "--listen")
-    preferred_port = 0 if args.listen else parse_address(DEFAULT_SERVER, "server")[1]
-    history.port = port or history.port or find_free_port(host, preferred_port)
-    if not port:
-        _wait_for_port(host, history.port)
-    dashboard_host, dashboard_port = parse_address(args.dashboard or "127.0.0.1:0", "--dashboard")
-    dashboard_port = dashboard_port or find_free_port(dashboard_host, 0 if args.dashboard else DASHBOARD_PORT)
 
-    run_dir = args.output.absolute() / run_name
+def _make_server_settings(args: Namespace, run_dir: Path, main_worker: str, history: RunHistory) -> dict[str, Any]:
+    host, given_port = parse_address(args.listen or "0.0.0.0:0", "--listen")
+    port, dashboard = _choose_ports(args, history, host, given_port)
+    if not given_port:
+        _wait_for_port(host, port)
     return {
-        **make_launch_settings(host, run_dir, main_worker, split_work=not args.no_split_work),
-        **given,
-        "listen": format_address(host, history.port),
-        "dashboard": format_address(dashboard_host, dashboard_port),
+        **make_launch_settings(host, run_dir.absolute(), main_worker, split_work=not args.no_split_work),
+        **_list_server_options(args),
+        "listen": format_address(host, port),
+        "dashboard": dashboard,
         "log_level": "debug" if args.log_level == "debug" else "info",
     }
 
@@ -193,8 +262,27 @@ def _wait_for_port(host: str, port: int) -> None:
         time.sleep(POLL_INTERVAL_S)
 
 
-def _has_checkpoint(run_dir: Path) -> bool:
-    return any(run_dir.glob("checkpoints/state-*"))
+async def _watch(args: Namespace, selected: SelectedRun, plan: FleetPlan, ports: tuple[int, str]) -> int:
+    """Follow hosts whose server belongs to another command, and return the exit status of this one."""
+    from loscar_cli.hosts.run_watcher import RunWatcher
+    from loscar_cli.run_dir.report import add_final_host_states
+
+    run_dir, (port, dashboard) = args.output / selected.name, ports
+    # The other options concern this machine, or each host gets its own.
+    server_options = _list_server_options(args) | dict.fromkeys(("dashboard", "run_name", "log_level"), False)
+    server_arguments = options.to_arguments(server_options | {"no_split_work": args.no_split_work})
+    fleet = plan.make_fleet(selected, server_arguments, port=port, dashboard=dashboard)
+    if dashboard:
+        fleet.launch.remove_server_addresses()
+        action = "Attaching to" if selected.is_running else "Starting" if selected.is_new else "Resuming"
+        announce(*filter(None, [selected.note]), f"{action} {selected.name} on {plan.main_host}.")
+
+    status = await RunWatcher(fleet, detaches=args.detach).watch(shows_table=not (selected.is_running and dashboard))
+    if status is not None and fleet.final_status is not None:
+        add_final_host_states(run_dir)
+        failure = next(host.failure for host in fleet.hosts if host.is_main)
+        _announce_end(args, fleet.final_status, status, run_dir, failure)
+    return status or 0
 
 
 async def _launch(args: Namespace, selected: SelectedRun, settings: dict[str, Any], plan: FleetPlan | None) -> int:
@@ -216,27 +304,29 @@ async def _launch(args: Namespace, selected: SelectedRun, settings: dict[str, An
         environment={"LOSCAR_JOIN": local_url, STATE_DIR_ENV_VAR: str(run_dir.absolute())},
         join={"extra_buffers": args.extra_buffers or []},
         link=args.link,
+        failure_dir=args.failure_dir,
     )
-    fleet = None
-    (run_dir / HOSTS_FILE).unlink(missing_ok=True)  # The status must not show the hosts of an earlier launch.
+    local = ScriptWorkers(script)
+    workers: ScriptWorkers | FleetWorkers = local
     if plan is not None:
-        host, port = parse_address(settings["listen"], "--listen")
-        local = None if plan.main_host else ScriptWorkers(script)
-        address = format_address(local_host(host), port)
-        fleet = plan.make_fleet(run_dir, address, local, is_untrained=not _has_checkpoint(run_dir))
-    workers = fleet or ScriptWorkers(script)
-    advise = partial(advise_restart, run_dir, is_named=args.run_name is not None)
-    seed = None if args.no_split_work else options.read_dataclass_options(RunConfig, args)["seed"]
+        from loscar_cli.hosts import fleet
 
-    def advise_on_failure(status: int, goal: str) -> str:
-        # A script may have exited by itself with a status that LOSCAR also uses.
-        return advise(workers.failure.exit_code if status and workers.failure else status, goal)
+        workers = fleet.FleetWorkers(plan.make_fleet(selected, []), local)
+    seed = None if args.no_split_work else options.read_dataclass_options(RunConfig, args)["seed"]
+    retry = (
+        "To train on the main worker again after Ctrl+C"
+        if args.unattended
+        else "To train here again from another terminal"
+    )
 
     def on_ready(addresses: dict[str, str], status: RunStatus) -> None:
         if (run_seed := int(status.config["seed"])) != seed and seed is not None:
             raise ConfigError(f"--seed must be {run_seed} to continue {selected.name}, got {seed}")
-        if fleet is not None:
-            fleet.invite(addresses["join"])
+        if args.unattended:
+            local_address = (args.output / JoinUrlIssuer.LOCAL_URL_FILE).read_text().strip()
+            published = {"join": addresses["join"], "local": local_address, "dashboard": settings["dashboard"]}
+            write_json(args.failure_dir / ADDRESSES_FILE, published)
+            return
         if selected.note is not None:
             announce(selected.note)
         if not workers.has_main_exited:  # An invitation would hide the error of a script that has failed at once.
@@ -249,19 +339,27 @@ async def _launch(args: Namespace, selected: SelectedRun, settings: dict[str, An
         run_dir=run_dir,
         seed=seed,
         on_ready=on_ready,
-        advise=lambda status: [advise_on_failure(status, "To train here again from another terminal")],
+        advise=lambda status: [_advise(args, run_dir, local.failure, status, retry)],
         reconnect_wait_s=RECONNECT_WAIT_S if selected.is_taken_over else 0.0,
     )
-    if outcome.run is not None:
-        _announce_end(outcome.run, outcome.exit_status, run_dir, advise_on_failure, has_hosts=fleet is not None)
-    if fleet is not None and fleet.error is not None:
-        raise fleet.error
+    if (run_dir / HOSTS_DIR).exists() and outcome.run is not None:
+        from loscar_cli.run_dir.report import add_final_host_states
+
+        add_final_host_states(run_dir)
+    if outcome.run is not None and not args.unattended:
+        _announce_end(args, outcome.run, outcome.exit_status, run_dir, local.failure)
+    if not isinstance(workers, ScriptWorkers) and workers.error is not None:
+        raise workers.error
     return outcome.exit_status
 
 
-def _announce_end(
-    run: RunStatus, status: int, run_dir: Path, advise: Callable[[int, str], str], *, has_hosts: bool
-) -> None:
+def _advise(args: Namespace, run_dir: Path, failure: FailureRecord | None, status: int, goal: str) -> str:
+    # A script may have exited by itself with a status that LOSCAR also uses.
+    status = failure.exit_code if status and failure else status
+    return advise_restart(run_dir, status, goal, is_named=args.run_name is not None and not args.unattended)
+
+
+def _announce_end(args: Namespace, run: RunStatus, status: int, run_dir: Path, failure: FailureRecord | None) -> None:
     """Say where the run's results are, and how to continue if the script has exited early with `status`.
 
     Raises:
@@ -269,6 +367,7 @@ def _announce_end(
     """
     from loscar_core.split_work.ledger import MicroBatchCounts
 
+    advise = partial(_advise, args, run_dir, failure)
     if run.phase == "finished":
         announce(f"Report: {run_dir / 'report.html'}")
         if (run_dir / SCRIPT_PENDING_FILE).exists():
@@ -281,9 +380,11 @@ def _announce_end(
         num_missing = counts.get("never_trained", 0)
         if not status and counts and MicroBatchCounts(counts["trained"], never_trained=num_missing).is_incomplete:
             raise IncompleteRunError(f"the final model lacks {num_missing:,} micro-batches")
-    elif _has_checkpoint(run_dir):
-        announce(f"Saved {run_dir.name} in {run_dir}. {advise(status, 'To continue it')}")
-        if not has_hosts:
+    elif has_checkpoint(run_dir):
+        record = FleetRecord.read(run_dir)
+        place = f"on {record.main_host}" if record and record.main_host else f"in {run_dir}"
+        announce(f"Saved {run_dir.name} {place}. {advise(status, 'To continue it')}")
+        if record is None:
             announce("Other machines wait ten minutes for this run. Later, run their command again too.")
 
 

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 
 from loscar_cli import options
 from loscar_cli.commands import silence_grpc_log
+from loscar_cli.hosts.remote_run import UnfetchedRunError, find_remote_run, reach_servers
 from loscar_cli.monitor.display import StatusDisplay
 from loscar_cli.monitor.status_text import format_algorithm, format_notes, format_summary, format_title
 from loscar_cli.run_dir.reader import read_statuses
@@ -20,7 +21,7 @@ from loscar_core.server.status import RunStatus
 from loscar_core.system import event_loops
 from loscar_core.system.file_search import find_modification_times
 from loscar_proto.convert.status_json import to_json
-from loscar_proto.rpc.address import LAUNCH_DIR, parse_server
+from loscar_proto.rpc.address import LAUNCH_DIR
 
 if TYPE_CHECKING:
     from loscar_proto.rpc.admin_client import AdminClient
@@ -42,13 +43,21 @@ def run(args: Namespace) -> int:
     from loscar_proto.rpc.admin_client import AdminClient
 
     async def show() -> None:
-        async with AdminClient(parse_server(args.server), options.read_client_security(args)) as client:
+        security = options.read_client_security(args)
+        async with reach_servers(args.server) as [server, *_], AdminClient(server, security) as client:
             await (_watch if args.watch else _print_once)(client, args)
 
     try:
         event_loops.run(show())
+    except UnfetchedRunError as error:
+        _print_result(error.status, error.hint, as_json=args.json)
     except (ConnectError, JoinUrlError):
-        if args.server or os.environ.get("LOSCAR_JOIN") or not _print_finished_run(as_json=args.json):
+        if (
+            args.server
+            or os.environ.get("LOSCAR_JOIN")
+            or find_remote_run()
+            or not _print_finished_run(as_json=args.json)
+        ):
             raise
     return 0
 
@@ -59,12 +68,15 @@ def _print_finished_run(*, as_json: bool) -> bool:
     latest = max(times, key=times.__getitem__, default=None)
     if latest is None or not (statuses := read_statuses(latest.parent)) or statuses[-1].phase != "finished":
         return False
-    if as_json:
-        print_json_text(to_json(statuses[-1]))
-    else:
-        print(format_title(statuses[-1]), format_summary(statuses[-1]), sep="\n")
-        print(f"Report: {latest.with_name('report.html')}")
+    _print_result(statuses[-1], f"Report: {latest.with_name('report.html')}", as_json=as_json)
     return True
+
+
+def _print_result(status: RunStatus, last_line: str, *, as_json: bool) -> None:
+    if as_json:
+        print_json_text(to_json(status))
+    else:
+        print(format_title(status), format_summary(status), last_line, sep="\n")
 
 
 async def _print_once(client: AdminClient, args: Namespace) -> None:

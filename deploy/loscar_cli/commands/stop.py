@@ -15,15 +15,16 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 def run(args: Namespace) -> int:
     silence_grpc_log()
+    from loscar_cli.hosts.remote_run import reach_servers
     from loscar_core.system import event_loops
-    from loscar_proto.rpc.address import parse_servers
     from loscar_proto.rpc.admin_client import AdminClient
 
     async def stop() -> None:
-        async with AdminClient(server, options.read_client_security(args)) as client:
+        # The first of a run's servers decides when it ends.
+        async with reach_servers(args.server) as [server, *_], AdminClient(server, security) as client:
             await client.stop("loscar stop")
 
-    server = parse_servers(args.server)[0]  # The first of a run's servers decides when it ends.
+    security = options.read_client_security(args)
     event_loops.run(stop())
     print("the run will stop after the current round")
     return 0

@@ -1,9 +1,9 @@
-"""`loscar launch --hosts`: prepares other machines over SSH, and runs `loscar join` on them.
+"""`loscar launch --hosts`: prepares other machines over SSH, and runs `loscar join` or `loscar launch` on them.
 
-    launching machine                        host
-    Fleet -> RemoteHost -> SshSession  <-->  remote.agent -> remote.job -> loscar join
+    launching machine                                     host
+    FleetWorkers or RunWatcher -> Fleet -> RemoteHost  <-->  remote.agent -> remote.job -> loscar join or launch
 
-The agent lasts as long as its SSH session. The job is detached from that session, so that training survives a lost
-connection, and it ends by itself when no agent has renewed its lease. The server only shows the states that the
-fleet writes into the run's directory.
+The agent lasts as long as its SSH session. The job is detached from that session, and once its command has started, it
+needs no launcher: it ends with that command. A later command can attach to it. The server only shows the states that
+the fleet writes into the run's directory.
 """

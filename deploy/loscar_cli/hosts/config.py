@@ -41,15 +41,19 @@ class FleetConfig(msgspec.Struct, forbid_unknown_fields=True):
     include: list[str] = []
     pass_env: list[str] = []
 
-    def find_host(self, text: str) -> str:
+    def find_host(self, option: str, text: str) -> str:
         """Return the name of the host that has the name or the destination `text`. Raises ConfigError."""
         for name, host in self.hosts.items():
             if text in (name, host.ssh, host.ssh.removeprefix("ssh://")):
                 return name
-        raise ConfigError(f"--main-worker must be one of the hosts ({', '.join(self.hosts)}), got {text!r}")
+        raise ConfigError(f"{option} must be one of the hosts ({', '.join(self.hosts)}), got {text!r}")
 
     def list_variables(self, host: HostConfig) -> dict[str, str]:
-        """Return the environment variables that a host's installation and script get."""
+        """Return the environment variables that a host's installation and script get. Raises ConfigError."""
+        if unset := [name for name in self.pass_env if name not in os.environ]:
+            raise ConfigError(f"the hosts should get the variable {unset[0]}, which is not set here").with_hint(
+                "export it in this terminal; --env and `pass_env` take only its name, which keeps its value private"
+            )
         variables = {name: os.environ[name] for name in self.pass_env}
         variables |= {name: str(value) for name, value in host.env.items()}
         if host.devices is not None:
@@ -112,8 +116,12 @@ def _read_file(path: Path) -> FleetConfig:
         place = str(path)
         config = msgspec.convert(content, FleetConfig)
     except (OSError, ValueError, msgspec.ValidationError) as error:
-        raise ConfigError(f"--hosts {place}: {getattr(error, 'strerror', error)}").with_hint(GUIDE_HINT) from None
-
-    if unset := [name for name in config.pass_env if name not in os.environ]:
-        raise ConfigError(f"{path}: pass_env names {unset[0]}, which is not set here").with_hint("export the variable")
+        hint = (
+            "put `include` and `pass_env` above the first table"
+            if re.search("`(include|pass_env)`", str(error))
+            else ""
+        )
+        raise ConfigError(f"--hosts {place}: {getattr(error, 'strerror', error)}").with_hint(
+            hint or GUIDE_HINT
+        ) from None
     return config

@@ -12,17 +12,19 @@ import uuid
 from argparse import Namespace
 from collections.abc import Sequence
 from importlib import metadata
+from itertools import dropwhile
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from loscar_cli.extras import require_package
-from loscar_cli.hosts.config import GUIDE_HINT, read_fleet_config
+from loscar_cli.hosts.config import FleetConfig, read_fleet_config
 from loscar_cli.hosts.fleet import Fleet
-from loscar_cli.hosts.project_files import ProjectFiles, list_launcher_files
+from loscar_cli.hosts.fleet_record import FLEET_FILE, FleetRecord, has_checkpoint
+from loscar_cli.hosts.project_files import MAX_LISTED_OMISSIONS, ProjectFiles, list_launcher_files
 from loscar_cli.hosts.remote.workspace import JobSpec
-from loscar_cli.hosts.remote_host import RemoteHost, SharedLaunch
+from loscar_cli.hosts.remote_host import RemoteHost, SharedLaunch, claim_host
 from loscar_cli.hosts.wheels import WHEEL_PACKAGES, pack_wheel
 from loscar_cli.launch.requirements import read_requirements
+from loscar_cli.launch.run_history import SelectedRun, find_changed_files
 from loscar_cli.launch.worker_names import find_machine
 from loscar_cli.log_format import announce
 from loscar_cli.options import to_arguments
@@ -33,15 +35,13 @@ from loscar_core.system.atomic_files import write_atomic
 from loscar_core.system.used_files import UsedFiles
 from loscar_core.units import format_bytes
 
-if TYPE_CHECKING:
-    from loscar_cli.launch.script import ScriptWorkers
-
 log = logging.getLogger("loscar")
 
 TESTED_TORCH_VERSION = "2.13.0"
 """The version in constraints.txt, which the hosts get if the launching machine has no PyTorch."""
 
-MAX_LISTED_OMISSIONS = 10
+PROJECT_RUNNERS = frozenset({"uv", "poetry"})
+LOCK_OPTIONS = frozenset({"--frozen", "--locked", "--no-sync", "--"})
 
 
 class FleetPlan:
@@ -50,31 +50,49 @@ class FleetPlan:
     Args:
         args: The options of `loscar launch`.
         local_name: The name of this machine's first worker.
+        running: The record of the run that is going on, to which the command attaches or adds hosts.
 
     Attributes:
         main_host: The name of the host that is the main worker, or None if this machine is.
+        given_hosts: The names of the hosts in the command.
 
     Raises:
         ConfigError: If an option or the hosts file is invalid, a program is missing, or the script would not be copied.
     """
 
-    def __init__(self, args: Namespace, local_name: str) -> None:
+    def __init__(self, args: Namespace, local_name: str, running: FleetRecord | None = None) -> None:
         self._args = args
         self._launched_ns = time.time_ns()
-        self._config = read_fleet_config(args.hosts)
-        self.main_host = None if args.main_worker is None else self._config.find_host(args.main_worker)
-        if self.main_host is None and (machine := find_machine(local_name)) in self._config.hosts:
+        config = self._config = FleetConfig({}) if args.hosts is None else read_fleet_config(args.hosts)
+        self.given_hosts = list(config.hosts)
+        config.include += args.include or []
+        config.pass_env += args.env or []
+        if running is not None:
+            config.hosts = running.config.hosts | config.hosts
+            config.include = sorted({*config.include, *filter(os.path.exists, running.config.include)})
+            config.pass_env = sorted({*config.pass_env, *running.config.pass_env})
+        self.main_host = None if args.main_worker is None else config.find_host("--main-worker", args.main_worker)
+        if running is not None and running.main_host is not None:
+            self.main_host = running.main_host
+
+        if self.main_host is None and (machine := find_machine(local_name)) in config.hosts:
             raise ConfigError(f"--hosts names {machine}, which is also this machine's name").with_hint(
                 "this machine trains anyway, so remove it from the hosts, or give it another --name"
             )
-        if self.main_host is not None and (args.workers or args.name):
-            raise ConfigError("--workers and --name are for this machine, which does not train with --main-worker")
+        if self.main_host is not None and (args.workers or args.name or args.link):
+            raise ConfigError(
+                "--workers, --name and --link are for this machine, which does not train with --main-worker"
+            )
+        if self.main_host is not None and args.init_from:
+            args.init_from = os.path.relpath(args.init_from)
+            config.include.append(args.init_from)
+        self._variables = {name: config.list_variables(host) for name, host in config.hosts.items()}
         _require_programs("git")
 
         # The hosts file may have one host's secrets, which the others must not get.
-        hosts_files = [Path(args.hosts)] if args.hosts.endswith(".toml") else []
+        hosts_files = [Path(args.hosts)] if str(args.hosts).endswith(".toml") else []
         self._private_paths = [*hosts_files, *list_launcher_files(args.output)]
-        self._files = ProjectFiles(self._config.include, [args.output, *self._private_paths])
+        self._files = ProjectFiles(config.include, [args.output, *self._private_paths])
         self._requirements = read_requirements(Path())
         self._command = translate_command(args.command)
 
@@ -82,72 +100,113 @@ class FleetPlan:
         script = Path("".join(self._command[1:2]))
         if script.suffix == ".py" and not script.is_absolute() and script not in self._files.copied:
             raise ConfigError(f"{script} is not among the files that the hosts get").with_hint(
-                "check its spelling, launch in a directory that contains it, and check that Git does not ignore it"
+                "check its spelling, launch in a directory that contains it, and add --include if Git ignores it"
             )
         _require_programs("ssh", "rsync")
         require_package("pip", "worker", "--hosts")
 
-    def make_fleet(self, run_dir: Path, server: str, local: ScriptWorkers | None, *, is_untrained: bool) -> Fleet:
-        """Pack the wheels, say what is copied, and return the fleet. `SharedLaunch` describes the arguments."""
+    def make_fleet(
+        self, selected: SelectedRun, server_arguments: list[str], *, port: int = 0, dashboard: str = ""
+    ) -> Fleet:
+        """Pack the wheels, record the hosts, say what is not copied, and return the hosts that this command follows.
+
+        Args:
+            server_arguments: The options that a main host's `loscar launch` gets beside those of its workers.
+            port, dashboard: Where this machine makes that host's server and dashboard available.
+
+        Raises:
+            ConfigError: If other commands follow all hosts already.
+        """
+        run_dir = self._args.output / selected.name
         origin = hashlib.sha256(os.fsencode(f"{_read_machine_id()} {Path.cwd()} {run_dir.parent.resolve()}"))
+        project_id = re.sub(r"[^A-Za-z0-9]", "_", Path.cwd().name) + f"-{origin.hexdigest()[:8]}"
+        record = FleetRecord.read(run_dir) or FleetRecord(self._config, project_id, self.main_host)
+        record.config, record.main_host = self._config, self.main_host
         launch = SharedLaunch(
-            project_id=re.sub(r"[^A-Za-z0-9]", "_", Path.cwd().name) + f"-{origin.hexdigest()[:8]}",
-            files=self._files.copied,
+            record=record,
+            files=self._files,
             used_files=UsedFiles(Path.cwd(), run_dir.absolute()),
             protected=[run_dir, *self._private_paths],
             wheel_dir=run_dir.parent / ".loscar-wheels",
             run_dir=run_dir,
-            server=server,
-            is_untrained=is_untrained,
+            is_new_run=selected.is_new,
+            is_untrained=not (has_checkpoint(run_dir) or selected.is_running),
+            attaches=selected.is_running,
+            changed_files=find_changed_files(run_dir) if selected.is_running else None,
+            server_port=port,
+            dashboard=dashboard,
         )
-        loscar_wheel = pack_wheel("loscar", WHEEL_PACKAGES, launch.wheel_dir)
-        pip_wheel = pack_wheel("pip", ["pip"], launch.wheel_dir)
 
-        hosts = {}
-        for name, host in self._config.hosts.items():
-            options = {
-                "name": name,
-                "run_name": run_dir.name,
-                "log_level": self._args.log_level,
-                "workers": host.workers or False,
-                "extra_buffers": ",".join(self._args.extra_buffers or []) or False,
-            }
-            spec = JobSpec(
-                loscar_wheel=loscar_wheel.name,
-                pip_wheel=pip_wheel.name,
-                requirements=self._requirements.arguments,
-                digest=self._requirements.digest,
-                archives_digest=self._requirements.archives_digest,
-                torch_version=_read_torch_version(),
-                torch_index=host.torch_index,
-                variables=self._config.list_variables(host),
-                join_arguments=[*to_arguments(options), "--", *self._command, *host.args],
-                run_dir=str(run_dir),
-                launched_ns=self._launched_ns,
-                is_main=name == self.main_host,
+        # A trained run is resumed only to give its model to the main worker's script.
+        names = list(self._config.hosts if dashboard or not selected.is_running else self.given_hosts)
+        if RunDirectory.is_complete(run_dir):
+            names = [name for name in names if name == self.main_host]
+        (run_dir / "logs").mkdir(parents=True, exist_ok=True)
+        names = [name for name in names if _is_unclaimed(run_dir, name)]
+        if selected.is_running and not names:
+            raise ConfigError(f"another `loscar launch` follows {', '.join(self.given_hosts)} already").with_hint(
+                "see `loscar status` and `loscar logs`, or name only the hosts that the run lacks"
             )
-            # A trained run is resumed only to give its model to the main worker's script.
-            if spec.is_main or not RunDirectory.is_complete(run_dir):
-                hosts[name] = RemoteHost(name, host, spec, launch)
 
-        self._announce_files()
-        return Fleet(launch, list(hosts.values()), local or hosts[str(self.main_host)])
+        loscar_wheel = pack_wheel("loscar", WHEEL_PACKAGES, launch.wheel_dir)
+        wheels = [loscar_wheel.name, pack_wheel("pip", ["pip"], launch.wheel_dir).name]
+        hosts = [RemoteHost(name, self._make_spec(name, run_dir, wheels, server_arguments), launch) for name in names]
+        if not selected.is_running:  # The status must not show the hosts of an earlier launch.
+            (run_dir / FLEET_FILE).unlink(missing_ok=True)
+        record.write(run_dir)
+        if not selected.is_running or not dashboard:
+            self._announce_files(names)
+        return Fleet(launch, hosts)
 
-    def _announce_files(self) -> None:
-        num_bytes = sum(path.lstat().st_size for path in self._files.copied if path.is_file())
-        announce(f"Preparing {', '.join(self._config.hosts)}. The project has {format_bytes(num_bytes)} to copy.")
-        if omissions := self._files.describe_large_omissions():
-            if len(omissions) > MAX_LISTED_OMISSIONS:
-                omissions[MAX_LISTED_OMISSIONS:] = [f"{len(omissions) - MAX_LISTED_OMISSIONS} more"]
-            announce(f"Left out, because Git ignores them: {', '.join(omissions)}. To copy them, {GUIDE_HINT}.")
-        if env_files := self._files.list_env_files():
+    def _make_spec(self, name: str, run_dir: Path, wheels: list[str], server_arguments: list[str]) -> JobSpec:
+        args, host, is_main = self._args, self._config.hosts[name], name == self.main_host
+        options = {
+            "name": name,
+            "run_name": run_dir.name,
+            "log_level": args.log_level,
+            "workers": host.workers or False,
+            "extra_buffers": ",".join(args.extra_buffers or []) or False,
+        }
+        extras = ["worker", *["nat"] * bool(args.nat), *(args.report_to or []) * is_main]
+        return JobSpec(
+            loscar_wheel=wheels[0],
+            pip_wheel=wheels[1],
+            extras=",".join(extras),
+            requirements=self._requirements.arguments,
+            preferences=self._requirements.preferences,
+            digest=self._requirements.digest,
+            archives_digest=self._requirements.archives_digest,
+            torch_version=_read_torch_version(),
+            torch_index=host.torch_index,
+            variables=self._variables[name],
+            arguments=[*to_arguments(options), *server_arguments * is_main, "--", *self._command, *host.args],
+            run_dir=str(run_dir),
+            launched_ns=self._launched_ns,
+            is_main=is_main,
+        )
+
+    def _announce_files(self, names: list[str]) -> None:
+        files = self._files
+        num_bytes = sum(path.lstat().st_size for path in files.copied if path.is_file())
+        announce(f"Preparing {', '.join(names)}. The project has {format_bytes(num_bytes)} to copy.")
+        if omissions := files.describe_omissions():
+            announce(f"Not copied, because Git ignores them: {', '.join(omissions)}. To copy one, add --include PATH.")
+        passed = {name for variables in self._variables.values() for name in variables}
+        if variables := [name for name in files.list_used_variables() if name not in passed]:
+            announce(
+                f"Not passed, although the project reads them: {', '.join(variables)}. To pass one, add --env NAME."
+            )
+        if env_files := files.list_env_files():
             text = "every host gets a copy of %s, which may hold secrets; to keep a file here, let Git ignore it"
             log.warning(text, ", ".join(env_files))
-        if links := self._files.list_outward_links():
+        if links := files.list_outward_links():
             text = "these links lead out of the project, so the files behind them are copied in neither direction: %s"
             log.warning(text, ", ".join(links[:MAX_LISTED_OMISSIONS]))
-        if self.main_host is not None:
-            announce(f"{self.main_host} is the main worker, whose output appears here. Only the server runs locally.")
+
+
+def _is_unclaimed(run_dir: Path, name: str) -> bool:
+    with claim_host(run_dir, name) as is_unclaimed:
+        return is_unclaimed
 
 
 def _read_machine_id() -> str:
@@ -171,7 +230,21 @@ def translate_command(command: Sequence[str]) -> list[str]:
     Example:
         >>> translate_command([".venv/bin/python3.11", f"{Path.cwd()}/train.py", "--data=/datasets"])
         ['python', './train.py', '--data=/datasets']
+        >>> translate_command(["uv", "run", "--frozen", "train.py"])
+        ['python', 'train.py']
+
+    Raises:
+        ConfigError: If an option of `uv run` or `poetry run` would select another environment.
     """
+    # A host's environment has the project's dependencies already.
+    if Path(command[0]).name in PROJECT_RUNNERS and list(command[1:2]) == ["run"]:
+        runner, command = command[0], list(dropwhile(LOCK_OPTIONS.__contains__, command[2:])) or ["--"]
+        if command[0].endswith(".py") or command[0] == "-m":
+            command = ["python", *command]
+        if command[0].startswith("-"):
+            raise ConfigError(f"hosts cannot follow `{runner} run {command[0]}`").with_hint(
+                "list the script's packages as the project's dependencies, and omit the options of `run`"
+            )
     project = re.compile(rf"(^|=){re.escape(str(Path.cwd()))}(?=/|$)")
     program, *arguments = (project.sub(r"\1.", word) for word in command)
     if re.fullmatch(r"python[\d.]*", Path(program).name):

@@ -10,14 +10,16 @@ import filecmp
 import logging
 import os
 import re
+import shlex
 import shutil
 import subprocess
 import tempfile
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 
+from loscar_cli.hosts.fleet_record import FLEET_FILE
 from loscar_cli.hosts.remote.workspace import (
     FileStamp,
     is_same_version,
@@ -25,15 +27,27 @@ from loscar_cli.hosts.remote.workspace import (
     list_files,
     read_stamp,
 )
+from loscar_cli.launch.failure_cause import append_cause
 from loscar_core.errors import ConfigError
 from loscar_core.units import format_bytes
 
 log = logging.getLogger("loscar")
 
-LARGE_BYTES = 10**7
+MAX_LISTED_OMISSIONS = 10
+
+CACHE_NAME = re.compile(r"\..*_cache|.*\.egg-info|.*\.py[co]|\.DS_Store|\.idea|\.vscode|\.ipynb_checkpoints")
+"""Names of ignored files that no script needs, and that are therefore not mentioned."""
+
+VARIABLE_USE = re.compile(r"""(?:environ\[|environ\.get\(|getenv\()\s*["'](\w+)""")
+OWN_VARIABLE = re.compile(
+    r"(LOSCAR|CUDA|OMP|LC|XDG|SSH)_.*|(PYTHON|LD_LIBRARY_|)PATH|HOME|USER|SHELL|LANG|PWD|TERM|TMPDIR"
+)
+"""Variables for which each machine has its own value."""
+
+MAX_SEARCHED_SOURCE_BYTES = 1 << 20
 
 MAX_MEASURED_FILES = 2000
-"""A directory with this many files counts as large. Measuring a whole dataset would delay every launch."""
+"""Only so many files of a directory are measured. Measuring a whole dataset would delay every launch."""
 
 ENV_FILE_NAME = re.compile(r"\.envrc|\.env[._-].*|.*\.env")
 
@@ -65,7 +79,7 @@ class ProjectFiles:
 
         for path in (Path(os.path.relpath(text or ".")) for text in included):
             if ".." in path.parts or not path.exists():
-                raise ConfigError(f"`include` must name files or directories in the project, got '{path}'")
+                raise ConfigError(f"--include must name files or directories in the project, got '{path}'")
             self.ignored.discard(path)
             pending = [] if is_tool_file(path) and path.is_file() else [path]  # Not even `include` copies a key.
             while pending:
@@ -110,17 +124,52 @@ class ProjectFiles:
         """Return the copied files whose names, such as `.env` or `.env.local`, suggest that they hold secrets."""
         return sorted(str(path) for path in self.copied if ENV_FILE_NAME.fullmatch(path.name))
 
-    def describe_large_omissions(self) -> list[str]:
-        """Return the name and the size of each large path that Git ignores."""
-        descriptions = []
+    def describe_omissions(self) -> list[str]:
+        """Return the names and the sizes of the paths that Git ignores, beginning with the largest."""
+        sizes = {}
         for path in sorted(self.ignored):
             with suppress(OSError):
-                sizes = [file.lstat().st_size for file in (path, *islice(path.rglob("*"), MAX_MEASURED_FILES))]
-                if len(sizes) > MAX_MEASURED_FILES:
-                    descriptions.append(f"{path} (at least {MAX_MEASURED_FILES:,} files)")
-                elif sum(sizes) >= LARGE_BYTES:
-                    descriptions.append(f"{path} ({format_bytes(sum(sizes))})")
+                files = [file for file in (path, *islice(path.rglob("*"), MAX_MEASURED_FILES)) if not file.is_dir()]
+                if not CACHE_NAME.fullmatch(path.name):
+                    size = sum(file.lstat().st_size for file in files)
+                    bound = "at least " * (len(files) > MAX_MEASURED_FILES / 2)
+                    sizes[f"{path}{'/' * _is_directory(path)} ({bound}{format_bytes(size)})"] = size
+        descriptions = sorted(sizes, key=sizes.__getitem__, reverse=True)
+        if len(descriptions) > MAX_LISTED_OMISSIONS:
+            descriptions[MAX_LISTED_OMISSIONS:] = [f"{len(descriptions) - MAX_LISTED_OMISSIONS} more"]
         return descriptions
+
+    def list_used_variables(self) -> list[str]:
+        """Return the variables of this process that the project's Python files read by a literal name."""
+        names: set[str] = set()
+        for path in self.copied:
+            with suppress(OSError):
+                if path.suffix == ".py" and path.stat().st_size < MAX_SEARCHED_SOURCE_BYTES:
+                    names.update(VARIABLE_USE.findall(path.read_text(encoding="utf-8", errors="replace")))
+        return _select_passable(names)
+
+    def advise_on_failure(self, output: str, remote_project: Path, passed: Collection[str]) -> list[str]:
+        """Return advice for each file and variable in a script's last error that only this machine has."""
+        error = append_cause("", output.replace(f"{remote_project}/", ""))
+        words = {word.rstrip(".") for word in re.findall(r"[\w./-]+", error)}
+        paths = {Path(os.path.normpath(word)) for word in (*words, *re.findall(r"'([^']+)'", error))}
+        # A missing module is named with dots.
+        paths |= {
+            Path(f"{name.replace('.', '/')}{end}") for name in re.findall(r"named '(.+)'", error) for end in ("", ".py")
+        }
+        missing = sorted(top for top in self.ignored if any(p.is_relative_to(top) and os.path.exists(p) for p in paths))
+        advice = [
+            f"Only this machine has {path}. To copy it, add --include {shlex.quote(str(path))}" for path in missing
+        ]
+        names = _select_passable(words.difference(passed))
+        return [
+            *advice,
+            *(f"Only this machine has the variable {name}. To pass it, add --env {name}" for name in names),
+        ]
+
+
+def _select_passable(names: Iterable[str]) -> list[str]:
+    return sorted(name for name in names if name.isupper() and name in os.environ and not OWN_VARIABLE.fullmatch(name))
 
 
 def _to_project_path(path: Path) -> Path:
@@ -141,7 +190,11 @@ def _find_ignored(git: Sequence[str], root: Path, paths: Sequence[Path]) -> set[
 
 def list_launcher_files(output: Path) -> list[Path]:
     """Return the history and the runs in the directory of `--output`, which may be the project itself."""
-    return [output / "launch.json", *(log.parents[1] for log in output.glob("*/logs/server.log"))]
+    return [
+        output / "launch.json",
+        *(log.parents[1] for log in output.glob("*/logs/server.log")),
+        *(record.parent for record in output.glob(f"*/{FLEET_FILE}")),
+    ]
 
 
 def adopt_results(

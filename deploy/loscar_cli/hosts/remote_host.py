@@ -4,21 +4,24 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 import sys
 import textwrap
 import time
 from collections.abc import Callable, Collection, Iterable
-from contextlib import suppress
+from contextlib import AbstractContextManager, AsyncExitStack, suppress
 from dataclasses import asdict, dataclass
 from enum import Enum
 from pathlib import Path
 from typing import Any
 
-from loscar_cli.hosts.config import HostConfig
-from loscar_cli.hosts.project_files import adopt_results
+import msgspec
+
+from loscar_cli.hosts.fleet_record import FleetRecord
+from loscar_cli.hosts.project_files import ProjectFiles, adopt_results
 from loscar_cli.hosts.remote.workspace import (
     FULL_DISK_HINT,
-    LEASE_S,
+    TUNNEL_PLACEHOLDER,
     FileStamp,
     HostError,
     JobSpec,
@@ -33,18 +36,22 @@ from loscar_cli.hosts.ssh import SessionEndedError, SshSession, open_session
 from loscar_cli.launch.failure_cause import MAX_SEARCHED_BYTES, append_cause
 from loscar_cli.launch.worker_names import find_machine
 from loscar_cli.log_format import WarningLine, announce
+from loscar_cli.run_dir.reader import HOSTS_DIR, read_hosts
 from loscar_cli.run_dir.writer import DISPLACED_PREFIX
-from loscar_core.errors import ConnectError, WorkerFailedError
+from loscar_core.errors import ConnectError, ServerLostError, WorkerFailedError
 from loscar_core.server.status import HostStatus, RunStatus
+from loscar_core.system.atomic_files import open_atomic, write_atomic
+from loscar_core.system.claims import claiming
 from loscar_core.system.log_rotation import rotate_if_large
-from loscar_core.system.script_report import FailureRecord
+from loscar_core.system.script_report import SCRIPT_PENDING_FILE, FailureRecord
 from loscar_core.system.used_files import RECORD_FILE, UsedFiles, parse_entries
 from loscar_core.units import format_bytes
+from loscar_proto.rpc.address import format_address, is_loopback, parse_address
+from loscar_proto.rpc.join_url import JoinUrl, JoinUrlIssuer
 
 log = logging.getLogger("loscar")
 
 START_POLL_INTERVAL_S, POLL_INTERVAL_S = 0.02, 0.2
-PROGRESS_INTERVAL_S = 10.0
 MAX_PROGRESS_LENGTH = 100
 MIN_BACKOFF_S, MAX_BACKOFF_S = 1.0, 30.0
 
@@ -56,31 +63,116 @@ NUM_QUOTED_LINES = 5
 CONNECT_HINT = "set `AllowTcpForwarding yes` in its sshd_config, or name a reachable address with --advertise"
 
 
+RUN_FILE = re.compile(
+    r"config\.toml|(metrics|evaluations)\.jsonl|summary\.json|report\.html|model\.safetensors|"
+    r"logs/(server|worker-\d+)\.log|tensorboard/\w[\w.-]*"
+)
+"""The files that the launching machine takes from a main host's run directory. The checkpoints stay there."""
+
+
 @dataclass
 class SharedLaunch:
-    """What all hosts of a launch have in common.
+    """What all hosts of a command have in common.
 
     Attributes:
-        project_id: Distinguishes this project's directory on a host from those of other projects and machines.
-        files: The project's paths to copy.
         used_files: The run's record of the files that its scripts have used.
         protected: Paths of this machine that a host's results must not change.
-        server: HOST:PORT at which this machine reaches the server.
+        is_new_run: Whether the command begins the run.
         is_untrained: Whether the run has no checkpoint, so that no script needs the files of an earlier start.
-        join_url: The server's addresses and the secret part of its join URL, once it listens.
-        is_stopping: Whether all jobs should end now.
+        attaches: Whether the run is going on already, so that its jobs continue.
+        changed_files: A clause that names the run's inputs that have changed since then, or None.
+        server_port, dashboard: Where this machine makes a main host's server and dashboard available.
+        join_url: The hosts' join URL with `TUNNEL_PLACEHOLDER`, once the server listens.
+        is_prepared: Whether a main host may start its command.
+        accepts_workers: Whether the server answers, and its run has not finished.
+        is_stopping: Whether the jobs should end now, except that of a main host.
+        is_stopping_server: Whether that job should end too.
     """
 
-    project_id: str
-    files: Collection[Path]
+    record: FleetRecord
+    files: ProjectFiles
     used_files: UsedFiles
     protected: Collection[Path]
     wheel_dir: Path
     run_dir: Path
-    server: str
+    is_new_run: bool
     is_untrained: bool
-    join_url: tuple[list[str], str] | None = None
+    attaches: bool
+    changed_files: str | None
+    server_port: int
+    dashboard: str
+    join_url: str | None = None
+    is_prepared: bool = False
+    accepts_workers: bool = False
     is_stopping: bool = False
+    is_stopping_server: bool = False
+
+    @property
+    def _url_files(self) -> tuple[Path, Path]:
+        """The server's join URLs for other machines and for this one. A local server writes them itself."""
+        return self.run_dir.with_name(JoinUrlIssuer.URL_FILE), self.run_dir.with_name(JoinUrlIssuer.LOCAL_URL_FILE)
+
+    def write_server_addresses(self, join_url: str, local_url: str) -> None:
+        for path, url in zip(self._url_files, (join_url, local_url), strict=True):
+            with open_atomic(path, mode=0o600) as file:
+                file.write(f"{url}\n".encode())
+
+    def remove_server_addresses(self) -> None:
+        for path in self._url_files:
+            path.unlink(missing_ok=True)
+
+    def read_local_url(self) -> JoinUrl:
+        return JoinUrl.parse(self._url_files[1].read_text().strip())
+
+    def read_server_addresses(self) -> None:
+        """Set `join_url` from the files of the server, which now listens."""
+        url = JoinUrl.parse(self._url_files[0].read_text().strip())
+        addresses = [address for address in url.split(",") if not is_loopback(parse_address(address, "server")[0])]
+        # With a connection through NAT, no host depends on this machine.
+        addresses = [*(addresses or [url]), url.iroh] if url.iroh else [*addresses, TUNNEL_PLACEHOLDER]
+        self.join_url = f"loscar://{','.join(addresses)}/{url.fingerprint}.{url.token}"
+
+
+class SavedHost(msgspec.Struct):
+    """A host's `HostStatus`, followed by what the next command needs in order to follow its job.
+
+    Attributes:
+        has_job: Whether the host has a job whose end no command has seen.
+        offsets: The sizes of the parts of `Workspace.outputs` that are in the host's log.
+    """
+
+    name: str
+    state: str = "installing"
+    reason: str = ""
+    has_job: bool = False
+    offsets: list[int] = msgspec.field(default_factory=lambda: [0, 0, 0])
+
+
+class HostFiles:
+    """The files of one host in the run's directory on the launching machine."""
+
+    def __init__(self, run_dir: Path, name: str) -> None:
+        self.log = run_dir / "logs" / f"worker-{name}.log"
+        self._name = name
+        self._saved = run_dir / HOSTS_DIR / f"{name}.json"
+
+    def read_saved(self) -> SavedHost:
+        with suppress(OSError, msgspec.DecodeError):
+            return msgspec.json.decode(self._saved.read_bytes(), type=SavedHost)
+        return SavedHost(self._name)
+
+    def save(self, saved: SavedHost) -> None:
+        with suppress(OSError):  # A full disk must not end the run.
+            if saved != self.read_saved() or not self._saved.exists():
+                self._saved.parent.mkdir(exist_ok=True)
+                write_atomic(self._saved, msgspec.json.encode(saved))
+
+    def append_to_log(self, outputs: Iterable[bytes]) -> None:
+        with suppress(OSError):
+            self.log.parent.mkdir(exist_ok=True)
+            with self.log.open("ab") as file:
+                rotate_if_large(self.log)
+                file.writelines(outputs)
 
 
 class HostPhase(Enum):
@@ -99,38 +191,46 @@ class RemoteHost:
 
     Attributes:
         name: The name of its first worker in the run.
+        is_main: Whether it is the main worker, and has the server.
         status: Its state for the user, which `update_status` sets.
-        has_trained: Whether one of its workers has trained during this launch.
+        has_joined: Whether one of its workers has been a member of the run during this command.
+        has_trained: Whether one of its workers has trained during this command.
         job: The latest state of its job.
+        progress: The latest step of its preparation.
         python_version: The version of its interpreter, or an empty string before the first session.
         outage: Why its SSH connection is down, or an empty string.
         project: Its copy of the project.
     """
 
-    def __init__(self, name: str, config: HostConfig, spec: JobSpec, launch: SharedLaunch) -> None:
+    def __init__(self, name: str, spec: JobSpec, launch: SharedLaunch) -> None:
+        self._files = HostFiles(launch.run_dir, name)
+        saved = self._files.read_saved()
         self.name = name
+        self.is_main = spec.is_main
         self.phase = HostPhase.CONNECTING
         self.status = HostStatus(name=name, state="installing")
+        self.has_joined = False
         self.has_trained = False
         self.job = JobState()
+        self.progress = "connecting"
         self.python_version = ""
         self.outage = ""
         self.project = Path()
-        self._config = config
-        self._spec = spec
+        self._new_spec = spec
+        self._spec = spec  # Of the host's job, which an earlier command may have started.
         self._launch = launch
-        self._log_file = launch.run_dir / "logs" / f"worker-{name}.log"
-        self._offsets = [0, 0, 0]  # Of `Workspace.outputs`.
+        self._has_job = saved.has_job
+        self._offsets = saved.offsets
         self._record_offset = 0
         self._script_output = b""
-        self._failure_reason = ""
+        self._failure_reason = saved.reason if launch.attaches and not saved.has_job else ""
         self._state_at_end = "installing"  # The last state before the run has ended.
-        self._progress_due_s = 0.0
+        self._has_shown_dashboard = False
         self._backoff_s = MIN_BACKOFF_S
 
     @property
     def failure(self) -> FailureRecord | None:
-        """The `ScriptWorkers.failure` of its `loscar join`."""
+        """The `ScriptWorkers.failure` of its command."""
         return None if self.job.failure is None else FailureRecord(**self.job.failure)
 
     @property
@@ -143,10 +243,14 @@ class RemoteHost:
 
     async def run(self) -> None:
         """Prepare the host and follow its job to the end. A failure is reported to the user, and not raised."""
+        with claim_host(self._launch.run_dir, self.name):
+            await self._run_sessions()
+
+    async def _run_sessions(self) -> None:
         try:
             while self.phase is not HostPhase.ENDED:
                 try:
-                    async with open_session(self._config) as session:
+                    async with open_session(self._launch.record.config.hosts[self.name]) as session:
                         await self._run_session(session)
                     self.phase = HostPhase.ENDED
                 except SessionEndedError as error:
@@ -169,6 +273,7 @@ class RemoteHost:
         is_member = any(find_machine(member.name) == self.name for member in run.members)
         has_left = any(find_machine(departure.name) == self.name for departure in run.departures)
         has_share = any(find_machine(share.name) == self.name for share in run.shares)
+        self.has_joined |= is_member
         self.has_trained |= has_share and (is_member or has_left)  # A share may also be from an earlier launch.
 
         state = "training" if self.has_trained else "starting"
@@ -188,14 +293,19 @@ class RemoteHost:
             state = "never trained"
             event = "the run finished" if run.phase == "finished" else "the launch ended"
             reason = self.failure.message if self.failure else f"it was still {self._state_at_end} when {event}"
-        self.status = HostStatus(name=self.name, state=state, reason=reason)
+        previous, self.status = self.status, HostStatus(name=self.name, state=state, reason=reason)
+        if self.status != previous:  # Once the host has failed, another command may be following it.
+            self._save()
+
+    def _save(self) -> None:
+        self._files.save(SavedHost(**asdict(self.status), has_job=self._has_job, offsets=self._offsets))
 
     async def _on_session_ended(self, error: SessionEndedError) -> None:
         """Wait before the next attempt, or raise HostError if there should be none."""
         if self.phase is HostPhase.CONNECTING:
             raise error
         if self._launch.is_stopping:
-            raise HostError(error.args[0], f"its processes stop by themselves after {LEASE_S} s")
+            raise HostError(error.args[0], "its processes stop by themselves when the run has ended")
 
         cause, remedy = error.args
         if not self.outage:
@@ -208,46 +318,102 @@ class RemoteHost:
         self._backoff_s = min(2 * self._backoff_s, MAX_BACKOFF_S)
 
     async def _run_session(self, session: SshSession) -> None:
-        # Hosts may share their home directory, so the workspace has the host's name too.
-        directory = f"{self._config.directory}/loscar-hosts/{self._launch.project_id}-{self.name}"
-        needs_copy = self.phase in (HostPhase.CONNECTING, HostPhase.COPYING)
-        facts = await session.call("open", directory=directory, is_first=needs_copy)
+        launch = self._launch
+        facts = await session.call("open", directory=launch.record.find_workspace(self.name))
         self.python_version = facts["python"]
         workspace = Workspace(Path(facts["root"]))
         self.project = workspace.project
         if self.outage:
             log.warning("%s: the SSH connection is open again", self.name)
             self.outage = ""
+        if self.phase is HostPhase.CONNECTING and launch.attaches:
+            await self._attach(facts["job"])
 
-        if needs_copy:
-            self.phase = HostPhase.COPYING
-            # A killed launcher has left results on the host, which the copy would replace.
-            if facts["has_results"]:
-                await self._fetch_results(session, workspace, facts["last_launch"]["launched_ns"])
-                facts = await session.call("open", directory=directory, is_first=True)
-            await self._make_room(session, facts)
-            await self._start_job(session)
-            await self._copy_project(session, workspace, facts)
-            self.phase = HostPhase.RUNNING
+        for _ in range(MAX_JOBS_PER_SESSION):
+            if self.phase in (HostPhase.CONNECTING, HostPhase.COPYING) and not launch.is_stopping:
+                await self._copy_and_start(session, workspace)
+            if self.phase is HostPhase.STARTING:
+                await self._start_job(session)
+            if self.phase is not HostPhase.RUNNING:
+                return
+            if not await self._prepare_restart(was_watched=await self._follow_job(session)):
+                break
+        else:
+            raise HostError("its processes keep being killed", f"check its memory, and see {self._files.log}")
 
-        async with session.forwarding(self._launch.server) as tunnel_port:
-            for _ in range(MAX_JOBS_PER_SESSION):
-                await self._follow_job(session, tunnel_port)
-                if self.job.phase == "ended" or self._launch.is_stopping:
-                    break
-                log.warning("%s: its worker was stopped by an outage; starting it again", self.name)
-                self.phase = HostPhase.STARTING
-            else:
-                raise HostError("its processes keep being killed", f"check its memory, and see {self._log_file}")
-
-        if self._spec.is_main:
+        if self.is_main:
             await self._fetch_results(session, workspace, self._spec.launched_ns)
+            await self._fetch_run(session, workspace)
+        self._has_job = False
+        self._save()
         with suppress(HostError):  # The job's outcome is known, and does not depend on this cleanup.
             await session.call("remove_job")
             namesakes = _read_stamps(await session.call("list_new_files"))
             await session.call("record_originals", stamps=namesakes, are_copies=False)
 
+    async def _attach(self, job: dict[str, Any] | None) -> None:
+        """Continue with the host's job if it belongs to the run, and otherwise wait until the run can use a new one."""
+        if job is not None and job["run_dir"] == self._spec.run_dir:
+            self._spec = JobSpec(**job | {"variables": self._spec.variables})
+            self.phase = HostPhase.RUNNING
+        elif self.is_main:
+            self._record_main_job(is_active=False)
+            raise HostError("it no longer has the run's processes", "repeat the command to start them again")
+        else:
+            await self._wait_for_server()
+
+    async def _wait_for_server(self) -> bool:
+        """Wait until the run can use a worker or this command ends, and return whether the former is the case."""
+        while not (self._launch.accepts_workers or self._launch.is_stopping):  # noqa: ASYNC110
+            await asyncio.sleep(POLL_INTERVAL_S)
+        return not self._launch.is_stopping
+
+    async def _prepare_restart(self, *, was_watched: bool) -> bool:
+        """After a job's end, set the phase in which the next one begins, or return False if there should be none.
+
+        Args:
+            was_watched: Whether this session has seen the job alive.
+        """
+        is_lost = self.job.phase == "lost" or (self.failure and self.failure.exit_code == ServerLostError.exit_code)
+        is_retried = not (was_watched or self.is_main) and bool(self._failure_reason or self.job.error)
+        if self._launch.is_stopping or not (is_lost or is_retried):
+            return False
+        if not (self.is_main or await self._wait_for_server()):
+            return False
+        log.warning(
+            "%s: its worker %s; starting it again", self.name, "was stopped by an outage" if is_lost else "had failed"
+        )
+        self.phase = HostPhase.STARTING if is_lost else HostPhase.COPYING
+        return True
+
+    def _record_main_job(self, *, is_active: bool) -> None:
+        self._launch.record.is_active = is_active
+        self._launch.record.write(self._launch.run_dir)
+
     # --- Files ----------------------------------------------------------------------------------------------
+
+    async def _copy_and_start(self, session: SshSession, workspace: Workspace) -> None:
+        launch = self._launch
+        if launch.changed_files is not None:
+            remedy = "undo that, or pause the run and continue it with --run-name, which updates all hosts"
+            raise HostError(f"it would train with other files than the run, because {launch.changed_files}", remedy)
+        self.phase, self._spec = HostPhase.COPYING, self._new_spec
+        facts = await session.call("prepare_copy")
+        if facts["has_results"]:  # The copy would replace what the script of an abandoned run has written.
+            await self._fetch_results(session, workspace, facts["last_launch"]["launched_ns"])
+            facts = await session.call("prepare_copy")
+        if launch.is_new_run:  # The user may have deleted this machine's history, so that a name is used again.
+            await session.call("remove_run", name=launch.run_dir.name)
+        elif self.is_main and launch.record.has_checkpoint:
+            run = await session.call("describe_run", name=launch.run_dir.name)
+            if not _has_checkpoint(run["files"]):
+                raise HostError("it no longer has the run's checkpoint", "start a new run with another --run-name")
+
+        await self._make_room(session, facts)
+        await self._start_job(session)
+        self.phase = HostPhase.COPYING
+        await self._copy_project(session, workspace, facts)
+        self.phase = HostPhase.RUNNING
 
     async def _make_room(self, session: SshSession, facts: dict[str, Any]) -> None:
         launch = self._launch
@@ -255,19 +421,17 @@ class RemoteHost:
         # version of an ignored file. Files that only the host has ever had, such as its downloads, stay.
         is_new_run = launch.is_untrained or facts["last_launch"]["run_dir"] != self._spec.run_dir
         changed = (path for path, stamp in facts["originals"].items() if read_stamp(Path(path)) != stamp)
-        outdated = [path for path in changed if Path(path) not in launch.files] if is_new_run else []
-        directories = [str(path) for path in launch.files if path.is_dir() and not path.is_symlink()]
-        files = _read_stamps(set(map(str, launch.files)).difference(directories))
+        outdated = [path for path in changed if Path(path) not in launch.files.copied] if is_new_run else []
+        directories = [str(path) for path in launch.files.copied if path.is_dir() and not path.is_symlink()]
+        files = _read_stamps(set(map(str, launch.files.copied)).difference(directories))
         if kept_dir := await session.call("make_room", outdated=outdated, files=files, directories=directories):
             announce(f"{self.name}: files that only this host has were in the way, and are now in {kept_dir} there")
 
     async def _copy_project(self, session: SshSession, workspace: Workspace, facts: dict[str, Any]) -> None:
         launch = self._launch
-        copied = _Transfer(lambda text: self._show_progress(f"copying, {text} so far"))
-        self._progress_due_s = time.monotonic() + PROGRESS_INTERVAL_S
-        await session.upload(Path(), launch.files, str(workspace.project), copied.add)
-        announce(f"{self.name}: copied {copied}")
-        self._progress_due_s = 0.0
+        copied = _Transfer(lambda text: setattr(self, "progress", f"copying, {text} so far"))
+        await session.upload(Path(), launch.files.copied, str(workspace.project), copied.add)
+        self._log_notice(f"copied {copied}")
 
         wheels = {self._spec.loscar_wheel, self._spec.pip_wheel}
         if wheels != set(facts["wheels"]):
@@ -277,8 +441,7 @@ class RemoteHost:
         """Copy the files that the script has written into the project. Its launch began at `launched_ns`."""
         launch = self._launch
         if results := await session.call("list_results"):
-            fetched = _Transfer(lambda text: self._show_progress(f"fetching its results, {text} so far"))
-            self._progress_due_s = time.monotonic() + PROGRESS_INTERVAL_S
+            fetched = _Transfer(lambda _: None)
             download = launch.run_dir.parent / ".loscar-downloads" / self.name
             download.mkdir(parents=True, exist_ok=True)
             await session.download(str(workspace.project), map(Path, results), download, fetched.add)
@@ -300,49 +463,107 @@ class RemoteHost:
             await session.call("record_originals", stamps=_read_stamps(results.keys() - conflicts), are_copies=True)
         await session.call("forget_results")
 
+    async def _fetch_run(self, session: SshSession, workspace: Workspace) -> None:
+        """Copy the model, the report and the logs of a main host's run into the run's directory here."""
+        run_dir = self._launch.run_dir
+        run = await session.call("describe_run", name=run_dir.name)
+        if paths := [Path(path) for path in run["files"] if RUN_FILE.fullmatch(path)]:
+            await session.download(str(workspace.runs / run_dir.name), paths, run_dir, lambda _: None)
+
+        # Until the script has reached its end, the same command must return to this run, and needs its checkpoint.
+        is_pending = SCRIPT_PENDING_FILE in run["files"]
+        (run_dir / SCRIPT_PENDING_FILE).unlink(missing_ok=True)
+        if is_pending:
+            (run_dir / SCRIPT_PENDING_FILE).touch()
+        self._launch.record.has_checkpoint = _has_checkpoint(run["files"])
+        self._record_main_job(is_active=False)
+        if run["is_finished"] and not is_pending:
+            await session.call("remove_run", name=run_dir.name)
+
     # --- The job --------------------------------------------------------------------------------------------
 
     async def _start_job(self, session: SshSession) -> None:
         await session.call("start_job", **asdict(self._spec))
-        self._offsets = [0, 0, 0]
-        self._failure_reason = ""
+        self.phase = HostPhase.RUNNING
+        self._has_job, self._offsets, self._failure_reason = True, [0, 0, 0], ""
+        self._save()
 
-    async def _follow_job(self, session: SshSession, tunnel_port: int) -> None:
-        """Start the job unless it runs already, and show its progress and output until it has ended."""
+    async def _follow_job(self, session: SshSession) -> bool:
+        """Show the job's progress and output until it has ended, and return whether it was alive at any time."""
         launch = self._launch
-        if self.phase is HostPhase.STARTING:
-            await self._start_job(session)
-            self.phase = HostPhase.RUNNING
+        was_alive = has_route = is_forwarded = False
+        sent_states: dict[str, Any] = {}
+        if self.is_main:
+            self._record_main_job(is_active=True)
+        async with AsyncExitStack() as tunnels:
+            while True:
+                route = None if has_route else await self._open_route(session, tunnels)
+                has_route |= route is not None
+                record = f"{launch.run_dir.name}/{RECORD_FILE}", self._record_offset
+                stop = launch.is_stopping_server if self.is_main else launch.is_stopping
+                reply = await session.call("poll", offsets=self._offsets, record=record, stop=stop, route=route)
+                self._on_state(JobState(**reply["state"]))
+                was_alive |= self.job.phase in ("installing", "running")
 
-        has_route = False
-        while True:
-            route = None
-            if launch.join_url is not None and not has_route:
-                route = {"join_url": launch.join_url, "tunnel_port": tunnel_port}
-                has_route = True
-            record = f"{launch.run_dir.name}/{RECORD_FILE}", self._record_offset
-            stop = launch.is_stopping
-            reply = await session.call("poll", offsets=self._offsets, record=record, stop=stop, route=route)
-            self._on_state(JobState(**reply["state"]))
+                if reply["addresses"] is not None:
+                    if not is_forwarded:
+                        await self._forward_server(session, reply["addresses"], tunnels)
+                    is_forwarded = True
+                    sent_states = await self._send_states(session, sent_states)
+                self._on_record_part(reply["record_part"].encode("latin-1"))
+                if any(reply["outputs"]):
+                    self._on_output([text.encode("latin-1") for text in reply["outputs"]])
+                if reply["has_more"]:
+                    continue
 
-            self._on_record_part(reply["record_part"].encode("latin-1"))
-            if any(reply["outputs"]):
-                self._on_output([text.encode("latin-1") for text in reply["outputs"]])
-            if reply["has_more"]:
-                continue
+                # The output is up to date, so it has the cause of a failure. The host's other workers may train on.
+                if not self._failure_reason:
+                    self._check_workers()
+                if self.job.phase in ("ended", "lost"):
+                    return was_alive
+                is_started = is_forwarded if self.is_main else has_route
+                await asyncio.sleep(POLL_INTERVAL_S if is_started else START_POLL_INTERVAL_S)
 
-            # The output is up to date, so it includes the cause of a failure. The host's other workers may train on.
-            if not self._failure_reason:
-                self._check_workers()
-            if self.job.phase in ("ended", "lost"):
-                return
-            await asyncio.sleep(POLL_INTERVAL_S if has_route else START_POLL_INTERVAL_S)
+    async def _open_route(self, session: SshSession, tunnels: AsyncExitStack) -> dict[str, Any] | None:
+        """Return the argument of `Agent.poll` that lets the job start its command, or None if it is too early."""
+        launch = self._launch
+        if self.is_main:
+            return {"join_url": "none", "tunnel_port": 0} if launch.is_prepared else None
+        if launch.join_url is None:
+            return None
+        tunnel_port = await tunnels.enter_async_context(session.forwarding_to_here(launch.read_local_url()))
+        return {"join_url": launch.join_url, "tunnel_port": tunnel_port}
+
+    async def _forward_server(self, session: SshSession, addresses: dict[str, str], tunnels: AsyncExitStack) -> None:
+        """Make a main host's server and dashboard available here, as if this machine had them."""
+        launch = self._launch
+        local_url = await tunnels.enter_async_context(session.forwarding_server(addresses["local"], launch.server_port))
+        # A machine in a cloud does not know its public address, but this machine reaches it there.
+        url = JoinUrl.parse(addresses["join"])
+        public = format_address(session.address, parse_address(JoinUrl.parse(addresses["local"]), "server")[1])
+        all_addresses = ",".join(dict.fromkeys([*url.split(","), public]))
+        launch.write_server_addresses(addresses["join"].replace(url, all_addresses, 1), local_url)
+        await tunnels.enter_async_context(session.forwarding_to_host(launch.dashboard, addresses["dashboard"]))
+        if not self._has_shown_dashboard:
+            self._has_shown_dashboard = True
+            announce(f"Dashboard: http://{launch.dashboard}/")
+
+    async def _send_states(self, session: SshSession, sent: dict[str, Any]) -> dict[str, Any]:
+        """Pass the states of all hosts to a main host's server unless it has them, and return them."""
+        run_dir = self._launch.run_dir
+        states = {status.name: asdict(status) for status in read_hosts(run_dir)}
+        if states != sent:
+            await session.call("write_host_states", directory=f"{run_dir.name}/{HOSTS_DIR}", states=states)
+        return states
 
     def _on_state(self, job: JobState) -> None:
-        if job.phase == "installing" and job.progress:
-            self._show_progress(f"installing: {textwrap.shorten(job.progress, MAX_PROGRESS_LENGTH)}")
+        self.progress = f"installing: {textwrap.shorten(job.progress, MAX_PROGRESS_LENGTH)}".removesuffix(": ")
+        main_host = self._launch.record.main_host
         if job.uses_tunnel and not self.job.uses_tunnel:
-            announce(f"{self.name} reaches the server through a tunnel in its SSH connection")
+            self._log_notice("it reaches the server through a tunnel in its SSH connection")
+            if main_host is not None:
+                text = "%s reaches %s only through this machine, so it trains only while this command runs"
+                log.warning(f"{text}. --nat avoids that", self.name, main_host)
         self.job = job
 
     def _on_record_part(self, part: bytes) -> None:
@@ -351,53 +572,64 @@ class RemoteHost:
         self._record_offset += len(lines)
         record = self._launch.used_files
         for name, value in parse_entries(lines):
-            is_copied = Path(name) in self._launch.files
+            is_copied = Path(name) in self._launch.files.copied
             if isinstance(value, str) and is_copied:
                 record.add_input(name, value)
-            elif isinstance(value, int) and (is_copied or self._spec.is_main):
+            elif isinstance(value, int) and (is_copied or self.is_main):
                 record.add_output(name, value)
 
     def _on_output(self, outputs: list[bytes]) -> None:
         """Append the new parts of `Workspace.outputs` to the host's log, and show those of the main worker."""
         self._script_output = b"".join([self._script_output, *outputs[:2]])[-MAX_SEARCHED_BYTES:]
-        with suppress(OSError), self._log_file.open("ab") as file:  # A full disk must not end the run.
-            rotate_if_large(self._log_file)
-            file.writelines(outputs)
+        self._files.append_to_log(outputs)
 
         for index, stream in enumerate((sys.stdout, sys.stderr, sys.stderr)):
             self._offsets[index] += len(outputs[index])
-            if self._spec.is_main:
+            if self.is_main:
                 with suppress(OSError):  # Neither must a closed terminal.
                     stream.buffer.write(outputs[index])
                     stream.flush()
+        self._save()
 
     def _check_workers(self) -> None:
         """If one of the host's workers has failed, record the reason and tell the user."""
         job, failure = self.job, self.failure
         has_exited = job.phase == "ended" and not (job.was_stopped or job.error)
         if failure is None and has_exited and job.exit_status:  # It was killed, or has crashed.
-            message = f"`loscar join` exited with status {job.exit_status}"
+            message = f"its command exited with status {job.exit_status}"
             failure = FailureRecord(WorkerFailedError.exit_code, message, lacks_cause=True)
         if failure is None or failure.is_unneeded:
             return
 
         output = self._script_output.decode(errors="replace")
         self._failure_reason = append_cause(failure.message, output) if failure.lacks_cause else failure.message
+        advice = self._launch.files.advise_on_failure(output, self.project, self._spec.variables)
         if failure.exit_code == ConnectError.exit_code:
             self._report("it reaches the server neither directly nor through SSH", [CONNECT_HINT])
-        elif not self._spec.is_main:  # The user has seen the main worker's output.
-            remedy = f"see {self._log_file}. A host has only the project's requirements, and no ignored files"
-            quoted = output.splitlines()[-NUM_QUOTED_LINES:]
-            self._report(failure.message, [*quoted, FULL_DISK_HINT if is_full_disk(output) else remedy])
+        elif self.is_main:  # The user has seen its output.
+            announce(*map(WarningLine, advice))
+        else:
+            remedies = [FULL_DISK_HINT] if is_full_disk(output) else advice or [f"see {self._files.log}"]
+            self._report(failure.message, [*output.splitlines()[-NUM_QUOTED_LINES:], *remedies])
 
     def _report(self, cause: str, details: Iterable[str]) -> None:
         log.error("%s: %s", self.name, cause)
         announce(*(WarningLine(f"  {line}") for line in details))
 
-    def _show_progress(self, text: str) -> None:
-        if time.monotonic() >= self._progress_due_s:
-            self._progress_due_s = time.monotonic() + PROGRESS_INTERVAL_S
-            announce(f"{self.name}: {text}")
+    def _log_notice(self, text: str) -> None:
+        """Record an event that asks for no action."""
+        log.debug("%s: %s", self.name, text)
+        with suppress(OSError), self._files.log.with_name("hosts.log").open("a", encoding="utf-8") as file:
+            file.write(f"{time.strftime('%F %T')} {self.name}: {text}\n")
+
+
+def claim_host(run_dir: Path, name: str) -> AbstractContextManager[bool]:
+    """Return a context that yields whether no other command follows a host, and that reserves it meanwhile."""
+    return claiming(run_dir, f"host {name}")
+
+
+def _has_checkpoint(paths: Iterable[str]) -> bool:
+    return any(path.startswith("checkpoints/state-") for path in paths)
 
 
 def _read_stamps(paths: Iterable[str | Path]) -> dict[str, FileStamp]:

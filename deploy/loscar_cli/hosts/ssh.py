@@ -1,4 +1,4 @@
-"""One connection of the system's OpenSSH client, which carries calls to the agent, rsync, and a tunnel to the server.
+"""One connection of the system's OpenSSH client, which carries calls to the agent, rsync, and tunnels to the server.
 
 The user's configuration applies, and no option here concerns host keys. Everything secret travels through the agent's
 standard input.
@@ -21,6 +21,8 @@ from typing import IO, Any
 
 from loscar_cli.hosts.config import HostConfig
 from loscar_cli.hosts.remote.workspace import FULL_DISK_HINT, LEASE_S, REPLY_PREFIX, HostError, is_full_disk
+from loscar_cli.launch.local_server import find_free_port
+from loscar_proto.rpc.join_url import JoinUrl
 
 OPTIONS = (
     "-T",
@@ -73,9 +75,14 @@ class SessionEndedError(HostError):
 
 
 class SshSession:
-    """A connection to one host, with a running agent. Create it with `open_session`."""
+    """A connection to one host, with a running agent. Create it with `open_session`.
 
-    def __init__(self, host: HostConfig, control_path: str, process: Process, errors: IO[bytes]) -> None:
+    Attributes:
+        address: The host's name or IP address, as the user's SSH configuration resolves it.
+    """
+
+    def __init__(self, host: HostConfig, address: str, control_path: str, process: Process, errors: IO[bytes]) -> None:
+        self.address = address
         self._host = host
         self._control_path = control_path
         self._process = process
@@ -109,13 +116,34 @@ class SshSession:
         return SessionEndedError(cause, remedy.format(self._host.ssh))
 
     @asynccontextmanager
-    async def forwarding(self, address: str) -> AsyncIterator[int]:
-        """Yield a loopback port of the host that leads to HOST:PORT here, or 0 if the host forbids forwarding."""
-        port = await _control(self._control_path, "forward", "-R", f"127.0.0.1:0:{address}")
+    async def _forwarding(self, *request: str) -> AsyncIterator[str | None]:
+        reply = await _control(self._control_path, "forward", *request)
         try:
-            yield int(port or 0)
+            yield reply
         finally:  # The connection may be the user's own, which outlasts this session.
-            await _control(self._control_path, "cancel", "-R", f"127.0.0.1:0:{address}")
+            await _control(self._control_path, "cancel", *request)
+
+    @asynccontextmanager
+    async def forwarding_to_here(self, address: str) -> AsyncIterator[int]:
+        """Yield a loopback port of the host that leads to HOST:PORT here, or 0 if the host forbids forwarding."""
+        async with self._forwarding("-R", f"127.0.0.1:0:{address}") as port:
+            yield int(port or 0)
+
+    @asynccontextmanager
+    async def forwarding_to_host(self, local: str, remote: str) -> AsyncIterator[None]:
+        """Let the address `local` of this machine lead to `remote` on the host. Both are HOST:PORT."""
+        async with self._forwarding("-L", f"{local}:{remote}") as reply:
+            if reply is None:
+                await self.call("ping")  # A lost connection is no fault of the port.
+                raise HostError(f"SSH cannot listen on {local}", "stop the program that uses this port")
+            yield
+
+    @asynccontextmanager
+    async def forwarding_server(self, url: str, port: int) -> AsyncIterator[str]:
+        """Yield a join URL with this machine's `port`, or any free one for 0, for a URL that works on the host."""
+        local, remote = f"127.0.0.1:{find_free_port('127.0.0.1', port)}", JoinUrl.parse(url)
+        async with self.forwarding_to_host(local, remote):
+            yield url.replace(remote, local, 1)
 
     async def upload(self, source: Path, paths: Iterable[Path], target: str, on_file: Callable[[int], None]) -> None:
         """Copy the changed `paths` in `source` to the host's directory `target`, and pass each size to `on_file`."""
@@ -181,7 +209,7 @@ async def open_session(host: HostConfig) -> AsyncIterator[SshSession]:
         # A session starts in the home directory.
         remote_command = shlex.join([re.sub("^~/", "./", host.python), "-c", BOOTSTRAP])
         async with _running(["ssh", *options, "--", host.ssh, remote_command], stdin=PIPE, stderr=errors) as process:
-            session = SshSession(host, control_path, process, errors)
+            session = SshSession(host, settings.get("hostname", ""), control_path, process, errors)
             session.send(LOADER)
             session.send([(name, _read_source(name)) for name in AGENT_MODULES])
             keepalive = asyncio.create_task(_keep_alive(session))

@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 import logging
 import signal
-import socket
 from collections.abc import Mapping
 from contextlib import AsyncExitStack, suppress
 from pathlib import Path
+from random import SystemRandom
 from typing import Any
 
 from loscar_cli.launch.processes import ChildProcess, start_child
@@ -23,15 +23,17 @@ PAUSED_EXIT_STATUS = 128 + signal.SIGTERM
 MAX_RESTARTS = 5
 LOG_ROTATION_INTERVAL_S = 60.0
 
+LASTING_PORTS, MAX_TRIED_PORTS = range(20000, 30000), 100
+"""The system gives the ports from 32768 on to any new socket, also while a server is starting or paused."""
+
 
 def find_free_port(host: str, preferred: int = 0) -> int:
-    """Return `preferred` if it is free and not 0, and otherwise any free port."""
-    if preferred:
+    """Return `preferred` if it is free and not 0, and otherwise a free port that no outgoing connection will take."""
+    for port in filter(None, (preferred, *SystemRandom().sample(LASTING_PORTS, MAX_TRIED_PORTS))):
         with suppress(PortInUseError):
-            check_port_free(host, preferred)
-            return preferred
-    with socket.create_server(("", 0)) as probe:
-        return int(probe.getsockname()[1])
+            check_port_free(host, port)
+            return port
+    raise PortInUseError(f"{host} has no free port")
 
 
 def make_launch_settings(host: str, run_dir: Path, main_worker: str, *, split_work: bool) -> dict[str, Any]:

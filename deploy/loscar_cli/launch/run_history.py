@@ -25,7 +25,7 @@ from loscar_cli.run_dir.writer import RunDirectory
 from loscar_core.errors import ConfigError, ModelChangedError
 from loscar_core.redaction import redact_command
 from loscar_core.system.atomic_files import open_atomic, write_atomic
-from loscar_core.system.claims import try_claim
+from loscar_core.system.claims import claiming, try_claim
 from loscar_core.system.script_report import SCRIPT_PENDING_FILE
 from loscar_core.system.used_files import UsedFiles, format_names
 from loscar_proto.rpc.address import LAUNCH_DIR
@@ -73,6 +73,15 @@ class Invocation:
         return "a hidden argument has changed" if self.command_checksum != earlier.command_checksum else None
 
 
+def is_served_elsewhere(directory: Path) -> bool:
+    """Return whether another `loscar launch` runs in `directory`, and will not hand its run over."""
+    latest = find_latest_run(directory)
+    if latest is None or (latest / VACANCY_FILE).exists():
+        return False
+    with claiming(directory, "launch") as is_free:
+        return not is_free
+
+
 def _find_named_files(command: Sequence[str]) -> list[str]:
     words = dict.fromkeys([*command, *" ".join(command).split()])  # The argument of `bash -c` names files too.
     paths = (word.rpartition("=")[2] for word in words)
@@ -85,10 +94,17 @@ def _open_used_files(run_dir: Path) -> UsedFiles:
     return UsedFiles(Path.cwd(), run_dir.absolute())
 
 
-def _find_changed_files(run_dir: Path) -> str | None:
+def find_changed_files(run_dir: Path) -> str | None:
     """Return a clause that names the changed inputs of a run, or None if there are none."""
     names = list(_open_used_files(run_dir).find_changes())
     return f"{format_names(names)} {'has' if len(names) == 1 else 'have'} changed" if names else None
+
+
+def find_latest_run(directory: Path) -> Path | None:
+    """Return the directory of the run that was launched last, without changing anything, or None."""
+    with suppress(OSError, ValueError, KeyError, TypeError, StopIteration):
+        return directory / str(next(reversed(json.loads((directory / "launch.json").read_bytes())["runs"])))
+    return None
 
 
 def advise_restart(run_dir: Path, status: int, goal: str, *, is_named: bool) -> str:
@@ -103,18 +119,22 @@ def advise_restart(run_dir: Path, status: int, goal: str, *, is_named: bool) -> 
     command = "run the command again" if is_named else f"run the command with --run-name {run_dir.name}"
     if status not in INTERRUPTED_STATUSES:  # Without the name, the correction would begin a new run.
         return f"{goal}, first correct the cause of the error, and then {command}."
-    if not is_named and (change := _find_changed_files(run_dir)):
+    if not is_named and (change := find_changed_files(run_dir)):
         return f"{goal} although {change}, {command}."
     return f"{goal}, run the same command again."
 
 
 class SelectedRun(NamedTuple):
-    """The run that a command starts or resumes. `note` says what has changed since an unfinished run."""
+    """The run that a command starts or resumes. `note` says what has changed since an unfinished run.
+
+    `is_running` says that another command has started the run's server, here or on a main host.
+    """
 
     name: str
     is_new: bool
     note: str | None = None
     is_taken_over: bool = False
+    is_running: bool = False
 
 
 class RunHistory:
@@ -169,9 +189,18 @@ class RunHistory:
         unused = filter(self._is_unused, (f"run-{number}" for number in count(1)))
         return SelectedRun(next(unused), is_new=True, note=note)
 
+    def select_running(self, invocation: Invocation, name: str | None) -> SelectedRun:
+        """Return the latest run, which is going on. Raises ConfigError if it has another name or command."""
+        latest, earlier = next(reversed(self._runs.items()))
+        if name not in (None, latest) or invocation.command_checksum != earlier.command_checksum:
+            raise ConfigError(
+                f"{latest} is still going on or unfetched, and runs `{shlex.join(earlier.command)}`"
+            ).with_hint("give that command to attach to it or to add hosts; `loscar stop` ends it")
+        return SelectedRun(latest, is_new=False, is_running=True)
+
     def _find_change(self, name: str, invocation: Invocation) -> str | None:
         change = invocation.find_change(self._runs.get(name, invocation))
-        return change or _find_changed_files(self._directory / name)
+        return change or find_changed_files(self._directory / name)
 
     def _is_unused(self, name: str) -> bool:
         return name not in self._runs and not (self._directory / name).exists()
@@ -194,7 +223,7 @@ class RunHistory:
         while not self._is_claimed:
             if time.monotonic() >= deadline_s:
                 raise ConfigError(f"another `loscar launch` is running in {self._directory}").with_hint(
-                    "add a worker to its run with `loscar join -- COMMAND`, or choose another directory with --output"
+                    "add a worker to its run with `loscar join -- COMMAND` or --hosts, or choose another --output"
                 )
             time.sleep(TAKEOVER_POLL_INTERVAL_S)
             self._is_claimed = try_claim(self._directory, "launch")

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import tempfile
-from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import asynccontextmanager, contextmanager, suppress
+import time
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -41,6 +42,7 @@ class RunMonitor:
         status: The latest status of the run.
         own_names: The workers of this machine, which announce their own arrival and departure.
         traffic_log: States this machine's traffic; None if the server is on this machine.
+        is_muted: Whether nothing is printed, because the user sees another command's monitor of the same run.
     """
 
     def __init__(self, client: AdminClient, server: str, security: ClientSecurity, status: RunStatus) -> None:
@@ -54,20 +56,21 @@ class RunMonitor:
         self._has_seen_other_run = False
         self._has_summarized = False
         self._log = ProgressLog()
-        self._announce: Callable[..., None] = announce
+        self._answered_s = time.monotonic()
+        self.is_muted = False
 
     @property
     def is_finished(self) -> bool:
         return self.status.phase == ServerPhase.FINISHED.value
 
-    @contextmanager
-    def muted(self) -> Iterator[None]:
-        """Print nothing during the block, in which the user sees another machine's monitor of the same run."""
-        self._announce = lambda *_: None
-        try:
-            yield
-        finally:
-            self._announce = announce
+    @property
+    def silence_s(self) -> float:
+        """Seconds since the server has last answered."""
+        return time.monotonic() - self._answered_s
+
+    def _announce(self, *lines: str) -> None:
+        if not self.is_muted:
+            announce(*lines)
 
     def try_claim_name(self, name: str, *, was_main: bool = False) -> bool:
         """Reserve a machine's name if it is free. The status lacks workers that another command is still starting.
@@ -99,6 +102,7 @@ class RunMonitor:
                 self._announce(warning)
         else:
             self.status = status
+            self._answered_s = time.monotonic()
             self._announce(*self._log.update(status, self.own_names))
             if self.traffic_log is not None:
                 self._announce(*self.traffic_log.update(status, self.own_names, self._client.status_bytes))

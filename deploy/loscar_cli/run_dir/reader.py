@@ -20,8 +20,8 @@ from loscar_proto.convert.status_json import from_json
 
 RUN_DIR_HINT = "pass a directory written by `loscar run` or by another command's --output"
 
-HOSTS_FILE = "hosts.json"
-"""`loscar launch --hosts` reports its hosts' states in this file, which the server copies into the run's status."""
+HOSTS_DIR = "hosts"
+"""`loscar launch --hosts` reports each host's state in a file here, which the server copies into the run's status."""
 
 
 class LossPoint(NamedTuple):
@@ -60,9 +60,10 @@ def read_statuses(run_dir: Path) -> list[RunStatus]:
 
 
 def read_hosts(run_dir: Path) -> tuple[HostStatus, ...]:
-    """Return the hosts in `HOSTS_FILE`, or none if the file is missing or damaged, which must not end the server."""
+    """Return the hosts in `HOSTS_DIR`, or none if a file is damaged, which must not end the server."""
     with suppress(OSError, msgspec.DecodeError):
-        return msgspec.json.decode((run_dir / HOSTS_FILE).read_bytes(), type=tuple[HostStatus, ...])
+        paths = sorted((run_dir / HOSTS_DIR).glob("*.json"))
+        return tuple(msgspec.json.decode(path.read_bytes(), type=HostStatus) for path in paths)
     return ()
 
 

@@ -6,17 +6,20 @@ style sheets and the scripts.
 
 from __future__ import annotations
 
-from dataclasses import replace
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import Any
 
 from loscar_cli.monitor.dashboard.assets import embed_assets, read_asset
 from loscar_cli.monitor.dashboard.history import DownsampledSeries, StatusHistory
 from loscar_cli.monitor.status_text import format_summary, format_title
-from loscar_cli.run_dir.reader import load_options, read_loss_curve, read_statuses, read_summary
+from loscar_cli.run_dir.reader import load_options, read_hosts, read_loss_curve, read_statuses, read_summary
+from loscar_cli.strict_json import dumps
 from loscar_core.errors import ConfigError
 from loscar_core.server.status import MemberStatus, RunStatus
 from loscar_core.system.atomic_files import explain_write_error, write_atomic
+from loscar_core.system.log_rotation import append_to_series
+from loscar_proto.convert.status_json import to_json
 
 
 def write_report(run_dir: Path, page: Path | None = None) -> Path:
@@ -32,6 +35,18 @@ def write_report(run_dir: Path, page: Path | None = None) -> Path:
     with explain_write_error(page):
         write_atomic(page, html)
     return page
+
+
+def add_final_host_states(run_dir: Path) -> None:
+    """Update a run's metrics, summary and report after its server has exited, because a host may have ended later."""
+    statuses, hosts = read_statuses(run_dir), read_hosts(run_dir)
+    if not statuses or statuses[-1].hosts == hosts:
+        return
+    append_to_series(run_dir / "metrics.jsonl", to_json(replace(statuses[-1], hosts=hosts)) + "\n", "elapsed_s")
+    if (summary := read_summary(run_dir)) is not None:
+        write_atomic(run_dir / "summary.json", dumps(summary | {"hosts": list(map(asdict, hosts))}, indent=2) + "\n")
+    if statuses[-1].elapsed_s >= 0:
+        write_report(run_dir)
 
 
 def _build_state(run_dir: Path) -> dict[str, Any]:

@@ -7,10 +7,10 @@ import contextlib
 import logging
 import os
 from argparse import Namespace
-from dataclasses import asdict, replace
+from dataclasses import replace
 
 from loscar_cli.monitor.trackers import open_trackers
-from loscar_cli.run_dir.reader import load_options, read_hosts, read_statuses, read_summary
+from loscar_cli.run_dir.reader import load_options, read_hosts, read_statuses
 from loscar_cli.run_dir.report import write_report
 from loscar_cli.run_dir.summary import summarize_directory
 from loscar_cli.run_dir.writer import RunDirectory
@@ -56,7 +56,6 @@ class ServerRunWriter:
     def start(self, service: ParameterService) -> None:
         """Start a task that appends the status every second, and saves the model and summary when the run finishes."""
         self._service = service
-        service.hosts = read_hosts(self._run_dir.path)
         self._hosts_task = asyncio.create_task(self._follow_hosts(), name="hosts")
         self._task = asyncio.get_running_loop().create_task(self._write_until_finished(service), name="run directory")
 
@@ -73,19 +72,14 @@ class ServerRunWriter:
                 await self._task
         finally:
             self._hosts_task.cancel()
-            self._service.hosts = read_hosts(self._run_dir.path)
             self._update_report(self._service.current_status())
             self._trackers.close()
 
-        # A host may have failed since the run's end, as in its script's last evaluation.
-        if self._service.hosts and (summary := read_summary(self._run_dir.path)) is not None:
-            self._run_dir.write_summary({**summary, "hosts": [asdict(host) for host in self._service.hosts]})
-
     async def _follow_hosts(self) -> None:
-        """Keep the hosts in the status up to date. A launcher creates their file before it starts the server."""
-        while self._service.hosts:
+        """Keep the hosts in the status up to date. A command may add one at any time."""
+        while True:
+            self._service.hosts = await asyncio.to_thread(read_hosts, self._run_dir.path)
             await asyncio.sleep(STATUS_INTERVAL_S)
-            self._service.hosts = await asyncio.to_thread(read_hosts, self._run_dir.path) or self._service.hosts
 
     def _record(self, status: RunStatus) -> None:
         self._last_status = status
@@ -98,7 +92,7 @@ class ServerRunWriter:
         """Write the report. A script may have evaluated the final model since the last recorded status."""
         last = self._last_status
         has_evaluated = (status.validation_loss, status.validation_step) != (last.validation_loss, last.validation_step)
-        if has_evaluated or status.hosts != last.hosts:
+        if has_evaluated:
             self._record(status)
         if self._last_status.elapsed_s >= 0:
             try:

@@ -65,6 +65,11 @@ def list_copied(*included: str) -> set[str]:
         ("--hosts=hosts.toml", "[hosts.'../a']", "a name must consist of"),
         ("--hosts=hosts.toml", "pass_env = ['NOT_SET']\n[hosts.a]", "NOT_SET, which is not set"),
         ("--hosts=hosts.toml", "include = ['..']\n[hosts.a]", "must name files or directories in the project"),
+        ("--hosts=hosts.toml", "[hosts.a]\npass_env = ['A']", "unknown field `pass_env`"),
+        ("--hosts=a --env=NOT_SET", "", "NOT_SET, which is not set"),
+        ("--hosts=a --include=data", "", "--include must name files or directories in the project, got 'data'"),
+        ("--include=data", "", "--include needs --hosts"),
+        ("--hosts=a --detach", "", "--detach needs --main-worker"),
         ("--hosts=a", "", "trian.py is not among the files"),
     ],
 )
@@ -107,6 +112,27 @@ def test_copied_files_with_variables_are_named() -> None:
     write(".gitignore", ".env.ignored\n")
     write(".env .env.local .envrc conf/prod.env .env.ignored env.py .environment.yaml")
     assert ProjectFiles([], []).list_env_files() == [".env", ".env.local", ".envrc", "conf/prod.env"]
+
+
+def test_omitted_files_and_variables_are_named_before_and_after_a_failure(monkeypatch: pytest.MonkeyPatch) -> None:
+    write(".gitignore", "data\n.env\n.mypy_cache\nlocal.py\n")
+    write("data/my_train.csv .mypy_cache/x", "x" * 2000)
+    write(".env local.py", "x")
+    write("train.py", "os.environ['HF_TOKEN'], os.getenv('HOME'), os.environ.get('NOT_SET')")
+    monkeypatch.setenv("HF_TOKEN", "secret")
+    files = ProjectFiles([], [])
+    assert files.describe_omissions() == ["data/ (2.0 kB)", ".env (1 B)", "local.py (1 B)"]
+    assert files.list_used_variables() == ["HF_TOKEN"]
+
+    def advise(error: str, *passed: str) -> list[str]:
+        advice = files.advise_on_failure(f"  File 'data/x.py'\n{error}\n", Path("/host/project"), passed)
+        return [line.rpartition("add ")[2] for line in advice]
+
+    assert advise("FileNotFoundError: [Errno 2] No such file: './data/my_train.csv'") == ["--include data"]
+    assert advise("OSError: /host/project/data/my_train.csv not found.") == ["--include data"]
+    assert advise("ModuleNotFoundError: No module named 'local'") == ["--include local.py"]
+    assert advise("KeyError: 'HF_TOKEN'") == advise("set HF_TOKEN first") == ["--env HF_TOKEN"]
+    assert advise("KeyError: 'HF_TOKEN'", "HF_TOKEN") == advise("FileNotFoundError: 'data/other.csv'") == []
 
 
 def read_launch_time() -> int:
@@ -164,7 +190,7 @@ def test_result_stays_inside_the_project_and_out_of_protected_paths(tmp_path: Pa
 def test_host_deletes_only_copies_and_moves_its_own_files_aside(tmp_path: Path) -> None:
     write("deleted/copy edited rewritten rewritten-and-deleted", "laptop")
     agent, host = Agent(), tmp_path / "host/project"
-    agent.open(str(host.parent), is_first=True)
+    agent.open(str(host.parent))
     assert agent.make_room([], list_files(Path()), ["deleted"]) is None
     shutil.copytree(Path(), host, dirs_exist_ok=True)
 
@@ -231,6 +257,79 @@ def test_requirements_change_with_each_file_that_they_name(edited: str) -> None:
     before = read_requirements(Path())
     write(edited, "./lib-1-py3-none-any.whl\nsix")
     assert read_requirements(Path()) != before
+
+
+UV_PROJECT = """
+[project]
+name = "my-tagger"
+dependencies = ["torch>=2", "PyYAML>=6", "lib", "tool[x]>=1", "loscar"]
+[build-system]
+[tool.uv.sources]
+torch = [{index = "cuda", marker = "sys_platform == 'linux'"}]
+lib = {path = "libs/lib", editable = true}
+tool = {git = "https://example.org/tool", tag = "v1"}
+loscar = {path = "../loscar"}
+"""
+
+POETRY_PROJECT = """
+[build-system]
+[tool.poetry]
+name = "my-tagger"
+package-mode = false
+[tool.poetry.dependencies]
+python = "^3.10"
+torch = {version = "^2.4", source = "cuda"}
+pyyaml = "^6.0"
+tool = {version = "~1.2", extras = ["x"]}
+"""
+
+LOCK = """
+package = [
+    {name = "pyyaml", version = "6.0.2", source = {registry = "https://example.org"}},
+    {name = "six", version = "1.17.0"},
+    {name = "numpy", version = "2.2.6"},
+    {name = "numpy", version = "2.3.0"},
+    {name = "torch", version = "2.9.1"},
+    {name = "nvidia-nccl-cu12", version = "2.27.5"},
+    {name = "lib", version = "0.1.0", source = {editable = "libs/lib"}},
+]
+"""
+
+
+@pytest.mark.parametrize(
+    ("pyproject", "lock_file", "arguments"),
+    [
+        (
+            UV_PROJECT,
+            "uv.lock",
+            [
+                "--editable=.",
+                "PyYAML>=6",
+                "--editable=libs/lib",
+                "tool[x] @ git+https://example.org/tool@v1",
+                "torch>=2",
+            ],
+        ),
+        (POETRY_PROJECT, "poetry.lock", ["pyyaml>=6.0,==6.*", "tool[x]>=1.2,==1.2.*", "torch"]),
+    ],
+    ids=["uv", "Poetry"],
+)
+def test_pip_gets_the_sources_and_locked_versions_of_a_project(
+    pyproject: str, lock_file: str, arguments: list[str]
+) -> None:
+    write("my_tagger/__init__.py")
+    write("pyproject.toml", pyproject)
+    write(lock_file, LOCK)
+    requirements = read_requirements(Path())
+    assert requirements.arguments == arguments
+    assert requirements.preferences == ["pyyaml==6.0.2", "six==1.17.0"]
+
+
+@pytest.mark.parametrize("source", ["{workspace = true}", "{index = 'private'}"])
+def test_dependency_is_never_taken_from_pips_index_in_place_of_its_own_source(source: str) -> None:
+    write("pyproject.toml", f"[project]\ndependencies = ['lib']\n[tool.uv.sources]\nlib = {source}")
+    with pytest.raises(ConfigError, match="cannot follow the source of lib"):
+        read_requirements(Path())
 
 
 def test_frozen_requirement_of_loscar_is_rejected() -> None:

@@ -39,7 +39,7 @@ from loscar_cli.hosts.remote.workspace import (
 
 assert sys.platform != "win32"
 
-MAX_OUTPUT_BYTES = 1 << 16
+MAX_OUTPUT_BYTES = 1 << 18
 """Size of the output in one reply, which must not occupy a slow connection for long."""
 
 
@@ -48,24 +48,55 @@ class Agent:
 
     _workspace: Workspace
 
-    def open(self, directory: str, is_first: bool) -> dict[str, Any]:
-        """Create the workspace, and describe it. The first session of a launch also ends any earlier launch's job."""
+    def open(self, directory: str) -> dict[str, Any]:
+        """Create the workspace, and describe it and the job to which the launcher could attach."""
         if shutil.which("rsync") is None:
             raise HostError("rsync is not installed", "install it on the host, as with `sudo apt install rsync`")
         workspace = self._workspace = Workspace(Path(directory).expanduser().resolve())
         workspace.root.mkdir(mode=0o700, parents=True, exist_ok=True)  # It gets the user's code and the run's token.
         workspace.project.mkdir(exist_ok=True)
         workspace.wheels.mkdir(exist_ok=True)
-        if is_first:
-            self.remove_job()
         return {
             "root": str(workspace.root),
             "python": sys.version.split()[0],
+            "job": read_json(workspace.last_launch) if workspace.copied.exists() else None,
+        }
+
+    def prepare_copy(self) -> dict[str, Any]:
+        """End any earlier job, and describe the files that the workspace has."""
+        workspace = self._workspace
+        self.remove_job()
+        return {
             "wheels": os.listdir(workspace.wheels),
             "has_results": workspace.baseline.exists(),
             "last_launch": read_json(workspace.last_launch, {"run_dir": "", "launched_ns": 0}),
-            "originals": read_json(workspace.originals, {}) if is_first else {},
+            "originals": read_json(workspace.originals, {}),
         }
+
+    def describe_run(self, name: str) -> dict[str, Any]:
+        """Describe a run whose server belongs to this host."""
+        run_dir, is_job_alive = self._workspace.runs / name, self._is_job_alive()
+        is_finished = (run_dir / "summary.json").exists()
+        return {
+            "addresses": read_json(self._workspace.addresses) if is_job_alive else None,
+            "is_job_alive": is_job_alive,
+            "is_finished": is_finished,
+            "last_status": (run_dir / "metrics.jsonl").read_text().split("\n")[-2] if is_finished else "",
+            "files": list(list_files(run_dir)) if run_dir.exists() else [],
+        }
+
+    def remove_run(self, name: str) -> None:
+        """Delete a run's directory, and the history in which `loscar launch` would find its name."""
+        shutil.rmtree(self._workspace.runs / name, ignore_errors=True)
+        (self._workspace.runs / "launch.json").unlink(missing_ok=True)
+
+    def write_host_states(self, directory: str, states: dict[str, Any]) -> None:
+        """Give the server the states of the run's hosts, in a directory below `Workspace.runs`."""
+        # The server's command must create the run's directory, by which it tells a new run from a resumed one.
+        with suppress(OSError):
+            (self._workspace.runs / directory).mkdir(exist_ok=True)
+            for name, state in states.items():
+                write_json(self._workspace.runs / directory / f"{name}.json", state)
 
     def list_new_files(self) -> list[str]:
         """Return the project's files that are not among the `originals`."""
@@ -145,7 +176,7 @@ class Agent:
         workspace.job.mkdir()
         for file in (workspace.lease, *workspace.outputs):
             file.touch()
-        write_json(workspace.last_launch, {"run_dir": spec.run_dir, "launched_ns": spec.launched_ns})
+        write_json(workspace.last_launch, fields | {"variables": {}})
         for name in list_files(workspace.wheels).keys() - {spec.loscar_wheel, spec.pip_wheel}:
             (workspace.wheels / name).unlink()
 
@@ -169,7 +200,7 @@ class Agent:
             os._exit(0)
 
     def poll(self, offsets: list[int], record: list[Any], stop: bool, route: dict[str, Any] | None) -> dict[str, Any]:
-        """Renew or end the job's lease, and return its state and its outputs from `offsets` on, in Latin-1.
+        """Renew or end the job's lease, and return its state and the result of `read_outputs`.
 
         Args:
             record: The path in `Workspace.runs` of the record of used files, and the offset of its unread part.
@@ -194,14 +225,21 @@ class Agent:
                 state.error = [f"the disk of {workspace.root} is full", FULL_DISK_HINT]
             state.phase = "ended" if state.error else "lost"
 
-        outputs = [_read_part(path, offset) for path, offset in zip(workspace.outputs, offsets, strict=True)]
+        reply = self.read_outputs(offsets)
         record_part = _read_part(workspace.runs / record[0], record[1])
-        has_more = MAX_OUTPUT_BYTES in map(len, [*outputs, record_part])
-        return {"state": asdict(state), "outputs": outputs, "record_part": record_part, "has_more": has_more}
+        reply["has_more"] |= len(record_part) == MAX_OUTPUT_BYTES
+        addresses = read_json(workspace.addresses) if is_alive else None
+        return {**reply, "state": asdict(state), "record_part": record_part, "addresses": addresses}
+
+    def read_outputs(self, offsets: list[int]) -> dict[str, Any]:
+        """Return the next parts of the job's outputs from `offsets` on, in Latin-1."""
+        is_alive = self._is_job_alive()
+        outputs = [_read_part(path, offset) for path, offset in zip(self._workspace.outputs, offsets, strict=True)]
+        return {"outputs": outputs, "has_more": MAX_OUTPUT_BYTES in map(len, outputs), "is_alive": is_alive}
 
     def _is_job_alive(self) -> bool:
         with self._workspace.lock.open("w") as lock, suppress(BlockingIOError):
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)  # Another session may be checking too.
             return False
         return True
 

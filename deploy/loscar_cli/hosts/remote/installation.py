@@ -117,7 +117,9 @@ class Installation:
             torch_index=index,
             archives_digest=spec.archives_digest,
         )
-        self._digest = json.dumps([spec.loscar_wheel, spec.digest, self._gpus, os.environ.get("CUDA_VISIBLE_DEVICES")])
+        self._digest = json.dumps(
+            [spec.loscar_wheel, spec.extras, spec.digest, self._gpus, os.environ.get("CUDA_VISIBLE_DEVICES")]
+        )
         self.directory = self._environment.directory
         self.device_file = self.directory / "device.json"
 
@@ -142,15 +144,20 @@ class Installation:
                 environment.torch_index = ""
             elif sys.platform == "linux":  # If the index lacks this version, pip must not take PyPI's build of it.
                 version += f"+{self._build.name}"
-        own_wheels = str(wheels / spec.pip_wheel), f"{wheels / spec.loscar_wheel}[worker]"
+        own_wheels = str(wheels / spec.pip_wheel), f"{wheels / spec.loscar_wheel}[{spec.extras}]"
         arguments = ["--no-compile", "--progress-bar=off", *spec.requirements, *own_wheels]
         command = environment.make_install_command(wheels / spec.pip_wheel, arguments)
 
-        # The script is known to work with the launcher's PyTorch. But the project may require another version, and
-        # this one may not exist for the host's Python or GPU, so it is only a preference.
-        preference = self._workspace.job / "constraints.txt"
-        preference.write_text(f"torch=={version}\n")
-        attempts = [command] if self._inherits_torch else [[*command, "--constraint", str(preference)], command]
+        # The script is known to work with the launcher's PyTorch, and with the versions in its lock file. But these may
+        # not exist for the host's Python or GPU, and the project may require another PyTorch, so they are preferences.
+        attempts = []
+        torch_preference = [] if self._inherits_torch else [f"torch=={version}"]
+        for number, lines in enumerate(
+            dict.fromkeys(map(tuple, (torch_preference + spec.preferences, torch_preference, [])))
+        ):
+            file = self._workspace.job / f"constraints-{number}.txt"
+            file.write_text("\n".join(lines))
+            attempts.append([*command, "--constraint", str(file)])
         for attempt in attempts:
             status, errors = self._run(attempt)
             if status == 0:
@@ -159,7 +166,7 @@ class Installation:
             if is_full_disk("".join(errors)):
                 raise HostError(cause, FULL_DISK_HINT)
         cause += f"\npip's whole output is in {self._workspace.installation_log} on the host"
-        raise HostError(cause, "correct the project's requirements, or set PIP_INDEX_URL under `env` in a hosts file")
+        raise HostError(cause, "correct the project's requirements, or pass a PIP_INDEX_URL with --env")
 
     def _check_device(self, file: Path) -> None:
         status, lines = self._run(

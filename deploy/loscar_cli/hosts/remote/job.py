@@ -1,4 +1,4 @@
-"""The process that installs a project's environment and runs `loscar join`, for as long as its lease is renewed.
+"""The process that installs a project's environment and runs `loscar join`, or `loscar launch` on a main host.
 
 It belongs to no SSH session, and communicates with the agents only through the files of its `Workspace`.
 """
@@ -23,6 +23,7 @@ from loscar_cli.hosts.remote.installation import Installation
 from loscar_cli.hosts.remote.tunnel import TunnelRelay
 from loscar_cli.hosts.remote.workspace import (
     LEASE_S,
+    TUNNEL_PLACEHOLDER,
     HostError,
     JobSpec,
     JobState,
@@ -42,6 +43,9 @@ NUM_KEPT_LINES = 25
 STOP_TIMEOUT_S = 60.0
 """Time for which an interrupted script may send its last steps and save its files, before it is killed."""
 
+SERVER_STOP_TIMEOUT_S = 600.0
+"""The same time on a main host, whose server then saves the run."""
+
 
 class Job:
     """One start of the training command on this host."""
@@ -56,6 +60,7 @@ class Job:
         self._lease_time_ns = 0
         self._renewed_s = time.monotonic()
         self._has_expired = False
+        self._needs_launcher = True
 
     def run(self) -> None:
         """Prepare and train, and leave the outcome in the state's file."""
@@ -63,11 +68,12 @@ class Job:
         # The host may be shutting down. The script must end with this process, and start again afterward.
         signal.signal(signal.SIGTERM, lambda *_: setattr(self, "_has_expired", True))
         try:
-            state.exit_status = self._join(self._prepare())
+            state.exit_status = self._run_command(self._prepare())
         except (HostError, OSError) as error:
             state.error = describe_error(error)
         finally:
             workspace.join_url.unlink(missing_ok=True)
+            workspace.addresses.unlink(missing_ok=True)
             shutil.rmtree(workspace.job / "tmp", ignore_errors=True)
             state.phase = "lost" if self._has_expired and state.exit_status else "ended"
             self._publish()
@@ -111,18 +117,26 @@ class Job:
         self._exit_if_unwanted()
         return status, list(errors)
 
-    def _join(self, python: str) -> int:
+    def _run_command(self, python: str) -> int:
         workspace, spec = self._workspace, self._spec
-        environment = {
-            **os.environ,
-            "LOSCAR_TOKEN": "",
-            "LOSCAR_STATE_DIR": str(workspace.runs / Path(spec.run_dir).name),
-            # The server writes the same model into the run's directory, so the log names that file.
-            "LOSCAR_SAVE_MODEL": str(workspace.job / "model.safetensors"),
-            "LOSCAR_PATH_MAP": f"{workspace.job}={spec.run_dir}",
-        }
-        command = [python, "-c", RUN_MODULE, "loscar_cli.deferred_join", str(workspace.lock), str(workspace.outputs[2])]
-        command += [f"--failure-dir={workspace.job}", *spec.join_arguments]
+        run_dir = Path(spec.run_dir)
+        environment = {**os.environ, "LOSCAR_TOKEN": "", "LOSCAR_STATE_DIR": str(workspace.runs / run_dir.name)}
+        # The launching machine gets the same model in its run's directory, so the messages name that file.
+        if spec.is_main:
+            arguments = ["launch", f"--output={workspace.runs}"]
+            environment["LOSCAR_PATH_MAP"] = f"{workspace.runs}={run_dir.parent}"
+        else:
+            arguments = ["join", f"--save-model={workspace.job / 'model.safetensors'}"]
+            environment["LOSCAR_PATH_MAP"] = f"{workspace.job}={run_dir}"
+        command = [
+            python,
+            "-c",
+            RUN_MODULE,
+            "loscar_cli.deferred_command",
+            str(workspace.lock),
+            str(workspace.outputs[2]),
+        ]
+        command += [*arguments, "--unattended", f"--failure-dir={workspace.job}", *spec.arguments]
         with subprocess.Popen(command, env=environment, stdin=subprocess.PIPE, start_new_session=True) as process:
             assert process.stdin is not None
             self._wait_for_file(workspace.join_url)
@@ -132,9 +146,10 @@ class Job:
                 write_json(workspace.baseline, list_files(workspace.project))
 
             # A worker prefers the earlier addresses of a join URL, so it uses the tunnel only if the others fail.
-            addresses, secret = read_json(workspace.join_url)
+            url = read_json(workspace.join_url).replace(TUNNEL_PLACEHOLDER, self._relay.address)
             with suppress(BrokenPipeError), process.stdin:
-                process.stdin.write(f"loscar://{','.join([*addresses, self._relay.address])}/{secret}".encode())
+                process.stdin.write(url.encode())
+            self._needs_launcher = False
             return self._wait(process)
 
     def _wait_for_file(self, path: Path) -> None:
@@ -152,14 +167,14 @@ class Job:
         self._state.was_stopped = process.returncode is None
         with suppress(OSError, subprocess.TimeoutExpired):
             os.killpg(process.pid, signal.SIGINT)
-            process.wait(STOP_TIMEOUT_S)
+            process.wait(SERVER_STOP_TIMEOUT_S if self._spec.is_main else STOP_TIMEOUT_S)
         with suppress(OSError):  # The script may have left processes behind.
             os.killpg(process.pid, signal.SIGKILL)
         status = process.wait()
         return 128 - status if status < 0 else status
 
     def _is_wanted(self) -> bool:
-        """Return whether the lease exists and was renewed in time."""
+        """Return whether the lease exists, and was renewed in time unless the command has started."""
         try:
             lease_time_ns = self._workspace.lease.stat().st_mtime_ns
         except OSError:
@@ -173,7 +188,7 @@ class Job:
         if lease_time_ns != self._lease_time_ns:
             self._lease_time_ns = lease_time_ns
             self._renewed_s = time.monotonic()
-        self._has_expired |= time.monotonic() > self._renewed_s + LEASE_S
+        self._has_expired |= self._needs_launcher and time.monotonic() > self._renewed_s + LEASE_S
         return not self._has_expired
 
     def _exit_if_unwanted(self) -> None:

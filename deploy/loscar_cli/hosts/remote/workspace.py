@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 LEASE_S = 120
-"""Without a message from the launcher for this many seconds, every process on the host begins to exit."""
+"""Without a message from the launcher for this many seconds, an agent exits, as does a job that is still preparing."""
 
 REPLY_PREFIX = "loscar-reply:"
 
@@ -20,6 +20,11 @@ FULL_DISK_HINT = "free disk space, or choose another `directory` for the host in
 
 PRIVATE_PREFIXES = ".loscar-", "join-url", "local-url"
 """The names of LOSCAR's own files begin like this. A server's key and join URLs may be in any directory."""
+
+ADDRESSES_FILE = "addresses.json"
+
+TUNNEL_PLACEHOLDER = "{tunnel}"
+"""Stands for the address of a host's tunnel in the join URL that the launcher sends."""
 
 FileStamp = list[int]
 """A file's size in bytes, and its modification time in nanoseconds."""
@@ -48,24 +53,27 @@ class JobSpec:
 
     Attributes:
         loscar_wheel, pip_wheel: File names in `Workspace.wheels`.
-        requirements, digest, archives_digest: The project's `Requirements`.
+        extras: The optional parts of LOSCAR to install, separated by commas.
+        requirements, preferences, digest, archives_digest: The project's `Requirements`.
         torch_version: The preferred version of PyTorch.
         torch_index: The user's package index for PyTorch, or None to choose it by the host's GPUs.
-        join_arguments: The options of `loscar join`, followed by `--` and the training command.
+        arguments: The options of `loscar join` or `loscar launch`, followed by `--` and the training command.
         run_dir: The run's directory on the launching machine. Its last component is the run's name.
         launched_ns: The launching machine's Unix time at the start of its command, in nanoseconds.
-        is_main: Whether the files that the script writes go back to the launching machine.
+        is_main: Whether the job runs `loscar launch`, and the files that its script writes go back to the launcher.
     """
 
     loscar_wheel: str
     pip_wheel: str
+    extras: str
     requirements: list[str]
+    preferences: list[str]
     digest: str
     archives_digest: str
     torch_version: str
     torch_index: str | None
     variables: dict[str, str]
-    join_arguments: list[str]
+    arguments: list[str]
     run_dir: str
     launched_ns: int
     is_main: bool
@@ -76,14 +84,14 @@ class JobState:
     """What a job reports.
 
     Attributes:
-        phase: A job is "running" from the end of its installation until `loscar join` exits. It is "lost" if its
-            lease has expired or it was killed, as by a restart of the host.
+        phase: A job is "running" from the end of its installation until its command exits. It is "lost" if its
+            lease has expired before that command, or it was killed, as by a restart of the host.
         progress: The latest step of the installation.
         uses_tunnel: Whether a worker has reached the server through the SSH connection.
-        exit_status: The exit status of `loscar join`, or 1 if the job has ended before it. It may be the script's own.
+        exit_status: The exit status of the command, or 1 if the job has ended before it. It may be the script's own.
         was_stopped: Whether the job has interrupted its work, because the launcher no longer wanted it.
-        failure: The fields of the `FailureRecord` that `loscar join` has written, if any.
-        error: The cause and the remedy, if the job has failed before `loscar join`.
+        failure: The fields of the `FailureRecord` that the command has written, if any.
+        error: The cause and the remedy, if the job has failed before its command.
     """
 
     phase: Literal["installing", "running", "ended", "lost"] = "installing"
@@ -102,16 +110,17 @@ class Workspace:
 
     Attributes:
         project: The copy of the project, in which the script runs.
-        runs: Has a state directory for each run, under the run's name.
+        runs: Has a directory for each run, under the run's name. On a main host, it is `--output` of `loscar launch`.
         job: Has the files of the latest job, which are deleted once the launcher has seen its end.
         lock: A job locks this file for as long as it lives.
-        lease: The agent touches this file to keep the job running, and deletes it to stop the job.
+        lease: The agent touches this file to keep the job preparing, and deletes it to stop the job.
         copied: Exists once the project and the wheels are complete. A job starts earlier, which saves time.
         baseline: Lists the project's files from before a main worker's script, until its results have been fetched.
         originals: For each file that the launching machine has had too, lists its `FileStamp` on that machine.
         copies: Lists the same stamps for the files that were copied or fetched. Only these may be deleted.
-        last_launch: Has the `run_dir` and `launched_ns` of the latest job.
-        outputs: The script's standard output and standard error, and the messages of `loscar join` itself.
+        last_launch: Has the `JobSpec` of the latest job, without its variables.
+        addresses: Has the join URLs and the dashboard's address while a main host's server runs.
+        outputs: The script's standard output and standard error, and the messages of the `loscar` command itself.
     """
 
     def __init__(self, root: Path) -> None:
@@ -131,6 +140,7 @@ class Workspace:
         self.state = self.job / "state.json"
         self.failure = self.job / "FailureRecord.json"
         self.join_url = self.job / "join-url.json"
+        self.addresses = self.job / ADDRESSES_FILE
         self.tunnel_port = self.job / "tunnel-port.json"
         self.outputs = self.job / "stdout", self.job / "stderr", self.job / "messages"
 

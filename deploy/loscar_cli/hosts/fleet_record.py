@@ -1,0 +1,60 @@
+"""Records where a run's processes are, so that later commands in the project's directory can find them."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+
+from loscar_cli.hosts.config import FleetConfig
+from loscar_core.errors import ConfigError
+from loscar_core.system.atomic_files import open_atomic
+
+FLEET_FILE = "fleet.json"
+
+
+class FleetRecord(msgspec.Struct):
+    """The file `FLEET_FILE` in a run's directory.
+
+    Attributes:
+        config: All hosts that commands have added to the run. Of passed variables, it has only the names.
+        project_id: Distinguishes this project's directory on a host from those of other projects and machines.
+        main_host: The host that has the server, or None if the launching machine has it.
+        is_active: Whether that host has a job whose end no command has seen yet. Its files are then not fetched.
+        has_checkpoint: Whether that host had a checkpoint of the run when its latest job ended.
+    """
+
+    config: FleetConfig
+    project_id: str
+    main_host: str | None
+    is_active: bool = False
+    has_checkpoint: bool = False
+
+    @classmethod
+    def read(cls, run_dir: Path) -> FleetRecord | None:
+        """Return the record, or None for a run without hosts. Raises ConfigError if it is damaged."""
+        try:
+            with suppress(FileNotFoundError):
+                return msgspec.json.decode((run_dir / FLEET_FILE).read_bytes(), type=cls)
+        except msgspec.DecodeError:
+            raise ConfigError(f"{run_dir / FLEET_FILE} is damaged").with_hint("delete it") from None
+        return None
+
+    def write(self, run_dir: Path) -> None:
+        """Save the record, and keep the hosts that another command has added meanwhile."""
+        if (saved := self.read(run_dir)) is not None:
+            self.config.hosts = saved.config.hosts | self.config.hosts
+        run_dir.mkdir(exist_ok=True)
+        with open_atomic(run_dir / FLEET_FILE, mode=0o600) as file:  # A host's `env` may hold secrets.
+            file.write(msgspec.json.encode(self))
+
+    def find_workspace(self, name: str) -> str:
+        """Return the project's directory on a host. Hosts may share their home, so it has the host's name too."""
+        return f"{self.config.hosts[name].directory}/loscar-hosts/{self.project_id}-{name}"
+
+
+def has_checkpoint(run_dir: Path) -> bool:
+    """Return whether a run can continue, from a checkpoint on this machine or on its main host."""
+    record = FleetRecord.read(run_dir)
+    return any(run_dir.glob("checkpoints/state-*")) or (record is not None and record.has_checkpoint)

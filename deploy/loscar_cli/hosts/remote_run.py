@@ -1,0 +1,81 @@
+"""Lets commands such as `loscar status` reach the hosts of the latest run in this directory through SSH."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from loscar_cli.hosts.fleet_record import FleetRecord
+from loscar_cli.hosts.remote.workspace import HostError
+from loscar_cli.launch.run_history import find_latest_run
+from loscar_core.errors import ConnectError, LoscarError
+from loscar_core.server.status import RunStatus
+from loscar_proto.convert.status_json import from_json
+from loscar_proto.rpc.address import LAUNCH_DIR, parse_servers
+
+if TYPE_CHECKING:
+    from loscar_cli.hosts.ssh import SshSession
+
+
+class UnfetchedRunError(ConnectError):
+    """The run has finished on its main host, and its server has exited. `status` is the run's last status."""
+
+    status: RunStatus
+
+
+class RemoteRun(NamedTuple):
+    """The directory and the record of a run with hosts."""
+
+    run_dir: Path
+    record: FleetRecord
+
+    @asynccontextmanager
+    async def connect(self, name: str) -> AsyncIterator[tuple[SshSession, dict[str, Any]]]:
+        """Yield a session with a host, and the result of `Agent.open`. Raises ConnectError."""
+        from loscar_cli.hosts.ssh import open_session
+
+        try:
+            async with open_session(self.record.config.hosts[name]) as session:
+                yield session, await session.call("open", directory=self.record.find_workspace(name))
+        except HostError as error:
+            raise ConnectError(f"{name}: {error.args[0]}").with_hint(error.args[1]) from None
+
+
+def find_remote_run(output: Path = LAUNCH_DIR) -> RemoteRun | None:
+    """Return the latest run if its server is on a host, and no command has seen its end yet."""
+    run_dir = find_latest_run(output)
+    record = None if run_dir is None else FleetRecord.read(run_dir)
+    return RemoteRun(run_dir, record) if run_dir and record and record.is_active else None
+
+
+@asynccontextmanager
+async def reach_servers(given: str | None) -> AsyncIterator[list[str]]:
+    """Yield the servers that a command's JOIN_URL names, or else forward a port to that of this directory's run.
+
+    Raises:
+        ConnectError: If the main host is unreachable, or its server is not running.
+    """
+    remote = None if given or os.environ.get("LOSCAR_JOIN") else find_remote_run()
+    if remote is None:
+        yield list(parse_servers(given))
+        return
+    async with remote.connect(str(remote.record.main_host)) as (session, _):
+        run = await session.call("describe_run", name=remote.run_dir.name)
+        if run["addresses"] is None:
+            raise _explain_missing_server(f"{remote.run_dir.name} on {remote.record.main_host}", run)
+        async with session.forwarding_server(run["addresses"]["local"], port=0) as url:
+            yield list(parse_servers(url))
+
+
+def _explain_missing_server(subject: str, run: dict[str, Any]) -> LoscarError:
+    if run["is_job_alive"]:
+        return ConnectError(f"{subject} is starting or ending").with_hint("try again, or see `loscar logs`")
+    if not run["is_finished"]:
+        hint = "see `loscar logs` for the reason, and repeat the launch command to continue it or to fetch its files"
+        return ConnectError(f"{subject} has stopped before its end").with_hint(hint)
+    error = UnfetchedRunError(f"{subject} has finished")
+    error.status = from_json(run["last_status"])
+    return error.with_hint("Repeat the launch command to fetch its files.")
