@@ -118,6 +118,7 @@ nav:
           - loscar launch: reference/cli/launch.md
           - loscar join: reference/cli/join.md
           - loscar status: reference/cli/status.md
+          - loscar logs: reference/cli/logs.md
           - loscar fetch: reference/cli/fetch.md
           - loscar stop: reference/cli/stop.md
           - loscar server: reference/cli/server.md

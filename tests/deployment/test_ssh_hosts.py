@@ -410,7 +410,7 @@ def test_detached_run_ends_by_itself_while_the_laptop_is_cut_off(hosts: SshHosts
     assert "Repeat the launch command to fetch its files" in output_of(hosts.loscar("status"))
     assert "the end" in output_of(hosts.loscar("logs"))
     (hosts.project / "config.toml").write_text("# An edit must not prevent the fetching.")
-    output = output_of(hosts.launch(f"{options} -- {COMMAND}", before=before))
+    output = output_of(hosts.launch(f"{options} -- {COMMAND}"))  # A new terminal lacks the variable.
     assert output.count("the end") == output.count("Finished in") == 1
     assert_final_model(hosts)
     assert read_summary_hosts(hosts) == {"gpu1": "finished", "box": "finished"}
@@ -490,7 +490,7 @@ def test_each_host_shards_the_model_across_its_own_number_of_ranks(hosts: SshHos
     with (hosts.project / "fsdp.py").open("a") as script:
         script.write("print('ranks:', os.environ['WORLD_SIZE'])\n")
     options = "--hosts hosts.toml --main-worker gpu1 --min-workers 2"
-    output = output_of(hosts.launch(f"{options} -- torchrun --nnodes 1 --master-addr 127.0.0.1 fsdp.py"))
+    output = output_of(hosts.launch(f"{options} -- torchrun --standalone --local-addr 127.0.0.1 fsdp.py"))
     assert sorted(re.findall(r"(\w+) +\d+% of the batches", output)) == ["box", "gpu1"]
     assert "ranks: 2" in output
     assert "ranks: 3" in (hosts.project / ".loscar/run-1/logs/worker-box.log").read_text()

@@ -189,7 +189,7 @@ class SshHosts:
 
     def block_server(self, host: Machine, server: Machine | None = None) -> None:
         """Let the firewall of the server's machine, by default the laptop, drop a host's connections except SSH."""
-        rule = f"ip saddr {host.address} tcp sport != 22 tcp dport != 22 drop"
+        rule = f"ip saddr {host.address} tcp sport != 22 drop"
         chain = f"type filter hook input priority filter; {rule};"
         (server or self.laptop).run_as_root(f"nft 'table ip firewall {{ chain received {{ {chain} }}; }}'")
 

@@ -48,13 +48,18 @@ class FleetConfig(msgspec.Struct, forbid_unknown_fields=True):
                 return name
         raise ConfigError(f"{option} must be one of the hosts ({', '.join(self.hosts)}), got {text!r}")
 
-    def list_variables(self, host: HostConfig) -> dict[str, str]:
-        """Return the environment variables that a host's installation and script get. Raises ConfigError."""
-        if unset := [name for name in self.pass_env if name not in os.environ]:
-            raise ConfigError(f"the hosts should get the variable {unset[0]}, which is not set here").with_hint(
+    def find_unset_variable(self) -> tuple[str, str] | None:
+        """Return the cause and the remedy of an error if this process lacks a variable that the hosts should get."""
+        for name in sorted(set(self.pass_env) - os.environ.keys()):
+            remedy = (
                 "export it in this terminal; --env and `pass_env` take only its name, which keeps its value private"
             )
-        variables = {name: os.environ[name] for name in self.pass_env}
+            return f"the hosts should get the variable {name.partition('=')[0]}, which is not set here", remedy
+        return None
+
+    def list_variables(self, host: HostConfig) -> dict[str, str]:
+        """Return the environment variables that a host's installation and script get."""
+        variables = {name: os.environ[name] for name in self.pass_env if name in os.environ}
         variables |= {name: str(value) for name, value in host.env.items()}
         if host.devices is not None:
             variables[VISIBLE_DEVICES] = ",".join(map(str, host.devices))

@@ -85,7 +85,10 @@ class Fleet:
     def publish(self) -> None:
         """Update the hosts' states for the terminal, and through their files for the server."""
         monitor = self.monitor
-        self.launch.accepts_workers = bool(monitor and not monitor.is_finished and monitor.silence_s < MAX_SILENCE_S)
+        self.launch.is_finished = self.status.phase == "finished"
+        self.launch.accepts_workers = (
+            bool(monitor and monitor.silence_s < MAX_SILENCE_S) and not self.launch.is_finished
+        )
         for host, task in self._tasks.items():
             host.update_status(self.status, has_ended=task.done())
         lines = Text("\n".join(format_table(self.hosts)), no_wrap=True, overflow="ellipsis")
@@ -174,8 +177,7 @@ class Fleet:
         def list_needed() -> list[str]:
             # With only short runs, a slow host would never complete its installation. And without split work, each
             # script may save results of its own.
-            started = (host for host in list_busy() if host.phase is not HostPhase.CONNECTING)
-            return [host.name for host in started if host.is_preparing or not splits_work]
+            return [host.name for host in list_busy() if host.is_preparing or not splits_work]
 
         await wait_until(lambda: not list_busy(), MAX_EPILOGUE_S)
         if names := list_needed():

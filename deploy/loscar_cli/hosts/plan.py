@@ -86,6 +86,8 @@ class FleetPlan:
         if self.main_host is not None and args.init_from:
             args.init_from = os.path.relpath(args.init_from)
             config.include.append(args.init_from)
+        if running is None and (problem := config.find_unset_variable()):  # Only a new job needs the variables.
+            raise ConfigError(problem[0]).with_hint(problem[1])
         self._variables = {name: config.list_variables(host) for name, host in config.hosts.items()}
         _require_programs("git")
 

@@ -85,6 +85,7 @@ class SharedLaunch:
         join_url: The hosts' join URL with `TUNNEL_PLACEHOLDER`, once the server listens.
         is_prepared: Whether a main host may start its command.
         accepts_workers: Whether the server answers, and its run has not finished.
+        is_finished: Whether the run has finished.
         is_stopping: Whether the jobs should end now, except that of a main host.
         is_stopping_server: Whether that job should end too.
     """
@@ -104,6 +105,7 @@ class SharedLaunch:
     join_url: str | None = None
     is_prepared: bool = False
     accepts_workers: bool = False
+    is_finished: bool = False
     is_stopping: bool = False
     is_stopping_server: bool = False
 
@@ -244,6 +246,7 @@ class RemoteHost:
     async def run(self) -> None:
         """Prepare the host and follow its job to the end. A failure is reported to the user, and not raised."""
         with claim_host(self._launch.run_dir, self.name):
+            self._save()
             await self._run_sessions()
 
     async def _run_sessions(self) -> None:
@@ -359,14 +362,15 @@ class RemoteHost:
         elif self.is_main:
             self._record_main_job(is_active=False)
             raise HostError("it no longer has the run's processes", "repeat the command to start them again")
-        else:
-            await self._wait_for_server()
+        elif not await self._wait_for_server():
+            self.phase = HostPhase.ENDED
 
     async def _wait_for_server(self) -> bool:
-        """Wait until the run can use a worker or this command ends, and return whether the former is the case."""
-        while not (self._launch.accepts_workers or self._launch.is_stopping):  # noqa: ASYNC110
+        """Wait until the run can use a worker, and return False if it or this command ends first."""
+        launch = self._launch
+        while not (launch.accepts_workers or launch.is_stopping or launch.is_finished):  # noqa: ASYNC110
             await asyncio.sleep(POLL_INTERVAL_S)
-        return not self._launch.is_stopping
+        return launch.accepts_workers and not launch.is_stopping
 
     async def _prepare_restart(self, *, was_watched: bool) -> bool:
         """After a job's end, set the phase in which the next one begins, or return False if there should be none.
@@ -483,6 +487,8 @@ class RemoteHost:
     # --- The job --------------------------------------------------------------------------------------------
 
     async def _start_job(self, session: SshSession) -> None:
+        if problem := self._launch.record.config.find_unset_variable():
+            raise HostError(*problem)
         await session.call("start_job", **asdict(self._spec))
         self.phase = HostPhase.RUNNING
         self._has_job, self._offsets, self._failure_reason = True, [0, 0, 0], ""

@@ -100,8 +100,8 @@ class RunWatcher:
             announce(f"{self._describe_training()} Ctrl+C removes only the hosts of this command.")
 
     def _describe_training(self) -> str:
-        names = ", ".join(host.name for host in self._fleet.list_running())
-        return f"{self._launch.run_dir.name} now runs on {names}."
+        names = ", ".join(host.name for host in self._fleet.list_running() if host.has_joined)
+        return f"{self._launch.run_dir.name} now runs on {names}." if names else "No host has begun to train."
 
     async def _detach(self) -> None:
         fleet = self._fleet

@@ -56,6 +56,7 @@ class ServerRunWriter:
     def start(self, service: ParameterService) -> None:
         """Start a task that appends the status every second, and saves the model and summary when the run finishes."""
         self._service = service
+        service.hosts = read_hosts(self._run_dir.path)
         self._hosts_task = asyncio.create_task(self._follow_hosts(), name="hosts")
         self._task = asyncio.get_running_loop().create_task(self._write_until_finished(service), name="run directory")
 
