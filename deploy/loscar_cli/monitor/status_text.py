@@ -40,6 +40,7 @@ COLUMNS = _headings(MemberStatus)
 NUM_SUMMARY_COLUMNS = list(COLUMNS).index("idle_fraction") + 1
 """Number of leading `COLUMNS` that are shown by default. The other columns are protocol details."""
 _RUN_HEADINGS = _headings(RunStatus)
+SHARE_COLUMNS = ("batches", "time saved", "time alone")
 MAX_LISTED_SHARES = 16
 
 SLOW_MAIN_FACTOR = 3.0
@@ -97,7 +98,7 @@ def format_algorithm(method: str, selection: str, merge: str) -> str:
     return f"Method: {method}, selection: {selection}, merge: {merge}."
 
 
-def format_summary(status: RunStatus) -> str:
+def format_summary(status: RunStatus, *, lists_shares: bool = True) -> str:
     """Format the lines that close a run's output: its duration, the gain, the shares, the losses and the method."""
     duration = format_estimate(status.duration_s)
     is_finished = status.phase == "finished"
@@ -123,7 +124,8 @@ def format_summary(status: RunStatus) -> str:
     if status.top_k_workers and status.selection != "topk":
         names = ", ".join(status.top_k_workers[:MAX_LISTED_SHARES])
         algorithm += f"\nChosen for slow connections: top-k index/value deltas (selection topk) for {names}."
-    lines = [outcome, status.micro_batches_note, *format_host_problems(status.hosts), *format_gain(status)]
+    gain = format_gain(status, lists_shares=lists_shares)
+    lines = [outcome, status.micro_batches_note, *format_host_problems(status.hosts), *gain]
     return "\n".join(filter(None, [*lines, " ".join(losses), algorithm]))
 
 
@@ -132,8 +134,12 @@ def format_host_problems(hosts: Iterable[HostStatus]) -> list[str]:
     return [f"Host {host.name} {host.state}: {host.reason}" for host in hosts if host.reason]
 
 
-def format_gain(status: RunStatus) -> list[str]:
-    """Return lines that compare the run with its fastest worker alone; none if only one worker has trained."""
+def format_gain(status: RunStatus, *, lists_shares: bool = True) -> list[str]:
+    """Return lines that compare the run with its fastest worker alone; none if only one worker has trained.
+
+    Args:
+        lists_shares: Whether to add a line for each worker, in columns that need a monospaced font.
+    """
     if len(status.shares) < 2:
         return []
     lines = []
@@ -151,12 +157,18 @@ def format_gain(status: RunStatus) -> list[str]:
         ]
     elif status.phase == "finished":
         lines.append("The gain is unknown, because no worker has computed enough steps to measure its speed.")
+    if lists_shares:
+        lines += _list_shares(status)
+    return [*lines, *advise_on_main_worker(status)]
+
+
+def _list_shares(status: RunStatus) -> list[str]:
     shares = status.shares[:MAX_LISTED_SHARES]
     width = max(len(share.name) for share in shares)
-    lines += [f"  {share.name:{width}}  {_format_share(share, status)}" for share in shares]
+    lines = [f"  {share.name:{width}}  {_format_share(share, status)}" for share in shares]
     if num_hidden := len(status.shares) - len(shares):
         lines.append(f"  and {num_hidden} more workers")
-    return [*lines, *advise_on_main_worker(status)]
+    return lines
 
 
 def _format_speedup(status: RunStatus) -> str:
@@ -191,6 +203,15 @@ def _format_share(share: ShareStatus, status: RunStatus) -> str:
     elif share.helps is False:
         text += ", did not help" if status.phase == "finished" else ", does not help"
     return f"{text}; alone, it would need about {format_estimate(share.alone_s)}" if share.alone_s else text
+
+
+def format_share_cells(share: ShareStatus, status: RunStatus) -> list[str]:
+    """Format a worker's share in the order of `SHARE_COLUMNS`."""
+    saved = f"about {format_estimate(share.saved_s)}" if share.helps and share.saved_s else NO_VALUE
+    if share.helps is False:
+        saved = "did not help" if status.phase == "finished" else "does not help"
+    alone_s = status.alone_s if share.name == status.fastest_worker else share.alone_s
+    return [f"{share.share_fraction:.0%}", saved, f"about {format_estimate(alone_s)}" if alone_s else NO_VALUE]
 
 
 def format_estimate(seconds: float) -> str:

@@ -10,12 +10,14 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import numpy as np
+
 from loscar_cli.monitor.dashboard.assets import embed_assets, read_asset
 from loscar_cli.monitor.dashboard.history import DownsampledSeries, StatusHistory
 from loscar_cli.monitor.status_text import format_summary, format_title
 from loscar_cli.run_dir.reader import load_options, read_loss_curve, read_statuses, read_summary
 from loscar_core.errors import ConfigError
-from loscar_core.server.status import MemberStatus, RunStatus
+from loscar_core.server.status import RunStatus
 from loscar_core.system.atomic_files import explain_write_error, write_atomic
 
 
@@ -42,7 +44,7 @@ def _build_state(run_dir: Path) -> dict[str, Any]:
         raise ConfigError(f"{run_dir} has no metrics of a started run: there is nothing to report")
     state = _replay(statuses)
     state["run"]["name"] = format_title(replace(statuses[-1], run_name=run_dir.resolve().name, run_id=""))
-    state["gain"] = f"{format_summary(statuses[-1])}\n{_describe_settings(statuses[-1].config)}"
+    state["gain"] = f"{format_summary(statuses[-1], lists_shares=False)}\n{_describe_settings(statuses[-1].config)}"
 
     summary = read_summary(run_dir) or {}
     tiles = {}
@@ -51,8 +53,10 @@ def _build_state(run_dir: Path) -> dict[str, Any]:
     if summary.get("accuracy") is not None:
         tiles["test accuracy"] = f"{summary['accuracy']:.1%}"
     test_losses = DownsampledSeries()
+    times_s, steps = np.transpose([(status.elapsed_s, status.step) for status in statuses])
     for point in read_loss_curve(run_dir):
-        test_losses.add([point.elapsed_s, point.loss])
+        step = np.interp(point.elapsed_s, times_s, steps)  # An evaluation records only its time.
+        test_losses.add([point.elapsed_s, point.loss, round(step)])
     note = "saved report of a simulation" if "churn" in options else "saved report"
     if "step_time" in options and "churn" not in options:
         note += " of emulated machines, whose steps are padded with sleep"
@@ -69,9 +73,6 @@ def _describe_settings(config: dict[str, Any]) -> str:
 def _replay(statuses: list[RunStatus]) -> dict[str, Any]:
     """Return the state that the dashboard would have after `statuses`, with run times in place of clock times."""
     history = StatusHistory()
-    members: dict[str, MemberStatus] = {}
     for status in statuses:
-        # A finished run also shows the workers that have left since its last round.
-        members = (members if status.phase == "finished" else {}) | {m.name: m for m in status.members}
-        history.add(replace(status, members=tuple(members.values())), status.elapsed_s)
+        history.add(status, status.elapsed_s)
     return history.since(0)

@@ -60,9 +60,9 @@ def test_page_gets_only_new_points_unless_it_comes_from_another_process() -> Non
     earlier = [replace(status_at(1, replace(MEMBER, elapsed_s=1.0, loss=3.0)), validation_loss=4.0)]
     history = StatusHistory(earlier)
     history.add(replace(status_at(2, replace(MEMBER, elapsed_s=2.0, loss=2.0)), validation_loss=4.0), 0.0)
-    assert history.since(1)["losses"] == {"w0": [[2, 2.0, 2.0]]}
-    assert history.since(10**9)["losses"] == {"w0": [[1, 1.0, 3.0], [2, 2.0, 2.0]]}
-    assert history.since(0)["validation_losses"] == [[1, 1.0, 4.0]]
+    assert history.since(1)["losses"] == {"w0": [[2, 2.0, 2.0, 2]]}
+    assert history.since(10**9)["losses"] == {"w0": [[1, 1.0, 3.0, 1], [2, 2.0, 2.0, 2]]}
+    assert history.since(0)["validation_losses"] == [[1, 1.0, 4.0, 1]]
 
 
 def test_loss_curve_of_a_resumed_run_never_goes_back_in_time() -> None:
@@ -76,6 +76,39 @@ def test_finished_run_does_not_count_its_workers_as_active() -> None:
     history = StatusHistory()
     history.add(replace(status_at(20, MEMBER), phase="finished"), 0.0)
     assert history.since(0)["summary"]["workers"] == "1"
+
+
+def test_finished_run_keeps_the_times_of_workers_that_have_left() -> None:
+    history = StatusHistory()
+    history.add(status_at(1, replace(MEMBER, compute_s=4), replace(MEMBER, name="w1", slot=1, compute_s=1)), 0.0)
+    lost = DepartureStatus(name="w1", reason=LeaveReason.STREAM_CLOSED)
+    history.add(status_at(2, replace(MEMBER, compute_s=5), departures=(lost,)), 0.0)
+    assert len(history.since(0)["members"]) == 1
+    departures = lost, DepartureStatus(name="w0", reason=LeaveReason.FINISHED)
+    history.add(replace(status_at(3, departures=departures), phase="finished"), 0.0)
+    members = history.since(0)["members"]
+    assert [(member["cells"][0], member["times"][0]) for member in members] == [("finished", 5), ("left", 1)]
+
+
+def test_validation_loss_is_drawn_at_the_step_of_its_model() -> None:
+    history = StatusHistory([replace(status_at(9), validation_loss=4.0, validation_step=5)])
+    assert history.since(0)["validation_losses"] == [[1, 9.0, 4.0, 5]]
+
+
+def test_page_gets_the_shares_as_cells_and_not_as_padded_text() -> None:
+    shares = (
+        ShareStatus(name="desktop", share_fraction=0.66),
+        ShareStatus(name="old-pc", share_fraction=0.33, saved_s=30.0, helps=True, alone_s=90.0),
+        ShareStatus(name="phone", share_fraction=0.01, helps=False),
+    )
+    status = replace(status_at(20), phase="finished", shares=shares, fastest_worker="desktop", alone_s=50, speedup=2.5)
+    state = StatusHistory([status]).since(0)
+    assert "of the batches" not in state["gain"]
+    assert [share["cells"] for share in state["shares"]] == [
+        ["66%", "–", "about 50 s"],
+        ["33%", "about 30 s", "about 90 s"],
+        ["1%", "did not help", "–"],
+    ]
 
 
 def test_silent_worker_is_marked_silent() -> None:

@@ -10,6 +10,7 @@ import re
 import shutil
 from pathlib import Path
 from typing import Any
+from unittest.mock import ANY
 
 import pytest
 
@@ -64,6 +65,9 @@ def test_page_contains_the_history_and_the_test_results(run_dir: Path) -> None:
     assert [len(points) >= 3 for points in state["losses"].values()] == [True, True]
     assert state["gain"].startswith("Finished in ")
     assert state["events"][-1][1] == pytest.approx(summary["virtual_seconds"], abs=0.01)
+    steps = [point.pop() for point in state["report"]["test_losses"]]
+    assert steps == sorted(set(steps))
+    assert str(steps[-1]) == state["summary"]["step"]
     assert state["report"] == {
         "note": "saved report of a simulation",
         "tiles": {"test loss": f"{summary['loss']:.4f}", "test accuracy": f"{summary['accuracy']:.1%}"},
@@ -97,7 +101,7 @@ def test_interrupted_run_can_be_reported(run_dir: Path) -> None:
     state = report(run_dir)
     assert (state["run"]["phase"], state["sample"]) == ("running", 4)
     note = "saved report of a simulation; the run had not finished"
-    assert state["report"] == {"note": note, "tiles": {}, "test_losses": [[1, 2]]}
+    assert state["report"] == {"note": note, "tiles": {}, "test_losses": [[1, 2, ANY]]}
 
 
 @pytest.mark.parametrize(

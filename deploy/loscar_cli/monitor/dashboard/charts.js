@@ -102,8 +102,8 @@ const charts = (() => {
    * Draw `series` of {name, points, style}. Points are [x, y] in the order of x, and a y of null interrupts the line.
    * The optional number `style` selects the color and the dashes.
    *
-   * The axes are `x`, {name, format, steps} with the optional distances of ticks, and `y`, {format, startsAtZero,
-   * allowsLog}. The legend shows the values at the cursor, or else the last ones.
+   * The axes are `x`, {name, format, steps, prefix} with the optional distances of ticks and text before a position,
+   * and `y`, {format, startsAtZero, allowsLog}. The legend shows the values at the cursor, or else the last ones.
    */
   function lines(container, { title, x, y, series }) {
     const view = viewOf(container);
@@ -119,7 +119,7 @@ const charts = (() => {
     const fromZero = { range: (plot, min, max) => [0, 1.1 * max || 1] };
     const logarithmic = { distr: 3, range: (plot, min, max) => [min / 1.15, max * 1.15] };
     view.box.setAttribute("aria-label", `${title} by ${x.name}${isLog ? ", logarithmic" : ""}. Arrow keys read values.`);
-    updatePlot(view, [isLog, view.series.map((s) => s.style)], uPlot.join(tables), {
+    updatePlot(view, [x.name, isLog, view.series.map((s) => s.style)], uPlot.join(tables), {
       height: 180,
       scales: {
         x: { time: false, range: (plot, min, max) => (min < max ? [min, max] : [min, min + 1]) },
@@ -151,7 +151,7 @@ const charts = (() => {
       return el("li", {}, line, `${s.name} `, el("b", {}, s.value === null ? "–" : y.format(s.value)));
     }));
     if (numOmitted > 0) view.legend.append(el("li", {}, `and ${numOmitted} more, none higher`));
-    if (at !== undefined) view.legend.append(el("li", {}, `at ${x.format(at)}`));
+    if (at !== undefined) view.legend.append(el("li", {}, `at ${x.prefix ?? ""}${x.format(at)}`));
   }
 
   // --- Timelines ---

@@ -10,15 +10,16 @@ import os
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Iterable, Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from itertools import islice
-from operator import itemgetter
+from operator import attrgetter, itemgetter
 from typing import Any
 
 from loscar_cli.monitor import status_text
 from loscar_cli.monitor.progress_log import ProgressLog
+from loscar_core.protocol.messages import LeaveReason
 from loscar_core.protocol.timeline import TIMELINE_PERIOD_S, decode_spans
-from loscar_core.server.status import RunStatus
+from loscar_core.server.status import MemberStatus, RunStatus
 
 MAX_MEMBERS = 256
 """Maximum number of members that are shown individually."""
@@ -55,12 +56,14 @@ class _WorkerCurves:
     """The history of one worker.
 
     Attributes:
-        losses: Points [sample, run time in s, loss].
+        latest: The worker's latest status, which a finished run shows even after the worker has left.
+        losses: Points [sample, run time in s, loss, the run's step].
         link: Points [sample, run time in s, the worker's clock in s, bytes up, bytes down, round-trip time in s].
             The bytes are cumulative, so that downsampling loses no traffic.
         gaps: Numbers of the samples at which the curves resume after an absence.
     """
 
+    latest: MemberStatus
     losses: DownsampledSeries = field(default_factory=DownsampledSeries)
     link: DownsampledSeries = field(default_factory=DownsampledSeries)
     gaps: deque[int] = field(default_factory=lambda: deque(maxlen=MAX_CURVE_POINTS))
@@ -109,14 +112,15 @@ class StatusHistory:
         # Extend each worker's curves. A worker that was missing from the previous status gets a gap.
         reported_s = {member.name: member.elapsed_s for member in previous.members}
         for member in status.members[:MAX_MEMBERS]:
-            curves = self._workers[member.name] = self._workers.pop(member.name, _WorkerCurves())
+            curves = self._workers[member.name] = self._workers.pop(member.name, _WorkerCurves(member))
+            curves.latest = member
             if curves.link.points and member.name not in reported_s:
                 curves.gaps.append(self.number)
             if status.elapsed_s == self._run_time_s and member.elapsed_s != reported_s.get(member.name):
                 when = [self.number, round(self._run_time_s, 2)]
                 curves.link.add([*when, round(member.elapsed_s, 3), member.bytes_up, member.bytes_down, member.rtt_s])
                 if member.loss is not None:
-                    curves.losses.add([*when, member.loss])
+                    curves.losses.add([*when, member.loss, status.step])
         for name in list(self._workers)[:-MAX_TRACKED_WORKERS]:
             del self._workers[name]
 
@@ -126,7 +130,8 @@ class StatusHistory:
             self._spans += ([self.number, name, *span] for span in decode_spans(timeline) if span not in known)
 
         if status.validation_loss not in (None, previous.validation_loss):
-            self._validation_losses.add([self.number, round(self._run_time_s, 2), status.validation_loss])
+            step = status.step if status.validation_step is None else status.validation_step
+            self._validation_losses.add([self.number, round(self._run_time_s, 2), status.validation_loss, step])
 
         # Several rounds may pass between two statuses, so the point is their mean duration.
         if status.round != previous.round:
@@ -140,14 +145,23 @@ class StatusHistory:
         if number > self.number:  # The browser got this number from an earlier server process.
             number = 0
         status = self._status
-        is_finished = status.phase == "finished"
+        if status.phase == "finished":
+            status = replace(status, members=self._list_all_workers())
+            gain = status_text.format_summary(status, lists_shares=False)
+        else:
+            gain = "\n".join(status_text.format_gain(status, lists_shares=False))
         return {
             "instance": self.instance,
             "sample": self.number,
             "run": {"name": status_text.format_title(status), "phase": status.phase, "done": status.progress},
             "summary": status_text.format_headline(status),
             "details": status_text.format_details(status),
-            "gain": status_text.format_summary(status) if is_finished else "\n".join(status_text.format_gain(status)),
+            "gain": gain,
+            "share_columns": status_text.SHARE_COLUMNS,
+            "shares": [
+                {"name": share.name, "cells": status_text.format_share_cells(share, status)}
+                for share in status.shares[:MAX_MEMBERS]
+            ],
             "warnings": status.warnings,
             "hosts": [asdict(host) for host in status.hosts],
             "columns": list(status_text.COLUMNS.values()),
@@ -171,6 +185,16 @@ class StatusHistory:
             "validation_losses": _points_after(self._validation_losses.points, number),
             "events": _points_after(self._events, number),
         }
+
+    def _list_all_workers(self) -> tuple[MemberStatus, ...]:
+        """Return the latest status of each present or former worker by slot, and mark those that left the run early."""
+        workers = {name: curves.latest for name, curves in self._workers.items()}
+        reasons = {departure.name: departure.reason for departure in self._status.departures}
+        for name in workers.keys() & reasons.keys():
+            if reasons[name] != LeaveReason.FINISHED:
+                workers[name] = replace(workers[name], state="left")
+        workers |= {member.name: member for member in self._status.members}
+        return tuple(sorted(workers.values(), key=attrgetter("slot")))
 
 
 def _points_after(points: Sequence[Point], number: int) -> list[Point]:

@@ -254,8 +254,10 @@
     const { phase, "run time": runTime, ...tiles } = state.reply.summary;
     setText($("phase"), [phase, runTime].filter(Boolean).join(" · "));
     showTiles($("headline"), { ...saved?.report.tiles, ...tiles });
-    $("gain-card").hidden = !state.reply.gain;
+    const shares = state.reply.shares.length > 1 ? state.reply.shares : [];
+    $("gain-card").hidden = !state.reply.gain && !shares.length;
     setText($("gain"), state.reply.gain);
+    showTable($("shares"), state.reply.share_columns, shares);
   }
 
   function showTiles(list, tiles) {
@@ -289,11 +291,42 @@
     format: time,
     steps: [1, 2, 5, 10, 15, 30, 60, 120, 300, 600, 900, 1800, 3600, 7200, 14400, 43200, 86400, 604800, 2592000],
   };
+  const STEP_AXIS = {
+    name: "step",
+    prefix: "step ",
+    format: (step) => step.toLocaleString("en"),
+    steps: Array.from({ length: 10 }, (_, power) => [1, 2, 5].map((digit) => digit * 10 ** power)).flat(),
+  };
   const LOSS_AXIS = { format: formatNumber, allowsLog: true };
   const SECONDS_AXIS = { format: formatSeconds, startsAtZero: true };
   const RATE_AXIS = { format: formatRate, startsAtZero: true };
 
   const showCurves = (id, title, y, series) => charts.lines($(id), { title, x: RUN_TIME_AXIS, y, series });
+
+  const showsSteps = () => $("loss-axis").value === STEP_AXIS.name;
+  $("loss-axis").addEventListener("change", () => {
+    charts.resetZoom($("loss"));
+    charts.resetZoom($("validation"));
+    show();
+  });
+
+  /** Turn points [sample, run time, loss, step] into points [sample, x, loss] for the selected axis. */
+  const onLossAxis = (points) => points.map(([sample, seconds, loss, step]) => [sample, showsSteps() ? step : seconds, loss]);
+
+  function showLosses(id, title, series) {
+    const ascending = series.map((s) => ({ ...s, points: dropSuperseded(s.points) }));
+    charts.lines($(id), { title, x: showsSteps() ? STEP_AXIS : RUN_TIME_AXIS, y: LOSS_AXIS, series: ascending });
+  }
+
+  /** Keep only the latest points [x, y] where x repeats, as the steps do when a run resumes from a checkpoint. */
+  function dropSuperseded(points) {
+    const kept = [];
+    for (const point of points) {
+      while (kept.length && kept.at(-1)[0] >= point[0]) kept.pop();
+      kept.push(point);
+    }
+    return kept;
+  }
 
   function showTimes() {
     const rows = sortedMembers()
@@ -346,12 +379,12 @@
   }
 
   function showValidationLosses() {
-    const series = [
-      { name: "validation loss", points: state.validation.map((p) => [p[1], p[2]]) },
-      { name: "test loss", points: saved ? saved.report.test_losses : [] },
-    ];
+    const testLosses = (saved?.report.test_losses ?? []).map((point) => [0, ...point]); // They have no sample number.
+    const series = Object.entries({ "validation loss": state.validation, "test loss": testLosses })
+      .map(([name, points]) => ({ name, points: onLossAxis(points).map((point) => point.slice(1)) }));
+    setText($("validation-axis"), `by ${$("loss-axis").value}`);
     $("validation-card").hidden = !series.some((s) => s.points.length);
-    showCurves("validation", "Validation loss", LOSS_AXIS, series);
+    showLosses("validation", "Validation loss", series);
   }
 
   function showRoundTimes() {
@@ -361,7 +394,7 @@
 
   function showWorkerCurves() {
     const roundTrips = (points) => points.map((p) => [p[0], p[1], p[5]]);
-    showCurves("loss", "Training loss", LOSS_AXIS, workerSeries(state.losses, (points) => points));
+    showLosses("loss", "Training loss", workerSeries(state.losses, onLossAxis));
     showCurves("rtt", "Round trip", SECONDS_AXIS, workerSeries(state.links, roundTrips));
     showCurves("upload", "Traffic to the server", RATE_AXIS, workerSeries(state.links, (points) => rates(points, 3)));
     showCurves("download", "Traffic from the server", RATE_AXIS, workerSeries(state.links, (points) => rates(points, 4)));
@@ -386,7 +419,7 @@
   /** The number of each worker's color, which is the same in all charts and stays when others join. */
   const workerStyles = new Map();
 
-  /** Return a series for each worker's curve, which `convert` turns into points [sample, run time, value]. */
+  /** Return a series for each worker's curve, which `convert` turns into points [sample, x, value]. */
   function workerSeries(curves, convert) {
     const present = new Set(state.reply.members.map((member) => member.name));
     const gaps = new Map(Object.entries(state.reply.gaps));
@@ -405,18 +438,17 @@
 
   function showWorkers() {
     const { columns, num_summary_columns: split, members, hidden } = state.reply;
-    showTable($("workers"), 0, split);
-    showTable($("links"), split, columns.length);
-    $("no-workers").hidden = members.length > 0;
+    const rows = (...range) => sortedMembers().map(({ name, cells }) => ({ name, cells: cells.slice(...range) }));
+    showTable($("workers"), columns.slice(0, split), rows(0, split));
+    showTable($("links"), columns.slice(split), rows(split));
+    $("no-workers").hidden = members.length > 0 || runFinished();
     $("workers-note").hidden = !members.length;
     $("hidden-workers").hidden = !hidden;
     setText($("hidden-workers"), `${hidden} more workers are not shown.`);
   }
 
-  /** Fill `table` with the columns from `start` up to `end`. */
-  function showTable(table, start, end) {
-    const headings = state.reply.columns.slice(start, end);
-    const members = sortedMembers();
+  /** Fill `table` with a row for each of the `members`, {name, cells}, and hide it if there is none. */
+  function showTable(table, headings, members) {
     syncChildren(table.tHead.rows[0], ["worker", ...headings], (name) =>
       el("th", { scope: "col", role: "columnheader" }, name));
     const rows = syncChildren(table.tBodies[0], members.map((m) => m.name), (name) =>
@@ -425,7 +457,7 @@
     for (const m of members) {
       const cells = rows.get(m.name).children;
       setText(cells[0], workerLabel(m.name));
-      m.cells.slice(start, end).forEach((text, i) => setText(cells[i + 1].firstChild, text));
+      m.cells.forEach((text, i) => setText(cells[i + 1].firstChild, text));
     }
     table.parentElement.hidden = !members.length;
   }
