@@ -334,10 +334,18 @@ class SlowLinkError(LoscarError):
     hint = "the main worker has the final model; to take part, use a faster connection or train fewer parameters"
 
 
+class InvalidLoadTestError(LoscarError):
+    """The host of a load test was overloaded, so the result says nothing about the server."""
+
+    summary = "a load test is invalid, because its own host was overloaded"
+    exit_code = 98
+    hint = "use fewer workers, or run the test from another or a faster machine"
+
+
 class LimitMissedError(LoscarError):
     """A stage of a load test was slower than `--limit`. The exit code is the one that k6 uses for a threshold."""
 
-    summary = "a load test missed its limit"
+    summary = "a load test has failed, because its rounds were too slow"
     exit_code = 99
     hint = "remove the bottleneck that the result names, or use fewer workers"
 

@@ -14,7 +14,7 @@ import tempfile
 from typing import Any
 
 from benchmarks import _bench
-from loscar_core.errors import LimitMissedError
+from loscar_core.errors import InvalidLoadTestError, LimitMissedError
 
 THIN_SERVER_LINK = (
     "--server-link rate=20mbit --params 250k --density 0.25 --wire-dtype int8 --workers 4,8,16 --warm-up 2s "
@@ -29,11 +29,11 @@ HEADINGS = ("case", "workers", "round ms p50/p95/p99", "MB/s in", "server CPU", 
 
 
 def run_load_test(flags: str, python: str = sys.executable) -> dict[str, Any]:
-    """Run `loscar loadtest` and return its result, even if it misses its limit."""
+    """Run `loscar loadtest` and return its result, whatever its verdict."""
     with tempfile.TemporaryDirectory() as directory:
         command = _bench.loscar(["loadtest", *flags.split(), "--json", "--output", directory], python)
         process = subprocess.run(command, capture_output=True, text=True, check=False)
-    if process.returncode not in (0, LimitMissedError.exit_code):
+    if process.returncode not in (0, LimitMissedError.exit_code, InvalidLoadTestError.exit_code):
         sys.exit(f"loscar loadtest {flags} ended with status {process.returncode}:\n{process.stderr.strip()}")
     result: dict[str, Any] = json.loads(process.stdout)
     return result
@@ -50,7 +50,7 @@ def main() -> int:
             f"{stage['bytes_in_per_s'] / 1e6:.1f}",
             f"{stage['server_cpu']:.0%}",
             sum(stage["errors"].values()),
-            stage["bottleneck"],
+            "invalid" if stage["invalid_reason"] else stage["bottleneck"],
         ]
         for name, result in results.items()
         for stage in result["stages"]

@@ -14,6 +14,8 @@ import pytest
 from doc_pages import PAGES, ROOT, fences, shown_commands
 from processes import Process, Processes, free_port, status_of, wait_until
 
+from loscar_core.errors import InvalidLoadTestError
+
 FOREGROUND_S = 200.0
 Changes = dict[str, str]
 
@@ -106,7 +108,10 @@ def command_of(step: Step, port: int) -> str:
 
 
 def finish(step: Step, process: Process) -> None:
-    assert process.wait(FOREGROUND_S) == 0, f"{process.arguments}\n{process.out}\n{process.err}"
+    # A load test is invalid if other tests keep the machine busy.
+    assert process.wait(FOREGROUND_S) in (0, InvalidLoadTestError.exit_code), (
+        f"{process.arguments}\n{process.out}\n{process.err}"
+    )
 
 
 @pytest.mark.slow

@@ -22,6 +22,9 @@ from loscar_cli.monitor.dashboard.assets import CONTENT_TYPES
 from loscar_cli.run_dir.report import write_report
 from loscar_core.protocol.timeline import Activity, encode_span
 from loscar_core.server.status import MemberStatus, RunStatus
+from loscar_lab.loadtest.options import LoadTestOptions
+from loscar_lab.loadtest.report import LoadTestResult, render_page
+from loscar_lab.loadtest.stage import AbandonedStage
 from loscar_proto.convert.status_json import to_json
 
 playwright = pytest.importorskip("playwright.sync_api", reason="no browser driver: pip install '.[browser]'")
@@ -237,6 +240,31 @@ def test_report_of_many_workers_draws_their_values(open_url: OpenUrl, activity: 
     assert activity.errors == []
 
 
+def test_losses_are_drawn_by_step_or_by_run_time(open_url: OpenUrl, activity: PageActivity, tmp_path: Path) -> None:
+    steps = [1000, 2000, 3000, 1500, 2500]  # The run resumes from a checkpoint.
+    statuses = [
+        RunStatus(elapsed_s=second, step=step, members=(MemberStatus(name="w0", loss=second, elapsed_s=second),))
+        for second, step in enumerate(steps, start=1)
+    ]
+    (tmp_path / "metrics.jsonl").write_text("".join(f"{to_json(status)}\n" for status in statuses))
+    (tmp_path / "config.toml").touch()
+    page = open_url(write_report(tmp_path).as_uri())
+    for axis, position in (("step", "at step 2,500"), ("run time", "at 0:05")):
+        page.get_by_label("Losses by").select_option(axis)
+        page.locator("#loss .plot").press("End")
+        playwright.expect(page.locator("#loss li")).to_have_text(["w0 5", position])
+    assert activity.errors == []
+
+
+def test_load_test_report_begins_with_its_verdict(open_url: OpenUrl, activity: PageActivity, tmp_path: Path) -> None:
+    result = LoadTestResult(LoadTestOptions(), {}, (), AbandonedStage(4, "a round took more than 15 s", ""), {})
+    (tmp_path / "report.html").write_text(render_page(result), encoding="utf-8")
+    page = open_url((tmp_path / "report.html").as_uri())
+    assert page.locator("main").inner_text().startswith("FAILED: with 4 workers, a round took more than 15 s.")
+    assert page.locator("tr.failed td[data-label=verdict]").inner_text() == "FAILED"
+    assert activity.errors == []
+
+
 # --- Events of a run ---
 
 
@@ -287,10 +315,18 @@ def test_page_reports_a_lost_server_and_reconnects(processes: Processes, open_ur
 def test_page_shows_the_summary_after_the_run(processes: Processes, open_url: OpenUrl) -> None:
     server, url = serve(processes, "--min-workers", "1", "--duration", "5s")
     page = open_url(f"{url}#token={TOKEN}", "phone")
-    DashboardRun(server, url, processes).join("w0")
+    worker = DashboardRun(server, url, processes).join("w0")
     playwright.expect(page.locator("#gain")).to_contain_text("Finished in ")
     assert float(tile(page, "loss")) > 0
     assert TOKEN not in page.content()
+
+    # The page keeps the worker's times after the worker has left.
+    assert worker.wait() == 0
+    for _ in range(3):  # The dashboard samples the status as often as the page polls.
+        page.wait_for_event("requestfinished")
+    playwright.expect(page.locator("#times .bar")).to_be_visible()
+    playwright.expect(page.locator("#workers td[data-label=state]")).to_have_text("finished")
+    assert page.locator("#no-workers").is_hidden()
     server.signal(signal.SIGTERM)
     playwright.expect(page.locator("#connection")).to_contain_text("The run has finished and its server has stopped.")
 
@@ -400,8 +436,9 @@ def test_saved_report_shows_the_run_without_a_server(
 def test_the_keyboard_reaches_everything(run: DashboardRun, open_url: OpenUrl) -> None:
     page = open_dashboard(open_url, run)
     playwright.expect(page.locator("canvas")).to_have_count(6)
+    playwright.expect(page.locator("#shares")).to_be_visible()
     reached = []
-    for _ in range(16):
+    for _ in range(18):
         page.keyboard.press("Tab")
         focused = page.evaluate(
             """() => {
@@ -416,11 +453,13 @@ def test_the_keyboard_reaches_everything(run: DashboardRun, open_url: OpenUrl) -
             break
         assert focused[2], f"{focused[:2]}: the focus is not visible"
         reached.append(tuple(focused[:2]))
-    assert reached[:13] == [
+    assert reached[:15] == [
         ("pause", "button"),
         ("times", "div"),
         ("excerpt", "input"),
-        *((f"h-{chart}", "div") for chart in ("timeline", "loss", "rtt", "upload", "download", "rounds")),
+        ("h-timeline", "div"),
+        ("loss-axis", "select"),
+        *((f"h-{section}", "div") for section in ("loss", "rtt", "upload", "download", "rounds", "gain")),
         ("h-workers", "div"),
         ("", "summary"),
         ("h-links", "div"),
@@ -430,7 +469,7 @@ def test_the_keyboard_reaches_everything(run: DashboardRun, open_url: OpenUrl) -
     readout = page.locator("#loss .legend")
     page.keyboard.press("Home")
     first = readout.inner_text()
-    assert re.search(r"w[01].* [\d.]+\s.*at \d+:\d\d", first, re.DOTALL)
+    assert re.search(r"w[01].* [\d.]+\s.*at step [\d,]+", first, re.DOTALL)
     assert readout.get_attribute("aria-live") == "polite"
     page.keyboard.press("End")
     playwright.expect(readout).not_to_have_text(first, use_inner_text=True)

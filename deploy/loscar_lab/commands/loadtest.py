@@ -9,7 +9,6 @@ import sys
 import time
 from argparse import ArgumentParser, Namespace
 from collections.abc import Sequence
-from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -17,11 +16,10 @@ from loscar_cli import options
 from loscar_cli.commands import silence_grpc_log
 from loscar_cli.run_dir.writer import RUNS_DIR
 from loscar_cli.strict_json import print_json
-from loscar_core.errors import ConfigError, LimitMissedError
+from loscar_core.errors import ConfigError, InvalidLoadTestError, LimitMissedError
 from loscar_core.options import iter_options
 from loscar_core.protocol.config import RunConfig
 from loscar_core.system.atomic_files import check_writable, explain_write_error, write_atomic, write_json
-from loscar_core.units import format_duration
 from loscar_lab.loadtest.options import LoadTestOptions
 
 if TYPE_CHECKING:
@@ -102,7 +100,7 @@ def _measure(
     *,
     as_json: bool,
 ) -> int:
-    """Run the test, and report each stage when it ends, so that an error or a signal loses no finished stage."""
+    """Run the test, and save each stage when it ends, so that an error or a signal loses no finished stage."""
     import asyncio
 
     from rich.live import Live
@@ -110,61 +108,52 @@ def _measure(
 
     from loscar_cli.monitor.display import make_console
     from loscar_core.system import event_loops
-    from loscar_lab.loadtest.report import describe_result, find_capacity, format_rows, render_page
+    from loscar_lab.loadtest.report import LoadTestResult, format_table, format_text, render_page
     from loscar_lab.loadtest.runner import LoadTest
+    from loscar_lab.loadtest.stage import Verdict
 
-    result: dict[str, Any] = {"options": asdict(plan) | {"server_link": str(plan.server_link)}}
-    # A terminal shows the progress in one line below the table. The table belongs to stdout, which may be a file.
+    # The result begins with the verdict, so stdout stays empty until the end. Meanwhile, stderr shows the progress.
     progress = Live(console=make_console(sys.stderr), auto_refresh=False, transient=True, redirect_stdout=False)
+    result: LoadTestResult | None = None
 
     def report_progress(line: str) -> None:
         if progress.console.is_interactive and log.isEnabledFor(logging.INFO):
+            text = f"{format_table(result)}\n{line}" if result else line
             progress.start()
-            progress.update(Text(line, no_wrap=True, overflow="ellipsis"), refresh=True)
+            progress.update(Text(text, no_wrap=True, overflow="ellipsis"), refresh=True)
         else:
             log.info("%s", line)
 
-    def report_stage() -> None:
-        progress.stop()
-        stages = test.stages
-        capacity = None if plan.limit_s is None else find_capacity(stages, plan.limit_s)
-        result.update(
-            server=test.server_settings, max_workers=capacity, stages=[*map(asdict, stages)], history=test.history
-        )
-        if not as_json:
-            print(format_rows(stages[-1], with_headings=len(stages) == 1), flush=True)
+    def save_result() -> None:
+        nonlocal result
+        result = LoadTestResult(plan, test.server_settings, tuple(test.stages), test.abandoned, test.history)
         output.mkdir(exist_ok=True)
-        write_json(output / "loadtest.json", result)
-        write_atomic(
-            output / "report.html", render_page(stages, describe_result(stages, plan, test.server_settings), result)
-        )
+        write_json(output / "loadtest.json", result.to_json())
+        write_atomic(output / "report.html", render_page(result))
 
     async def run_until_terminated() -> None:
         task = asyncio.create_task(test.run(servers, settings))
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
         await task
 
-    test = LoadTest(plan, security, report_stage, report_progress)
+    test = LoadTest(plan, security, save_result, report_progress)
     try:
         event_loops.run(run_until_terminated())
     except asyncio.CancelledError:
         return 128 + signal.SIGTERM
     finally:
         progress.stop()
-        if test.stages and as_json:
-            print_json(result)
-        elif test.stages:
-            lines = describe_result(test.stages, plan, test.server_settings)
-            print("", *lines, f"Report: {output / 'report.html'}", sep="\n", flush=True)
+        if result and as_json:
+            print_json(result.to_json())
+        elif result:
+            print(format_text(result), f"Report: {output / 'report.html'}", sep="\n", flush=True)
         if servers and any(worker.run.welcome for worker in test.workers):
             print(SERVER_STATE_NOTE, file=sys.stderr)
 
-    last = test.stages[-1]
-    if last.meets(plan.limit_s):
-        return 0
-    error = LimitMissedError(
-        f"the rounds miss the limit of {format_duration(plan.limit_s or 0)} with {last.workers} workers"
-    )
-    if last.invalid_reason:
-        error.with_hint(f"this says nothing about the server, because {last.invalid_reason}")
-    raise error
+    assert result is not None
+    verdict, _ = result.judge()
+    if verdict is Verdict.INVALID:
+        raise InvalidLoadTestError("the load test is invalid")
+    if verdict is Verdict.FAILED:
+        raise LimitMissedError("the load test has failed")
+    return 0

@@ -11,12 +11,13 @@ import statistics
 import tempfile
 import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import numpy as np
+import psutil
 
 from loscar.client.connection import ConnectionOptions
 from loscar_cli.launch.local_server import make_launch_settings
@@ -36,10 +37,10 @@ from loscar_core.server.aggregation.autotune import (
 )
 from loscar_core.server.status import RunStatus
 from loscar_core.system.kernel_loader import start_loading_kernels
-from loscar_core.system.processes import read_usage
+from loscar_core.system.processes import ProcessUsage, list_process_tree, read_usage
 from loscar_core.units import format_duration
 from loscar_lab.loadtest.options import LoadTestOptions
-from loscar_lab.loadtest.stage import Counters, Stage, measure_stage
+from loscar_lab.loadtest.stage import AbandonedStage, Counters, Stage, explain_starvation, measure_stage
 from loscar_lab.loadtest.synthetic_worker import SCRIPT_NAME, SyntheticWorker
 from loscar_proto.rpc.address import format_address, parse_address
 from loscar_proto.rpc.admin_client import AdminClient
@@ -64,7 +65,6 @@ MIN_WARM_UP_STEPS = 4
 """Shortest warm-up period, because the server tunes its rounds only after it has timed some steps."""
 MAX_WARM_UPS = 4
 """Number of warm-up periods after which a stage is measured although its rounds still change."""
-OVERLOAD_HINT = "the server or its link is overloaded or down; try fewer workers or a longer --step-time"
 FRESH_SERVER_HINT = "test a server with a new --run-name and --checkpoint-dir, and without a limit on the run's length"
 
 
@@ -87,15 +87,25 @@ def _make_layout(num_parameters: int) -> Layout:
     return Layout(tuple(tensor for tensor in tensors if tensor.size), ())
 
 
+def _read_local_usage() -> dict[int, ProcessUsage]:
+    """Return the usage of this process, and of the servers and links that it has started, by process ID."""
+    usage = {}
+    for pid in list_process_tree(os.getpid()):
+        with suppress(psutil.Error):  # A server may have crashed.
+            usage[pid] = read_usage(pid)
+    return usage
+
+
 class LoadTest:
     """One load test.
 
     Args:
-        on_stage: Called whenever a stage has been added to `stages`.
+        on_stage: Called whenever a stage has been added to `stages`, or has been abandoned.
         on_progress: Called at regular intervals with a line that says what the test is doing.
 
     Attributes:
         stages: The results so far. They remain valid if `run` fails.
+        abandoned: The stage after `stages` if the test has given it up, or else None.
         history: The points [seconds since the start, value] of each curve, by chart and by curve.
         server_settings: The run settings of the first server by option name, and `tls`.
         workers: One synthetic worker per server for each worker that has been added.
@@ -114,6 +124,7 @@ class LoadTest:
         self._activity = "joining"
         self._owns_servers = False
         self.stages: list[Stage] = []
+        self.abandoned: AbandonedStage | None = None
         self.server_settings: dict[str, Any] = {}
         self.workers: list[SyntheticWorker] = []
         self._options = options
@@ -133,7 +144,7 @@ class LoadTest:
             servers: The address of each shard, or nothing to start servers with the options `settings`.
 
         Raises:
-            LoscarError: If a server holds a real run, rejects a worker, ends its run, or fails.
+            LoscarError: If a server holds a real run, rejects a worker, ends its run, or cannot be reached at first.
         """
         if MemoryPolicy.for_model(self._options.num_parameters).compiles_codecs:
             start_loading_kernels().join()  # The measured cost of a real worker's round depends on them.
@@ -158,15 +169,29 @@ class LoadTest:
             stack.push_async_callback(self._remove_workers)
             stack.callback(asyncio.create_task(self._follow_progress()).cancel)
             for count in self._options.stages:
-                try:
-                    await self._add_workers(count, targets)
-                    self.stages.append(await self._measure(count))
-                except ConnectError as error:  # The server has answered before, so the usual hints would mislead.
-                    missed = LimitMissedError(f"with {count} workers, the server stopped answering: {error}")
-                    raise missed.with_hint(OVERLOAD_HINT) from None
+                await self._run_stage(count, targets)
                 self._on_stage()
-                if not self.stages[-1].meets(self._options.limit_s):
+                if self.abandoned or not self.stages[-1].meets(self._options.limit_s):
                     break
+
+    async def _run_stage(self, count: int, targets: Sequence[Sequence[str]]) -> None:
+        """Measure a stage with `count` workers, and record it in `stages` or as `abandoned`."""
+        started_s, before = time.monotonic(), _read_local_usage()
+        try:
+            await self._add_workers(count, targets)
+            self.stages.append(await self._measure(count))
+            self._on_progress(f"stage {len(self.stages)} is done: {self.stages[-1].explain(self._options.limit_s)}")
+            return
+        except ConnectError as error:
+            cause = f"the server stopped answering: {error}"
+        except LimitMissedError as error:
+            cause = str(error)
+
+        # An overloaded host also stalls the rounds, and then the server is not to blame.
+        seconds, after = time.monotonic() - started_s, _read_local_usage()
+        processes = [(before[pid], after[pid]) for pid in before.keys() & after.keys()]
+        generator_cpu = (after[os.getpid()].cpu_s - before[os.getpid()].cpu_s) / seconds
+        self.abandoned = AbandonedStage(count, cause, explain_starvation(generator_cpu, processes, seconds))
 
     async def _start_server(self, index: int, settings: Mapping[str, Any], directory: Path) -> str:
         run_dir = directory / str(index) / "loadtest"
@@ -262,8 +287,7 @@ class LoadTest:
         await self._sample_rounds(lambda num_rounds, elapsed_s: num_rounds >= min_rounds and elapsed_s >= min_s)
         await self._wait_for(lambda: sum(not worker.samples for worker in self.workers))
         if not any(worker.samples for worker in self.workers):
-            text = f"with {count} workers, no round was completed within {STALL_TIMEOUT_S:g} s"
-            raise LimitMissedError(text).with_hint(OVERLOAD_HINT)
+            raise LimitMissedError(f"no round was completed within {STALL_TIMEOUT_S:g} s")
         end = await self._read_counters()
         return measure_stage(
             self._options, self.workers, start, end, owns_servers=self._owns_servers, earlier=self.stages
@@ -349,8 +373,7 @@ class LoadTest:
         timeout_s = STALL_TIMEOUT_S if limit_s is None else max(OVERLOAD_LIMITS * limit_s, MIN_OVERLOAD_S)
         waits_s = [wait_s for worker in self.workers if (wait_s := worker.waiting_s) is not None]
         if 2 * sum(wait_s > timeout_s for wait_s in waits_s) > len(waits_s):
-            text = f"with {len(self.workers) // len(self._clients)} workers, a round took more than {timeout_s:g} s"
-            raise LimitMissedError(text).with_hint(OVERLOAD_HINT)
+            raise LimitMissedError(f"a round took more than {timeout_s:g} s")
 
     async def _read_counters(self) -> Counters:
         statuses = await asyncio.gather(*(client.status() for client in self._clients))

@@ -11,8 +11,10 @@ from typing import Any, NamedTuple
 import numpy as np
 
 from loscar_cli.link_spec import LinkSpec
+from loscar_core.backports import StrEnum
 from loscar_core.server.status import RunStatus
 from loscar_core.system.processes import ProcessUsage
+from loscar_core.units import format_duration
 from loscar_lab.loadtest.options import LoadTestOptions
 from loscar_lab.loadtest.synthetic_worker import RoundSample, SyntheticWorker
 
@@ -23,6 +25,14 @@ MAX_GENERATOR_CPU = 0.85
 
 MAX_CORE_WAIT_FRACTION = 0.2
 """Fraction of the time for which a process of the test may wait for a core. More means that the host is overloaded."""
+
+
+class Verdict(StrEnum):
+    """The outcome of a stage or of a whole test. An invalid result says nothing about the server."""
+
+    PASSED = "passed"
+    FAILED = "failed"
+    INVALID = "invalid"
 
 
 class Counters(NamedTuple):
@@ -43,6 +53,7 @@ class LinkResult:
     """The measurements of the workers that have one kind of link. `round_s` is empty if they completed no round."""
 
     workers: int
+    timed_rounds: int
     round_s: dict[str, float]
     idle_fraction: float
 
@@ -58,6 +69,7 @@ class Stage:
     stragglers: int
     rounds: int
     seconds: float
+    timed_rounds: int
     round_s: dict[str, float]
     coordinates: int
     wire_dtypes: dict[str, int]
@@ -80,6 +92,46 @@ class Stage:
         """Return whether the rounds were fast enough. Rounds that a worker misses have no time, so few may occur."""
         has_failed = self.errors["stalled_workers"] or self.errors["missed_rounds"] > 0.05 * self.rounds * self.workers
         return limit_s is None or (self.round_s["p95"] <= limit_s and not has_failed)
+
+    def judge(self, limit_s: float | None) -> Verdict:
+        """Return the stage's verdict. Fast rounds do not make it valid, because a starved generator sends less load."""
+        if self.invalid_reason:
+            return Verdict.INVALID
+        return Verdict.PASSED if self.meets(limit_s) else Verdict.FAILED
+
+    def explain(self, limit_s: float | None) -> str:
+        """Return the reason for the stage's verdict, as a clause."""
+        p95 = f"p95 of {self.timed_rounds} rounds is {format_duration(self.round_s['p95'])}"
+        if self.invalid_reason:
+            reason = self.invalid_reason
+        elif limit_s is None:
+            reason = f"{p95}; no --limit was given"
+        elif self.meets(limit_s):
+            reason = f"{p95}, within the limit of {format_duration(limit_s)}"
+        elif self.round_s["p95"] > limit_s:
+            reason = f"{p95}, above the limit of {format_duration(limit_s)}"
+        else:
+            num_missed, num_stalled = self.errors["missed_rounds"], self.errors["stalled_workers"]
+            reason = f"too many updates are missing (missed rounds: {num_missed}, stalled workers: {num_stalled})"
+        return f"with {self.workers} workers, {reason}"
+
+
+@dataclass(frozen=True, slots=True)
+class AbandonedStage:
+    """A stage that was given up without measurements, because its rounds had almost or completely stopped.
+
+    Attributes:
+        cause: What the workers have observed, such as "a round took more than 15 s".
+        invalid_reason: Why the test's own host may be to blame, or an empty string.
+    """
+
+    workers: int
+    cause: str
+    invalid_reason: str
+
+    @property
+    def verdict(self) -> Verdict:
+        return Verdict.INVALID if self.invalid_reason else Verdict.FAILED
 
 
 def measure_stage(
@@ -107,7 +159,8 @@ def measure_stage(
         # The streams of a worker are adjacent, and only that to the first shard gets micro-batches.
         first_shards = positions[:: len(servers)]
         round_s = _find_percentiles([workers[i] for i in positions])
-        by_link[name] = LinkResult(len(first_shards), round_s, float(idle_fractions[first_shards].mean()))
+        timed_rounds = max(len(workers[i].samples) for i in positions)
+        by_link[name] = LinkResult(len(first_shards), timed_rounds, round_s, float(idle_fractions[first_shards].mean()))
 
     # A process that waits for a core, as under a container's CPU limit, delays a round as much as one that computes.
     period_s = seconds * len(active) / len(samples)
@@ -131,9 +184,7 @@ def measure_stage(
     bytes_in = sum(after.bytes_in - before.bytes_in for before, after in servers)
     errors = {kind: count - start.errors[kind] for kind, count in end.errors.items()}
     generator_cpu = max(after.cpu_s - before.cpu_s for before, after in generators) / seconds
-    invalid_reason = _explain_starvation(
-        generator_cpu, [*generators, *servers] if owns_servers else generators, seconds
-    )
+    invalid_reason = explain_starvation(generator_cpu, [*generators, *servers] if owns_servers else generators, seconds)
     return Stage(
         method=end.servers[0].method,
         selection=end.servers[0].selection,
@@ -142,6 +193,7 @@ def measure_stage(
         stragglers=len({worker.index for worker in active if worker.samples[-1].plan.kind.is_async}),
         rounds=min(after.round - before.round for before, after in servers),
         seconds=seconds,
+        timed_rounds=max(link.timed_rounds for link in by_link.values()),
         round_s=_find_percentiles(workers),
         coordinates=round(len(servers) * fmean(sample.plan.count for sample in samples)),
         wire_dtypes=dict(Counter(sample.plan.wire_dtype.value for sample in samples).most_common()),
@@ -156,7 +208,7 @@ def measure_stage(
         idle_fraction=float(idle_fractions[:: len(servers)].mean()),
         errors={**errors, "stalled_workers": len({worker.index for worker in workers if not worker.samples})},
         busy_s=busy_s,
-        bottleneck="invalid" if invalid_reason else max(busy_s, key=busy_s.__getitem__),
+        bottleneck="unknown" if invalid_reason else max(busy_s, key=busy_s.__getitem__),
         links=by_link,
         invalid_reason=invalid_reason,
     )
@@ -170,7 +222,7 @@ def _find_percentiles(workers: Sequence[SyntheticWorker]) -> dict[str, float]:
     return {f"p{percentile}": float(np.percentile(times, percentile)) for percentile in PERCENTILES if times}
 
 
-def _explain_starvation(generator_cpu: float, local_processes: Sequence[tuple[Any, Any]], seconds: float) -> str:
+def explain_starvation(generator_cpu: float, local_processes: Sequence[tuple[Any, Any]], seconds: float) -> str:
     """Return why the test's own host has distorted the round times, or an empty string if it has not."""
     if generator_cpu > MAX_GENERATOR_CPU:
         return f"the load generator used {generator_cpu:.0%} of a core"

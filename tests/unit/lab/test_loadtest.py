@@ -17,21 +17,23 @@ from torch import nn
 
 import loscar
 from benchmarks.server.load_fidelity import Case, compare
-from loscar_cli.main import build_parser
+from loscar_cli.main import build_parser, main
 from loscar_core.compression.dtypes import WireDtype, payload_size
-from loscar_core.errors import ConfigError, LimitMissedError, RunMismatchError
+from loscar_core.errors import ConfigError, InvalidLoadTestError, LimitMissedError, RunMismatchError
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.aggregation.autotune import HYSTERESIS_FACTOR
 from loscar_core.server.status import MemberStatus, RunStatus
 from loscar_core.system.processes import ProcessUsage
 from loscar_lab.loadtest.options import LoadTestOptions
-from loscar_lab.loadtest.report import describe_result, format_rows
-from loscar_lab.loadtest.runner import check_private_address
-from loscar_lab.loadtest.stage import Counters, Stage, measure_stage
+from loscar_lab.loadtest.report import LoadTestResult, describe_details, format_text, make_rows
+from loscar_lab.loadtest.runner import LoadTest, check_private_address
+from loscar_lab.loadtest.stage import AbandonedStage, Counters, Stage, explain_starvation, measure_stage
 from loscar_lab.loadtest.synthetic_worker import RoundSample
 
 Start = Callable[..., Process]
+
+EXIT_CODES = {"passed": 0, "failed": LimitMissedError.exit_code, "invalid": InvalidLoadTestError.exit_code}
 
 
 @pytest.fixture
@@ -55,7 +57,8 @@ def loadtest(processes: Processes, tmp_path: Path) -> Start:
 
 
 def stages_of(process: Process, deadline_s: float = 100) -> list[dict[str, Any]]:
-    assert process.wait(deadline_s) == 0, process.err
+    """Return the stages of a test that must not fail. It may be invalid, because other tests share the machine."""
+    assert process.wait(deadline_s) in (0, InvalidLoadTestError.exit_code), process.err
     return json.loads(process.out)["stages"]
 
 
@@ -75,7 +78,7 @@ def test_deployed_server_is_measured_with_its_own_settings(
             assert rounds == pytest.approx(stage["rounds"], abs=1.1)
             assert stage["server_memory_bytes"] > 10e6
     result = json.loads((tmp_path / "loadtest.json").read_text())
-    assert result["max_workers"] == 3
+    assert (result["max_workers"] == 3) == (result["verdict"] == "passed")
     assert result["server"].items() >= {"density": 0.5, "split_work": False, "tls": True}.items()
     assert server.err.count("left: the load test has ended") == 6
 
@@ -132,21 +135,26 @@ def test_rounds_without_a_new_step_are_empty(loadtest: Start) -> None:
 @pytest.mark.extended
 def test_missed_limit_shows_the_measurement_and_fails(loadtest: Start, tmp_path: Path) -> None:
     process = loadtest("--link", "none;100ms", "--limit", "50ms", "--density", "0.25")
-    assert process.wait() == LimitMissedError.exit_code, process.err
-    _, row, near, far, blank, *_ = process.out.splitlines()
-    assert (row.split()[0], blank) == ("2", "")
+    code = process.wait()
+    verdict = process.out.partition(":")[0]
+    assert code == EXIT_CODES[verdict.lower()] != 0, process.err
+    _, row, near, far = process.out.split("\n\n")[1].splitlines()
+    assert row.split()[:2] == ["2", verdict]
     assert "Method: loscar, selection: range, merge: delay-corrected." in process.out
     assert "Server: split work, TLS, --density 0.25." in process.out
-    assert (near.split()[-1], far.split()[-1]) == ("none)", "100ms)")
-    assert "(only link 100ms)" in (tmp_path / "report.html").read_text()
+    assert (near[-13:], far[-13:]) == ("(only link 1)", "(only link 2)")
+    assert "Link 2: 100ms." in process.out
+    assert "Link 2: 100ms." in (tmp_path / "report.html").read_text()
 
 
 @pytest.mark.slow
 def test_stage_whose_rounds_are_far_beyond_the_limit_is_given_up(loadtest: Start) -> None:
     flags = "--server-link", "rate=200kbit", "--selection", "all", "--wire-dtype", "float32", "--no-split-work"
-    process = loadtest(*flags, "--limit", "100ms", "--rounds", "1000")
-    assert process.wait(100) == LimitMissedError.exit_code, process.err
-    assert "with 2 workers, a round took more than 15 s" in process.err
+    process = loadtest(*flags, "--limit", "100ms", "--rounds", "1000", "--json")
+    code = process.wait(100)
+    result = json.loads(process.out)
+    assert code == EXIT_CODES[result["verdict"]] != 0, process.err
+    assert result["abandoned_stage"].items() >= {"workers": 2, "cause": "a round took more than 15 s"}.items()
 
 
 @pytest.mark.extended
@@ -207,6 +215,7 @@ def test_worker_behind_a_slow_link_counts_as_a_straggler(loadtest: Start) -> Non
     process = loadtest("--workers", "3", "--link", "none;none;2s", "--warm-up", "20s", "--json")
     (stage,) = stages_of(process, deadline_s=240)  # The warm-up may take four periods.
     assert (stage["stragglers"], stage["bottleneck"]) == (1, "link")
+    assert stage["links"]["2s"]["timed_rounds"] < stage["timed_rounds"]
     assert stage["round_s"]["p95"] >= 1.99
 
 
@@ -250,10 +259,85 @@ def test_bottleneck_is_the_largest_part_of_a_round(
     assert measure(server, generator_s, link).bottleneck == bottleneck
 
 
+def make_result(*stages: Stage, **options: Any) -> LoadTestResult:
+    """Return the result of a test with `stages`, which by default are all that it has planned."""
+    options.setdefault("workers", ",".join(str(stage.workers) for stage in stages))
+    return LoadTestResult(LoadTestOptions(**options), {"split_work": True, "tls": True}, stages, None, {})
+
+
 def test_table_shows_the_measured_bytes_and_every_wire_dtype() -> None:
-    stage = measure(RunStatus(round=10, bytes_in=2_790_000), 1)
-    table = format_rows(stage, with_headings=True)
-    assert table.splitlines()[1].split()[2:7] == ["1.00", "279.0", "kB", "int8+int4", "0.28/0.00"]
+    (row,) = make_rows(make_result(measure(RunStatus(round=10, bytes_in=2_790_000), 1)))
+    expected = {"rounds": "10", "rounds/s": "1.00", "upload": "279.0 kB", "dtype": "int8+int4"}
+    assert row.items() >= (expected | {"MB/s in/out": "0.28/0.00"}).items()
+
+
+@pytest.mark.parametrize(
+    ("generator_s", "limit", "code", "first_line"),
+    [
+        (1, [], 0, "PASSED: with 1 workers, p95 of 10 rounds is 1 s; no --limit was given."),
+        (1, ["--limit", "2s"], 0, "PASSED: with 1 workers, p95 of 10 rounds is 1 s, within the limit of 2 s."),
+        (1, ["--limit", "0.5s"], 99, "FAILED: with 1 workers, p95 of 10 rounds is 1 s, above the limit of 500 ms."),
+        (9, ["--limit", "0.5s"], 98, "INVALID: with 1 workers, the load generator used 90% of a core."),
+        (9, ["--limit", "2s"], 98, "INVALID: with 1 workers, the load generator used 90% of a core."),
+    ],
+)
+def test_output_report_and_exit_code_give_the_same_verdict(
+    generator_s: float,
+    limit: list[str],
+    code: int,
+    first_line: str,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    async def measure_one_stage(test: LoadTest, *_: object) -> None:
+        test.server_settings = {"split_work": True, "tls": True}
+        test.stages.append(measure(RunStatus(round=10), generator_s))
+        test._on_stage()
+
+    monkeypatch.setattr(LoadTest, "run", measure_one_stage)
+    assert main(["loadtest", "--workers", "1", "--params", "1k", "--output", str(tmp_path), *limit]) == code
+    first, _, _, row, *_ = capsys.readouterr().out.splitlines()
+    assert first == first_line
+    assert first_line in (tmp_path / "report.html").read_text()
+    result = json.loads((tmp_path / "loadtest.json").read_text())
+    assert EXIT_CODES[result["verdict"]] == code
+    assert result["verdict"] == result["stages"][0]["verdict"] == row.split()[1].lower()
+
+
+def test_invalid_stage_does_not_count_toward_the_capacity() -> None:
+    result = make_result(measure(RunStatus(), 1), replace(measure(RunStatus(), 9), workers=2), limit_s=2.0)
+    assert result.to_json().items() >= {"verdict": "invalid", "max_workers": 1}.items()
+    assert [row["verdict"] for row in make_rows(result)] == ["passed", "INVALID"]
+
+
+@pytest.mark.parametrize(
+    ("generator_cpu", "verdict", "reason"),
+    [(0.1, "failed", "no round"), (0.9, "invalid", "the load generator used 90% of a core")],
+)
+def test_abandoned_stage_fails_unless_the_generator_was_starved(
+    generator_cpu: float, verdict: str, reason: str
+) -> None:
+    abandoned = AbandonedStage(8, "no round", explain_starvation(generator_cpu, [2 * (ProcessUsage(0, 0, 0),)], 1))
+    first, _, _, row, *_ = format_text(replace(make_result(workers="8"), abandoned=abandoned)).splitlines()
+    assert first == f"{verdict.upper()}: with 8 workers, {reason}."
+    assert row.split() == ["8", verdict.upper(), "abandoned"]
+
+
+def test_text_fits_100_columns_with_the_widest_values() -> None:
+    link = "rtt=200ms,jitter=20ms,loss=1%,rate=700kbit"
+    stage = measure(RunStatus(bytes_in=9_999_000_000), 1, f"{link};none", num_stalled=1)
+    stage = replace(stage, workers=1024, timed_rounds=100_000, round_s=dict.fromkeys(stage.round_s, 119.0))
+    stage = replace(stage, bottleneck="load generator")
+    text = format_text(make_result(stage, link=f"{link};none", limit_s=1.0))
+    assert "  load generator\n" in text
+    assert max(map(len, text.splitlines())) <= 100
+
+
+@pytest.mark.parametrize(("timed_rounds", "is_rough"), [(19, True), (20, False)])
+def test_percentiles_of_few_rounds_are_called_rough(timed_rounds: int, is_rough: bool) -> None:
+    stage = replace(measure(RunStatus(), 1), timed_rounds=timed_rounds)
+    assert ("p95 and p99 are rough" in format_text(make_result(stage))) == is_rough
 
 
 def test_stalled_workers_and_missed_rounds_miss_any_limit() -> None:
@@ -311,9 +395,8 @@ def test_starved_stage_is_invalid_and_does_not_blame_the_server(
     server: RunStatus, generator_s: float, reason: str
 ) -> None:
     stage = measure(server, generator_s, owns_servers=True)
-    verdict = " ".join(describe_result([stage], LoadTestOptions(), {"split_work": True, "tls": True}))
-    assert reason in verdict
-    assert "bottleneck" not in verdict
+    assert reason in make_result(stage).format_verdict()
+    assert "bottleneck" not in " ".join(describe_details(make_result(stage)))
 
 
 @pytest.mark.extended
@@ -321,9 +404,9 @@ def test_starved_stage_is_invalid_and_does_not_blame_the_server(
 def test_interrupted_test_keeps_its_finished_stages(loadtest: Start, tmp_path: Path, number: signal.Signals) -> None:
     process = loadtest("--workers", "1,2", "--link", "none;10s")
     wait_until(lambda: "stage 2 of 2" in process.err, "the progress shows the second stage")
-    assert len(process.out.splitlines()) == 2
     process.signal(number)
     assert process.wait() == 128 + number, process.err
+    assert process.out.startswith("INVALID: the test ended after 1 of 2 stages.\n")
     assert "Report: " in process.out
     assert len(json.loads((tmp_path / "loadtest.json").read_text())["stages"]) == 1
 
@@ -340,14 +423,14 @@ def test_only_blocking_rounds_leave_the_workers_idle(loadtest: Start, overlap_st
 @pytest.mark.extended
 def test_terminal_shows_the_progress_in_one_line_below_the_table(tmp_path: Path) -> None:
     flags = "--workers", "1,2", "--link", "none;10s", "--params", "40k", "--warm-up", "0", "--rounds", "2"
-    with Terminal("loadtest", *flags, "--output", str(tmp_path), columns=120, lines=24) as terminal:
-        terminal.read_until(r"bottleneck\s+1 .*\n\s*(stage 2 of 2[^\n]*){2}")
+    with Terminal("loadtest", *flags, "--output", str(tmp_path), columns=100, lines=24) as terminal:
+        terminal.read_until(r"(bottleneck\s+1 .*\n\s*stage 2 of 2[^\n]*){2}")
 
 
 @pytest.mark.parametrize(("link", "is_lossy"), [("200ms", False), ("none;200ms,loss-down=1%", True)])
 def test_verdict_names_the_congestion_control_only_for_lossy_links(link: str, is_lossy: bool) -> None:
     stage = measure(RunStatus(cpu_s=1), 1, link)
-    verdict = describe_result([stage], LoadTestOptions(link=link), {"split_work": True, "tls": True})
+    verdict = describe_details(make_result(replace(stage, workers=2), link=link))
     assert ("BBR" in " ".join(verdict)) == is_lossy
 
 

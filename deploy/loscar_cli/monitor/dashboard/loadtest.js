@@ -6,9 +6,13 @@
   const result = JSON.parse(byId("saved-state").textContent);
   const { stages, history } = result;
 
-  byId("verdict").append(...result.lines.map((line) => el("p", {}, line)));
+  document.title = `${result.verdict} · ${document.title}`;
+  byId("verdict").append(result.headline);
+  byId("verdict").classList.add(result.verdict);
+  byId("details").append(...result.lines.map((line) => el("p", {}, line)));
   byId("headings").append(...result.headings.map((heading) => el("th", { scope: "col" }, heading)));
-  byId("rows").append(...result.rows.map((row) => el("tr", {}, ...row.map((cell) => el("td", {}, cell)))));
+  byId("rows").append(...result.rows.map((row) => el("tr", { class: row.verdict?.toLowerCase() ?? "muted" },
+    ...result.headings.map((heading) => el("td", { "data-label": heading }, row[heading] ?? "")))));
 
   const addChart = (title, x, format, series) => {
     const card = el("div", { class: "card" }, el("h2", {}, `${title} `, el("span", { class: "muted" }, `by ${x.name}`)));
@@ -21,7 +25,7 @@
   const overTime = (curves = {}) => Object.entries(curves).map(([name, points]) => ({ name, points }));
   const byStage = (name, read) => ({ name, points: stages.map((stage) => [stage.workers, read(stage) ?? null]) });
   const byKey = (field, read = (value) => value) =>
-    Object.keys(stages.at(-1)[field]).map((name) => byStage(name, (stage) => read(stage[field][name])));
+    Object.keys(stages.at(-1)?.[field] ?? {}).map((name) => byStage(name, (stage) => read(stage[field][name])));
 
   addChart("Median round of each link", time, formatSeconds, overTime(history.rounds));
   addChart("Workers", time, formatNumber, overTime(history.workers));
