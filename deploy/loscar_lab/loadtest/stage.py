@@ -228,7 +228,7 @@ def explain_starvation(generator_cpu: float, local_processes: Sequence[tuple[Any
         return f"the load generator used {generator_cpu:.0%} of a core"
     waiting = max(after.cpu_wait_s - before.cpu_wait_s for before, after in local_processes) / seconds
     if waiting > MAX_CORE_WAIT_FRACTION:
-        return f"this host is overloaded, and the test waited for a core for {waiting:.0%} of the time"
+        return f"this host is overloaded (the test waited {waiting:.0%} of the time for a core)"
     return ""
 
 
