@@ -53,6 +53,8 @@ for _file in Path(__file__).parents[1].glob("deploy/compose/options/*.env"):
             os.environ.pop(_name, None)
 # Use text logs even on a pipe: tests match them, and people read them after a failure.
 os.environ["LOSCAR_LOG_FORMAT"] = "text"
+# For the same reasons, keep the details on standard error. Without this variable, a test gets what a user sees.
+os.environ["LOSCAR_LOG_FILE"] = "-"
 # Give child processes tests/harness/start/sitecustomize.py. Keep the existing path, which may provide the emulated GPU.
 os.environ["PYTHONPATH"] = os.pathsep.join(
     [str(Path(__file__).parent / "harness" / "start"), *filter(None, [os.environ.get("PYTHONPATH")])]

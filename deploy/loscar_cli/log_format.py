@@ -14,6 +14,7 @@ import shutil
 import sys
 import threading
 from collections.abc import Callable
+from pathlib import Path
 from types import TracebackType
 
 from loscar_core.errors import ConfigError, LoscarError
@@ -21,6 +22,9 @@ from loscar_core.system.log_handler import JsonFormatter, TqdmLogHandler
 
 LOG_FORMATS = ("auto", "text", "json")
 FORMAT_ENV_VAR = "LOSCAR_LOG_FORMAT"
+
+FILE_ENV_VAR = "LOSCAR_LOG_FILE"
+"""Names the file for the details, which are all text records except warnings and key facts. "-" is standard error."""
 
 PATH_MAP_ENV_VAR = "LOSCAR_PATH_MAP"
 """With the value OLD=NEW, text messages name the files in the directory OLD as if they were in NEW."""
@@ -67,6 +71,7 @@ class WarningRelay(logging.Handler):
             self.emit(record)
 
 
+_handler = TqdmLogHandler()
 _json_formatter: JsonFormatter | None = None
 _report_errors_as_json = False
 
@@ -89,19 +94,32 @@ def configure(level: str, style: str) -> None:
     global _json_formatter, _report_errors_as_json
     if style not in LOG_FORMATS:
         raise ConfigError(f"{FORMAT_ENV_VAR}={style}: it must be one of {', '.join(LOG_FORMATS)}")
-    handler = TqdmLogHandler()
     if style == "text" or (style == "auto" and sys.stderr.isatty()):
-        handler.setFormatter(TextFormatter("%(asctime)s %(message)s", "%H:%M:%S"))
-        logging.basicConfig(level=level.upper(), handlers=[handler])
+        _handler.setFormatter(TextFormatter("%(asctime)s %(message)s", "%H:%M:%S"))
+        logging.basicConfig(level=level.upper(), handlers=[_handler])
+        divert_details()
         return
     _json_formatter = JsonFormatter()
     # A person who pipes the log, as in `loscar server 2>&1 | tee log`, still has to read why the command failed.
     _report_errors_as_json = style == "json" or not os.isatty(0)
-    handler.setFormatter(_json_formatter)
-    logging.basicConfig(level=level.upper(), handlers=[handler], force=True)
+    _handler.setFormatter(_json_formatter)
+    logging.basicConfig(level=level.upper(), handlers=[_handler], force=True)
     logging.captureWarnings(True)
     sys.excepthook = _log_uncaught_exception
     threading.excepthook = lambda args: _log_uncaught_exception(args.exc_type, args.exc_value, args.exc_traceback)
+
+
+def divert_details(default_file: str = "-") -> str | None:
+    """Send the details to the file in `LOSCAR_LOG_FILE`, or else to `default_file`, and return its absolute path.
+
+    Return None if they stay on standard error, as they always do in a JSON log and at the level "debug".
+    """
+    name = os.environ.get(FILE_ENV_VAR) or default_file
+    if name == "-" or _json_formatter is not None or log.isEnabledFor(logging.DEBUG):
+        _handler.detail_file = None
+        return None
+    _handler.detail_file = Path(name).absolute()
+    return str(_handler.detail_file)
 
 
 def set_context(**context: str) -> None:
@@ -126,11 +144,17 @@ class WarningLine(str):
     __slots__ = ()
 
 
+class DetailLine(str):
+    """Marks a line for `announce` as a detail, which belongs in the log file if there is one."""
+
+    __slots__ = ()
+
+
 def announce(*lines: str) -> None:
     """Print lines for the user between the output of a training command, or log them if the format is JSON."""
     for line in lines:
         level = logging.WARNING if isinstance(line, WarningLine) else logging.INFO
-        if _json_formatter is not None:
+        if _json_formatter is not None or isinstance(line, DetailLine):
             log.log(level, "%s", line)
         elif log.isEnabledFor(level):
             # The command's progress bar may occupy the terminal's line. It is drawn again at its next update.

@@ -15,7 +15,7 @@ from loscar_cli import options
 from loscar_cli.commands.server import read_server_options
 from loscar_cli.launch.processes import module_command
 from loscar_cli.launch.run_history import Invocation, RunHistory
-from loscar_cli.log_format import announce
+from loscar_cli.log_format import FILE_ENV_VAR, announce
 from loscar_cli.monitor.trackers import check_trackers
 from loscar_cli.tls.join_urls import issue_server_join_url, load_join_url_issuer
 from loscar_container import compose
@@ -42,12 +42,15 @@ def run_server(supervisor: Supervisor, settings: CommandSettings, project: Proje
     host, port = parse_address(args.listen, "--listen")
     Path(tempfile.gettempdir(), "loscar-port").write_text(f"{local_host(host)} {port}\n")
 
-    # The log of the first shard is all that the user sees of the deployment.
+    # The first shard names the dashboard and the report.
     is_announcer = project is not None and args.output is not None
     if is_announcer:
         Thread(target=_announce_dashboard, args=[project, args.dashboard], daemon=True).start()
     is_unneeded = Event()
     if container.with_workers:
+        assert project is not None
+        # The main worker prints the progress, the summary and the model's path, which the server need not repeat.
+        os.environ[FILE_ENV_VAR] = str(project.run_dir / "logs" / f"{os.environ.get('LOSCAR_NAME', 'server')}.log")
         _await_all_workers(settings)
         Thread(target=compose.stop_after_workers, args=[project, supervisor, is_unneeded], daemon=True).start()
 
@@ -55,9 +58,6 @@ def run_server(supervisor: Supervisor, settings: CommandSettings, project: Proje
     output = None if project is None else subprocess.DEVNULL
     status = supervisor.run(module_command("loscar_cli", *settings.arguments), stdout=output)
     if is_announcer and status == 0:
-        # Shards write no model, so the workers of a task have the only complete ones.
-        for model in [*args.output.glob("model.safetensors"), *args.output.glob("models/*")][:1]:
-            announce(f"Model: {model}")
         announce(f"Report: {args.output}/report.html")
     # Compose must not restart a server that has paused the run for lack of workers.
     return 0 if status == STOPPED_STATUS and is_unneeded.is_set() else status

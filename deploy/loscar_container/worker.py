@@ -126,6 +126,7 @@ class WorkerContainer:
         """
         args = self._settings.args
         project.run_dir.mkdir(exist_ok=True)
+        os.environ.setdefault(log_format.FILE_ENV_VAR, str(project.run_dir / "logs" / f"{args.name}.log"))
         if self._placement is Placement.COPY:
             directory = project.run_dir / "copies" / args.name
         else:

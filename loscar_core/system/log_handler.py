@@ -1,15 +1,25 @@
-"""Writes log lines to standard error, as text or JSON, without corrupting tqdm progress bars."""
+"""Writes log lines to standard error, as text or JSON, without corrupting tqdm progress bars.
+
+Beside a training script, the terminal belongs to the script. It then shows only warnings and key facts, and all other
+records, the *details*, go to a file.
+"""
 
 from __future__ import annotations
 
 import json
 import logging
 import sys
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from datetime import datetime, timezone
+from pathlib import Path
 from typing import Any
 
+from loscar_core.system.log_rotation import rotate_if_large
+
 EXTRA_FIELDS = ("hint", "exit_code")
+
+KEY_FACT = {"is_key_fact": True}
+"""The `extra` of an informational record without which a user would miss an action or misread the script's output."""
 
 
 class JsonFormatter(logging.Formatter):
@@ -38,13 +48,33 @@ class JsonFormatter(logging.Formatter):
 
 
 class TqdmLogHandler(logging.StreamHandler):  # type: ignore[type-arg]
-    """Writes to standard error. It clears any tqdm progress bars first and redraws them below the line."""
+    """Writes to standard error. It clears any tqdm progress bars first and redraws them below the line.
+
+    Attributes:
+        detail_file: The file that receives the details in place of standard error, or None.
+    """
+
+    detail_file: Path | None = None
 
     def emit(self, record: logging.LogRecord) -> None:
+        is_detail = record.levelno < logging.WARNING and not hasattr(record, "is_key_fact")
+        if is_detail and self.detail_file is not None:
+            with suppress(OSError):  # If the file cannot be written, the line goes to standard error.
+                _append_line(self.detail_file, self.format(record))
+                return
+
         self.stream = sys.stderr  # Notebooks and tests replace it at run time.
         tqdm = getattr(sys.modules.get("tqdm"), "tqdm", None)
         with nullcontext() if tqdm is None else tqdm.external_write_mode(self.stream):
             super().emit(record)
+
+
+def _append_line(path: Path, line: str) -> None:
+    """Append to a log that several processes share. Raises OSError."""
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with path.open("a", encoding="utf-8", errors="backslashreplace") as file:
+        file.write(f"{line}\n")
+    rotate_if_large(path)
 
 
 class _DefaultHandler(TqdmLogHandler):

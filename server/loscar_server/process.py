@@ -25,6 +25,7 @@ from loscar_core.server.membership.member_table import Departure
 from loscar_core.server.state import ServerPhase
 from loscar_core.server.state_machine import ServerStateMachine
 from loscar_core.server.status import config_to_dict
+from loscar_core.system.log_handler import KEY_FACT
 from loscar_core.system.memory import allocate_in_temp_file
 from loscar_core.system.signals import ShutdownSignalHandler
 from loscar_core.system.sockets import raise_connection_limit
@@ -289,7 +290,7 @@ class ServerProcess:
         if self._saver is not None and self.service.machine.is_model_torn:
             state += f" (without them, it resumes at step {self.service.machine.checkpoint_step})"
         text = "paused run %s at round %d, %s; to continue, repeat the command%s"
-        log.info(text, name, replica.position.round, state, change)
+        log.info(text, name, replica.position.round, state, change, extra=KEY_FACT)
 
 
 async def serve(

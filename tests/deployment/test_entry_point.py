@@ -26,6 +26,17 @@ while True:
     time.sleep(0.1)
 """
 
+MODULE = "-m", "loscar_container"
+
+WITHOUT_ENGINE = """
+import glob, sys
+from loscar_container import compose, main
+
+compose.count_containers = lambda alias: int(not glob.glob(".loscar/*/done"))
+sys.exit(main.main(sys.argv[1:]))
+"""
+"""The entry point, with a stand-in for the engine's DNS server that counts one worker until it has finished."""
+
 
 class Containers:
     """Starts the entry point in one project, with the settings of compose.yaml and a /tmp for each name.
@@ -48,7 +59,8 @@ class Containers:
         settings = {**self._settings, "NAME": name, "MAIN_WORKER": "worker-1", **settings}
         variables = {f"LOSCAR_{name}": value for name, value in settings.items()}
         directories = f"--project={self.project}", f"--image-project={self.image_project}"
-        command = "-m", "loscar_container", role, *directories, *arguments
+        program = ("-c", WITHOUT_ENGINE) if "--with-workers" in arguments and role == "server" else MODULE
+        command = *program, role, *directories, *arguments
         return self._processes.python(*command, TMPDIR=str(scratch), **variables)
 
 
@@ -121,6 +133,25 @@ def test_prepare_resumes_a_run_that_never_started_unless_its_model_changes(conta
         prepare = containers.start("server", "prepare", "--with-workers", **settings)
         assert prepare.wait() == 0, prepare.err
         assert prepare.err.splitlines()[-1] == announcement
+
+
+@pytest.mark.slow
+def test_server_beside_its_workers_repeats_nothing_that_the_main_worker_prints(
+    containers: Containers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delenv("LOSCAR_LOG_FILE")
+    settings = {"ROUNDS": "3", "MIN_WORKERS": "1"}
+    server = containers.start("server", "server", "--with-workers", **settings)
+    worker = containers.start("worker-1", "join", **settings)
+    assert worker.wait(300) == 0, worker.err
+    assert server.wait() == 0, server.err
+
+    first_words = [line.split()[0] for line in server.err.splitlines()]
+    assert sorted(first_words) == ["Dashboard:", "Report:", "Workers"], server.err
+    assert worker.err.count("Finished in") == worker.err.count("final model is in") == 1
+    logs = Project(containers.project, None).run_dir / "logs"
+    assert "started training with 1 worker" in (logs / "server.log").read_text()
+    assert "Method: loscar" in (logs / "worker-1.log").read_text()
 
 
 @pytest.mark.slow

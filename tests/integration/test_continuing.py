@@ -284,7 +284,7 @@ def test_loop_that_skips_forward_gets_one_message(address: str, caplog: pytest.L
     assert "start anew" not in caplog.text
     run(address, asks=False, patience=99)
     [message] = (message for message in caplog.messages if "start anew" in message)
-    assert "loscar.is_catching_up()" in message
+    assert "ignore what it logs" in message
 
 
 @pytest.mark.parametrize("interrupt_at", [12, 14])

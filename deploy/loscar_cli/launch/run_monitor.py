@@ -15,7 +15,7 @@ from loscar.client.retry_policy import RetryPolicy
 from loscar_cli.launch.worker_names import find_machine
 from loscar_cli.log_format import WarningLine, announce
 from loscar_cli.monitor.progress_log import ProgressLog
-from loscar_cli.monitor.status_text import format_summary
+from loscar_cli.monitor.status_text import list_summary_lines
 from loscar_cli.monitor.traffic_log import TrafficLog
 from loscar_core.errors import LoscarError
 from loscar_core.server.state import ServerPhase
@@ -110,7 +110,7 @@ class RunMonitor:
         if self.is_finished and not self._has_summarized:
             self._has_summarized = True
             # A host may still fail after the run's end, so the launcher adds the hosts' lines when it exits.
-            self._announce(*format_summary(replace(self.status, hosts=())).splitlines())
+            self._announce(*list_summary_lines(replace(self.status, hosts=())))
 
     async def poll(self) -> None:
         """Refresh the status until this task is cancelled."""

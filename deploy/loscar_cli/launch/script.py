@@ -32,7 +32,7 @@ from loscar_cli.launch.run_monitor import RunMonitor
 from loscar_cli.launch.script_environment import MISSING_HOOK_HINT, startup_settings, warn_about_missing_hook
 from loscar_cli.launch.worker_names import name_worker
 from loscar_cli.link_spec import LinkSpec
-from loscar_cli.log_format import announce, json_context
+from loscar_cli.log_format import DetailLine, announce, divert_details, json_context
 from loscar_cli.options import to_arguments, to_settings
 from loscar_cli.worker_options import TASK_SCRIPT, TaskOptions
 from loscar_core.errors import ConfigError, ResourceError, WorkerFailedError
@@ -42,6 +42,7 @@ from loscar_core.system.claims import try_claim
 from loscar_core.system.earlier_files import keep_earlier_files
 from loscar_core.system.file_search import find_modification_times
 from loscar_core.system.files import lock_exclusively
+from loscar_core.system.log_handler import KEY_FACT
 from loscar_core.system.log_rotation import rotate_if_large
 from loscar_core.system.processes import forward_signal, start_command, to_exit_status
 from loscar_core.system.signals import ShutdownSignalHandler
@@ -52,6 +53,7 @@ log = logging.getLogger("loscar")
 
 POLL_INTERVAL_S = 0.05
 LOG_ROTATION_INTERVAL_S = 1.0
+DETAIL_FILE = "details.log"
 EARLY_FAILURE_STEPS = 10
 SIGNAL_STATUS_BASE = 128
 
@@ -69,7 +71,7 @@ class ScriptOptions:
         name: Name of the first worker, or None for the host's name. The second one is `NAME#2`.
         num_workers: Number of times that the command is started, or None for once per GPU.
         model_path: File for the final model, or None for a new file in the working directory.
-        log_dir: Directory for the output of all workers but the first, which has the terminal.
+        log_dir: Directory for `DETAIL_FILE`, and for the output of all workers but the first, which has the terminal.
         environment: Additional environment variables. LOSCAR_JOIN must be among them.
         join: Keyword arguments of `loscar.join`.
         network: Keyword arguments of `NetworkOptions`.
@@ -149,6 +151,7 @@ class ScriptWorkers:
         self.failure: script_report.FailureRecord | None = None
         self._options = options
         self._further = further
+        self._detail_file = divert_details(str(options.log_dir / DETAIL_FILE))
         self._model_path = _resolve_model_path(options.model_path)
         self._environments = plan_worker_environments(options.command, options.num_workers)
         if options.starts_only_first:
@@ -191,7 +194,8 @@ class ScriptWorkers:
         if shares_directory and TASK_SCRIPT not in self._options.command:
             log.info(
                 "several workers run this command in the same directory. Let your own code write files only "
-                "`if loscar.is_main_worker()`, or give each worker its own path"
+                "`if loscar.is_main_worker()`, or give each worker its own path",
+                extra=KEY_FACT,
             )
 
         # The run may have a machine with this host name already, so the first free one of `host`, `host-2`, … is used.
@@ -296,6 +300,7 @@ class ScriptWorkers:
             "final_model": {"path": self._model_path, "directory": str(Path.cwd())} if has_terminal else None,
             "gpus": variables.get(VISIBLE_DEVICES),
             "log_level": options.log_level,
+            "detail_file": self._detail_file if has_terminal else None,
             "log_context": json_context(),
             "startup": {
                 **startup_settings(),
@@ -319,7 +324,7 @@ class ScriptWorkers:
         if not has_terminal:
             options.log_dir.mkdir(parents=True, exist_ok=True)
             log_file = options.log_dir / f"worker-{len(self._workers) + 1}.log"
-            announce(f"The output of worker {name} goes to {log_file}.")
+            announce(DetailLine(f"The output of worker {name} goes to {log_file}."))
             output = stack.enter_context(log_file.open("ab"))
         try:
             process = start_command(options.command, environment, output)
@@ -424,4 +429,5 @@ def _log_final_model(record: script_report.FinalModelRecord | None, *, succeeded
         "the run's" if record.is_global else "this worker's",
         record.path,
         "" if record.is_complete else " (without frozen tensors or extra state: load it with strict=False)",
+        extra=KEY_FACT,
     )

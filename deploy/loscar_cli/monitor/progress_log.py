@@ -7,7 +7,12 @@ import logging
 from collections.abc import Callable, Collection
 
 from loscar_cli.log_format import WarningLine
-from loscar_cli.monitor.status_text import advise_on_main_worker, describe_departure, format_progress, format_summary
+from loscar_cli.monitor.status_text import (
+    advise_on_main_worker,
+    describe_departure,
+    format_progress,
+    list_summary_lines,
+)
 from loscar_core.protocol.messages import LeaveReason
 from loscar_core.server.state import ServerPhase
 from loscar_core.server.status import RunStatus
@@ -84,5 +89,5 @@ async def log_progress(get_status: Callable[[], RunStatus]) -> None:
         for line in progress_log.progress_lines(status):
             log.info(line)
         await asyncio.sleep(POLL_INTERVAL_S)
-    for line in format_summary(status).splitlines():
+    for line in list_summary_lines(status):
         log.info(line)

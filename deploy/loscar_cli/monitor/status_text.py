@@ -8,6 +8,7 @@ from collections.abc import Iterable
 from dataclasses import fields
 from typing import Any
 
+from loscar_cli.log_format import DetailLine
 from loscar_core.protocol.messages import LeaveReason
 from loscar_core.server.status import DepartureStatus, HostStatus, MemberStatus, RunStatus, ShareStatus, is_fraction
 from loscar_core.units import format_bytes, format_duration
@@ -98,7 +99,12 @@ def format_algorithm(method: str, selection: str, merge: str) -> str:
 
 
 def format_summary(status: RunStatus) -> str:
-    """Format the lines that close a run's output: its duration, the gain, the shares, the losses and the method."""
+    """Format the lines of `list_summary_lines` as one text."""
+    return "\n".join(list_summary_lines(status))
+
+
+def list_summary_lines(status: RunStatus) -> list[str]:
+    """Return the lines that close a run's output: its duration, the gain, the shares, the losses and the method."""
     duration = format_estimate(status.duration_s)
     is_finished = status.phase == "finished"
     outcome = f"Finished in {duration}." if is_finished else f"Reached step {_format_step(status)} in {duration}."
@@ -119,12 +125,14 @@ def format_summary(status: RunStatus) -> str:
     if status.validation_loss is not None:
         model = "final model" if status.validation_step is None else f"one worker, step {status.validation_step:,}"
         losses.append(f"Validation loss: {format_field('loss', status.validation_loss)} ({model}).")
-    algorithm = format_algorithm(status.method, status.selection, status.merge) if status.method else ""
+    algorithm: list[str] = []
+    if status.method:
+        algorithm.append(DetailLine(format_algorithm(status.method, status.selection, status.merge)))
     if status.top_k_workers and status.selection != "topk":
         names = ", ".join(status.top_k_workers[:MAX_LISTED_SHARES])
-        algorithm += f"\nChosen for slow connections: top-k index/value deltas (selection topk) for {names}."
-    lines = [outcome, status.micro_batches_note, *format_host_problems(status.hosts), *format_gain(status)]
-    return "\n".join(filter(None, [*lines, " ".join(losses), algorithm]))
+        algorithm.append(f"Chosen for slow connections: top-k index/value deltas (selection topk) for {names}.")
+    lines = [outcome, DetailLine(status.micro_batches_note), *format_host_problems(status.hosts), *format_gain(status)]
+    return list(filter(None, [*lines, " ".join(losses), *algorithm]))
 
 
 def format_host_problems(hosts: Iterable[HostStatus]) -> list[str]:
@@ -147,7 +155,7 @@ def format_gain(status: RunStatus) -> list[str]:
         lines += [
             f"The run does {_format_speedup(status)} as much work per second as {status.fastest_worker} alone "
             "(throughput, not time to equal loss).",
-            "This is a range because workers had to wait for a core, or their steps are short or few.",
+            DetailLine("This is a range because workers had to wait for a core, or their steps are short or few."),
         ]
     elif status.phase == "finished":
         lines.append("The gain is unknown, because no worker has computed enough steps to measure its speed.")

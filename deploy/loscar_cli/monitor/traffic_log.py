@@ -5,13 +5,15 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import NamedTuple
 
+from loscar_cli.launch.worker_names import find_machine
+from loscar_cli.log_format import DetailLine
 from loscar_core.server.membership.member import MemberState
 from loscar_core.server.state import ServerPhase
 from loscar_core.server.status import RunStatus
 from loscar_core.units import format_bytes
 
 REPORT_CHANGE_FACTOR = 1.5
-"""A new estimate is printed if it differs from the last one by this factor, as it does after auto-tuning."""
+"""A new estimate is logged if it differs from the last one by this factor, as it does after auto-tuning."""
 
 HOUR_S = 3600.0
 FIRST_WINDOW_S, MAX_WINDOW_S = 5.0, 600.0
@@ -39,7 +41,7 @@ class TrafficLog:
         self._reported_bytes = 0.0
 
     def update(self, status: RunStatus, own_names: Collection[str], status_bytes: int) -> list[str]:
-        """Return a line if the traffic per hour has become known or has changed.
+        """Return a line if the traffic per hour has become known, or a `DetailLine` if it has changed.
 
         Args:
             own_names: The workers of this machine.
@@ -67,8 +69,7 @@ class TrafficLog:
         # Small changes are not worth another line.
         if self._reported_bytes / REPORT_CHANGE_FACTOR <= per_hour <= self._reported_bytes * REPORT_CHANGE_FACTOR:
             return []
+        is_first = not self._reported_bytes
         self._reported_bytes = per_hour
-        return [
-            f"This machine's traffic is now about {format_bytes(per_hour)} per hour, upload and download together. "
-            "--max-bandwidth limits it."
-        ]
+        line = f"{find_machine(own[0].name)} sends and receives about {format_bytes(per_hour)} per hour"
+        return [f"{line} at first. --max-bandwidth limits that." if is_first else DetailLine(f"{line} now.")]

@@ -115,7 +115,8 @@ def assert_true_summary(output: str, projects: dict[str, Path]) -> None:
     """Compare the printed summary with the batches whose gradients the scripts have computed, by worker."""
     computed = {name: (project / "out/batches").read_text().split() for name, project in projects.items()}
     counts = Counter(batch for batches in computed.values() for batch in batches)
-    (account,) = set(re.findall(r"micro-batches: (.*)", output))
+    details = "".join(log.read_text() for project in projects.values() for log in project.glob(".loscar/*/logs/*.log"))
+    (account,) = set(re.findall(r"micro-batches: (.*)", output + details))
     print(account, {name: len(batches) for name, batches in computed.items()})
     stated = {label: int(count) for count, label in re.findall(r"(\d+) (trained|repeated|never trained)", account)}
     if "about" not in account:

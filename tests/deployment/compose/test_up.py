@@ -89,11 +89,14 @@ def test_plain_command_builds_the_images_and_trains_the_demo(host: Host, engine:
     host.stack.wait_until_healthy("server")
 
     output = output_of(up)
-    assert "started training with 3 workers" in output
+    server_log = host.clone / "deploy/compose/demo/.loscar/run-1/logs/server.log"
+    assert "started training with 3 workers" in server_log.read_text()
+    assert output.count("Finished in") == 1
+    assert "serving the final model" not in output
     assert "test accuracy 0.9" in output
     assert " /project/" not in output
-    for label in ("Model", "Report"):
-        (path,) = re.findall(rf"{label}: (\S+)", output)
+    for label in ("final model is in", "Report:"):
+        (path,) = re.findall(rf"{label} (\S+)", output)
         assert (host.clone / path).stat().st_uid == USER_ID
     assert {inspect(container)["State"]["ExitCode"] for container in host.stack.containers()} == {0}
 
@@ -147,7 +150,8 @@ def test_make_up_resumes_after_ctrl_c_and_then_starts_the_next_run(host: Host) -
     for run_name, counts in expected_counts.items():
         shutil.rmtree(host.project / "out")
         output = output_of(host.up(ONE_WORKER, uses_make=True))
-        assert re.search(rf"micro-batches: {counts}$", output, re.MULTILINE), output
+        server_log = (host.project / ".loscar" / run_name / "logs/server.log").read_text()
+        assert re.search(rf"micro-batches: {counts}$", server_log, re.MULTILINE), server_log
         assert "Installing" not in output
         host.assert_script_has_saved_the_model(run_name)
     output_of(host.start("make", "down"))

@@ -40,7 +40,7 @@ def main() -> int:
     options = parser.parse_args()
     # The processes get the environment that tests/conftest.py gives them.
     path = os.pathsep.join(filter(None, [str(HARNESS / "start"), os.environ.get("PYTHONPATH")]))
-    os.environ.update(PYTHONPATH=path, LOSCAR_LOG_FORMAT="text", GRPC_ENABLE_FORK_SUPPORT="0")
+    os.environ.update(PYTHONPATH=path, LOSCAR_LOG_FORMAT="text", LOSCAR_LOG_FILE="-", GRPC_ENABLE_FORK_SUPPORT="0")
 
     if missing := [part.name for part in PARTS.values() if not part.is_installed]:
         print("omitting the parts whose libraries are not installed:", ", ".join(missing))

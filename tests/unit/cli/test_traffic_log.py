@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from loscar_cli.log_format import DetailLine
 from loscar_cli.monitor.traffic_log import TrafficLog
 from loscar_core.server.status import MemberStatus, RunStatus
 
@@ -15,4 +16,12 @@ def test_traffic_covers_own_workers_and_statuses_but_neither_the_download_nor_a_
         status = RunStatus(phase="running", elapsed_s=second, members=members)
         lines += log.update(status, own_names=("a", "b"), status_bytes=1000 * second)
     assert len(lines) == 1
-    assert "36.0 MB per hour" in lines[0]
+    assert "a sends and receives about 36.0 MB per hour" in lines[0]
+
+
+def test_only_the_first_estimate_is_for_the_terminal() -> None:
+    log, lines = TrafficLog(), []
+    for second in range(20):
+        member = MemberStatus(name="a", state="active", bytes_transferred=1000 * second**2)
+        lines += log.update(RunStatus(phase="running", elapsed_s=second, members=(member,)), ["a"], status_bytes=0)
+    assert [isinstance(line, DetailLine) for line in lines] == [False, True]

@@ -56,6 +56,7 @@ from loscar.session import Session
 from loscar_core.errors import LoscarError
 from loscar_core.system.earlier_files import keep_earlier_files
 from loscar_core.system.file_watcher import FileWatcher, watching
+from loscar_core.system.log_handler import KEY_FACT
 from loscar_core.system.script_report import ATTACH_ENV_VAR, no_optimizer_step_error
 from loscar_core.system.used_files import UsedFiles
 
@@ -366,7 +367,7 @@ class AttachContext:
         # Joining has replaced the weights by the global model.
         splitter = self.loop.splitter if self.loop else None
         if training.has_own_checkpoint and splitter is not None and splitter.try_advance_run():
-            log.info("continuing from the script's own checkpoint, because the server has no later one")
+            log.info("continuing from the script's own checkpoint, because the server has no later one", extra=KEY_FACT)
             training.restore_checkpoint(worker)
         training.update_optimizer_copies()
         return worker
@@ -380,7 +381,9 @@ class AttachContext:
         finally:
             self.life.enter(Phase.WAITING if self.session is None else Phase.JOINED)
         record_role(is_main=session.status.is_main_worker)
-        log.info("%s joined run %s with %s", session.name, session.status.run_name, type(model).__name__)
+        log.info(
+            "%s joined run %s with %s", session.name, session.status.run_name, type(model).__name__, extra=KEY_FACT
+        )
         return session._worker
 
 

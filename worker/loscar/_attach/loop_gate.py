@@ -38,6 +38,7 @@ from loscar._torch.private_api import disable_dynamo, find_update_rule
 from loscar._torch.script_clock import script_clock
 from loscar._torch.shadow_weights import unwrap_optimizer
 from loscar_core.errors import ConfigError, LoscarError
+from loscar_core.system.log_handler import KEY_FACT
 from loscar_core.system.script_report import no_optimizer_step_error
 
 log = logging.getLogger("loscar.worker")
@@ -108,7 +109,8 @@ def _check_start(worker: Worker, *, is_in_backward: bool) -> None:
     elif worker.finished:
         log.info(
             "the run has finished, so the script's remaining training steps are skipped; "
-            "`loscar join --exit-on-finish` would end the script now, without its own evaluation and saving"
+            "`loscar join --exit-on-finish` would end the script now, without its own evaluation and saving",
+            extra=KEY_FACT,
         )
     elif _joined_runs.get(worker.flat_model.parameters[0]) == worker.status.start_id:
         raise repeated_training_error("model")

@@ -6,6 +6,7 @@ import logging
 import time
 
 from loscar._sync.server_group import ServerGroup
+from loscar_core.system.log_handler import KEY_FACT
 
 log = logging.getLogger("loscar.worker")
 
@@ -31,9 +32,8 @@ class WaitLogger:
         self._due_s += min(self._due_s, MAX_LOG_INTERVAL_S)
         # Without a logging configuration, Python shows only warnings.
         level = logging.INFO if log.isEnabledFor(logging.INFO) else logging.WARNING
-        log.log(
-            level, "%s has waited for %.0f s for %s", self._communicator.status.name, waited_s, self._describe_wait()
-        )
+        name = self._communicator.status.name
+        log.log(level, "%s has waited for %.0f s for %s", name, waited_s, self._describe_wait(), extra=KEY_FACT)
 
     def _describe_wait(self) -> str:
         stats = self._servers.stats

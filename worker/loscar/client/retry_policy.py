@@ -23,6 +23,7 @@ from loscar_core.errors import (
     ServerLostError,
     VersionMismatchError,
 )
+from loscar_core.system.log_handler import KEY_FACT
 from loscar_proto.rpc.address import explain_unreachable
 
 log = logging.getLogger("loscar.worker")
@@ -121,7 +122,7 @@ class RetryPolicy:
         """
         if isinstance(cause, MainWorkerPendingError):  # Its data may take hours to prepare.
             if self._logged_error is not MainWorkerPendingError:
-                log.info("%s", cause)
+                log.info("%s", cause, extra=KEY_FACT)
             self._logged_error = MainWorkerPendingError
             self.restart()
             return INITIAL_BACKOFF_S

@@ -41,12 +41,11 @@ class AskingLoop(LoopAdapter):
         "This error occurred after `loscar.should_compute` had returned False. It may do so for a whole epoch, so the "
         "script must not rely on what the loop's body leaves behind (docs/reference/scripts.md)."
     )
-    log_note = "means and totals that the script computes with its model cover only this machine's batches"
     supports_ranks = True
 
     def __init__(self, worker: Worker, optimizer: Optimizer, patches: Patches, history: ScriptHistory) -> None:
         position = StepPosition(lambda: self._per_step)
-        super().__init__(Loop(worker, optimizer, patches, history, position, self.log_note), history)
+        super().__init__(Loop(worker, optimizer, patches, history, position), history)
         self._worker = worker
         self._interceptor = ModuleInterceptor(worker.flat_model.parameters, self._call_module)
         patches.callback(self._interceptor.close)

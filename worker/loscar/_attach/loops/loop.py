@@ -47,8 +47,11 @@ from loscar_core.errors import ConfigError
 from loscar_core.split_work.micro_batches import NUM_FIRST_STEPS
 from loscar_core.system import file_watcher
 from loscar_core.system.earlier_files import restore_skipped_files
+from loscar_core.system.log_handler import KEY_FACT
 
 log = logging.getLogger("loscar.worker")
+
+LOGGED_NUMBERS_NOTE = "the training losses and metrics that the script logs cover only this machine's batches"
 
 
 MIN_SKIPPED_PASSES, MIN_COMPUTED_PASSES = 16, 4
@@ -73,7 +76,6 @@ class Loop:
     Args:
         optimizer: The script's optimizer, just before a step or before the first pass.
         patches: The gate's patches, which the end of the loop closes.
-        log_note: What to tell the user once about the numbers that the script logs while it shares its passes.
 
     Attributes:
         call_record: Chooses the path of each step, while the run splits the work.
@@ -93,7 +95,6 @@ class Loop:
         patches: Patches,
         history: ScriptHistory,
         position: StepPosition,
-        log_note: str,
     ) -> None:
         self.position = position
         self.call_record = CallRecord()
@@ -109,9 +110,9 @@ class Loop:
         self._optimizer = optimizer
         self._patches = patches
         self._history = history
-        self._log_note = log_note
         self._splitter: Splitter | None = None
         self._restart: RestartState | None = None
+        self._has_shared_passes = False
         self._has_to_restore_files = False
         self._applies_update = False
         self._num_steps_after_end = 0
@@ -224,8 +225,9 @@ class Loop:
             self._update_files()
         if position.weight:
             load_stand_ins(inputs)
-        elif position.num_skipped == 1 and self._splitter is not None:
-            log.info("%s (docs/reference/scripts.md#logged-numbers)", self._log_note)
+        elif splitter is not None and not (self._has_shared_passes or splitter.is_behind(position.step + 1)):
+            self._has_shared_passes = True
+            log.info(LOGGED_NUMBERS_NOTE, extra=KEY_FACT)
 
         # Report the cost of skipping in a computed pass. A worker that repeats the forward passes may fall behind and
         # get no further batch, so it does not wait for one.

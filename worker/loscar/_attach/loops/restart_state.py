@@ -18,13 +18,13 @@ from loscar._sync.worker import Worker
 from loscar._torch.patches import Patches
 from loscar._torch.weight_files import MODEL_WRITERS
 from loscar_core.split_work.micro_batches import behind_run_error
+from loscar_core.system.log_handler import KEY_FACT
 
 log = logging.getLogger("loscar.worker")
 
 CATCHING_UP_WARNING = (
-    "catching up: the run's model is restored, and the script skips forward from step %d to where training continues. "
-    "Ignore what it logs and saves until then, or leave out such code while `loscar.is_catching_up()`. Its earlier "
-    "files are kept. Its own variables, such as a moving average, start anew (docs/reference/restarts.md)"
+    "the script skips forward from step %d: ignore what it logs and saves until training continues. "
+    "Its own variables start anew (docs/reference/restarts.md)"
 )
 
 
@@ -62,7 +62,7 @@ class RestartState:
             if self._splitter.is_main or self._files.created_at is not None:
                 log.warning(CATCHING_UP_WARNING, first_step)
             else:
-                log.info("catching up: the script skips the steps that the run has already trained")
+                log.info("catching up: the script skips the steps that the run has already trained", extra=KEY_FACT)
 
         for owner, name in MODEL_WRITERS:
             patches.replace(owner, name, self._on_write)

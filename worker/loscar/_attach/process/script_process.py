@@ -46,7 +46,7 @@ from loscar.session import Session
 from loscar_core.errors import ConfigError, LoscarError, SessionFailedError
 from loscar_core.protocol.messages import LeaveReason
 from loscar_core.system.critical_section import is_in_critical_section
-from loscar_core.system.log_handler import JsonFormatter, TqdmLogHandler
+from loscar_core.system.log_handler import KEY_FACT, JsonFormatter, TqdmLogHandler
 from loscar_core.system.processes import terminate_when_unlocked
 from loscar_core.system.script_report import (
     ATTACH_ENV_VAR,
@@ -121,6 +121,7 @@ class ScriptProcess:
             formatter = JsonFormatter()
             formatter.context = {**context, "role": "worker", "worker": self._name}
         handler = TqdmLogHandler()
+        handler.detail_file = self._settings["detail_file"] and Path(self._settings["detail_file"])
         handler.setFormatter(formatter or logging.Formatter("%(asctime)s %(message)s", "%H:%M:%S"))
         package_log = logging.getLogger("loscar")
         package_log.addHandler(handler)
@@ -183,7 +184,9 @@ class ScriptProcess:
     def _adopt(self, session: Session, model: torch.nn.Module) -> None:
         """Look after a session that the script has opened, as the block would after its own."""
         self._block.session = session
-        log.info("%s joined run %s with %s", session.name, session.status.run_name, type(model).__name__)
+        log.info(
+            "%s joined run %s with %s", session.name, session.status.run_name, type(model).__name__, extra=KEY_FACT
+        )
         if self._block.exit_on_finish:
             session._worker.on_step = partial(_exit_if_finished, session)
 

@@ -51,11 +51,9 @@ class _UnreplayedPass(NamedTuple):
 class ReplayedLoop(LoopAdapter):
     """A loop that knows nothing of the run."""
 
-    log_note = "in a batch that this machine skips, the script sees its previous loss and metrics"
-
     def __init__(self, worker: Worker, optimizer: Optimizer, patches: Patches, history: ScriptHistory) -> None:
         position = StepPosition(lambda: self._per_step)
-        super().__init__(Loop(worker, optimizer, patches, history, position, self.log_note), history)
+        super().__init__(Loop(worker, optimizer, patches, history, position), history)
         self._worker = worker
         self._interceptor = ModuleInterceptor(worker.flat_model.parameters, self._call_module)
         patches.callback(self._interceptor.close)

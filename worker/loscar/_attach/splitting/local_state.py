@@ -30,6 +30,7 @@ from loscar._torch.shadow_weights import is_schedule_free
 from loscar_core.system.atomic_files import open_atomic
 from loscar_core.system.earlier_files import record_training_start
 from loscar_core.system.file_search import find_modification_times
+from loscar_core.system.log_handler import KEY_FACT
 from loscar_core.system.script_report import (
     OBSOLETE_STATE_FILE,
     OUTPUT_DIRS_FILE,
@@ -223,7 +224,9 @@ class LocalState:
             try:
                 _load_state(optimizer, *self._read_on_all_ranks(usable[-1].path))
                 state_step = usable[-1].step
-                log.info("continuing at step %d with the optimizer's state of step %d", step, state_step)
+                log.info(
+                    "continuing at step %d with the optimizer's state of step %d", step, state_step, extra=KEY_FACT
+                )
             except Exception as error:
                 reason = error if isinstance(error, ValueError) else type(error).__name__
                 log.warning("cannot load %s (%s), so the optimizer %s", usable[-1].path, reason, outcome)

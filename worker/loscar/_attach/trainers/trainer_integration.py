@@ -27,6 +27,7 @@ from loscar._torch.validation import log_validation_loss
 from loscar.session import Session
 from loscar_core.errors import ConfigError
 from loscar_core.system.claims import try_claim
+from loscar_core.system.log_handler import KEY_FACT
 from loscar_core.system.script_report import ATTACH_ENV_VAR, no_optimizer_step_error
 
 log = logging.getLogger("loscar.worker")
@@ -261,7 +262,7 @@ class TrainerIntegration:
         # The rest of the script loads the best checkpoint, evaluates, saves and uploads. This worker has no
         # checkpoints, and in a shared directory it would replace the main worker's files.
         if self._is_in_run and not self._awaits_role and self._role is Role.TRAINS_ONLY:
-            log.info("the training has ended, and only the main worker runs the rest of the script")
+            log.info("the training has ended, and only the main worker runs the rest of the script", extra=KEY_FACT)
             raise SystemExit(0)
 
     def _close_own_block(self) -> None:

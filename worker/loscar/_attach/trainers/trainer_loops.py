@@ -30,6 +30,7 @@ from loscar._sync.worker import Worker
 from loscar._torch.buffers import keep_statistics
 from loscar._torch.patches import Patches
 from loscar._torch.private_api import pytree
+from loscar_core.system.log_handler import KEY_FACT
 
 log = logging.getLogger("loscar.worker")
 
@@ -52,17 +53,13 @@ class _TrainerLoop(LoopAdapter):
         "This error occurred after a skipped micro-batch, for which LOSCAR has not called `training_step`. Callbacks "
         "and hooks must not rely on what that method leaves behind (docs/reference/scripts.md)."
     )
-    log_note = (
-        "the trainer logs means over this machine's batches, and omits the gradient norms and totals that would need "
-        "the others. Totals that the script keeps in its training step cover only this machine's batches"
-    )
 
     def __init__(
         self, trainer: Any, worker: Worker, optimizer: Optimizer, patches: Patches, history: ScriptHistory
     ) -> None:
         # The callback joins before the first pass, so no step has begun yet.
         position = StepPosition(lambda: self._per_step, lambda: self.steps_taken, is_first_step=False)
-        super().__init__(Loop(worker, optimizer, patches, history, position, self.log_note), history)
+        super().__init__(Loop(worker, optimizer, patches, history, position), history)
         self._worker = worker
         self.loop.remedy = "use another optimizer"
         self._trainer = trainer
@@ -85,7 +82,7 @@ class _TrainerLoop(LoopAdapter):
             log.warning("ignoring --steps %d, because the trainer takes %d", splitter.expected_steps, total_steps)
         splitter.settings = replace(splitter.settings, total_steps=total_steps, samples_per_step=samples_per_step)
         if splitter.is_behind(self._position.step + 1):
-            log.info("catching up: the trainer skips the steps that the run has already trained")
+            log.info("catching up: the trainer skips the steps that the run has already trained", extra=KEY_FACT)
 
     def _begin_pass(self, batch: object, num_samples: int) -> None:
         """Decide whether the trainer's next micro-batch is this worker's, and set the position's weight."""
