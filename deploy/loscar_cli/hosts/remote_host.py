@@ -65,7 +65,7 @@ CONNECT_HINT = "set `AllowTcpForwarding yes` in its sshd_config, or name a reach
 
 RUN_FILE = re.compile(
     r"config\.toml|(metrics|evaluations)\.jsonl|summary\.json|report\.html|model\.safetensors|"
-    r"logs/(server|worker-\d+)\.log|tensorboard/\w[\w.-]*"
+    r"logs/(server|details|worker-\d+)\.log|tensorboard/\w[\w.-]*"
 )
 """The files that the launching machine takes from a main host's run directory. The checkpoints stay there."""
 
