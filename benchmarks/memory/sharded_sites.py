@@ -2,7 +2,7 @@
 
 All sites run under torchrun with gloo on the CPU, and train with Adam. Added memory is the peak resident memory of a
 process, minus that of the same script without LOSCAR. The numbers of local and overlap steps are fixed, so that sharded
-and unsharded sites take the same steps between two rounds. This needs Linux and 10 GB of memory, and takes ten minutes.
+and unsharded sites take the same steps between two rounds. This needs Linux and 10 GB of memory, and takes 15 minutes.
 
 The bytes among the ranks of a DistributedDataParallel site are compared with a broadcast of the whole model.
 """
