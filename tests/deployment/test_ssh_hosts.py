@@ -396,7 +396,7 @@ def test_detached_run_ends_by_itself_while_the_laptop_is_cut_off(hosts: SshHosts
     assert "hunter2" not in str([host.list_user_processes() for host in (hosts.gpu1, hosts.box)])
 
     status = json.loads(output_of(hosts.loscar("status --json")))
-    assert sorted(member["name"] for member in status["members"]) == ["box", "gpu1"]
+    assert describe_hosts(status["hosts"]) == {"box": "training", "gpu1": "training"}
     assert "started on gpu1" in output_of(hosts.loscar("logs"))
     assert "started on box" in output_of(hosts.loscar("logs box"))
     assert "is still going on" in output_of(hosts.launch(f"{options} -- python train.py"), ConfigError.exit_code)

@@ -18,6 +18,7 @@ from loscar_cli.hosts.remote_host import HostPhase, RemoteHost, SharedLaunch
 from loscar_cli.log_format import WarningLine, announce
 from loscar_cli.monitor.display import make_console
 from loscar_cli.monitor.status_text import format_host_problems
+from loscar_cli.run_dir.reader import read_hosts
 from loscar_core.errors import WorkerFailedError
 from loscar_core.server.status import RunStatus
 from loscar_core.system.script_report import FailureRecord
@@ -155,6 +156,8 @@ class Fleet:
         """Close the SSH connections, and leave the hosts' jobs running."""
         self.publish()
         self._watching.cancel()
+        states = read_hosts(self.launch.run_dir)
+        await wait_until(lambda: all(host.sent_states == states for host in self.hosts if host.is_main), QUIET_STOP_S)
         self._cancel()
         await wait_until(lambda: not self.list_running())
 

@@ -202,6 +202,7 @@ class RemoteHost:
         python_version: The version of its interpreter, or an empty string before the first session.
         outage: Why its SSH connection is down, or an empty string.
         project: Its copy of the project.
+        sent_states: On a main host, the states of the hosts that its server has received.
     """
 
     def __init__(self, name: str, spec: JobSpec, launch: SharedLaunch) -> None:
@@ -218,6 +219,7 @@ class RemoteHost:
         self.python_version = ""
         self.outage = ""
         self.project = Path()
+        self.sent_states: tuple[HostStatus, ...] = ()
         self._new_spec = spec
         self._spec = spec  # Of the host's job, which an earlier command may have started.
         self._launch = launch
@@ -498,7 +500,7 @@ class RemoteHost:
         """Show the job's progress and output until it has ended, and return whether it was alive at any time."""
         launch = self._launch
         was_alive = has_route = is_forwarded = False
-        sent_states: dict[str, Any] = {}
+        self.sent_states = ()
         if self.is_main:
             self._record_main_job(is_active=True)
         async with AsyncExitStack() as tunnels:
@@ -515,7 +517,7 @@ class RemoteHost:
                     if not is_forwarded:
                         await self._forward_server(session, reply["addresses"], tunnels)
                     is_forwarded = True
-                    sent_states = await self._send_states(session, sent_states)
+                    await self._send_states(session)
                 self._on_record_part(reply["record_part"].encode("latin-1"))
                 if any(reply["outputs"]):
                     self._on_output([text.encode("latin-1") for text in reply["outputs"]])
@@ -554,13 +556,13 @@ class RemoteHost:
             self._has_shown_dashboard = True
             announce(f"Dashboard: http://{launch.dashboard}/")
 
-    async def _send_states(self, session: SshSession, sent: dict[str, Any]) -> dict[str, Any]:
-        """Pass the states of all hosts to a main host's server unless it has them, and return them."""
+    async def _send_states(self, session: SshSession) -> None:
+        """Pass the states of all hosts to a main host's server, unless it has them."""
         run_dir = self._launch.run_dir
-        states = {status.name: asdict(status) for status in read_hosts(run_dir)}
-        if states != sent:
+        if (statuses := read_hosts(run_dir)) != self.sent_states:
+            states = {status.name: asdict(status) for status in statuses}
             await session.call("write_host_states", directory=f"{run_dir.name}/{HOSTS_DIR}", states=states)
-        return states
+            self.sent_states = statuses
 
     def _on_state(self, job: JobState) -> None:
         self.progress = f"installing: {textwrap.shorten(job.progress, MAX_PROGRESS_LENGTH)}".removesuffix(": ")
