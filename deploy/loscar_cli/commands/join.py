@@ -97,7 +97,7 @@ def run(args: Namespace) -> int:
         silence_grpc_log()
         from loscar_cli.launch.run_monitor import monitor_run
         from loscar_cli.launch.script import ScriptOptions, ScriptWorkers
-        from loscar_cli.monitor.traffic_log import TrafficLog
+        from loscar_cli.launch.traffic_log import TrafficLog
         from loscar_core.protocol.config import run_id_from_name
         from loscar_core.system import event_loops
         from loscar_core.system.script_report import FailureRecord

@@ -13,11 +13,11 @@ from pathlib import Path
 
 from loscar.client.early_link import prepare_link
 from loscar.client.retry_policy import RetryPolicy
+from loscar_cli.launch.traffic_log import TrafficLog
 from loscar_cli.launch.worker_names import find_machine
 from loscar_cli.log_format import WarningLine, announce
 from loscar_cli.monitor.progress_log import ProgressLog
 from loscar_cli.monitor.status_text import list_summary_lines
-from loscar_cli.monitor.traffic_log import TrafficLog
 from loscar_core.errors import LoscarError
 from loscar_core.server.state import ServerPhase
 from loscar_core.server.status import RunStatus

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from loscar_cli.launch.traffic_log import TrafficLog
 from loscar_cli.log_format import DetailLine
-from loscar_cli.monitor.traffic_log import TrafficLog
 from loscar_core.server.status import MemberStatus, RunStatus
 
 
