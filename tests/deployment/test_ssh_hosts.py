@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib.util
 import json
 import re
 import shutil
@@ -14,6 +15,7 @@ from pathlib import Path
 import pytest
 import ssh_hosts
 import torch
+import two_homes
 from paths import ROOT
 from processes import Process, Processes, wait_until
 from safetensors.torch import load_file
@@ -417,6 +419,32 @@ def test_detached_run_ends_by_itself_while_the_laptop_is_cut_off(hosts: SshHosts
     assert "Report: .loscar/run-1/report.html" in output_of(hosts.loscar("status"))
     assert not list(hosts.gpu1.workspace.glob("runs/run-1"))
     assert not any(b"hunter2" in path.read_bytes() for path in hosts.project.glob(".loscar/run-1/**/*.*"))
+
+
+@pytest.mark.skipif(importlib.util.find_spec("iroh") is None, reason="needs the extra `nat`")
+def test_nat_connects_a_host_without_the_laptop(hosts: SshHosts, processes: Processes) -> None:
+    address = hosts.router.address
+    relay = processes.start(*hosts.router.make_command(f"exec python {two_homes.SERVICES} relay {address} 3340"))
+    relay.wait_for_output("\n")
+    chain = f"type filter hook input priority filter; ip saddr {address} tcp dport 50051 drop;"
+    hosts.gpu1.run_as_root(f"nft 'table ip firewall {{ chain received {{ {chain} }}; }}'")
+    with (hosts.laptop.home / ".ssh/config").open("a") as config:
+        config.write(f"Host router\n    HostName {address}\n")
+    (hosts.project / "slow").touch()
+
+    command = f"--hosts gpu1,router --main-worker gpu1 --nat --detach -- {COMMAND}"
+    output = output_of(hosts.launch(command, before=f"export LOSCAR_RELAY={relay.out.strip()}"))
+    assert "run-1 now runs on gpu1, router." in output
+    assert "tunnel" not in output + read_notices(hosts)
+
+    hosts.network.cut_off.add(hosts.laptop.address)
+    wait_for_batches(hosts.router)
+    speed_up(hosts.gpu1, hosts.router)
+    wait_until_idle(hosts.gpu1, deadline_s=WAIT_S)
+    hosts.network.cut_off.clear()
+    output_of(hosts.launch(command))
+    assert_final_model(hosts)
+    assert read_summary_hosts(hosts) == {"gpu1": "finished", "router": "finished"}
 
 
 def test_closed_terminal_leaves_the_run_and_a_rebooted_main_host_continues_it(hosts: SshHosts) -> None:

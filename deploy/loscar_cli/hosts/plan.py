@@ -67,6 +67,8 @@ class FleetPlan:
         self.given_hosts = list(config.hosts)
         config.include += args.include or []
         config.pass_env += args.env or []
+        if args.main_worker:  # That host's server would otherwise use public relays, although the user has another.
+            config.pass_env += os.environ.keys() & {"LOSCAR_RELAY"}
         if running is not None:
             config.hosts = running.config.hosts | config.hosts
             config.include = sorted({*config.include, *filter(os.path.exists, running.config.include)})
