@@ -40,7 +40,6 @@ COMMAND_GROUPS = {
                 "--include",
                 "--env",
                 "--nat",
-                "--advertise",
                 "--workers",
                 "--no-split-work",
                 "--selection",
@@ -50,7 +49,7 @@ COMMAND_GROUPS = {
             examples=(
                 "loscar launch -- python train.py --epochs 3",
                 "loscar launch --hosts gpu1,me@box -- python train.py",
-                "loscar launch --hosts gpu1,me@box --main-worker gpu1 --detach -- python train.py",
+                "loscar launch --hosts gpu1,gpu2 --main-worker gpu1 --detach -- python train.py",
             ),
             arguments="[OPTIONS] -- COMMAND",
         ),

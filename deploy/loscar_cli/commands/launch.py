@@ -92,9 +92,9 @@ def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("--main-worker", metavar="HOST", help=text)
     text = "return once the hosts train; the same command attaches again, or fetches the files"
     parser.add_argument("--detach", action="store_true", help=text)
-    text = "copy this file or directory to the hosts although Git ignores it; may be repeated"
+    text = "copy this path although Git ignores it; repeatable"
     parser.add_argument("--include", metavar="PATH", action="append", help=text)
-    text = "give the hosts this variable of your terminal; may be repeated"
+    text = "pass this variable to the hosts; repeatable"
     parser.add_argument("--env", metavar="NAME", action="append", help=text)
     # A main host runs this command for another machine, which learns of its addresses and errors through files.
     parser.add_argument("--unattended", action="store_true", help=SUPPRESS)

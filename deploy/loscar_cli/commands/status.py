@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING
 
 from loscar_cli import options
 from loscar_cli.commands import silence_grpc_log
-from loscar_cli.hosts.remote_run import UnfetchedRunError, find_remote_run, reach_servers
+from loscar_cli.hosts.remote_run import find_remote_run, reach_servers
 from loscar_cli.monitor.display import StatusDisplay
 from loscar_cli.monitor.status_text import format_algorithm, format_notes, format_summary, format_title
 from loscar_cli.run_dir.reader import read_statuses
 from loscar_cli.strict_json import print_json_text
-from loscar_core.errors import ConnectError, JoinUrlError
+from loscar_core.errors import ConnectError, JoinUrlError, RunFinishedError
 from loscar_core.server.status import RunStatus
 from loscar_core.system import event_loops
 from loscar_core.system.file_search import find_modification_times
@@ -47,17 +47,15 @@ def run(args: Namespace) -> int:
         async with reach_servers(args.server) as [server, *_], AdminClient(server, security) as client:
             await (_watch if args.watch else _print_once)(client, args)
 
+    remote = None if args.server else find_remote_run()
     try:
         event_loops.run(show())
-    except UnfetchedRunError as error:
-        _print_result(error.status, error.hint, as_json=args.json)
+    except RunFinishedError:
+        assert remote is not None
+        status = event_loops.run(remote.fetch_last_status())
+        _print_result(status, "Repeat the launch command to fetch its files.", as_json=args.json)
     except (ConnectError, JoinUrlError):
-        if (
-            args.server
-            or os.environ.get("LOSCAR_JOIN")
-            or find_remote_run()
-            or not _print_finished_run(as_json=args.json)
-        ):
+        if args.server or os.environ.get("LOSCAR_JOIN") or remote or not _print_finished_run(as_json=args.json):
             raise
     return 0
 

@@ -11,19 +11,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from loscar_cli.hosts.fleet_record import FleetRecord
 from loscar_cli.hosts.remote.workspace import HostError
 from loscar_cli.launch.run_history import find_latest_run
-from loscar_core.errors import ConnectError, LoscarError
+from loscar_core.errors import ConnectError, LoscarError, RunFinishedError
 from loscar_core.server.status import RunStatus
 from loscar_proto.convert.status_json import from_json
 from loscar_proto.rpc.address import LAUNCH_DIR, parse_servers
 
 if TYPE_CHECKING:
     from loscar_cli.hosts.ssh import SshSession
-
-
-class UnfetchedRunError(ConnectError):
-    """The run has finished on its main host, and its server has exited. `status` is the run's last status."""
-
-    status: RunStatus
 
 
 class RemoteRun(NamedTuple):
@@ -43,6 +37,11 @@ class RemoteRun(NamedTuple):
         except HostError as error:
             raise ConnectError(f"{name}: {error.args[0]}").with_hint(error.args[1]) from None
 
+    async def fetch_last_status(self) -> RunStatus:
+        """Return the last status of a run that has finished on its main host. Raises ConnectError."""
+        async with self.connect(str(self.record.main_host)) as (session, _):
+            return from_json((await session.call("describe_run", name=self.run_dir.name))["last_status"])
+
 
 def find_remote_run(output: Path = LAUNCH_DIR) -> RemoteRun | None:
     """Return the latest run if its server is on a host, and no command has seen its end yet."""
@@ -57,6 +56,7 @@ async def reach_servers(given: str | None) -> AsyncIterator[list[str]]:
 
     Raises:
         ConnectError: If the main host is unreachable, or its server is not running.
+        RunFinishedError: If the run has finished there, and its server has exited.
     """
     remote = None if given or os.environ.get("LOSCAR_JOIN") else find_remote_run()
     if remote is None:
@@ -76,6 +76,4 @@ def _explain_missing_server(subject: str, run: dict[str, Any]) -> LoscarError:
     if not run["is_finished"]:
         hint = "see `loscar logs` for the reason, and repeat the launch command to continue it or to fetch its files"
         return ConnectError(f"{subject} has stopped before its end").with_hint(hint)
-    error = UnfetchedRunError(f"{subject} has finished")
-    error.status = from_json(run["last_status"])
-    return error.with_hint("Repeat the launch command to fetch its files.")
+    return RunFinishedError(f"{subject} has finished").with_hint("repeat the launch command to fetch its files")

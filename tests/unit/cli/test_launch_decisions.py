@@ -60,7 +60,7 @@ def test_changed_training_starts_a_new_run_unless_the_old_one_is_named(
 ) -> None:
     Path(edited).write_text("second")
     invocation = Invocation.describe(COMMAND + arguments, options)
-    name, is_new, note, _ = history.select(invocation, None)
+    name, is_new, note, *_ = history.select(invocation, None)
     assert (name, is_new) == ("run-2", True)
     assert reason in str(note)
     assert history.select(invocation, "run-1")[:2] == ("run-1", False)
