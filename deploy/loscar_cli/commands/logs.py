@@ -3,18 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import sys
 from argparse import ArgumentParser, Namespace
 
 from loscar_cli.hosts.fleet_record import FleetRecord
+from loscar_cli.hosts.host_files import HostFiles
 from loscar_cli.hosts.remote_run import RemoteRun
 from loscar_cli.launch.run_history import find_latest_run
 from loscar_core.errors import ConfigError
 from loscar_core.system import event_loops
 from loscar_proto.rpc.address import LAUNCH_DIR
-
-log = logging.getLogger("loscar")
 
 FOLLOW_INTERVAL_S = 0.5
 
@@ -43,8 +41,6 @@ def run(args: Namespace) -> int:
 
 
 async def _print_output(remote: RemoteRun, name: str, *, follows: bool) -> None:
-    from loscar_cli.hosts.remote_host import HostFiles
-
     files = HostFiles(remote.run_dir, name)
     saved = files.read_saved()
     _write(files.log.read_bytes() if files.log.exists() else b"")

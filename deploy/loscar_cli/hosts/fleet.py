@@ -14,7 +14,8 @@ from typing import TYPE_CHECKING
 from rich.live import Live
 from rich.text import Text
 
-from loscar_cli.hosts.remote_host import HostPhase, RemoteHost, SharedLaunch
+from loscar_cli.hosts.remote_host import HostPhase, RemoteHost
+from loscar_cli.hosts.shared_launch import SharedLaunch
 from loscar_cli.log_format import WarningLine, announce
 from loscar_cli.monitor.display import make_console
 from loscar_cli.monitor.status_text import format_host_problems

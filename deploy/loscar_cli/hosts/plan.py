@@ -19,9 +19,11 @@ from loscar_cli.extras import require_package
 from loscar_cli.hosts.config import FleetConfig, read_fleet_config
 from loscar_cli.hosts.fleet import Fleet
 from loscar_cli.hosts.fleet_record import FLEET_FILE, FleetRecord, has_checkpoint
+from loscar_cli.hosts.host_files import claim_host
 from loscar_cli.hosts.project_files import MAX_LISTED_OMISSIONS, ProjectFiles, list_launcher_files
 from loscar_cli.hosts.remote.workspace import JobSpec
-from loscar_cli.hosts.remote_host import RemoteHost, SharedLaunch, claim_host
+from loscar_cli.hosts.remote_host import RemoteHost
+from loscar_cli.hosts.shared_launch import SharedLaunch
 from loscar_cli.hosts.wheels import WHEEL_PACKAGES, pack_wheel
 from loscar_cli.launch.requirements import read_requirements
 from loscar_cli.launch.run_history import SelectedRun, find_changed_files
@@ -63,12 +65,8 @@ class FleetPlan:
     def __init__(self, args: Namespace, local_name: str, running: FleetRecord | None = None) -> None:
         self._args = args
         self._launched_ns = time.time_ns()
-        config = self._config = FleetConfig({}) if args.hosts is None else read_fleet_config(args.hosts)
+        config = self._config = _read_config(args)
         self.given_hosts = list(config.hosts)
-        config.include += args.include or []
-        config.pass_env += args.env or []
-        if args.main_worker:  # That host's server would otherwise use public relays, although the user has another.
-            config.pass_env += os.environ.keys() & {"LOSCAR_RELAY"}
         if running is not None:
             config.hosts = running.config.hosts | config.hosts
             config.include = sorted({*config.include, *filter(os.path.exists, running.config.include)})
@@ -206,6 +204,16 @@ class FleetPlan:
         if links := files.list_outward_links():
             text = "these links lead out of the project, so the files behind them are copied in neither direction: %s"
             log.warning(text, ", ".join(links[:MAX_LISTED_OMISSIONS]))
+
+
+def _read_config(args: Namespace) -> FleetConfig:
+    """Combine the hosts with the options that add to their file."""
+    config = FleetConfig({}) if args.hosts is None else read_fleet_config(args.hosts)
+    config.include += args.include or []
+    config.pass_env += args.env or []
+    if args.main_worker:  # That host's server would otherwise use public relays, although the user has another.
+        config.pass_env += os.environ.keys() & {"LOSCAR_RELAY"}
+    return config
 
 
 def _is_unclaimed(run_dir: Path, name: str) -> bool:

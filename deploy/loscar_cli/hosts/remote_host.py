@@ -1,53 +1,41 @@
-"""The launcher's side of one host: copies the project, starts a job, follows it, and fetches its results."""
+"""The launcher's side of one host: starts a job, follows it across SSH sessions, and reports its failures."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
-import re
 import sys
 import textwrap
-import time
-from collections.abc import Callable, Collection, Iterable
-from contextlib import AbstractContextManager, AsyncExitStack, suppress
-from dataclasses import asdict, dataclass
+from collections.abc import Iterable
+from contextlib import AsyncExitStack, suppress
+from dataclasses import asdict
 from enum import Enum
 from pathlib import Path
 from typing import Any
 
-import msgspec
-
-from loscar_cli.hosts.fleet_record import FleetRecord
-from loscar_cli.hosts.project_files import ProjectFiles, adopt_results
+from loscar_cli.hosts.host_files import HostFiles, SavedHost, claim_host
 from loscar_cli.hosts.remote.workspace import (
     FULL_DISK_HINT,
-    TUNNEL_PLACEHOLDER,
-    FileStamp,
     HostError,
     JobSpec,
     JobState,
     Workspace,
     describe_error,
-    find_unused_directory,
     is_full_disk,
-    read_stamp,
 )
+from loscar_cli.hosts.shared_launch import SharedLaunch
 from loscar_cli.hosts.ssh import SessionEndedError, SshSession, open_session
+from loscar_cli.hosts.transfers import Transfers
 from loscar_cli.launch.failure_cause import MAX_SEARCHED_BYTES, append_cause
 from loscar_cli.launch.worker_names import find_machine
 from loscar_cli.log_format import WarningLine, announce
 from loscar_cli.run_dir.reader import HOSTS_DIR, read_hosts
-from loscar_cli.run_dir.writer import DISPLACED_PREFIX
 from loscar_core.errors import ConnectError, ServerLostError, WorkerFailedError
 from loscar_core.server.status import HostStatus, RunStatus
-from loscar_core.system.atomic_files import open_atomic, write_atomic
-from loscar_core.system.claims import claiming
-from loscar_core.system.log_rotation import rotate_if_large
-from loscar_core.system.script_report import SCRIPT_PENDING_FILE, FailureRecord
-from loscar_core.system.used_files import RECORD_FILE, UsedFiles, parse_entries
-from loscar_core.units import format_bytes
-from loscar_proto.rpc.address import format_address, is_loopback, parse_address
-from loscar_proto.rpc.join_url import JoinUrl, JoinUrlIssuer
+from loscar_core.system.script_report import FailureRecord
+from loscar_core.system.used_files import RECORD_FILE, parse_entries
+from loscar_proto.rpc.address import format_address, parse_address
+from loscar_proto.rpc.join_url import JoinUrl
 
 log = logging.getLogger("loscar")
 
@@ -61,120 +49,6 @@ MAX_JOBS_PER_SESSION = 3
 NUM_QUOTED_LINES = 5
 
 CONNECT_HINT = "set `AllowTcpForwarding yes` in its sshd_config, or name a reachable address with --advertise"
-
-
-RUN_FILE = re.compile(
-    r"config\.toml|(metrics|evaluations)\.jsonl|summary\.json|report\.html|model\.safetensors|"
-    r"logs/(server|details|worker-\d+)\.log|tensorboard/\w[\w.-]*"
-)
-"""The files that the launching machine takes from a main host's run directory. The checkpoints stay there."""
-
-
-@dataclass
-class SharedLaunch:
-    """What all hosts of a command have in common.
-
-    Attributes:
-        used_files: The run's record of the files that its scripts have used.
-        protected: Paths of this machine that a host's results must not change.
-        is_new_run: Whether the command begins the run.
-        is_untrained: Whether the run has no checkpoint, so that no script needs the files of an earlier start.
-        attaches: Whether the run is going on already, so that its jobs continue.
-        changed_files: A clause that names the run's inputs that have changed since then, or None.
-        server_port, dashboard: Where this machine makes a main host's server and dashboard available.
-        join_url: The hosts' join URL with `TUNNEL_PLACEHOLDER`, once the server listens.
-        is_prepared: Whether a main host may start its command.
-        accepts_workers: Whether the server answers, and its run has not finished.
-        is_finished: Whether the run has finished.
-        is_stopping: Whether the jobs should end now, except that of a main host.
-        is_stopping_server: Whether that job should end too.
-    """
-
-    record: FleetRecord
-    files: ProjectFiles
-    used_files: UsedFiles
-    protected: Collection[Path]
-    wheel_dir: Path
-    run_dir: Path
-    is_new_run: bool
-    is_untrained: bool
-    attaches: bool
-    changed_files: str | None
-    server_port: int
-    dashboard: str
-    join_url: str | None = None
-    is_prepared: bool = False
-    accepts_workers: bool = False
-    is_finished: bool = False
-    is_stopping: bool = False
-    is_stopping_server: bool = False
-
-    @property
-    def _url_files(self) -> tuple[Path, Path]:
-        """The server's join URLs for other machines and for this one. A local server writes them itself."""
-        return self.run_dir.with_name(JoinUrlIssuer.URL_FILE), self.run_dir.with_name(JoinUrlIssuer.LOCAL_URL_FILE)
-
-    def write_server_addresses(self, join_url: str, local_url: str) -> None:
-        for path, url in zip(self._url_files, (join_url, local_url), strict=True):
-            with open_atomic(path, mode=0o600) as file:
-                file.write(f"{url}\n".encode())
-
-    def remove_server_addresses(self) -> None:
-        for path in self._url_files:
-            path.unlink(missing_ok=True)
-
-    def read_local_url(self) -> JoinUrl:
-        return JoinUrl.parse(self._url_files[1].read_text().strip())
-
-    def read_server_addresses(self) -> None:
-        """Set `join_url` from the files of the server, which now listens."""
-        url = JoinUrl.parse(self._url_files[0].read_text().strip())
-        addresses = [address for address in url.split(",") if not is_loopback(parse_address(address, "server")[0])]
-        # With a connection through NAT, no host depends on this machine.
-        addresses = [*(addresses or [url]), url.iroh] if url.iroh else [*addresses, TUNNEL_PLACEHOLDER]
-        self.join_url = f"loscar://{','.join(addresses)}/{url.fingerprint}.{url.token}"
-
-
-class SavedHost(msgspec.Struct):
-    """A host's `HostStatus`, followed by what the next command needs in order to follow its job.
-
-    Attributes:
-        has_job: Whether the host has a job whose end no command has seen.
-        offsets: The sizes of the parts of `Workspace.outputs` that are in the host's log.
-    """
-
-    name: str
-    state: str = "installing"
-    reason: str = ""
-    has_job: bool = False
-    offsets: list[int] = msgspec.field(default_factory=lambda: [0, 0, 0])
-
-
-class HostFiles:
-    """The files of one host in the run's directory on the launching machine."""
-
-    def __init__(self, run_dir: Path, name: str) -> None:
-        self.log = run_dir / "logs" / f"worker-{name}.log"
-        self._name = name
-        self._saved = run_dir / HOSTS_DIR / f"{name}.json"
-
-    def read_saved(self) -> SavedHost:
-        with suppress(OSError, msgspec.DecodeError):
-            return msgspec.json.decode(self._saved.read_bytes(), type=SavedHost)
-        return SavedHost(self._name)
-
-    def save(self, saved: SavedHost) -> None:
-        with suppress(OSError):  # A full disk must not end the run.
-            if saved != self.read_saved() or not self._saved.exists():
-                self._saved.parent.mkdir(exist_ok=True)
-                write_atomic(self._saved, msgspec.json.encode(saved))
-
-    def append_to_log(self, outputs: Iterable[bytes]) -> None:
-        with suppress(OSError):
-            self.log.parent.mkdir(exist_ok=True)
-            with self.log.open("ab") as file:
-                rotate_if_large(self.log)
-                file.writelines(outputs)
 
 
 class HostPhase(Enum):
@@ -328,6 +202,7 @@ class RemoteHost:
         self.python_version = facts["python"]
         workspace = Workspace(Path(facts["root"]))
         self.project = workspace.project
+        transfers = Transfers(self.name, launch, session, workspace)
         if self.outage:
             log.warning("%s: the SSH connection is open again", self.name)
             self.outage = ""
@@ -336,7 +211,7 @@ class RemoteHost:
 
         for _ in range(MAX_JOBS_PER_SESSION):
             if self.phase in (HostPhase.CONNECTING, HostPhase.COPYING) and not launch.is_stopping:
-                await self._copy_and_start(session, workspace)
+                await self._copy_and_start(session, transfers)
             if self.phase is HostPhase.STARTING:
                 await self._start_job(session)
             if self.phase is not HostPhase.RUNNING:
@@ -347,14 +222,13 @@ class RemoteHost:
             raise HostError("its processes keep being killed", f"check its memory, and see {self._files.log}")
 
         if self.is_main:
-            await self._fetch_results(session, workspace, self._spec.launched_ns)
-            await self._fetch_run(session, workspace)
+            await transfers.fetch_results(self._spec.launched_ns)
+            await transfers.fetch_run()
         self._has_job = False
         self._save()
         with suppress(HostError):  # The job's outcome is known, and does not depend on this cleanup.
             await session.call("remove_job")
-            namesakes = _read_stamps(await session.call("list_new_files"))
-            await session.call("record_originals", stamps=namesakes, are_copies=False)
+            await transfers.record_namesakes()
 
     async def _attach(self, job: dict[str, Any] | None) -> None:
         """Continue with the host's job if it belongs to the run, and otherwise wait until the run can use a new one."""
@@ -362,7 +236,7 @@ class RemoteHost:
             self._spec = JobSpec(**job | {"variables": self._spec.variables})
             self.phase = HostPhase.RUNNING
         elif self.is_main:
-            self._record_main_job(is_active=False)
+            self._launch.record_main_job(is_active=False)
             raise HostError("it no longer has the run's processes", "repeat the command to start them again")
         elif not await self._wait_for_server():
             self.phase = HostPhase.ENDED
@@ -392,101 +266,18 @@ class RemoteHost:
         self.phase = HostPhase.STARTING if is_lost else HostPhase.COPYING
         return True
 
-    def _record_main_job(self, *, is_active: bool) -> None:
-        self._launch.record.is_active = is_active
-        self._launch.record.write(self._launch.run_dir)
-
-    # --- Files ----------------------------------------------------------------------------------------------
-
-    async def _copy_and_start(self, session: SshSession, workspace: Workspace) -> None:
+    async def _copy_and_start(self, session: SshSession, transfers: Transfers) -> None:
         launch = self._launch
         if launch.changed_files is not None:
             remedy = "undo that, or pause the run and continue it with --run-name, which updates all hosts"
             raise HostError(f"it would train with other files than the run, because {launch.changed_files}", remedy)
         self.phase, self._spec = HostPhase.COPYING, self._new_spec
-        facts = await session.call("prepare_copy")
-        if facts["has_results"]:  # The copy would replace what the script of an abandoned run has written.
-            await self._fetch_results(session, workspace, facts["last_launch"]["launched_ns"])
-            facts = await session.call("prepare_copy")
-        if launch.is_new_run:  # The user may have deleted this machine's history, so that a name is used again.
-            await session.call("remove_run", name=launch.run_dir.name)
-        elif self.is_main and launch.record.has_checkpoint:
-            run = await session.call("describe_run", name=launch.run_dir.name)
-            if not _has_checkpoint(run["files"]):
-                raise HostError("it no longer has the run's checkpoint", "start a new run with another --run-name")
-
-        await self._make_room(session, facts)
+        wheels = await transfers.prepare_workspace(self._spec)
         await self._start_job(session)
         self.phase = HostPhase.COPYING
-        await self._copy_project(session, workspace, facts)
+        await transfers.copy_project(lambda text: setattr(self, "progress", f"copying, {text} so far"))
+        await transfers.copy_wheels(self._spec, wheels)
         self.phase = HostPhase.RUNNING
-
-    async def _make_room(self, session: SshSession, facts: dict[str, Any]) -> None:
-        launch = self._launch
-        # The script of a new run must not find a module or a checkpoint that the user has deleted here, or an old
-        # version of an ignored file. Files that only the host has ever had, such as its downloads, stay.
-        is_new_run = launch.is_untrained or facts["last_launch"]["run_dir"] != self._spec.run_dir
-        changed = (path for path, stamp in facts["originals"].items() if read_stamp(Path(path)) != stamp)
-        outdated = [path for path in changed if Path(path) not in launch.files.copied] if is_new_run else []
-        directories = [str(path) for path in launch.files.copied if path.is_dir() and not path.is_symlink()]
-        files = _read_stamps(set(map(str, launch.files.copied)).difference(directories))
-        if kept_dir := await session.call("make_room", outdated=outdated, files=files, directories=directories):
-            announce(f"{self.name}: files that only this host has were in the way, and are now in {kept_dir} there")
-
-    async def _copy_project(self, session: SshSession, workspace: Workspace, facts: dict[str, Any]) -> None:
-        launch = self._launch
-        copied = _Transfer(lambda text: setattr(self, "progress", f"copying, {text} so far"))
-        await session.upload(Path(), launch.files.copied, str(workspace.project), copied.add)
-        self._log_notice(f"copied {copied}")
-
-        wheels = {self._spec.loscar_wheel, self._spec.pip_wheel}
-        if wheels != set(facts["wheels"]):
-            await session.upload(launch.wheel_dir, map(Path, wheels), str(workspace.wheels), lambda _: None)
-
-    async def _fetch_results(self, session: SshSession, workspace: Workspace, launched_ns: int) -> None:
-        """Copy the files that the script has written into the project. Its launch began at `launched_ns`."""
-        launch = self._launch
-        if results := await session.call("list_results"):
-            fetched = _Transfer(lambda _: None)
-            download = launch.run_dir.parent / ".loscar-downloads" / self.name
-            download.mkdir(parents=True, exist_ok=True)
-            await session.download(str(workspace.project), map(Path, results), download, fetched.add)
-            names = ", ".join(sorted({Path(path).parts[0] for path in results}))
-            announce(f"{self.name}: fetched {fetched} into the project: {textwrap.shorten(names, MAX_PROGRESS_LENGTH)}")
-
-            backup_dir = find_unused_directory(launch.run_dir, DISPLACED_PREFIX)
-            conflicts = await asyncio.to_thread(
-                adopt_results, download, results, launched_ns, backup_dir / "local", launch.protected
-            )
-            if backup_dir.exists():
-                announce(f"The earlier versions of the replaced files are in {backup_dir / 'local'}.")
-            if conflicts:
-                backup_dir.mkdir(parents=True, exist_ok=True)
-                kept_dir = download.replace(backup_dir / f"from-{self.name}")
-                for path, reason in conflicts.items():
-                    text = "%s: %s was not replaced (%s). The script's version is %s"
-                    log.warning(text, self.name, path, reason, kept_dir / path)
-            await session.call("record_originals", stamps=_read_stamps(results.keys() - conflicts), are_copies=True)
-        await session.call("forget_results")
-
-    async def _fetch_run(self, session: SshSession, workspace: Workspace) -> None:
-        """Copy the model, the report and the logs of a main host's run into the run's directory here."""
-        run_dir = self._launch.run_dir
-        run = await session.call("describe_run", name=run_dir.name)
-        if paths := [Path(path) for path in run["files"] if RUN_FILE.fullmatch(path)]:
-            await session.download(str(workspace.runs / run_dir.name), paths, run_dir, lambda _: None)
-
-        # Until the script has reached its end, the same command must return to this run, and needs its checkpoint.
-        is_pending = SCRIPT_PENDING_FILE in run["files"]
-        (run_dir / SCRIPT_PENDING_FILE).unlink(missing_ok=True)
-        if is_pending:
-            (run_dir / SCRIPT_PENDING_FILE).touch()
-        self._launch.record.has_checkpoint = _has_checkpoint(run["files"])
-        self._record_main_job(is_active=False)
-        if run["is_finished"] and not is_pending:
-            await session.call("remove_run", name=run_dir.name)
-
-    # --- The job --------------------------------------------------------------------------------------------
 
     async def _start_job(self, session: SshSession) -> None:
         if problem := self._launch.record.config.find_unset_variable():
@@ -502,7 +293,7 @@ class RemoteHost:
         was_alive = has_route = is_forwarded = False
         self.sent_states = ()
         if self.is_main:
-            self._record_main_job(is_active=True)
+            self._launch.record_main_job(is_active=True)
         async with AsyncExitStack() as tunnels:
             while True:
                 route = None if has_route else await self._open_route(session, tunnels)
@@ -568,7 +359,7 @@ class RemoteHost:
         self.progress = f"installing: {textwrap.shorten(job.progress, MAX_PROGRESS_LENGTH)}".removesuffix(": ")
         main_host = self._launch.record.main_host
         if job.uses_tunnel and not self.job.uses_tunnel:
-            self._log_notice("it reaches the server through a tunnel in its SSH connection")
+            self._launch.log_notice(self.name, "it reaches the server through a tunnel in its SSH connection")
             if main_host is not None:
                 text = "%s reaches %s only through this machine, so it trains only while this command runs"
                 log.warning(f"{text}. --nat avoids that", self.name, main_host)
@@ -623,39 +414,3 @@ class RemoteHost:
     def _report(self, cause: str, details: Iterable[str]) -> None:
         log.error("%s: %s", self.name, cause)
         announce(*(WarningLine(f"  {line}") for line in details))
-
-    def _log_notice(self, text: str) -> None:
-        """Record an event that asks for no action."""
-        log.debug("%s: %s", self.name, text)
-        with suppress(OSError), self._files.log.with_name("hosts.log").open("a", encoding="utf-8") as file:
-            file.write(f"{time.strftime('%F %T')} {self.name}: {text}\n")
-
-
-def claim_host(run_dir: Path, name: str) -> AbstractContextManager[bool]:
-    """Return a context that yields whether no other command follows a host, and that reserves it meanwhile."""
-    return claiming(run_dir, f"host {name}")
-
-
-def _has_checkpoint(paths: Iterable[str]) -> bool:
-    return any(path.startswith("checkpoints/state-") for path in paths)
-
-
-def _read_stamps(paths: Iterable[str | Path]) -> dict[str, FileStamp]:
-    return {str(path): stamp for path in paths if (stamp := read_stamp(Path(path)))}
-
-
-@dataclass
-class _Transfer:
-    """Counts the files of one run of rsync, and passes the totals to `on_progress`."""
-
-    on_progress: Callable[[str], None]
-    num_files: int = 0
-    num_bytes: int = 0
-
-    def add(self, num_bytes: int) -> None:
-        self.num_files += 1
-        self.num_bytes += num_bytes
-        self.on_progress(str(self))
-
-    def __str__(self) -> str:
-        return f"{self.num_files:,} file{'s' * (self.num_files != 1)} ({format_bytes(self.num_bytes)})"

@@ -1,0 +1,61 @@
+"""The log and the saved state of a host, through which a later command continues to follow its job."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from contextlib import AbstractContextManager, suppress
+from pathlib import Path
+
+import msgspec
+
+from loscar_cli.run_dir.reader import HOSTS_DIR
+from loscar_core.system.atomic_files import write_atomic
+from loscar_core.system.claims import claiming
+from loscar_core.system.log_rotation import rotate_if_large
+
+
+class SavedHost(msgspec.Struct):
+    """A host's `HostStatus`, followed by what the next command needs in order to follow its job.
+
+    Attributes:
+        has_job: Whether the host has a job whose end no command has seen.
+        offsets: The sizes of the parts of `Workspace.outputs` that are in the host's log.
+    """
+
+    name: str
+    state: str = "installing"
+    reason: str = ""
+    has_job: bool = False
+    offsets: list[int] = msgspec.field(default_factory=lambda: [0, 0, 0])
+
+
+class HostFiles:
+    """The files of one host in the run's directory on the launching machine."""
+
+    def __init__(self, run_dir: Path, name: str) -> None:
+        self.log = run_dir / "logs" / f"worker-{name}.log"
+        self._name = name
+        self._saved = run_dir / HOSTS_DIR / f"{name}.json"
+
+    def read_saved(self) -> SavedHost:
+        with suppress(OSError, msgspec.DecodeError):
+            return msgspec.json.decode(self._saved.read_bytes(), type=SavedHost)
+        return SavedHost(self._name)
+
+    def save(self, saved: SavedHost) -> None:
+        with suppress(OSError):  # A full disk must not end the run.
+            if saved != self.read_saved() or not self._saved.exists():
+                self._saved.parent.mkdir(exist_ok=True)
+                write_atomic(self._saved, msgspec.json.encode(saved))
+
+    def append_to_log(self, outputs: Iterable[bytes]) -> None:
+        with suppress(OSError):
+            self.log.parent.mkdir(exist_ok=True)
+            with self.log.open("ab") as file:
+                rotate_if_large(self.log)
+                file.writelines(outputs)
+
+
+def claim_host(run_dir: Path, name: str) -> AbstractContextManager[bool]:
+    """Return a context that yields whether no other command follows a host, and that reserves it meanwhile."""
+    return claiming(run_dir, f"host {name}")

@@ -1,0 +1,98 @@
+"""The state that the hosts of one command share."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Collection
+from contextlib import suppress
+from dataclasses import dataclass
+from pathlib import Path
+
+from loscar_cli.hosts.fleet_record import FleetRecord
+from loscar_cli.hosts.project_files import ProjectFiles
+from loscar_cli.hosts.remote.workspace import (
+    TUNNEL_PLACEHOLDER,
+)
+from loscar_core.system.atomic_files import open_atomic
+from loscar_core.system.used_files import UsedFiles
+from loscar_proto.rpc.address import is_loopback, parse_address
+from loscar_proto.rpc.join_url import JoinUrl, JoinUrlIssuer
+
+log = logging.getLogger("loscar")
+
+
+@dataclass
+class SharedLaunch:
+    """What all hosts of a command have in common.
+
+    Attributes:
+        used_files: The run's record of the files that its scripts have used.
+        protected: Paths of this machine that a host's results must not change.
+        is_new_run: Whether the command begins the run.
+        is_untrained: Whether the run has no checkpoint, so that no script needs the files of an earlier start.
+        attaches: Whether the run is going on already, so that its jobs continue.
+        changed_files: A clause that names the run's inputs that have changed since then, or None.
+        server_port, dashboard: Where this machine makes a main host's server and dashboard available.
+        join_url: The hosts' join URL with `TUNNEL_PLACEHOLDER`, once the server listens.
+        is_prepared: Whether a main host may start its command.
+        accepts_workers: Whether the server answers, and its run has not finished.
+        is_finished: Whether the run has finished.
+        is_stopping: Whether the jobs should end now, except that of a main host.
+        is_stopping_server: Whether that job should end too.
+    """
+
+    record: FleetRecord
+    files: ProjectFiles
+    used_files: UsedFiles
+    protected: Collection[Path]
+    wheel_dir: Path
+    run_dir: Path
+    is_new_run: bool
+    is_untrained: bool
+    attaches: bool
+    changed_files: str | None
+    server_port: int
+    dashboard: str
+    join_url: str | None = None
+    is_prepared: bool = False
+    accepts_workers: bool = False
+    is_finished: bool = False
+    is_stopping: bool = False
+    is_stopping_server: bool = False
+
+    @property
+    def _url_files(self) -> tuple[Path, Path]:
+        """The server's join URLs for other machines and for this one. A local server writes them itself."""
+        return self.run_dir.with_name(JoinUrlIssuer.URL_FILE), self.run_dir.with_name(JoinUrlIssuer.LOCAL_URL_FILE)
+
+    def write_server_addresses(self, join_url: str, local_url: str) -> None:
+        for path, url in zip(self._url_files, (join_url, local_url), strict=True):
+            with open_atomic(path, mode=0o600) as file:
+                file.write(f"{url}\n".encode())
+
+    def remove_server_addresses(self) -> None:
+        for path in self._url_files:
+            path.unlink(missing_ok=True)
+
+    def read_local_url(self) -> JoinUrl:
+        return JoinUrl.parse(self._url_files[1].read_text().strip())
+
+    def read_server_addresses(self) -> None:
+        """Set `join_url` from the files of the server, which now listens."""
+        url = JoinUrl.parse(self._url_files[0].read_text().strip())
+        addresses = [address for address in url.split(",") if not is_loopback(parse_address(address, "server")[0])]
+        # With a connection through NAT, no host depends on this machine.
+        addresses = [*(addresses or [url]), url.iroh] if url.iroh else [*addresses, TUNNEL_PLACEHOLDER]
+        self.join_url = f"loscar://{','.join(addresses)}/{url.fingerprint}.{url.token}"
+
+    def record_main_job(self, *, is_active: bool) -> None:
+        """Save whether the main host has a job whose end no command has seen."""
+        self.record.is_active = is_active
+        self.record.write(self.run_dir)
+
+    def log_notice(self, host: str, text: str) -> None:
+        """Record an event that asks for no action."""
+        log.debug("%s: %s", host, text)
+        with suppress(OSError), (self.run_dir / "logs" / "hosts.log").open("a", encoding="utf-8") as file:
+            file.write(f"{time.strftime('%F %T')} {host}: {text}\n")

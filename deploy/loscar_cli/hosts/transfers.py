@@ -1,0 +1,170 @@
+"""Copies the project to a host, and fetches the results of a main host."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import re
+import textwrap
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from loscar_cli.hosts.project_files import adopt_results
+from loscar_cli.hosts.remote.workspace import (
+    FileStamp,
+    HostError,
+    JobSpec,
+    Workspace,
+    find_unused_directory,
+    read_stamp,
+)
+from loscar_cli.hosts.shared_launch import SharedLaunch
+from loscar_cli.hosts.ssh import SshSession
+from loscar_cli.log_format import announce
+from loscar_cli.run_dir.writer import DISPLACED_PREFIX
+from loscar_core.system.script_report import SCRIPT_PENDING_FILE
+from loscar_core.units import format_bytes
+
+log = logging.getLogger("loscar")
+
+MAX_NAMES_LENGTH = 100
+
+RUN_FILE = re.compile(
+    r"config\.toml|(metrics|evaluations)\.jsonl|summary\.json|report\.html|model\.safetensors|"
+    r"logs/(server|details|worker-\d+)\.log|tensorboard/\w[\w.-]*"
+)
+"""The files that the launching machine takes from a main host's run directory. The checkpoints stay there."""
+
+
+class Transfers:
+    """The file transfers of one SSH session with the host `name`. All methods may raise HostError."""
+
+    def __init__(self, name: str, launch: SharedLaunch, session: SshSession, workspace: Workspace) -> None:
+        self._name = name
+        self._launch = launch
+        self._session = session
+        self._workspace = workspace
+
+    async def prepare_workspace(self, spec: JobSpec) -> list[str]:
+        """Make room for the project of a new job, and return the names of the wheels that the host has.
+
+        Raises:
+            HostError: If the job should continue a run whose checkpoint the host no longer has.
+        """
+        launch = self._launch
+        facts = await self._session.call("prepare_copy")
+        if facts["has_results"]:  # The copy would replace what the script of an abandoned run has written.
+            await self.fetch_results(facts["last_launch"]["launched_ns"])
+            facts = await self._session.call("prepare_copy")
+        if launch.is_new_run:  # The user may have deleted this machine's history, so that a name is used again.
+            await self._session.call("remove_run", name=launch.run_dir.name)
+        elif spec.is_main and launch.record.has_checkpoint:
+            run = await self._session.call("describe_run", name=launch.run_dir.name)
+            if not _has_checkpoint(run["files"]):
+                raise HostError("it no longer has the run's checkpoint", "start a new run with another --run-name")
+
+        await self._make_room(spec, facts)
+        return list(facts["wheels"])
+
+    async def _make_room(self, spec: JobSpec, facts: dict[str, Any]) -> None:
+        launch = self._launch
+        # The script of a new run must not find a module or a checkpoint that the user has deleted here, or an old
+        # version of an ignored file. Files that only the host has ever had, such as its downloads, stay.
+        is_new_run = launch.is_untrained or facts["last_launch"]["run_dir"] != spec.run_dir
+        changed = (path for path, stamp in facts["originals"].items() if read_stamp(Path(path)) != stamp)
+        outdated = [path for path in changed if Path(path) not in launch.files.copied] if is_new_run else []
+        directories = [str(path) for path in launch.files.copied if path.is_dir() and not path.is_symlink()]
+        files = _read_stamps(set(map(str, launch.files.copied)).difference(directories))
+        if kept_dir := await self._session.call("make_room", outdated=outdated, files=files, directories=directories):
+            announce(f"{self._name}: files that only this host has were in the way, and are now in {kept_dir} there")
+
+    async def copy_project(self, on_progress: Callable[[str], None]) -> None:
+        """Copy the project's files that have changed, and pass a description of the total to `on_progress`."""
+        copied = _Tally(on_progress)
+        await self._session.upload(Path(), self._launch.files.copied, str(self._workspace.project), copied.add)
+        self._launch.log_notice(self._name, f"copied {copied}")
+
+    async def copy_wheels(self, spec: JobSpec, present: Iterable[str]) -> None:
+        """Copy the wheels that the job installs, unless these are exactly the `present` ones."""
+        wheels = {spec.loscar_wheel, spec.pip_wheel}
+        if wheels != set(present):
+            await self._session.upload(
+                self._launch.wheel_dir, map(Path, wheels), str(self._workspace.wheels), lambda _: None
+            )
+
+    async def fetch_results(self, launched_ns: int) -> None:
+        """Copy the files that the script has written into the project. Its launch began at `launched_ns`."""
+        launch = self._launch
+        if results := await self._session.call("list_results"):
+            fetched = _Tally(lambda _: None)
+            download = launch.run_dir.parent / ".loscar-downloads" / self._name
+            download.mkdir(parents=True, exist_ok=True)
+            await self._session.download(str(self._workspace.project), map(Path, results), download, fetched.add)
+            names = ", ".join(sorted({Path(path).parts[0] for path in results}))
+            announce(f"{self._name}: fetched {fetched} into the project: {textwrap.shorten(names, MAX_NAMES_LENGTH)}")
+
+            backup_dir = find_unused_directory(launch.run_dir, DISPLACED_PREFIX)
+            conflicts = await asyncio.to_thread(
+                adopt_results, download, results, launched_ns, backup_dir / "local", launch.protected
+            )
+            if backup_dir.exists():
+                announce(f"The earlier versions of the replaced files are in {backup_dir / 'local'}.")
+            if conflicts:
+                backup_dir.mkdir(parents=True, exist_ok=True)
+                kept_dir = download.replace(backup_dir / f"from-{self._name}")
+                for path, reason in conflicts.items():
+                    text = "%s: %s was not replaced (%s). The script's version is %s"
+                    log.warning(text, self._name, path, reason, kept_dir / path)
+            await self._session.call(
+                "record_originals", stamps=_read_stamps(results.keys() - conflicts), are_copies=True
+            )
+        await self._session.call("forget_results")
+
+    async def fetch_run(self) -> None:
+        """Copy the model, the report and the logs of a main host's run into the run's directory here."""
+        run_dir = self._launch.run_dir
+        run = await self._session.call("describe_run", name=run_dir.name)
+        if paths := [Path(path) for path in run["files"] if RUN_FILE.fullmatch(path)]:
+            await self._session.download(str(self._workspace.runs / run_dir.name), paths, run_dir, lambda _: None)
+
+        # Until the script has reached its end, the same command must return to this run, and needs its checkpoint.
+        is_pending = SCRIPT_PENDING_FILE in run["files"]
+        (run_dir / SCRIPT_PENDING_FILE).unlink(missing_ok=True)
+        if is_pending:
+            (run_dir / SCRIPT_PENDING_FILE).touch()
+        self._launch.record.has_checkpoint = _has_checkpoint(run["files"])
+        self._launch.record_main_job(is_active=False)
+        if run["is_finished"] and not is_pending:
+            await self._session.call("remove_run", name=run_dir.name)
+
+    async def record_namesakes(self) -> None:
+        """Tell the host which of its new files have a namesake on this machine, without being copies of it."""
+        namesakes = _read_stamps(await self._session.call("list_new_files"))
+        await self._session.call("record_originals", stamps=namesakes, are_copies=False)
+
+
+def _has_checkpoint(paths: Iterable[str]) -> bool:
+    return any(path.startswith("checkpoints/state-") for path in paths)
+
+
+def _read_stamps(paths: Iterable[str | Path]) -> dict[str, FileStamp]:
+    return {str(path): stamp for path in paths if (stamp := read_stamp(Path(path)))}
+
+
+@dataclass
+class _Tally:
+    """Counts the files of one run of rsync, and passes the totals to `on_progress`."""
+
+    on_progress: Callable[[str], None]
+    num_files: int = 0
+    num_bytes: int = 0
+
+    def add(self, num_bytes: int) -> None:
+        self.num_files += 1
+        self.num_bytes += num_bytes
+        self.on_progress(str(self))
+
+    def __str__(self) -> str:
+        return f"{self.num_files:,} file{'s' * (self.num_files != 1)} ({format_bytes(self.num_bytes)})"
