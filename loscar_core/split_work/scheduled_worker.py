@@ -236,8 +236,10 @@ class ScheduledWorker:
             has_indices = own.order and other.order
             if own.num_micro_batches != other.num_micro_batches or (has_indices and own.order != other.order):
                 # Ranks divide a step in their own way, but its first sample and its size still identify it.
-                is_same_step = 0 != own.first_sample == other.first_sample and own.num_samples == other.num_samples
                 has_ranks = max(self.report.num_ranks, reference.report.num_ranks) > 1
+                if has_ranks and not (own.first_sample and other.first_sample):
+                    continue  # A loader that reads ahead has loaded nothing for the last step of an epoch.
+                is_same_step = (own.first_sample, own.num_samples) == (other.first_sample, other.num_samples)
                 self.has_equal_batches = has_ranks and is_same_step and self.has_equal_batches is not False
                 continue
             has_values = own.sketch and other.sketch

@@ -263,7 +263,10 @@ def test_workers_choose_the_device_and_rejoin_on_it(processes: Processes, tmp_pa
     assert models[0] == models[1]
     reports = [pretend.Report(*line.split("\t")) for line in reports_file.read_text().splitlines()]
     assert reports
-    assert_no_waits(reports)
+    # Each of the three processes reads the inputs of its first three steps, so that identical batches are noticed.
+    others = [report for report in reports if "identical_batches" not in report.where]
+    assert len(reports) - len(others) <= 3 * 3 * 4, "a step may have four inputs"
+    assert_no_waits(others)
 
 
 def read_loss(meter: LossMeter, loss: Tensor) -> None:

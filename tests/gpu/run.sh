@@ -21,7 +21,7 @@ mkdir -p runs
 status=0
 "$python" -m pytest -W default tests/unit/worker/test_devices.py || status=1
 # With two GPUs, these sites exchange their values over NCCL.
-if "$python" -c 'import sys, torch; sys.exit(torch.cuda.device_count() < 2)'; then
+if "$python" -c 'import sys, torch; sys.exit(torch.cuda.device_count() < 2 or not torch.distributed.is_nccl_available())'; then
     "$python" -m pytest -W default tests/integration/test_sharded_sites.py tests/integration/test_split_ranks.py \
         -k "nccl or rank_dies or (each_sample_once and plain)" || status=1
 fi

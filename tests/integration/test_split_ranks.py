@@ -99,6 +99,7 @@ def test_ranks_whose_loop_hides_its_last_step_need_the_number_of_steps(
 ) -> None:
     source = Path(SCRIPT).read_text().replace("12, 20, 4", "12, 20, 2")
     (tmp_path / "script.py").write_text(source.replace("enumerate(loader)", "enumerate(iter(loader))"))
+    shutil.copy(HARNESS / "sharded_script.py", tmp_path)
     server = processes.server("--min-workers", "2", *options)
     [main] = start_ranks(processes, server, tmp_path, "ddp", 2, script="script.py")[:1]
     wait_until(lambda: status_of(server.address).main_worker, "the main worker joins", WAIT_S)

@@ -35,7 +35,7 @@ DATA_ATTRIBUTES = {
     "model_pass": "__class__",
     "output_replay": "training",
     "replayed_loop": "forward",
-    "script_process": "propagate",
+    "script_process": "daemon propagate",
     "sitecustomize": "__loader__ loader",  # The imported module gets its own loader back.
     "trackers": "rank",
     "trainer_loops": "_buffered_inputs _step",
