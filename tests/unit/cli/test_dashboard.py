@@ -22,6 +22,7 @@ from certificates import make_certificates
 from paths import HARNESS
 from processes import DEADLINE_S, Processes, wait_until
 
+from loscar_cli.monitor.dashboard import app
 from loscar_cli.monitor.dashboard import http as pages
 from loscar_cli.monitor.dashboard.app import Dashboard, open_dashboard
 from loscar_cli.monitor.dashboard.assets import CONTENT_TYPES
@@ -238,6 +239,13 @@ def test_invalid_dashboard_configuration_is_rejected(tmp_path: Path) -> None:
         (tmp_path / name).write_text("no PEM")
     with pytest.raises(ConfigError, match="--dashboard: the TLS files cannot be used"):
         Dashboard("127.0.0.1:0", ServerSecurity(certificate=tmp_path / "cert", key=tmp_path / "key"))
+
+
+def test_machine_with_several_addresses_prints_a_url_with_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(app, "advertised_addresses", lambda *_: "10.8.0.2:8080,192.168.1.4:8080")
+    with open_dashboard("127.0.0.1:0", ServerSecurity()) as dashboard:
+        assert dashboard is not None
+        assert dashboard.url == "http://10.8.0.2:8080/"
 
 
 def test_foreign_host_header_is_rejected_without_token(idle_url: str) -> None:

@@ -58,7 +58,7 @@ class Dashboard:
             self.socket = socket.create_server((host, port), family=family)
         except OSError as error:
             raise make_listen_error(OPTION_FLAG, host, port, error) from None
-        address = advertised_addresses(format_address(host, self.socket.getsockname()[1]), None)
+        address, *_ = advertised_addresses(format_address(host, self.socket.getsockname()[1]), None).split(",")
         self.url = f"{'http' if self._tls is None else 'https'}://{address}/"
 
     def watch(self, service: ParameterService, history: StatusHistory) -> None:
