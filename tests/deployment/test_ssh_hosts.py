@@ -432,10 +432,15 @@ def test_nat_connects_a_host_without_the_laptop(hosts: SshHosts, processes: Proc
         config.write(f"Host router\n    HostName {address}\n")
     (hosts.project / "slow").touch()
 
-    command = f"--hosts gpu1,router --main-worker gpu1 --nat --detach -- {COMMAND}"
-    output = output_of(hosts.launch(command, before=f"export LOSCAR_RELAY={relay.out.strip()}"))
+    command = f"--hosts gpu1 --main-worker gpu1 --nat --detach -- {COMMAND}"
+    before = f"export LOSCAR_RELAY={relay.out.strip()}"
+    output_of(hosts.launch(command, before=before))
+
+    # The user adds a host without repeating the option.
+    output = output_of(hosts.launch(f"--hosts router --detach -- {COMMAND}", before=before))
     assert "run-1 now runs on gpu1, router." in output
     assert "tunnel" not in output + read_notices(hosts)
+    assert json.loads((hosts.router.workspace / "last-launch.json").read_text())["extras"] == "worker,nat"
 
     hosts.network.cut_off.add(hosts.laptop.address)
     wait_for_batches(hosts.router)
@@ -445,6 +450,23 @@ def test_nat_connects_a_host_without_the_laptop(hosts: SshHosts, processes: Proc
     output_of(hosts.launch(command))
     assert_final_model(hosts)
     assert read_summary_hosts(hosts) == {"gpu1": "finished", "router": "finished"}
+
+
+def test_nat_is_refused_for_a_run_that_was_started_without_it(hosts: SshHosts) -> None:
+    (hosts.project / "slow").touch()
+    output_of(hosts.launch(f"--hosts gpu1 --main-worker gpu1 --detach -- {COMMAND}"))
+    refusal = output_of(hosts.launch(f"--hosts box --nat --detach -- {COMMAND}"), ConfigError.exit_code)
+    assert "run-1 is still going on or unfetched, and was started without --nat" in refusal
+    output_of(hosts.loscar("stop"))
+    wait_until_idle(hosts.gpu1, deadline_s=WAIT_S)
+
+
+def test_host_that_cannot_follow_the_lock_file_trains_after_one_warning(hosts: SshHosts) -> None:
+    (hosts.project / "uv.lock").write_text('[[package]]\nname = "numpy"\nversion = "0.0.1"\n')
+    output = output_of(hosts.launch(f"--hosts gpu1 --main-worker gpu1 -- {COMMAND}"))
+    assert output.count("gpu1: pip cannot install the versions in the lock file there") == 1
+    assert "numpy==0.0.1" in (hosts.gpu1.workspace / "installation.log").read_text()
+    assert_final_model(hosts)
 
 
 def test_closed_terminal_leaves_the_run_and_a_rebooted_main_host_continues_it(hosts: SshHosts) -> None:

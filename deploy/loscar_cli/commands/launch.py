@@ -163,6 +163,7 @@ def run(args: Namespace) -> int:
         launch = partial(_watch, args, selected, plan, _choose_ports(args, history, host="127.0.0.1"))
     else:
         launch = partial(_launch, args, selected, _make_server_settings(args, run_dir, local_name, history), plan)
+    history.uses_nat = args.nat
     history.record(selected.name, invocation)
     shutil.rmtree(run_dir / HOSTS_DIR, ignore_errors=True)  # The status must not show the hosts of an earlier launch.
 
@@ -212,6 +213,11 @@ def _attach(args: Namespace, local_name: str, invocation: Invocation, *, is_only
 
     history = RunHistory(args.output)
     selected = history.select_running(invocation, args.run_name)
+    if args.nat and not history.uses_nat:
+        raise ConfigError(f"{selected.name} is still going on or unfetched, and was started without --nat").with_hint(
+            "omit --nat. To change that, pause the run with Ctrl+C in its first command or after attaching"
+        )
+    args.nat = history.uses_nat  # The run's join URL then has no tunnel, so a new host needs the extra `nat` too.
     plan = FleetPlan(args, local_name, FleetRecord.read(args.output / selected.name))
     ports = (0, "") if is_only_adding else _choose_ports(args, history, host="127.0.0.1")
     return event_loops.run(_watch(args, selected, plan, ports))

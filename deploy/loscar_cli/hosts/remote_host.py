@@ -357,6 +357,9 @@ class RemoteHost:
 
     def _on_state(self, job: JobState) -> None:
         self.progress = f"installing: {textwrap.shorten(job.progress, MAX_PROGRESS_LENGTH)}".removesuffix(": ")
+        if job.has_ignored_lock and not self.job.has_ignored_lock:
+            text = "%s: pip cannot install the versions in the lock file there, and has chosen others; see %s there"
+            log.warning(text, self.name, self.project.with_name("installation.log"))
         main_host = self._launch.record.main_host
         if job.uses_tunnel and not self.job.uses_tunnel:
             self._launch.log_notice(self.name, "it reaches the server through a tunnel in its SSH connection")

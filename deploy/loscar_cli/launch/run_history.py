@@ -142,6 +142,7 @@ class RunHistory:
 
     Attributes:
         port: The port in the join URL, or None before the first run.
+        uses_nat: Whether the latest server was started with `--nat`.
 
     Raises:
         ConfigError: If the directory cannot be written, or the file is damaged.
@@ -156,6 +157,7 @@ class RunHistory:
                 write_atomic(directory / ".gitignore", "*\n")  # The directory holds the server's private key.
             content = json.loads(self._file.read_bytes()) if self._file.exists() else {"port": None, "runs": {}}
             self.port: int | None = content["port"]
+            self.uses_nat: bool = content.get("uses_nat", False)
             self._runs = {name: Invocation(**run) for name, run in content["runs"].items()}
         except OSError as error:
             raise ConfigError(f"--output {directory} cannot be written: {error.strerror}") from None
@@ -253,6 +255,7 @@ class RunHistory:
         self._save()
 
     def _save(self) -> None:
-        content = {"port": self.port, "runs": {name: asdict(run) for name, run in self._runs.items()}}
+        runs = {name: asdict(run) for name, run in self._runs.items()}
+        content = {"port": self.port, "uses_nat": self.uses_nat, "runs": runs}
         with open_atomic(self._file, mode=0o600) as file:  # A command may contain an unrecognized secret.
             file.write(json.dumps(content, indent=2).encode())

@@ -100,6 +100,7 @@ class Installation:
 
     Attributes:
         device_file: Has a description of the device and PyTorch's version, as a list in JSON.
+        has_ignored_lock: Whether `update` could not install the versions in the project's lock file.
     """
 
     def __init__(self, workspace: Workspace, spec: JobSpec, run: Runner) -> None:
@@ -122,6 +123,7 @@ class Installation:
         )
         self.directory = self._environment.directory
         self.device_file = self.directory / "device.json"
+        self.has_ignored_lock = False
 
     @property
     def is_current(self) -> bool:
@@ -150,17 +152,14 @@ class Installation:
 
         # The script is known to work with the launcher's PyTorch, and with the versions in its lock file. But these may
         # not exist for the host's Python or GPU, and the project may require another PyTorch, so they are preferences.
-        attempts = []
         torch_preference = [] if self._inherits_torch else [f"torch=={version}"]
-        for number, lines in enumerate(
-            dict.fromkeys(map(tuple, (torch_preference + spec.preferences, torch_preference, [])))
-        ):
-            file = self._workspace.job / f"constraints-{number}.txt"
-            file.write_text("\n".join(lines))
-            attempts.append([*command, "--constraint", str(file)])
-        for attempt in attempts:
-            status, errors = self._run(attempt)
+        attempts = torch_preference + spec.preferences, torch_preference, spec.preferences, []
+        constraints = self._workspace.job / "constraints.txt"
+        for lines in dict.fromkeys(map(tuple, attempts)):
+            constraints.write_text("\n".join(lines))
+            status, errors = self._run([*command, "--constraint", str(constraints)])
             if status == 0:
+                self.has_ignored_lock = not set(spec.preferences).issubset(lines)
                 return
             cause = "\n".join(["the installation has failed:", *errors])
             if is_full_disk("".join(errors)):

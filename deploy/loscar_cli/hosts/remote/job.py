@@ -89,6 +89,7 @@ class Job:
             installation.update()
 
         state.device, state.torch_version = read_json(installation.device_file)
+        state.has_ignored_lock = installation.has_ignored_lock
         state.phase = "running"
         self._publish()
         return activate(installation.directory)
