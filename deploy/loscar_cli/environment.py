@@ -37,7 +37,7 @@ def list_options(parser: ArgumentParser) -> dict[str, Action]:
     return {
         action.dest: action
         for action in actions
-        if action.dest not in ("help", "exit_with_parent", "failure_dir", "unattended")
+        if action.dest not in ("help", "exit_with_parent", "failure_dir", "unattended", "muted")
     }
 
 

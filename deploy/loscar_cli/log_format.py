@@ -122,6 +122,11 @@ def divert_details(default_file: str = "-") -> str | None:
     return str(_handler.detail_file)
 
 
+def divert_warnings() -> None:
+    """Treat warnings as details, because another process shows them."""
+    _handler.terminal_level = logging.ERROR
+
+
 def set_context(**context: str) -> None:
     """Set the fields `role`, `run` (the run's name), `run_id` or `worker` in all later JSON log lines."""
     if _json_formatter is not None:

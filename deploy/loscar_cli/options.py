@@ -369,6 +369,11 @@ def add_evaluation_options(parser: ArgumentParser, *, eval_every: str | None = N
     group.add_argument("--eval-every", metavar="N", default=eval_every, help=text)
 
 
+def add_muted_option(parser: ArgumentParser) -> None:
+    """Declare the hidden option of a container that leaves the run's warnings to the main worker in its terminal."""
+    parser.add_argument("--muted", action="store_true", help=argparse.SUPPRESS)
+
+
 def add_tracker_options(parser: ArgumentParser) -> None:
     parser.add_argument(
         "--report-to",

@@ -49,7 +49,9 @@ def run_server(supervisor: Supervisor, settings: CommandSettings, project: Proje
     is_unneeded = Event()
     if container.with_workers:
         assert project is not None
-        # The main worker prints the progress, the summary and the model's path, which the server need not repeat.
+        # The main worker prints the progress, the summary and the first shard's warnings, so the server need not.
+        if is_announcer:
+            settings.arguments.append("--muted")
         os.environ[FILE_ENV_VAR] = str(project.run_dir / "logs" / f"{os.environ.get('LOSCAR_NAME', 'server')}.log")
         _await_all_workers(settings)
         Thread(target=compose.stop_after_workers, args=[project, supervisor, is_unneeded], daemon=True).start()

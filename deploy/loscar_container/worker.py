@@ -170,6 +170,8 @@ class WorkerContainer:
         self._select_hardware()
         self._connect(project)
         command, *arguments = self._settings.arguments
+        if self._container.compose and self._placement is Placement.COPY:  # It shares the main worker's terminal.
+            arguments.insert(0, "--muted")
         with tempfile.TemporaryDirectory() as failure_dir:
             status = self._run_loscar(command, f"--failure-dir={failure_dir}", *arguments)
             self._failure = FailureRecord.read(Path(failure_dir))

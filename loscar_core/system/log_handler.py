@@ -52,12 +52,14 @@ class TqdmLogHandler(logging.StreamHandler):  # type: ignore[type-arg]
 
     Attributes:
         detail_file: The file that receives the details in place of standard error, or None.
+        terminal_level: The lowest level of the records that are no details.
     """
 
     detail_file: Path | None = None
+    terminal_level = logging.WARNING
 
     def emit(self, record: logging.LogRecord) -> None:
-        is_detail = record.levelno < logging.WARNING and not hasattr(record, "is_key_fact")
+        is_detail = record.levelno < self.terminal_level and not hasattr(record, "is_key_fact")
         if is_detail and self.detail_file is not None:
             with suppress(OSError):  # If the file cannot be written, the line goes to standard error.
                 _append_line(self.detail_file, self.format(record))

@@ -155,6 +155,28 @@ def test_server_beside_its_workers_repeats_nothing_that_the_main_worker_prints(
 
 
 @pytest.mark.slow
+def test_warning_of_the_run_appears_once_under_compose(containers: Containers, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("LOSCAR_LOG_FILE")
+    loop = (
+        "import os\n"
+        "model.register_buffer('mask', torch.tensor(float(os.environ['LOSCAR_NAME'][-1])), persistent=False)\n"
+        "for _ in range(40):"
+    )
+    (containers.project / "train.py").write_text(ENDLESS_SCRIPT.format(lr=0.1).replace("while True:", loop))
+    settings = {"PROJECT": str(containers.project), "COMMAND": f"{sys.executable} train.py", "MIN_WORKERS": "2"}
+    prepare = containers.start("server", "prepare", "--with-workers", **settings)
+    assert prepare.wait() == 0, prepare.err
+    server = containers.start("server", "server", "--compose", "--with-workers", **settings)
+    main, other = (containers.start(name, "join", "--compose", **settings) for name in ("worker-1", "worker-2"))
+
+    for container in (main, other, server):
+        assert container.wait(300) == 0, container.err
+    warning = "Each worker keeps its own values"
+    assert [container.err.count(warning) for container in (main, other, server)] == [1, 0, 0]
+    assert warning in (containers.project / ".loscar/run-1/logs/server.log").read_text()
+
+
+@pytest.mark.slow
 def test_other_worker_runs_in_a_copy(containers: Containers) -> None:
     (containers.project / "data").touch()
     command = "echo $PWD $(ls) $OMP_NUM_THREADS; touch output; echo started; exec sleep infinity"

@@ -40,6 +40,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("--failure-dir", type=Path, help=SUPPRESS)
     parser.add_argument("--unattended", action="store_true", help=SUPPRESS)  # Nobody would stop a script that hangs.
     options.add_log_format_option(parser)
+    options.add_muted_option(parser)
     group = parser.add_argument_group(f"arguments of `python -m {TASK_SCRIPT}`, which --task runs as COMMAND")
     options.add_dataclass_options(group, TaskOptions)
     parser.set_defaults(task=None, download=None)  # A worker must never train the demo by accident.
@@ -138,6 +139,7 @@ def run(args: Namespace) -> int:
     async def train() -> int:
         async with monitor_run(shards[0], security, worker.connect_timeout_s) as monitor:
             log_format.set_context(run=monitor.status.run_name, run_id=monitor.status.run_id)
+            monitor.is_muted = args.muted
             monitor.traffic_log = TrafficLog(len(shards))
             config = monitor.status.config
             with workers.started(int(config["seed"]) if config["split_work"] else None, monitor):

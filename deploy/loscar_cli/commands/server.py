@@ -36,6 +36,7 @@ def add_arguments(parser: ArgumentParser) -> None:
         "--metrics", metavar="HOST:PORT", help="serve Prometheus metrics here; port 0 picks a free port"
     )
     options.add_log_format_option(parser)
+    options.add_muted_option(parser)
     options.add_run_config(parser)
     options.add_timeout_options(parser)
     options.add_dataclass_options(parser.add_argument_group("checkpoints"), ServerOptions, *_CHECKPOINT_OPTIONS)
@@ -72,6 +73,8 @@ def run(args: Namespace) -> int:
 
     # Few users read the server's log, so the status also shows problems such as a full disk.
     log.addHandler(warnings := log_format.WarningRelay())
+    if args.muted:
+        log_format.divert_warnings()
     tune_malloc_for_server()
     threadpool_limits(1, "blas")  # The outer step's matrices are small, so further threads would only spin.
 

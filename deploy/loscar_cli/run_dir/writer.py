@@ -31,6 +31,7 @@ OPTIONS_EXCLUDED_FROM_CONFIG = {
     "from_environment",
     "exit_with_parent",
     "log_level",
+    "muted",
     "json",
     "output",
     "server",
