@@ -6,6 +6,7 @@ field's name gives its unit: `_s` is a duration in seconds, and `_bytes` is a si
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator
 from dataclasses import Field, dataclass, field, fields
 from enum import Enum
@@ -40,30 +41,23 @@ class Option:
     help: str
     metavar: str | None = None
     name: str = ""
-    minimum: float | None = None
-    exclusive_minimum: float | None = None
-    maximum: float | None = None
+    minimum: float = -math.inf
+    exclusive_minimum: float = -math.inf
+    maximum: float = math.inf
     allows_auto: bool = False
     choices: tuple[Enum, ...] = ()
     parse: Callable[[str], Any] | None = None
 
     def allows(self, number: float) -> bool:
         """Return whether `number` is within the bounds. NaN never is."""
-        return (
-            number == number
-            and (self.minimum is None or number >= self.minimum)
-            and (self.exclusive_minimum is None or number > self.exclusive_minimum)
-            and (self.maximum is None or number <= self.maximum)
-        )
+        return self.minimum <= number <= self.maximum and number > self.exclusive_minimum
 
     @property
     def bounds(self) -> str:
         """The bounds in interval notation, such as `(0, 1]`."""
-        if self.exclusive_minimum is not None:
-            low = f"({self.exclusive_minimum:g}"
-        else:
-            low = "(-∞" if self.minimum is None else f"[{self.minimum:g}"
-        return f"{low}, {self.maximum:g}]" if self.maximum is not None else f"{low}, ∞)"
+        low = f"[{self.minimum:g}" if self.minimum > self.exclusive_minimum else f"({self.exclusive_minimum:g}"
+        high = f"{self.maximum:g}]" if self.maximum < math.inf else "inf)"
+        return f"{low}, {high}".replace("inf", "∞")
 
 
 def option(default: T, help: str, metavar: str | None = None, **kwargs: Any) -> T:

@@ -168,13 +168,13 @@ def _parse_field(flag: str, field: str, spec: Option, types: tuple[Any, ...], te
 
     # Numbers may have a unit, and must lie within the field's bounds.
     if types == (int,):
-        maximum = _MAX_INT if spec.maximum is None else int(spec.maximum)
-        return parse_int(flag, text, int(spec.minimum or 0), maximum, in_bytes=field.endswith("_bytes"))
+        maximum = int(min(spec.maximum, _MAX_INT))
+        return parse_int(flag, text, int(max(spec.minimum, 0)), maximum, in_bytes=field.endswith("_bytes"))
     if types == (float,):
         if field.endswith("_s"):
             return parse_seconds(flag, text, positive=spec.exclusive_minimum == 0)
         value = parse_float(flag, text)
-        if spec.minimum is not None and value < spec.minimum:
+        if value < spec.minimum:
             raise ConfigError(f"{flag} must be at least {spec.minimum:g}, got {text!r}")
         if not spec.allows(value):
             raise ConfigError(f"{flag} must be in {spec.bounds}, got {text}")
