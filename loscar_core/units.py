@@ -28,8 +28,7 @@ _RATES |= {f"{prefix}B/s": _PREFIXES[prefix.lower()] for prefix in ("", "k", "K"
 
 def _parse_quantity(what: str, text: str, units: dict[str, Decimal], expected: str) -> Decimal:
     match = _NUMBER.fullmatch(text.strip())
-    unit = match and units.get(match[2], units.get(match[2].lower()))
-    if not match or not unit:
+    if not match or not (unit := units.get(match[2], units.get(match[2].lower()))):
         raise ConfigError(f"{what} must be {expected}, got {text!r}")
     return Decimal(match[1]) * unit
 
@@ -61,9 +60,11 @@ def parse_bandwidth_limit(limit: str | float) -> float:
     Raises:
         ConfigError: If the text is not a rate, or the limit is not finite or is below `MIN_BANDWIDTH_LIMIT`.
     """
-    bytes_per_s = read_rate("a bandwidth limit", limit) if isinstance(limit, str) else float(limit)
+    if isinstance(limit, str):
+        bytes_per_s, given = read_rate("a bandwidth limit", limit), repr(limit)
+    else:
+        bytes_per_s, given = float(limit), f"{limit} bytes per second"
     if not MIN_BANDWIDTH_LIMIT <= bytes_per_s < math.inf:
-        given = repr(limit) if isinstance(limit, str) else f"{limit} bytes per second"
         raise ConfigError(
             f"a bandwidth limit must be finite and at least {write_rate(MIN_BANDWIDTH_LIMIT)}, got {given}"
         )

@@ -33,13 +33,18 @@ def raise_connection_limit() -> int:
         import resource
 
         soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-        for target in (hard if 0 <= hard < MAX_OPEN_FILES else MAX_OPEN_FILES, MACOS_OPEN_MAX):
+        for target in (_cap_file_limit(hard), MACOS_OPEN_MAX):
             if 0 <= soft < target:
                 with contextlib.suppress(OSError, ValueError):
                     resource.setrlimit(resource.RLIMIT_NOFILE, (target, hard))
                     soft = target
-    num_files = soft if 0 <= soft < MAX_OPEN_FILES else MAX_OPEN_FILES
+    num_files = _cap_file_limit(soft)
     return num_files - min(RESERVED_FILE_DESCRIPTORS, num_files // 2)
+
+
+def _cap_file_limit(limit: int) -> int:
+    """Return a resource limit, but at most `MAX_OPEN_FILES`. A negative limit means infinity."""
+    return limit if 0 <= limit < MAX_OPEN_FILES else MAX_OPEN_FILES
 
 
 def normalize_peer(host: str, port: int) -> PeerAddress:
