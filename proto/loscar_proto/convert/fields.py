@@ -97,9 +97,9 @@ def _tensor_spec_from_pb(spec: pb.TensorSpec) -> TensorSpec:
     )
 
 
-def plan_to_pb(plan: RoundPlan, *, include_round: bool = True) -> pb.Plan:
+def plan_to_pb(plan: RoundPlan) -> pb.Plan:
     return pb.Plan(
-        round=plan.round if include_round else 0,
+        round=plan.round,
         kind=cast(Any, int(plan.kind)),
         selection=plan.selection.code,
         count=plan.count,

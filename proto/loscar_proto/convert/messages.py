@@ -127,12 +127,13 @@ def encode_server_message(message: m.ServerMessage) -> bytes:
                 round=message.round,
                 members=message.members,
                 digest=message.digest,
-                plan=plan_to_pb(message.plan, include_round=False),
+                plan=plan_to_pb(message.plan),
                 elapsed_ms=message.elapsed_ms,
                 pause_ms=message.pause_ms,
                 sync_round=message.sync_round,
                 steps=message.steps,
             )
+            commit.plan.round = 0  # The receiver knows that it is the next round.
             return pb.ServerMessage(commit=commit).SerializeToString()
         case _:
             return _encode_by_reflection(pb.ServerMessage, message)

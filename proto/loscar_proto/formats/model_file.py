@@ -65,7 +65,7 @@ def save_model(path: Path, layout: Layout, vector: Floats, buffers: Floats, *, i
     tensors = sorted(
         (
             (replace(spec, name=name), values)
-            for spec, values in _persistent_tensors(layout, vector, buffers)
+            for spec, values in _split_into_tensors(layout, vector, buffers)
             for name in spec.saved_names
         ),
         key=lambda item: (-np.dtype(_file_dtype(item[0])).itemsize, item[0].name),
@@ -90,11 +90,10 @@ def model_file_bytes(layout: Layout) -> int:
     return sum(len(spec.saved_names) * np.dtype(_file_dtype(spec)).itemsize * math.prod(spec.shape) for spec in specs)
 
 
-def _persistent_tensors(layout: Layout, vector: Floats, buffers: Floats) -> Iterator[tuple[TensorSpec, Floats]]:
+def _split_into_tensors(layout: Layout, vector: Floats, buffers: Floats) -> Iterator[tuple[TensorSpec, Floats]]:
     for specs, values in ((layout.parameters, vector), (layout.buffers, buffers)):
         for spec, start in zip(specs, tensor_offsets(specs), strict=False):
-            if spec.saved_names:
-                yield spec, values[start : start + spec.size]
+            yield spec, values[start : start + spec.size]
 
 
 def _file_dtype(spec: TensorSpec) -> str:

@@ -26,13 +26,13 @@ def parse_address(text: str, option: str) -> tuple[str, int]:
     if "," in text or ";" in text:
         raise ConfigError(f"{option} {text!r}: expected a single HOST:PORT")
 
-    host, colon, port_text = text.strip().rpartition(":")
+    host, _, port_text = text.strip().rpartition(":")
     if host.startswith("[") and host.endswith("]"):
         host = host[1:-1]
     elif ":" in host:
         raise ConfigError(f"{option} {text!r}: put an IPv6 host in brackets: [{host}]:{port_text}")
-    is_valid_port = port_text.isascii() and port_text.isdigit() and int(port_text) <= 65535
-    if not (colon and host and is_valid_port):
+    is_valid_port = re.fullmatch("[0-9]+", port_text) and int(port_text) <= 65535
+    if not (host and is_valid_port):
         raise ConfigError(f"{option} {text!r}: expected HOST:PORT with a port up to 65535, such as 127.0.0.1:50051")
 
     try:
@@ -52,8 +52,9 @@ def parse_servers(servers: str | None) -> tuple[str, ...]:
     Raises:
         ConfigError: The list contains a malformed address.
     """
-    option = "LOSCAR_JOIN" if servers is None else "server"
+    option = "server"
     if servers is None:
+        option = "LOSCAR_JOIN"
         servers = find_default_server() or DEFAULT_SERVER
     if not isinstance(servers, str):
         raise ConfigError(f"{option} must be a string, got {type(servers).__name__}")
@@ -118,12 +119,12 @@ def local_host(host: str) -> str:
 
 def check_port_free(host: str, port: int) -> None:
     """Raise `PortInUseError` if the address cannot be bound. gRPC itself only logs the reason."""
-    candidates = []
-    errors = []
     try:
         candidates = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
     except OSError as error:
-        errors.append(error)
+        raise make_listen_error("", host, port, error) from None
+
+    errors = []
     for family, socket_type, protocol, _, address in candidates:
         try:
             with socket.socket(family, socket_type, protocol) as probe:
@@ -131,11 +132,12 @@ def check_port_free(host: str, port: int) -> None:
                 probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
                 probe.bind(address)
         except OSError as error:
+            if error.errno == errno.EADDRINUSE:
+                raise make_listen_error("", host, port, error) from None
             errors.append(error)
     # A host name may also resolve to addresses that this machine lacks, such as IPv6 ones, which is harmless.
-    in_use_errors = [error for error in errors if error.errno == errno.EADDRINUSE]
-    if in_use_errors or len(errors) >= max(1, len(candidates)):
-        raise make_listen_error("", host, port, (in_use_errors or errors)[0])
+    if len(errors) == len(candidates):
+        raise make_listen_error("", host, port, errors[0])
 
 
 def make_listen_error(option: str, host: str, port: int, error: OSError) -> PortInUseError:

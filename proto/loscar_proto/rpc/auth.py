@@ -73,14 +73,16 @@ def check_server_security(host: str, security: ServerSecurity) -> str | None:
     if security.token is None:
         missing_options.append("--token-file")
     missing = " and ".join(missing_options)
-    if missing and not security.insecure:
+    if not missing:
+        return None
+    if not security.insecure:
         raise ConfigError(f"{host} can be reached from outside: give {missing}, or --insecure to allow this")
-    if security.token is not None and security.certificate is None:
+    if security.token is not None:
         return (
             "without TLS: clients need the token, but anyone who can read the traffic sees the token and the data; "
             "use a trusted network, or a proxy that terminates TLS"
         )
-    return f"without {missing}: anyone who can connect has full access" if missing else None
+    return f"without {missing}: anyone who can connect has full access"
 
 
 def check_client_security(target: str, security: ClientSecurity) -> None:

@@ -134,11 +134,12 @@ async def connect(
     if not isinstance(target, JoinUrl):
         options = _client_options(target, has_heartbeats=has_heartbeats)
         return _open_channel(target, security, options), call_metadata(security)
-    try:
-        is_known = server is not None and compute_fingerprint(server[1]) == target.fingerprint
-        address, certificate = server if server and is_known else await find_server(target)
-    except (ConnectError, JoinUrlError) as error:
-        raise explain_unreachable(error, target) from None
+    if server is None or compute_fingerprint(server[1]) != target.fingerprint:
+        try:
+            server = await find_server(target)
+        except (ConnectError, JoinUrlError) as error:
+            raise explain_unreachable(error, target) from None
+    address, certificate = server
     credentials = grpc.ssl_channel_credentials(ssl.DER_cert_to_PEM_cert(certificate).encode())
     options = _client_options(address, has_heartbeats=has_heartbeats)
     options.append(("grpc.ssl_target_name_override", CERTIFICATE_HOSTNAME))

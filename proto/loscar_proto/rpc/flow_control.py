@@ -208,11 +208,12 @@ class ReceiptSchedule:
 
     def pop(self, now: float) -> Receipt | None:
         """Return the receipt for the bytes that the bandwidth limit has accepted by now, if there are enough."""
-        if not self._pending or now < self._pending[0].accepted_s:
-            return None
-        accepted_s, count = self._pending.popleft()
+        latest = None
         while self._pending and self._pending[0].accepted_s <= now:
-            accepted_s, count = self._pending.popleft()
+            latest = self._pending.popleft()
+        if latest is None:
+            return None
+        accepted_s, count = latest
         self._last_increase = count - self._confirmed_bytes
         self._confirmed_bytes = count
         return Receipt(count, int(accepted_s * 1e9))

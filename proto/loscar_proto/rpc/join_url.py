@@ -71,7 +71,7 @@ class JoinUrl(str):
         if parsed is None:
             error = ConfigError(f"the join URL is incomplete: copy it from {SCHEME} to its end, as it was printed")
             raise error.with_hint("`loscar invite` prints the join URL again on the server's machine")
-        return cls(parsed["addresses"], parsed["fingerprint"], parsed["token"], parsed["iroh"] or "")
+        return cls(**parsed.groupdict(default=""))
 
 
 def is_join_url(text: str) -> bool:
@@ -175,14 +175,18 @@ class JoinUrlIssuer:
         with open_atomic(self._directory / file_name, mode=0o600) as file:
             file.write(f"{url}\n".encode())
 
+    def _read_text(self, file_name: str) -> str:
+        """Return the content of a list of names, which is empty until its file has been created."""
+        file = self._directory / file_name
+        return file.read_text(encoding="ascii") if file.exists() else ""
+
     def _default_name(self) -> str:
         revoked = self.read_revoked_names()
         return next(str(number) for number in itertools.count(1) if str(number) not in revoked)
 
     def _read_issued(self) -> dict[str, bool]:
         """Return, for each issued name, whether it may stop the run."""
-        file = self._directory / self.ISSUED_FILE
-        lines = file.read_text(encoding="ascii").splitlines() if file.exists() else []
+        lines = self._read_text(self.ISSUED_FILE).splitlines()
         return {name: permission == "stop" for name, _, permission in (line.partition(" ") for line in lines)}
 
     def may_stop(self, name: str) -> bool:
@@ -190,8 +194,7 @@ class JoinUrlIssuer:
         return name.isdigit() or self._read_issued().get(name, False)
 
     def read_revoked_names(self) -> list[str]:
-        file = self._directory / self.REVOKED_FILE
-        return file.read_text(encoding="ascii").split() if file.exists() else []
+        return self._read_text(self.REVOKED_FILE).split()
 
     def revoke(self, name: str) -> None:
         """Revoke all join URLs with this name. A running server disconnects their workers within seconds.

@@ -246,10 +246,13 @@ class Outbox:
 
         A message that has begun is completed. Otherwise the server might never learn that a slow worker contributes.
         """
-        kept = deque(item for item in self._data if item.round is None or item.round > round_)
-        if len(kept) < len(self._data):
-            self.queued_bytes -= sum(len(payload) for tag, payload in self._data if tag is not None and tag <= round_)
-            self._data = kept
+        kept: deque[_QueuedMessage] = deque()
+        for message in self._data:
+            if message.round is None or message.round > round_:
+                kept.append(message)
+            else:
+                self.queued_bytes -= len(message.payload)
+        self._data = kept
 
     def close(self, error: LoscarError | None) -> None:
         """Stop accepting messages. Queued messages are dropped if `error` is given, and still sent otherwise.
