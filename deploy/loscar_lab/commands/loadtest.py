@@ -67,10 +67,9 @@ def run(args: Namespace) -> int:
         raise ConfigError("--rounds and --duration both set the length of a stage: give only one")
     if load_method(args.method).syncs_explicitly:
         raise ConfigError(f"--method {args.method} needs its own optimizer, which synthetic workers do not have")
-    options.read_run_config(Namespace(**{name: getattr(args, name) for name in SERVER_OPTIONS}))
-    settings = {
-        name: text for name, text in options.explicit_options(RunConfig, args).items() if name in SERVER_OPTIONS
-    }
+    server_args = Namespace(**{name: getattr(args, name) for name in SERVER_OPTIONS})
+    options.read_run_config(server_args)
+    settings = options.explicit_options(RunConfig, server_args)
     servers = () if args.server is None else parse_servers(args.server)
     if servers and (settings or args.no_split_work or plan.shards > 1):
         flag = options.to_flag(min(settings, default="no_split_work" if args.no_split_work else "shards"))

@@ -40,7 +40,15 @@ from loscar_core.system.kernel_loader import start_loading_kernels
 from loscar_core.system.processes import ProcessUsage, list_process_tree, read_usage
 from loscar_core.units import format_duration
 from loscar_lab.loadtest.options import LoadTestOptions
-from loscar_lab.loadtest.stage import AbandonedStage, Counters, Stage, explain_starvation, measure_stage
+from loscar_lab.loadtest.stage import (
+    AbandonedStage,
+    Counters,
+    Stage,
+    count_stalled_workers,
+    count_timed_rounds,
+    explain_starvation,
+    measure_stage,
+)
 from loscar_lab.loadtest.synthetic_worker import SCRIPT_NAME, SyntheticWorker
 from loscar_proto.rpc.address import format_address, parse_address
 from loscar_proto.rpc.admin_client import AdminClient
@@ -276,7 +284,7 @@ class LoadTest:
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     async def _measure(self, count: int) -> Stage:
-        await self._wait_for(lambda: sum(not worker.samples for worker in self.workers))
+        await self._wait_for(lambda: count_stalled_workers(self.workers))
         if self._options.warm_up_s:
             self._activity = "warming up"
             await self._warm_up()
@@ -285,8 +293,8 @@ class LoadTest:
         min_rounds = self._options.rounds or MIN_MEASURED_ROUNDS
         min_s = 0.0 if self._options.rounds else self._options.duration_s
         await self._sample_rounds(lambda num_rounds, elapsed_s: num_rounds >= min_rounds and elapsed_s >= min_s)
-        await self._wait_for(lambda: sum(not worker.samples for worker in self.workers))
-        if not any(worker.samples for worker in self.workers):
+        await self._wait_for(lambda: count_stalled_workers(self.workers))
+        if count_timed_rounds(self.workers) == 0:
             raise LimitMissedError(f"no round was completed within {STALL_TIMEOUT_S:g} s")
         end = await self._read_counters()
         return measure_stage(
@@ -304,13 +312,16 @@ class LoadTest:
                 if worker.latest_round_s is not None:
                     rounds_s.setdefault(self._options.link_name(worker.index), []).append(worker.latest_round_s)
             medians_s = {link: statistics.median(times_s) for link, times_s in rounds_s.items()}
-            for chart, values in ("rounds", medians_s), ("workers", {"workers": num_workers}):
-                for name, value in values.items():
-                    self.history.setdefault(chart, {}).setdefault(name, []).append((elapsed_s, value))
+            for link, median_s in medians_s.items():
+                self._add_point("rounds", link, (elapsed_s, median_s))
+            self._add_point("workers", "workers", (elapsed_s, num_workers))
 
             stage = f"stage {len(self.stages) + 1} of {len(self._options.stages)}"
             latest = " / ".join(map(format_duration, medians_s.values())) or "none yet"
             self._on_progress(f"{stage}: {self._activity} with {num_workers} workers; latest round: {latest}")
+
+    def _add_point(self, chart: str, curve: str, point: tuple[float, float]) -> None:
+        self.history.setdefault(chart, {}).setdefault(curve, []).append(point)
 
     async def _warm_up(self) -> None:
         """Wait until the server has stopped changing the size of its rounds and its choice of stragglers."""
@@ -341,18 +352,14 @@ class LoadTest:
             worker.samples.clear()
         started_s = time.monotonic()
         while await self._wait_for_round():
-            if is_enough(self._num_sampled_rounds, time.monotonic() - started_s):
+            if is_enough(count_timed_rounds(self.workers), time.monotonic() - started_s):
                 return
-
-    @property
-    def _num_sampled_rounds(self) -> int:
-        return max(len(worker.samples) for worker in self.workers)
 
     async def _wait_for_round(self) -> bool:
         """Wait until the fastest worker has completed another round. Return False if the rounds have stalled."""
-        wanted = self._num_sampled_rounds + 1
-        await self._wait_for(lambda: wanted - self._num_sampled_rounds)
-        return self._num_sampled_rounds >= wanted
+        wanted = count_timed_rounds(self.workers) + 1
+        await self._wait_for(lambda: wanted - count_timed_rounds(self.workers))
+        return count_timed_rounds(self.workers) >= wanted
 
     async def _wait_for(self, count_remaining: Callable[[], int]) -> None:
         """Wait until a count has fallen to 0, or has stood still for `STALL_TIMEOUT_S`. Raise any worker's error."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
 from statistics import fmean
@@ -153,14 +153,20 @@ def measure_stage(
     active = [worker for worker in workers if worker.samples]
     samples = [sample for worker in active for sample in worker.samples]
     idle_fractions = np.minimum(1.0, np.subtract(end.idle_s, start.idle_s) / seconds)
+    positions_by_link = defaultdict(list)
+    for position, worker in enumerate(workers):
+        positions_by_link[options.link_name(worker.index)].append(position)
     by_link = {}
-    for name in dict.fromkeys(options.link_name(worker.index) for worker in workers):
-        positions = [i for i, worker in enumerate(workers) if options.link_name(worker.index) == name]
+    for name, positions in positions_by_link.items():
+        link_workers = [workers[i] for i in positions]
         # The streams of a worker are adjacent, and only that to the first shard gets micro-batches.
         first_shards = positions[:: len(servers)]
-        round_s = _find_percentiles([workers[i] for i in positions])
-        timed_rounds = max(len(workers[i].samples) for i in positions)
-        by_link[name] = LinkResult(len(first_shards), timed_rounds, round_s, float(idle_fractions[first_shards].mean()))
+        by_link[name] = LinkResult(
+            workers=len(first_shards),
+            timed_rounds=count_timed_rounds(link_workers),
+            round_s=_find_percentiles(link_workers),
+            idle_fraction=float(idle_fractions[first_shards].mean()),
+        )
 
     # A process that waits for a core, as under a container's CPU limit, delays a round as much as one that computes.
     period_s = seconds * len(active) / len(samples)
@@ -193,7 +199,7 @@ def measure_stage(
         stragglers=len({worker.index for worker in active if worker.samples[-1].plan.kind.is_async}),
         rounds=min(after.round - before.round for before, after in servers),
         seconds=seconds,
-        timed_rounds=max(link.timed_rounds for link in by_link.values()),
+        timed_rounds=count_timed_rounds(workers),
         round_s=_find_percentiles(workers),
         coordinates=round(len(servers) * fmean(sample.plan.count for sample in samples)),
         wire_dtypes=dict(Counter(sample.plan.wire_dtype.value for sample in samples).most_common()),
@@ -206,7 +212,7 @@ def measure_stage(
         server_memory_bytes=max(status.memory_bytes for status in end.servers),
         generator_cpu=generator_cpu,
         idle_fraction=float(idle_fractions[:: len(servers)].mean()),
-        errors={**errors, "stalled_workers": len({worker.index for worker in workers if not worker.samples})},
+        errors={**errors, "stalled_workers": count_stalled_workers(workers)},
         busy_s=busy_s,
         bottleneck="unknown" if invalid_reason else max(busy_s, key=busy_s.__getitem__),
         links=by_link,
@@ -214,10 +220,20 @@ def measure_stage(
     )
 
 
+def count_timed_rounds(workers: Sequence[SyntheticWorker]) -> int:
+    """Return the number of rounds that the fastest worker has completed since the samples were cleared."""
+    return max(len(worker.samples) for worker in workers)
+
+
+def count_stalled_workers(workers: Sequence[SyntheticWorker]) -> int:
+    """Return the number of workers that have completed no round with some server since the samples were cleared."""
+    return len({worker.index for worker in workers if not worker.samples})
+
+
 def _find_percentiles(workers: Sequence[SyntheticWorker]) -> dict[str, float]:
     """Return the `PERCENTILES` of the workers' round times in seconds, or nothing if they completed no round."""
     # Every worker gets the same weight. Otherwise stragglers, which complete few rounds, would hardly count.
-    max_samples = max(len(worker.samples) for worker in workers)
+    max_samples = count_timed_rounds(workers)
     times = [np.resize([sample.seconds for sample in each.samples], max_samples) for each in workers if each.samples]
     return {f"p{percentile}": float(np.percentile(times, percentile)) for percentile in PERCENTILES if times}
 
