@@ -55,15 +55,10 @@ workers and finds almost no cycles. With Python's default of 700, collections ta
 
 
 class Simulation:
-    """Simulates the server and all workers of one run.
+    """Simulates the server and all workers of one run."""
 
-    Args:
-        recorder: Writes rounds, evaluations and the server's status to a run directory. None writes nothing.
-    """
-
-    def __init__(self, plan: SimulationPlan, recorder: Recorder | None = None) -> None:
+    def __init__(self, plan: SimulationPlan) -> None:
         self._plan = plan
-        self._recorder = recorder
         self._result = SimulationResult()
         self._events = EventQueue()
         self._server = ServerStateMachine(plan.config, plan.server_limits, RUN_ID, 0.0)
@@ -73,7 +68,7 @@ class Simulation:
         self._evaluator = Evaluator(plan.task, plan.config.seed)
         self._partitions = split_indices(plan.task.labels(), plan.partition, plan.workers, plan.config.seed)
         self._method = load_method(plan.config.method)
-        self._workers = [self._make_worker(index) for index in range(plan.workers)]
+        self._workers = [self._make_worker(index, 0, *self._make_link(index)) for index in range(plan.workers)]
 
     def run(self) -> SimulationResult:
         """Simulate until the server and every live worker have finished.
@@ -81,22 +76,13 @@ class Simulation:
         Raises:
             ConfigError: If the run exceeds `plan.max_virtual_s`, or stalls because no event is left.
         """
-        for worker in self._workers:
-            self._start_worker(worker)
-        if self._plan.churn.fraction:
-            rng = random.Random(self._plan.config.seed)
-            self._events.call_later(self._plan.churn.interval_s, partial(self._kill_workers, rng))
-        if self._recorder is not None:
-            self._events.call_at(0.0, partial(self._record_status, self._recorder))
-        self._network.schedule_tick()
+        self._start()
         with _infrequent_gc():
             while self._server.phase is not ServerPhase.FINISHED:
                 self._run_next_event()
             for worker in self._workers:  # Dead workers are no longer replaced, so the list does not change.
                 while worker.is_running:
                     self._run_next_event()
-        if self._recorder is not None:
-            self._recorder.run_dir.append_metrics(self._build_status())
         return self._complete_result()
 
     def _run_next_event(self) -> None:
@@ -109,10 +95,29 @@ class Simulation:
 
     # --- Setup ----------------------------------------------------------------------------------------------
 
-    def _make_worker(self, index: int, predecessor: SimulatedWorker | None = None) -> SimulatedWorker:
-        """Create worker number `index`. It inherits the link and byte counts of a crashed `predecessor`."""
+    def _start(self) -> None:
+        """Schedule the first events."""
+        for worker in self._workers:
+            self._start_worker(worker)
+        if self._plan.churn.fraction:
+            rng = random.Random(self._plan.config.seed)
+            self._events.call_later(self._plan.churn.interval_s, partial(self._kill_workers, rng))
+        self._network.schedule_tick()
+
+    def _make_link(self, index: int) -> tuple[OrderedChannel, OrderedChannel]:
+        """Create the uplink and the downlink of worker number `index`."""
+        link = self._plan.links[index]
+        # Each link has its own generator, so that its jitter does not depend on the other workers' traffic.
+        rng = random.Random(f"{self._plan.config.seed} {index}")
+        outages = [(start_s, start_s + duration_s) for start_s, duration_s in link.outages]
+        uplink = OrderedChannel(OneWayLinkModel(link.up, outages, rng, link.rtt_s))
+        downlink = OrderedChannel(OneWayLinkModel(link.down, outages, rng, link.rtt_s))
+        return uplink, downlink
+
+    def _make_worker(
+        self, index: int, incarnation: int, uplink: OrderedChannel, downlink: OrderedChannel
+    ) -> SimulatedWorker:
         plan = self._plan
-        incarnation = 0 if predecessor is None else predecessor.incarnation + 1
         model = plan.task.make_model(plan.config.seed)
         if plan.devices is not None:
             model = model.to(choose_device(plan.devices[index]))
@@ -144,16 +149,6 @@ class Simulation:
         else:
             loop = SimulatedLoop(session, [trainer.optimizer], plan.config.steps)
         model.train()
-        if predecessor is None:
-            link = plan.links[index]
-            # Each link has its own generator, so that its jitter does not depend on the other workers' traffic.
-            rng = random.Random(f"{plan.config.seed} {index}")
-            outages = [(start_s, start_s + duration_s) for start_s, duration_s in link.outages]
-            uplink = OrderedChannel(OneWayLinkModel(link.up, outages, rng, link.rtt_s))
-            downlink = OrderedChannel(OneWayLinkModel(link.down, outages, rng, link.rtt_s))
-        else:
-            uplink = OrderedChannel(predecessor.uplink.model, predecessor.uplink.bytes_sent)
-            downlink = OrderedChannel(predecessor.downlink.model, predecessor.downlink.bytes_sent)
         return SimulatedWorker(
             index, incarnation, plan.step_s[index], uplink, downlink, session, trainer, Processor(self._events), loop
         )
@@ -279,7 +274,10 @@ class Simulation:
 
     def _replace_worker(self, dead: SimulatedWorker) -> None:
         if self._server.phase is not ServerPhase.FINISHED:
-            self._workers[dead.index] = self._make_worker(dead.index, dead)
+            # The new worker inherits the link and its byte counts.
+            uplink = OrderedChannel(dead.uplink.model, dead.uplink.bytes_sent)
+            downlink = OrderedChannel(dead.downlink.model, dead.downlink.bytes_sent)
+            self._workers[dead.index] = self._make_worker(dead.index, dead.incarnation + 1, uplink, downlink)
             self._start_worker(self._workers[dead.index])
 
     # --- Results --------------------------------------------------------------------------------------------
@@ -287,8 +285,6 @@ class Simulation:
     def _record_round(self, index: int, record: RoundRecord) -> None:
         if record.distance is not None:
             self._result.distances.append((record.round, record.distance))
-        if self._recorder is not None:
-            self._recorder.record_round(f"w{index}", record)
         kind = RoundKind[record.kind.upper()]
         # A final round makes the local models equal, and a straggler's rounds are numbered separately.
         if kind.ends_training or kind.is_async:
@@ -298,11 +294,8 @@ class Simulation:
         if self._plan.eval_every and record.round % self._plan.eval_every == 0:
             self._collect_model(index, record.round)
 
-    def _record_status(self, recorder: Recorder) -> None:
-        if self._server.phase is not ServerPhase.FINISHED:
-            if self._server.handler.elapsed_s(self._events.now) >= 0:
-                recorder.run_dir.append_metrics(self._build_status())
-            self._events.call_later(recorder.status_interval_s, partial(self._record_status, recorder))
+    def _record_evaluation(self, evaluation: SimulatedEvaluation) -> None:
+        self._result.evaluations.append(evaluation)
 
     def _build_status(self) -> RunStatus:
         bytes_in = sum(worker.uplink.bytes_sent for worker in self._workers)
@@ -322,10 +315,7 @@ class Simulation:
         # The last expected model has arrived, so the evaluation is complete.
         elapsed_s = self._server.handler.elapsed_s(self._events.now)
         steps = [worker.session.stats.steps for worker in self._workers]
-        evaluation = SimulatedEvaluation(round_, elapsed_s, steps, metrics.loss, metrics.accuracy)
-        self._result.evaluations.append(evaluation)
-        if self._recorder is not None:
-            self._recorder.record_evaluation(evaluation)
+        self._record_evaluation(SimulatedEvaluation(round_, elapsed_s, steps, metrics.loss, metrics.accuracy))
 
         target = self._plan.target_loss
         if target is not None and metrics.loss <= target and self._result.seconds_to_target is None:
@@ -347,10 +337,41 @@ class Simulation:
         return result
 
 
+class RecordedSimulation(Simulation):
+    """A simulation that also writes its rounds, its evaluations and the server's status to a run directory."""
+
+    def __init__(self, plan: SimulationPlan, recorder: Recorder) -> None:
+        super().__init__(plan)
+        self._recorder = recorder
+
+    def run(self) -> SimulationResult:
+        result = super().run()
+        self._recorder.run_dir.append_metrics(result.status)
+        return result
+
+    def _start(self) -> None:
+        super()._start()
+        self._events.call_at(0.0, self._record_status)
+
+    def _record_round(self, index: int, record: RoundRecord) -> None:
+        self._recorder.record_round(f"w{index}", record)
+        super()._record_round(index, record)
+
+    def _record_evaluation(self, evaluation: SimulatedEvaluation) -> None:
+        super()._record_evaluation(evaluation)
+        self._recorder.record_evaluation(evaluation)
+
+    def _record_status(self) -> None:
+        if self._server.phase is not ServerPhase.FINISHED:
+            if self._server.handler.elapsed_s(self._events.now) >= 0:
+                self._recorder.run_dir.append_metrics(self._build_status())
+            self._events.call_later(self._recorder.status_interval_s, self._record_status)
+
+
 @contextmanager
 def _infrequent_gc() -> Iterator[None]:
     previous = gc.get_threshold()
-    gc.set_threshold(max(GC_THRESHOLD, previous[0]) if previous[0] else 0, *previous[1:])
+    gc.set_threshold(GC_THRESHOLD, *previous[1:])
     try:
         yield
     finally:
@@ -369,7 +390,7 @@ def execute(plan: SimulationPlan, args: Namespace) -> dict[str, Any]:
     run_dir.write_options(args)
     recorder = Recorder(run_dir, plan.workers)
     try:
-        result = Simulation(plan, recorder).run()
+        result = RecordedSimulation(plan, recorder).run()
     finally:
         recorder.flush()
     summary = summarize(plan, result)
