@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from itertools import pairwise
 from pathlib import Path
 from statistics import fmean, stdev
@@ -44,18 +44,19 @@ class RunResult:
 
     @classmethod
     def from_summary(cls, method: str, directory: Path, summary: dict[str, Any]) -> RunResult:
-        """Combine a run's summary with the evaluations in its directory."""
-        seconds = summary["wall_seconds"] if "wall_seconds" in summary else summary["virtual_seconds"]
-        return cls(
+        """Combine a simulation's summary with the evaluations in its directory."""
+        result = cls(
             summary["seed"],
             str(directory),
             summary["loss"],
             summary["accuracy"],
             idle_fraction=max(filter(None, summary["idle_fraction"]), default=0.0),
-            bytes_up=None if method == BASELINE else sum(summary["bytes_up"]),
-            curve=[*read_loss_curve(directory), LossPoint(seconds, summary["loss"])],
-            selection=None if method == BASELINE else summary["selection"],
-            merge=None if method == BASELINE else summary["merge"],
+            curve=[*read_loss_curve(directory), LossPoint(summary["virtual_seconds"], summary["loss"])],
+        )
+        if method == BASELINE:
+            return result
+        return replace(
+            result, bytes_up=sum(summary["bytes_up"]), selection=summary["selection"], merge=summary["merge"]
         )
 
     def seconds_to(self, loss: float) -> float | None:
@@ -190,11 +191,9 @@ def draw_comparison(trials: Sequence[Trial], level: float, title: str, path: Pat
                 label += f" ({trial.runs[0].selection}, {trial.runs[0].merge})"
 
             # The seeds are evaluated at different times. A run that has ended keeps its final loss.
-            times = sorted({point.elapsed_s for run in trial.runs for point in run.curve})
-            losses = [
-                np.interp(times, [point.elapsed_s for point in run.curve], [point.loss for point in run.curve])
-                for run in trial.runs
-            ]
+            curves = [np.transpose(run.curve) for run in trial.runs]  # The rows are the times and the losses.
+            times = np.unique(np.hstack(curves)[0])
+            losses = [np.interp(times, *curve) for curve in curves]
             [line] = axes.plot(times, np.mean(losses, 0), "k--" if trial.method == BASELINE else "-", label=label)
             axes.fill_between(times, np.min(losses, 0), np.max(losses, 0), facecolor=line.get_color(), alpha=0.12)
 

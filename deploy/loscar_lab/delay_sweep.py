@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Any
+
+import numpy as np
 
 from loscar_core.units import format_duration
 from loscar_lab.comparison import Trial
@@ -31,12 +32,9 @@ def draw_sweep(sweep: Sweep, level: float, title: str, path: Path) -> None:
     """Save a chart of the mean times to the loss `level`, with the range of the seeds as a band."""
     with open_chart(path, title) as axes:
         for index, (method, trials) in enumerate(sweep.items()):
-            # A delay at which any seed misses the loss leaves a gap.
-            seeds = [
-                [math.nan] if trial.seconds_to(level) is None else [run.seconds_to(level) or 0.0 for run in trial.runs]
-                for trial in trials.values()
-            ]
-            means = [sum(times) / len(times) for times in seeds]
+            # A seed that misses the loss has the time NaN, so its delay leaves a gap.
+            seeds = [np.array([run.seconds_to(level) for run in trial.runs], float) for trial in trials.values()]
+            means, fastest, slowest = np.transpose([(times.mean(), times.min(), times.max()) for times in seeds])
             axes.plot(list(trials), means, marker="os^Dv"[index % 5], label=LABELS.get(method, method))
-            axes.fill_between(list(trials), list(map(min, seeds)), list(map(max, seeds)), alpha=0.15)
+            axes.fill_between(list(trials), fastest, slowest, alpha=0.15)
         axes.set(xlabel="round-trip time (s)", ylabel=f"time to a test loss of {level:g} (s)", ylim=(0, None))

@@ -38,6 +38,11 @@ class EmulatedMachines:
         return replace(task, slowdown=self.slowdown[index], device=self.devices[index], batch_size=batch_size)
 
 
+def has_run_length(args: Namespace) -> bool:
+    """Return whether an option says when the run ends."""
+    return any(getattr(args, limit, None) is not None for limit in ("rounds", "duration", "max_steps", "steps"))
+
+
 def read_machines(args: Namespace) -> EmulatedMachines:
     """Parse `--batch-size` and the options declared by `options.add_emulated_worker_options`.
 
@@ -46,13 +51,16 @@ def read_machines(args: Namespace) -> EmulatedMachines:
     Raises:
         ConfigError: If a value is invalid, or a list does not match the number of workers.
     """
-    if all(getattr(args, limit, None) is None for limit in ("rounds", "duration", "max_steps", "steps")):
+    if not has_run_length(args):
         args.duration = "30s"
 
     # Each of these options has either one value for all workers, or one value for each.
     count = parse_int("--workers", args.workers, 1)
     args.slowdown = args.slowdown or ("1,1,1,2" if count == 4 else "1")
-    sizes = None if args.batch_size is None else split_per_worker("--batch-size", args.batch_size, count)
+    batch_sizes = None
+    if args.batch_size is not None:
+        texts = split_per_worker("--batch-size", args.batch_size, count)
+        batch_sizes = tuple(parse_int("--batch-size", text, 1) for text in texts)
     step_counts = {
         name: [parse_int(to_flag(name), item) for item in split_per_worker(to_flag(name), text, count)]
         for name in ("local_steps", "overlap_steps")
@@ -67,7 +75,7 @@ def read_machines(args: Namespace) -> EmulatedMachines:
         parse_links(args.link, count),
         slowdown,
         tuple(split_per_worker("--device", args.device, count)),
-        None if sizes is None else tuple(parse_int("--batch-size", text, 1) for text in sizes),
+        batch_sizes,
         tuple({name: counts[index] for name, counts in step_counts.items()} for index in range(count)),
         Namespace(**vars(args) | {name: str(max(counts)) for name, counts in step_counts.items()}),
     )

@@ -21,7 +21,7 @@ from loscar_cli import options
 from loscar_cli.extras import require_torch
 from loscar_cli.run_dir.writer import RUNS_DIR
 from loscar_cli.strict_json import print_json
-from loscar_core.errors import ConfigError, DivergedError, InterruptedRunError
+from loscar_core.errors import ConfigError, DivergedError
 from loscar_core.methods.loscar_sgd import MergeKind
 from loscar_core.options import iter_options
 from loscar_core.protocol.config import RunConfig
@@ -31,7 +31,7 @@ from loscar_core.units import read_duration
 from loscar_lab.commands.simulate import simulation_plan
 from loscar_lab.comparison import BASELINE, RunResult, Trial, draw_comparison, format_comparison, make_row
 from loscar_lab.delay_sweep import draw_sweep, tabulate_sweep
-from loscar_lab.emulated_machines import read_machines
+from loscar_lab.emulated_machines import has_run_length, read_machines
 from loscar_lab.lr_search import GRID_FACTOR, LrSearch, initial_grid
 from loscar_lab.output import can_draw_charts, format_table
 
@@ -98,7 +98,7 @@ def run(args: Namespace) -> int:
         for name, default in SWEEP_DEFAULTS.items():
             if isinstance(getattr(args, name), options.DefaultOptionValue | None):
                 setattr(args, name, default)
-    if args.rounds is None and args.duration is None and args.max_steps is None:
+    if not has_run_length(args):
         args.duration = DEFAULT_DURATION if args.delays is None else MAX_SWEEP_DURATION
     output = args.output or RUNS_DIR / time.strftime("%Y%m%d-%H%M%S-compare")
     if (output / "comparison.json").exists():
@@ -116,13 +116,15 @@ def run(args: Namespace) -> int:
     comparison = _compare(
         plans, grid, output, seeds=seeds, target=options.read_target_loss(args), may_extend=args.lr is None
     )
-    _report(comparison, seeds, args, output)
-    _raise_if_diverged(comparison.best)
+    rows = _make_rows(comparison)
+    _report(comparison, rows, seeds, args, output)
+    _raise_if_diverged(rows)
     return 0
 
 
-def _raise_if_diverged(best: list[Trial]) -> None:
-    if diverged := dict.fromkeys(trial.method for trial in best if trial.has_diverged):
+def _raise_if_diverged(rows: list[dict[str, Any]]) -> None:
+    """Raise DivergedError if a method has diverged even at its best rate. `rows` are the runs of comparison.json."""
+    if diverged := dict.fromkeys(row["method"] for row in rows if row["diverged"]):
         raise DivergedError(f"training has diverged with {', '.join(diverged)}").with_hint("give lower rates with --lr")
 
 
@@ -271,7 +273,7 @@ def _sweep_delays(args: Namespace, plans: dict[str, Namespace], grid: list[float
     else:
         print(format_table(tabulate_sweep(runs)))
         print(f"\nMean time to a test loss of {level:g}. Results: {output}")
-    _raise_if_diverged([trial for trials in sweep.values() for trial in trials.values()])
+    _raise_if_diverged(runs)
     return 0
 
 
@@ -329,19 +331,14 @@ def _execute(plan: Namespace) -> dict[str, Any]:
     # The run's config.toml must have only the options of `loscar simulate`.
     values = {name: value for name, value in vars(plan).items() if name != "seeds"}
     args = Namespace(**values, churn="0", keep_models=False)
-    summary = execute(simulation_plan(args), args)
-    if summary["stopped"] == "interrupted":
-        raise InterruptedRunError(f"interrupted during the run {plan.output}")
-    return summary
+    return execute(simulation_plan(args), args)
 
 
 # --- Results ---
 
 
-def _report(comparison: _Comparison, seeds: range, args: Namespace, output: Path) -> None:
-    """Write the JSON file, the chart and the reports of the best runs, and print the results."""
-    from loscar_cli.run_dir.report import write_report
-
+def _make_rows(comparison: _Comparison) -> list[dict[str, Any]]:
+    """Return each method's entry in comparison.json, with all the rates that it has tried."""
     rows = []
     for trial in comparison.best:
         search = comparison.searches[trial.method]
@@ -349,12 +346,19 @@ def _report(comparison: _Comparison, seeds: range, args: Namespace, output: Path
         row["lr_at_edge"] = search.is_at_edge(trial.lr)
         row["grid"] = [search.trials[lr].summarize(comparison.level) for lr in sorted(search.trials)]
         rows.append(row)
+    return rows
+
+
+def _report(comparison: _Comparison, rows: list[dict[str, Any]], seeds: range, args: Namespace, output: Path) -> None:
+    """Write the JSON file, the chart and the reports of the best runs, and print the results."""
+    from loscar_cli.run_dir.report import write_report
+
+    for trial in comparison.best:
         for finished in (run for run in trial.runs if run.curve):
             write_report(Path(finished.directory))
     result = {"compared_loss": comparison.level, "runs": rows}
     write_json(output / "comparison.json", result)
-    has_chart = can_draw_charts()
-    if has_chart:
+    if can_draw_charts():
         title = f"{args.task}, {args.workers} simulated workers, link: {args.link}\n"
         title += f"mean and range of {len(seeds)} seeds" if len(seeds) > 1 else f"seed {seeds[0]}"
         draw_comparison(comparison.best, comparison.level, title, output / "comparison.png")
@@ -368,4 +372,4 @@ def _report(comparison: _Comparison, seeds: range, args: Namespace, output: Path
         print("All methods share one learning rate, which may favor some. Omit --lr to tune it for each.")
     if at_edge := [row["method"] for row in rows if row["lr_at_edge"]]:
         print(f"The best rate is at the edge of the grid for {', '.join(at_edge)}. Try further rates with --lr.")
-    print("Chart and reports:" if has_chart else "Reports:", output)
+    print(f"Results: {output}")

@@ -19,7 +19,6 @@ from loscar_core.methods import parse_method
 from loscar_lab.commands.compare import fastest_machine_options
 from loscar_lab.comparison import RunResult, Trial, format_comparison, make_row
 from loscar_lab.lr_search import MAX_GRID_SIZE, LrSearch, initial_grid
-from loscar_lab.simulator import simulator
 from loscar_lab.tasks import load_task
 from loscar_lab.tasks.partition import BatchIterator, partition
 from loscar_lab.trainer import Trainer
@@ -228,14 +227,6 @@ def test_baseline_is_plain_training_whatever_the_fleet_uses(tmp_path: Path, caps
     saved = load_file(tmp_path / "alone" / ONLY_RUN / "model.safetensors")
     for name, parameter in model.named_parameters():
         np.testing.assert_allclose(saved[name], parameter.detach().numpy(), atol=1e-5)
-
-
-def test_interrupted_run_ends_the_comparison(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(simulator, "execute", lambda *_: {"stopped": "interrupted"})
-    assert main(["compare", *TINY, "--output", str(tmp_path)]) == 130
-    assert f"interrupted during the run {tmp_path / 'loscar' / ONLY_RUN}" in capsys.readouterr().err
 
 
 @pytest.mark.extended
