@@ -45,7 +45,7 @@ def load_model(path: Path, module: nn.Module) -> None:
     module.load_state_dict({n: torch.from_numpy(v) for n, v in tensors.items()}, strict=False)
 
 
-def evaluate_model(path: Path, task_spec: str, data_dir: Path | None) -> dict[str, float | None]:
+def evaluate_model(path: Path, task_spec: str, data_dir: Path | str | None) -> dict[str, float | None]:
     """Return the "loss" and "accuracy" of a saved model on the test data of the task named by `task_spec`."""
     from loscar_lab.tasks import load_task
 

@@ -122,11 +122,11 @@ class WorkerRecorder:
 
     def on_round(self, record: loscar.RoundRecord) -> None:
         """Keep a round for `write_rounds`. The first may be merged before the worker's name is known."""
-        if self._run_dir is not None:
-            self._unwritten.append(record)
+        self._unwritten.append(record)
 
     def write_rounds(self, session: loscar.Session) -> None:
-        if self._run_dir is None or not self._unwritten:
+        records, self._unwritten = self._unwritten, []
+        if self._run_dir is None or not records:
             return
         path = self._run_dir.worker_rounds(session.name)
         if self._round_writes is None:
@@ -134,9 +134,8 @@ class WorkerRecorder:
             with self._round_writes:
                 path.write_bytes(b"")  # Discard the records of an earlier process.
         with self._round_writes:
-            for record in self._unwritten:
+            for record in records:
                 append_to_series(path, json.dumps(asdict(record)) + "\n", "merged_s")
-        self._unwritten.clear()
 
     def write_result(self, session: loscar.Session) -> None:
         if self._run_dir is None:

@@ -21,7 +21,7 @@ from pathlib import Path
 
 from loscar_cli import options
 from loscar_cli.commands import silence_grpc_log
-from loscar_cli.extras import install_hint
+from loscar_cli.extras import install_hint, require_torch
 from loscar_cli.strict_json import print_json
 from loscar_core import PROTOCOL_VERSION
 from loscar_core.errors import ConfigError, LoscarError, ResourceError, VersionMismatchError
@@ -151,8 +151,7 @@ def check_server(target: str | None, security: ClientSecurity) -> str:
 
 
 def check_task(name: str, data_dir: Path | None) -> str:
-    if importlib.util.find_spec("torch") is None:
-        raise ConfigError("tasks need PyTorch").with_hint(install_hint("worker"))
+    require_torch()
     from loscar_lab.tasks import load_task
 
     loaded = load_task(name, data_dir)

@@ -33,25 +33,25 @@ def run(args: Namespace) -> int:
     if path.is_dir():
         saved_options = load_options(path)
         task = task or saved_options.get("task")
-        data_dir = data_dir or (Path(saved_options["data_dir"]) if "data_dir" in saved_options else None)
+        data_dir = data_dir or saved_options.get("data_dir")
         path = path / "model.safetensors"
     if task is None:
         raise ConfigError("--task is required to evaluate a model file outside a run directory")
     result: dict[str, Any] = dict(evaluate_model(path, task, data_dir))
+    text = format_test_result(result)
     if args.sharpness:
         result |= _measure_sharpness(args.model, task, data_dir)
+        value = result["inverse_mean_valley"]
+        valley = "not found: the loss never doubles" if value is None else f"{value:.4g} (lower is flatter)"
+        text += f"\ntraining loss {result['training_loss']:.4g}; Inverse Mean Valley {valley}"
     if args.json:
         print_json(result)
     else:
-        print(format_test_result(result))
-        if args.sharpness:
-            value = result["inverse_mean_valley"]
-            text = "not found: the loss never doubles" if value is None else f"{value:.4g} (lower is flatter)"
-            print(f"training loss {result['training_loss']:.4g}; Inverse Mean Valley {text}")
+        print(text)
     return 0
 
 
-def _measure_sharpness(run_dir: Path, task_name: str, data_dir: Path | None) -> dict[str, Any]:
+def _measure_sharpness(run_dir: Path, task_name: str, data_dir: Path | str | None) -> dict[str, Any]:
     from loscar_lab.saved_model import load_model
     from loscar_lab.sharpness import measure_sharpness
     from loscar_lab.tasks import load_task

@@ -56,7 +56,8 @@ def run(args: Namespace) -> int:
         config = options.read_run_config(machines.server_args)
         limits = options.read_server_limits(args)
         task = options.read_dataclass_options(TaskOptions, args, *options.TASK_OPTIONS, "step_time")
-        check_trackers(args.report_to or ())
+        trackers = args.report_to or []
+        check_trackers(trackers)
         if args.download or args.task not in task_names():  # The workers report a built-in task's missing data.
             load_task(args.task, args.data_dir, args.download, lr=task["lr"])
 
@@ -69,7 +70,7 @@ def run(args: Namespace) -> int:
         **options.to_settings(limits),
         "listen": f"{HOST}:{port}",
         "dashboard": options.reject_empty("--dashboard", args.dashboard) or f"{HOST}:{find_free_port(HOST)}",
-        "report_to": args.report_to or [],
+        "report_to": trackers,
         "run_name": "demo",
         "output": str(run_dir.path),
         "linger": "1000h",  # The supervisor ends the server.

@@ -68,14 +68,12 @@ def simulation_plan(args: Namespace) -> SimulationPlan:
     import torch
 
     from loscar_lab.simulator.result import SimulationPlan, WorkerChurn
-    from loscar_lab.tasks import download_task, load_task
+    from loscar_lab.tasks import load_task
 
     torch.set_num_threads(1)
     batch_sizes = machines.batch_sizes
-    if args.download:
-        download_task(args.task, args.data_dir)
     batch_size = None if batch_sizes is None else batch_sizes[0]
-    task = load_task(args.task, args.data_dir, batch_size=batch_size, lr=task_options["lr"])
+    task = load_task(args.task, args.data_dir, args.download, batch_size=batch_size, lr=task_options["lr"])
     return SimulationPlan(
         task,
         config,
@@ -87,7 +85,7 @@ def simulation_plan(args: Namespace) -> SimulationPlan:
         churn=WorkerChurn(options.parse_float("--churn", args.churn)),
         batch_sizes=batch_sizes,
         schedules=machines.schedules,
-        devices=None if set(machines.devices) == {"cpu"} else machines.devices,
+        devices=machines.devices,
         eval_every=options.read_eval_every(args),
         keep_models=args.keep_models,
     )

@@ -150,7 +150,7 @@ class Task(ABC):
                 raise ConfigError(f"task {self.name}: the batch size must be at least 1, got {batch_size}")
             self.batch_size = batch_size
         if lr is not None:
-            if not (math.isfinite(lr) and lr > 0):
+            if not 0 < lr < math.inf:
                 raise ConfigError(f"task {self.name}: the learning rate must be positive and finite, got {lr}")
             self.lr = lr
 

@@ -41,11 +41,10 @@ def partition(
         ConfigError: If `spec` is invalid, `slot` is out of range, or there are fewer samples than partitions.
     """
     _parse_alpha(spec)  # Reject an invalid `spec` even if it is not used.
-    if slot < 0 or (num_partitions is not None and slot >= num_partitions):
-        suffix = "" if num_partitions is None else f" of {num_partitions} workers"
-        raise ConfigError(f"partition: there is no slot {slot}{suffix}; slots count from 0")
     if num_partitions is None:
         return np.arange(len(labels), dtype=np.int64)
+    if not 0 <= slot < num_partitions:
+        raise ConfigError(f"partition: there is no slot {slot} of {num_partitions} workers; slots count from 0")
     if len(labels) < num_partitions:
         raise ConfigError(f"partition: {len(labels)} samples cannot be shared by {num_partitions} workers")
     return split_indices(labels, spec, num_partitions, seed)[slot]
@@ -88,7 +87,7 @@ def _parse_alpha(spec: str) -> float | None:
         alpha = float(text) if kind == "dirichlet" else math.nan
     except ValueError:
         alpha = math.nan
-    if not (math.isfinite(alpha) and alpha > 0):
+    if not 0 < alpha < math.inf:
         raise ConfigError(f"partition must be iid, by-label or dirichlet:ALPHA (finite, above 0), got {spec!r}")
     return alpha
 

@@ -101,7 +101,6 @@ def test_without_a_partition_count_every_worker_has_all_samples() -> None:
         ("iid:3", 2, 0, 0, "'iid:3'"),
         ("iid", 2, 2, 0, "no slot 2 of 2 workers"),
         ("iid", 2, -1, 0, "no slot -1"),
-        ("iid", None, -1, 0, "no slot -1"),
         ("iid", 0, 0, 0, "no slot 0 of 0 workers"),
         ("iid", 11, 0, 0, "10 samples cannot be shared by 11 workers"),
     ],
