@@ -41,24 +41,25 @@ def run_server(supervisor: Supervisor, settings: CommandSettings, project: Proje
     args = settings.args
     host, port = parse_address(args.listen, "--listen")
     Path(tempfile.gettempdir(), "loscar-port").write_text(f"{local_host(host)} {port}\n")
+    command = module_command("loscar_cli", *settings.arguments)
+    if project is None:
+        return supervisor.run(command)
 
     # The first shard names the dashboard and the report.
-    is_announcer = project is not None and args.output is not None
+    is_announcer = args.output is not None
     if is_announcer:
         Thread(target=_announce_dashboard, args=[project, args.dashboard], daemon=True).start()
     is_unneeded = Event()
     if container.with_workers:
-        assert project is not None
         # The main worker prints the progress, the summary and the first shard's warnings, so the server need not.
         if is_announcer:
-            settings.arguments.append("--muted")
+            command.append("--muted")
         os.environ[FILE_ENV_VAR] = str(project.run_dir / "logs" / f"{os.environ.get('LOSCAR_NAME', 'server')}.log")
         _await_all_workers(settings)
         Thread(target=compose.stop_after_workers, args=[project, supervisor, is_unneeded], daemon=True).start()
 
     # The server prints its join URL, which is a secret, and logs everything else to standard error.
-    output = None if project is None else subprocess.DEVNULL
-    status = supervisor.run(module_command("loscar_cli", *settings.arguments), stdout=output)
+    status = supervisor.run(command, stdout=subprocess.DEVNULL)
     if is_announcer and status == 0:
         announce(f"Report: {args.output}/report.html")
     # Compose must not restart a server that has paused the run for lack of workers.

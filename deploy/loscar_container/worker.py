@@ -88,7 +88,7 @@ class WorkerContainer:
         if not self._settings.args.command:
             self._settings.set_defaults(task="digits")
         if self._placement is Placement.SEPARATE:
-            return self._join(project)  # It does not know the run's name, so each run gets a new model file.
+            return self._join(None)  # It does not know the run's name, so each run gets a new model file.
 
         # This worker shares the server's files, so it saves its model in the run's directory.
         args = self._settings.args
@@ -166,9 +166,10 @@ class WorkerContainer:
             _require_equal(script.name, hash_files(script.parent, [script]))
         return environment
 
-    def _join(self, project: Project | None) -> int:
+    def _join(self, shared_project: Project | None) -> int:
+        """Run `loscar join`. `shared_project` is the project if the server mounts it too, and otherwise None."""
         self._select_hardware()
-        self._connect(project)
+        self._connect(shared_project)
         command, *arguments = self._settings.arguments
         if self._container.compose and self._placement is Placement.COPY:  # It shares the main worker's terminal.
             arguments.insert(0, "--muted")
@@ -199,7 +200,7 @@ class WorkerContainer:
             raise ConfigError("PyTorch finds no GPU, but --device is cuda")
         self._settings.withhold("threads", "device")
 
-    def _connect(self, project: Project | None) -> None:
+    def _connect(self, shared_project: Project | None) -> None:
         """Add the project's credentials to the addresses in LOSCAR_JOIN, and route them through emulated links."""
         args = self._settings.args
         link = self._container.link or os.environ.get("LOSCAR_LINK")
@@ -210,16 +211,15 @@ class WorkerContainer:
             return
 
         # A worker that shares the server's files reads the certificate's fingerprint and the token from them.
-        shares_credentials = self._placement is not Placement.SEPARATE
-        if not (link or shares_credentials):
+        if not link and shared_project is None:
             return
 
         targets = []
         for server in parse_servers(None):
             url = server
-            if project is not None and shares_credentials:
-                wait_for_file(project.listening_marker)
-                url = parse_server(f"@{project.join_url_file}")
+            if shared_project is not None:
+                wait_for_file(shared_project.listening_marker)
+                url = parse_server(f"@{shared_project.join_url_file}")
             address = self._start_link(link, server.split(",")[0]) if link else server
             targets.append(f"{SCHEME}{address}/{url.fingerprint}.{url.token}" if isinstance(url, JoinUrl) else address)
         os.environ["LOSCAR_JOIN"] = ";".join(targets)
