@@ -62,6 +62,7 @@ from loscar_core.worker.effects import (
 )
 from loscar_core.worker.state_machine import WorkerStateMachine
 
+DEFAULT_CONFIG = RunConfig()
 EMPTY_SELECTION = PreparedSelection(0, ())
 EMPTY_ARRAY = np.empty(0, np.float32)
 EMPTY_VECTOR = EncodedVector.from_float32(EMPTY_ARRAY)
@@ -163,8 +164,7 @@ class Communicator:
     @property
     def method(self) -> Method:
         """The run's training method, or the default method while the run's configuration is unknown."""
-        config = self.status.config
-        return LoscarSgd() if config is None else load_run_method(config)
+        return load_run_method(self.status.config)
 
     @property
     def prefetch_requests(self) -> Mapping[RoundPlan, PreparedSelection]:
@@ -182,7 +182,7 @@ class Communicator:
     def is_in_lone_sweep(self) -> bool:
         """Whether the open round takes its values from a copy of the whole model."""
         status, size = self.status, self._flat_model.layout.num_parameters
-        if self._prefetcher is None or status.plan is None or status.config is None:
+        if self._prefetcher is None or status.plan is None:
             return False
         return is_lone_sweep_round(status.plan, status.config, size, self.memory_policy)
 
@@ -259,7 +259,7 @@ class Communicator:
         """Copy the engine's current state into `status`, and return it."""
         self._engine.align_steps(self._stats.steps)
         self.status = make_status(self._engine)
-        if self.status.config is not None and self.status.config.shard.index == 0:  # Each server has its own clock.
+        if self._engine.shard.index == 0:  # Each server has its own clock.
             self._stats.activity.observe_run_time(self.status.elapsed_s)
         return self.status
 
@@ -477,7 +477,7 @@ class Communicator:
     def _is_own_update(self, result: AggregateUpdate) -> bool:
         """Return whether a round has added exactly the contribution of this worker, which is alone in a split run."""
         status = self.status
-        is_alone = status.config is not None and status.config.split_work and not status.has_peers
+        is_alone = status.config.split_work and not status.has_peers
         if not is_alone or not self._has_delay_corrected_merge or result.sent is None:
             return False
         expected = self.array_pool.copy(result.replica)
@@ -576,7 +576,7 @@ def make_status(engine: WorkerStateMachine) -> EngineStatus:
         run_id=engine.run.run_id,
         slot=engine.membership.slot,
         welcome=engine.run.welcome,
-        config=engine.run.config,
+        config=engine.run.config or DEFAULT_CONFIG,
         position=engine.replica.position,
         last_round=engine.last_round,
         members=engine.replica.members,

@@ -195,7 +195,6 @@ class _Exchange:
     """Exchanges the mean gradients of one server's coordinates."""
 
     def __init__(self, communicator: Communicator, total_parameters: int) -> None:
-        assert communicator.status.config is not None
         start, stop = communicator.status.config.shard.coordinate_range(total_parameters)
         self._communicator = communicator
         self._size = stop - start

@@ -88,7 +88,6 @@ class LoopReporter:
     def report_validation_loss(self, loss: float) -> None:
         servers = self._servers
         run = servers.primary.communicator.status
-        assert run.config is not None
         step = servers.stats.work.position or max(0, to_run_steps(servers.stats.steps, run.step_offset))
         is_final = servers.finished and run.config.final_round is FinalRound.DENSE
         servers.stats.work.validation = Validation(loss, step, is_final)
@@ -120,7 +119,6 @@ class LoopReporter:
     def count_samples(self) -> None:
         """Update the number of samples per step, and warn once if the server needs it but it is unknown."""
         run = self._servers.primary.communicator.status
-        assert run.config is not None
         if run.config.split_work:  # The server assigns the work itself.
             return
         samples = self._samples.on_step() * self._world_size

@@ -166,7 +166,6 @@ class ModelSync:
             ConfigError: If the run's training method is unknown or forbids the overrides.
         """
         config = self.communicator.status.config
-        assert config is not None
         method = self.communicator.method
         for name, value in (("local_steps", overrides.local_steps), ("overlap_steps", overrides.overlap_steps)):
             if value is not None and value != method.fixed.get(name, value):
@@ -190,7 +189,6 @@ class ModelSync:
         """
         self.stop_stepping()
         config = self.communicator.status.config
-        assert config is not None
         self._drain = UnsentProgressTracker(
             self._flat_model.layout.num_parameters, leave_when_drained=leave_when_drained, splits_work=config.split_work
         )

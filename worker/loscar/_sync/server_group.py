@@ -94,7 +94,6 @@ class ServerGroup:
         communicator = self.primary.communicator
         engine_status = communicator.status
         config = engine_status.config
-        assert config is not None
         stats = self.stats
         traffic = [sync.communicator.status.traffic for sync in self.model_syncs]
         measured_rtts_s = [connection.rtt_s for connection in self.connections if connection.rtt_s is not None]
@@ -222,7 +221,7 @@ class ServerGroup:
             sync.record_step()
         communicator = self.primary.communicator
         status = communicator.status
-        max_steps = None if status.config is None else status.config.max_steps
+        max_steps = status.config.max_steps
         run_steps = to_run_steps(stats.steps, status.step_offset)
         has_reached_limit = max_steps is not None and run_steps >= max_steps
         if has_reached_limit and not self.stop_requested:
@@ -361,10 +360,8 @@ def make_shard_report(shard: Shard, stats: TrainingStats, status: EngineStatus) 
     return replace(report, done=False, batch_fingerprint=0)
 
 
-def check_shard_configs_match(primary: RunConfig | None, other: RunConfig | None) -> None:
+def check_shard_configs_match(primary: RunConfig, other: RunConfig) -> None:
     """Raise ConfigError if the servers of two shards differ in a setting that must be equal."""
-    assert primary is not None
-    assert other is not None
     for field in fields(RunConfig):
         expected = getattr(primary, field.name)
         actual = getattr(other, field.name)
@@ -378,7 +375,7 @@ def check_shard_configs_match(primary: RunConfig | None, other: RunConfig | None
 
 def _raise_if_joined_after_end(status: EngineStatus) -> None:
     """Raise RunFinishedError if the clock of an ended run has not advanced since the server accepted this worker."""
-    if status.config is not None and status.config.split_work and status.is_main_worker:
+    if status.config.split_work and status.is_main_worker:
         return  # Its earlier process may have failed before it could evaluate and save the final model.
     if status.welcome is not None and status.elapsed_s <= status.welcome.elapsed_s:
         raise RunFinishedError(

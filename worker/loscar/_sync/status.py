@@ -39,7 +39,7 @@ class EngineStatus(NamedTuple):
         run_id: Identifier of the run, 16 bytes. Empty until the worker knows which run it joins.
         slot: Index that the server assigned to the worker, or -1 before the first welcome message.
         welcome: Latest welcome message of the server, or None before the first.
-        config: Configuration of the run, or None while it is unknown.
+        config: Configuration of the run. Before the first welcome message, it has the default settings.
         position: Term and round of the last update in the worker's replica.
         last_round: Latest round of the run that the worker knows of. For a straggler, it can differ from `position`.
         members: Number of members of the last committed round.
@@ -55,7 +55,7 @@ class EngineStatus(NamedTuple):
     run_id: bytes
     slot: int
     welcome: Welcome | None
-    config: RunConfig | None
+    config: RunConfig
     position: Position
     last_round: int
     members: int
@@ -68,12 +68,12 @@ class EngineStatus(NamedTuple):
 
     @property
     def run_name(self) -> str:
-        return "" if self.config is None else self.config.name or self.run_id.hex()
+        return self.config.name or self.run_id.hex()
 
     @property
     def is_main_worker(self) -> bool:
         """Whether this is the main worker of a run that splits work. In other runs, every worker counts as one."""
-        return self.config is None or not self.config.split_work or self.config.main_worker == self.name
+        return not self.config.split_work or self.config.main_worker == self.name
 
     @property
     def has_peers(self) -> bool:
@@ -88,8 +88,6 @@ class EngineStatus(NamedTuple):
     def run_progress(self, elapsed_s: float, own_steps: int) -> float | None:
         """Return the completed fraction of the run at this run time and worker's step count; None without a set end."""
         config = self.config
-        if config is None:
-            return None
         # If a script's work is split, the server counts the script's steps, to which several workers contribute.
         steps = own_steps if config.split_work else to_run_steps(own_steps, self.step_offset)
         return config.progress(self.last_round, elapsed_s, max(steps, self.global_steps))

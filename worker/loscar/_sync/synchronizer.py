@@ -70,8 +70,7 @@ class Synchronizer:
         self._flat_model.frozen_check.on_step(is_last=True)
         self._deadline_s = math.inf if timeout_s is None else time.perf_counter() + timeout_s
         servers.start_drain(leave_when_drained=False)
-        config = servers.primary.communicator.status.config
-        if config is not None and config.final_round is FinalRound.NONE:
+        if servers.primary.communicator.status.config.final_round is FinalRound.NONE:
             self._wait_until_drained(should_leave)  # No final round will collect the remaining progress.
 
         servers.stats.draining = True

@@ -65,7 +65,7 @@ class WaitLogger:
         stats, status, connection = self._servers.stats, self._communicator.status, self._servers.primary_connection
         awaits_end = stats.draining and not self._servers.in_final_round
         details = []
-        if awaits_end and status.config is not None:
+        if awaits_end:
             if status.config.rounds is not None:
                 details.append(f"round {status.position.round} of {status.config.rounds}")
             if status.config.duration_s is not None:

@@ -103,7 +103,7 @@ class Worker:
         self._patches = Patches()
         self._drift_correction: DriftCorrection | None = None
 
-        def join() -> RunConfig | None:
+        def join() -> RunConfig:
             if ranks is not None:  # Rewriting all values gives every replica those of the first one.
                 flat_model.round_to_float32()
             servers = self.servers = make_servers()
@@ -123,7 +123,7 @@ class Worker:
                 self._patches.callback(log.removeFilter, _is_error)
         try:
             config = self.call("join", join)
-            if config is not None and config.drift_correction:
+            if config.drift_correction:
                 if flat_model.is_sharded:
                     raise ConfigError("--drift-correction does not work with a model that FSDP2 has sharded")
                 self._drift_correction = DriftCorrection(flat_model, self.servers)

@@ -50,7 +50,6 @@ class SplitOptimizers:
         if (servers := worker.servers) is None:  # The other ranks call only `scale_step`.
             return
         config = servers.primary.communicator.status.config
-        assert config is not None
         self._policy = TrainingPolicy.for_run(config)
         self._sync = servers.primary
         self._connection = servers.primary_connection

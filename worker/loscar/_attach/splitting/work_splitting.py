@@ -111,7 +111,6 @@ class WorkSplitter:
         servers = worker.servers
         assert servers is not None
         run = servers.primary.communicator.status
-        assert run.config is not None
         self.settings = replace(settings, total_steps=run.config.steps or 0)
         self.expected_steps = run.config.steps
         self.owns_next_step = False
