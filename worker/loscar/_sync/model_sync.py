@@ -27,6 +27,7 @@ from loscar.round_record import RoundRecord
 from loscar_core.errors import ConfigError
 from loscar_core.methods.loscar_sgd import rejoin_projection_factor
 from loscar_core.protocol.config import DEFAULT_SYNC_INTERVAL_S
+from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.round_plan import RoundKind
 from loscar_core.selection.selectors import Indexer
 from loscar_core.system.critical_section import critical_section
@@ -105,7 +106,7 @@ class ModelSync:
     Attributes:
         round: Number of the last round that was merged into the model, or 0 before the first.
         finished: Whether the server has ended the run and all updates are merged.
-        run_end: The notification of the run's end, which holds the final model if there is one.
+        final_model: The final global parameters and buffers once the run has ended, unless each worker keeps its own.
         spreads_merges: Whether a merge or prefetch may be spread over several steps.
         copies_sweeps: Whether `advance` calls `copy_sweep`. A caller that knows when all of a step's optimizers have
             finished does that itself.
@@ -128,7 +129,7 @@ class ModelSync:
         self._merge_deadline_s = math.inf  # At which the current merge must pause.
         self.round = 0
         self.finished = False
-        self.run_end: RunEnded | None = None
+        self.final_model: tuple[Floats, Floats] | None = None
         self._flat_model = flat_model
         self.stats = stats
         self._reporter = RoundReporter(stats, on_round, shard)
@@ -195,10 +196,16 @@ class ModelSync:
 
     def load_final_model(self) -> None:
         """Load the final global model, unless the run lets each worker keep its own."""
-        run_end = self.run_end
-        if run_end is not None and run_end.vector is not None and run_end.buffers is not None:
-            self._flat_model.load_parameters(run_end.vector)
-            self._flat_model.load_buffers(run_end.buffers)
+        if self.final_model is not None:
+            parameters, buffers = self.final_model
+            self._flat_model.load_parameters(parameters)
+            self._flat_model.load_buffers(buffers)
+
+    def _on_run_end(self, run_end: RunEnded) -> None:
+        if run_end.vector is not None:
+            assert run_end.buffers is not None
+            self.final_model = run_end.vector, run_end.buffers
+        self.finished = True
 
     # --- Between two steps ----------------------------------------------------------------------------------
 
@@ -239,8 +246,7 @@ class ModelSync:
                 rejected_round, mailbox.rejected_round = mailbox.rejected_round, None
 
             if run_end is not None and prepared is None:
-                self.run_end = run_end
-                self.finished = True
+                self._on_run_end(run_end)
                 break
             if rejected_round is not None:
                 schedule.on_capture_rejected(rejected_round)

@@ -283,18 +283,17 @@ class ServerGroup:
 
     def final_model(self) -> tuple[Floats, Floats] | None:
         """Return the final global parameters and buffers, which must not be changed, or None if there are none."""
-        run_ends = [sync.run_end for sync in self.model_syncs]
-        vectors = [run_end.vector for run_end in run_ends if run_end is not None and run_end.vector is not None]
-        buffers = None if run_ends[0] is None else run_ends[0].buffers
-        if len(vectors) < len(run_ends) or buffers is None:
+        parts = [sync.final_model for sync in self.model_syncs if sync.final_model is not None]
+        if len(parts) < len(self.model_syncs):
             return None
-        return _concatenate(vectors), buffers
+        parameters, buffers = zip(*parts, strict=True)
+        return _concatenate(parameters), buffers[0]  # Only the primary has buffers.
 
     def free_final_model(self) -> None:
         """Free the host copy of the final global model. Call this only after `disconnect`."""
         for sync in self.model_syncs:
-            if sync.run_end is not None and sync.run_end.vector is not None:
-                sync.run_end = None
+            if sync.final_model is not None:
+                sync.final_model = None
                 call_on_io_thread(sync.communicator.free_global_model)
 
 
