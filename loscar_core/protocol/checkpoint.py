@@ -37,12 +37,12 @@ class WorkerAccount:
     @property
     def total(self) -> WorkReport:
         """The work of all processes. One that has not measured its speed yet is assumed to be as fast as the others."""
-        parts = self.current, self.earlier
-        batches = min(MAX_BATCHES, sum(part.batches for part in parts))
-        timed_batches = sum(part.batches for part in parts if part.alone_s)
-        alone_s = sum(part.alone_s for part in parts) * batches / max(1, timed_batches)
-        error_s = min(sum(part.alone_error_s for part in parts), MAX_ALONE_S)
-        return WorkReport(batches, sum(part.amount for part in parts), min(alone_s, MAX_ALONE_S), alone_error_s=error_s)
+        current, earlier = self.current, self.earlier
+        batches = min(MAX_BATCHES, current.batches + earlier.batches)
+        timed_batches = sum(part.batches for part in (current, earlier) if part.alone_s)
+        alone_s = (current.alone_s + earlier.alone_s) * batches / max(1, timed_batches)
+        error_s = min(current.alone_error_s + earlier.alone_error_s, MAX_ALONE_S)
+        return WorkReport(batches, current.amount + earlier.amount, min(alone_s, MAX_ALONE_S), alone_error_s=error_s)
 
 
 @dataclass(frozen=True, slots=True)

@@ -45,11 +45,14 @@ class RoundReporter:
         plan = aggregate.plan
         stats = self._stats
         waits = stats.pop_waits()
-        has_contribution = overlap_steps is not None
+        captured_s, local_steps = self._captured_s, self._local_steps
+        if overlap_steps is None:  # The worker has not contributed to this round.
+            captured_s = None
+            local_steps = overlap_steps = 0
         received_s = stats.elapsed_at(merged.ready_s)
-        if has_contribution and self._captured_s is not None:
+        if captured_s is not None:
             # Parameters that were copied in advance do not leave before the previous round has ended.
-            in_flight_s = received_s - max(self._captured_s, self._received_s)
+            in_flight_s = received_s - max(captured_s, self._received_s)
             stats.activity.add_span(Activity.IN_FLIGHT, merged.ready_s - in_flight_s, merged.ready_s)
         self._received_s = received_s
 
@@ -58,9 +61,9 @@ class RoundReporter:
                 round=plan.round,
                 kind=plan.kind.name.lower(),
                 steps=stats.steps,
-                local_steps=self._local_steps if has_contribution else 0,
-                overlap_steps=overlap_steps or 0,
-                captured_s=self._captured_s if has_contribution else None,
+                local_steps=local_steps,
+                overlap_steps=overlap_steps,
+                captured_s=captured_s,
                 received_s=received_s,
                 merged_s=stats.elapsed_s,
                 merge_s=merge_s,

@@ -19,7 +19,7 @@ import numpy as np
 
 from loscar._sync.communicator import Communicator
 from loscar._sync.model_sync import ModelSync, SyncScheduleOverrides
-from loscar._sync.status import EngineStatus, SessionStatus
+from loscar._sync.status import EngineStatus, SessionStatus, TrafficCounters
 from loscar._sync.thread_mailbox import MailboxVersions, wait_for_change
 from loscar._sync.training_stats import TrainingStats, describe_device
 from loscar._sync.update_observer import SyncObserver
@@ -95,7 +95,7 @@ class ServerGroup:
         engine_status = communicator.status
         config = engine_status.config
         stats = self.stats
-        traffic = [sync.communicator.status.traffic for sync in self.model_syncs]
+        traffic = self._sum_traffic()
         measured_rtts_s = [connection.rtt_s for connection in self.connections if connection.rtt_s is not None]
         return SessionStatus(
             name=engine_status.name,
@@ -122,19 +122,21 @@ class ServerGroup:
             idle_s=stats.idle_s,
             idle_fraction=stats.idle_fraction,
             overhead_s=stats.overhead_s,
-            bytes_up=sum(counters.bytes_up for counters in traffic),
-            bytes_down=sum(counters.bytes_down for counters in traffic),
+            bytes_up=traffic.bytes_up,
+            bytes_down=traffic.bytes_down,
             contributions=self.count_contributions(),
             connected=all(connection.connected for connection in self.connections),
             reconnects=sum(connection.reconnects for connection in self.connections),
             rtt_s=max(measured_rtts_s, default=None),
         )
 
+    def _sum_traffic(self) -> TrafficCounters:
+        by_server = [sync.communicator.status.traffic for sync in self.model_syncs]
+        return TrafficCounters(*(sum(counts) for counts in zip(*by_server, strict=True)))
+
     def count_contributions(self) -> dict[str, int]:
-        traffic = [sync.communicator.status.traffic for sync in self.model_syncs]
-        sent = sum(counters.sent for counters in traffic)
-        included = sum(counters.included for counters in traffic)
-        deferred = sum(counters.deferred for counters in traffic)
+        traffic = self._sum_traffic()
+        sent, included, deferred = traffic.sent, traffic.included, traffic.deferred
         return {"sent": sent, "included": included, "deferred": deferred, "outstanding": sent - included - deferred}
 
     @property
@@ -324,8 +326,8 @@ def make_server_group(
         engine = WorkerStateMachine(
             layout=model.layout, vector=parameters, buffers=buffers, shard=shard, array_pool=array_pool, **identity
         )
-        if shard.count > 1:  # No server may wait for this worker until all have accepted it.
-            engine.membership.withholds_ready = True
+        # No server may wait for this worker until all have accepted it.
+        engine.membership.withholds_ready = shard.count > 1
         connection = Connection(
             engine, servers[shard.index], lambda: make_shard_report(shard, stats, communicator.publish_status())
         )
