@@ -25,7 +25,7 @@ from torch.optim import Optimizer
 from loscar._sync.model_sync import SyncScheduleOverrides, make_sync_schedule
 from loscar._sync.ranks import RankGroup, resolve_process_group
 from loscar._sync.server_group import ServerGroup, make_server_group
-from loscar._sync.update_observer import SyncObserver
+from loscar._sync.update_observer import NO_OBSERVER, SyncObserver
 from loscar._sync.worker import Worker
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.master_weights import reject_master_weights
@@ -67,7 +67,12 @@ P = ParamSpec("P")
 JoinInterceptor = Callable[[Callable[..., Session], dict[str, Any]], Session]
 """Receives the function that joins and the caller's arguments by name, and returns the session."""
 
-_interceptor: JoinInterceptor | None = None
+
+def _join_directly(function: Callable[..., Session], arguments: dict[str, Any]) -> Session:
+    return function(**arguments)
+
+
+_interceptor: JoinInterceptor = _join_directly
 _override_arguments: Callable[[dict[str, Any]], dict[str, Any]] = dict
 
 
@@ -80,7 +85,7 @@ class _InternalOptions(NamedTuple):
         early_link: What the supervisor has found out about the link to the first server.
     """
 
-    observer: SyncObserver | None = None
+    observer: SyncObserver = NO_OBSERVER
     trains_all_batches: bool = False
     early_link: EarlyLink = EarlyLink()
 
@@ -115,8 +120,6 @@ def _interceptable(function: Callable[P, Session]) -> Callable[P, Session]:
     def call(*args: P.args, **kwargs: P.kwargs) -> Session:
         arguments = signature(function).bind(*args, **kwargs).arguments
         check_join_arguments(arguments)
-        if _interceptor is None:
-            return function(*args, **kwargs)
         return _interceptor(function, arguments)
 
     return call

@@ -20,7 +20,7 @@ from loscar._sync.drift_correction import DRIFT_RATE, DRIFT_STRENGTH, DriftCorre
 from loscar._sync.model_sync import ModelSync, SyncScheduleOverrides
 from loscar._sync.server_group import ServerGroup
 from loscar._sync.training_stats import TrainingStats
-from loscar._sync.update_observer import SyncObserver
+from loscar._sync.update_observer import NO_OBSERVER, SyncObserver
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.private_api import NormBase
 from loscar.round_record import RoundRecord
@@ -85,7 +85,7 @@ class SimulatedSync(ServerGroup):
         call_later: Callable[[float, Callable[[], None]], None] = lambda _, callback: callback(),
         call_soon: Callable[[Callable[[], None]], None] = lambda callback: callback(),
         on_round: Callable[[RoundRecord], None] | None = None,
-        observer: SyncObserver | None = None,
+        observer: SyncObserver = NO_OBSERVER,
     ) -> None:
         def send_all(messages: Iterable[WorkerMessage]) -> None:
             for message in messages:

@@ -272,7 +272,7 @@ def test_rounds_do_not_wait_for_a_slow_step() -> None:
     assert slow.stats.steps == steps
     assert slow.engine.contribution_log.sent >= quick[0].engine.contribution_log.sent - 1
     assert len([waiting for waiting in slow.mailbox.updates if waiting.selection.size]) <= 4, "more than a sweep"
-    assert slow.communicator._prefetcher is not None
+    assert slow.communicator._is_prefetching
     assert not any(copies.values for copies in slow.communicator._prefetcher.used_values.values()), (
         "values were kept after their contribution"
     )
@@ -293,7 +293,7 @@ def test_worker_that_drains_while_a_round_waits_for_its_prefetch_loses_nothing(e
     for _ in range(20 + extra_steps):
         for worker in bench.workers:
             bench.step(worker)
-    while leaver.communicator._prefetcher is None or leaver.communicator._prefetcher._awaiting_copy is None:
+    while leaver.communicator._prefetcher._awaiting_copy is None:
         bench.step(other)
     leaver.train()
     leaver.primary.start_drain(leave_when_drained=True)
@@ -363,7 +363,7 @@ def test_workers_learn_with_incremental_copies_and_merges() -> None:
 
     learned = train(80)
     for worker in bench.workers:
-        copies = worker.communicator._prefetcher and worker.communicator._prefetcher._staged
+        copies = worker.communicator._prefetcher._staged
         assert copies
         assert copies.num_step_boundaries > 3
         for copy, record in product(copies.values.values(), filter(None, [worker.engine.contribution_log.record])):

@@ -31,7 +31,7 @@ from loscar._sync.thread_mailbox import (
     StagedValues,
 )
 from loscar._sync.training_stats import TrainingStats
-from loscar._sync.update_observer import SyncObserver
+from loscar._sync.update_observer import NO_OBSERVER, SyncObserver
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.host_copy import HostCopy
 from loscar._torch.indexing import PreparedSelection
@@ -135,7 +135,7 @@ class Communicator:
         call_soon: Callable[[Callable[[], None]], None],
         call_later: Callable[[float, Callable[[], None]], object],
         stats: TrainingStats,
-        observer: SyncObserver | None = None,
+        observer: SyncObserver = NO_OBSERVER,
         condition: threading.Condition | None = None,
     ) -> None:
         self.mailbox = Mailbox(condition)
@@ -155,7 +155,8 @@ class Communicator:
         self._non_finite = NonFiniteGracePeriod(engine.layout.num_parameters)
         self.observer = observer
         self._selection_by_round: dict[int, PreparedSelection] = {}  # Only of the last round that has opened.
-        self._prefetcher: Prefetcher | None = None
+        self._is_prefetching = False
+        self._prefetcher = self._make_prefetcher()  # It gets no rounds and requests nothing until it is enabled.
         self._awaiting_copies: deque[tuple[Sequence[HostCopy], Callable[[], None]]] = deque()
         self._compactor = PendingUpdateCompactor(engine, self.mailbox)
 
@@ -169,20 +170,18 @@ class Communicator:
     @property
     def prefetch_requests(self) -> Mapping[RoundPlan, PreparedSelection]:
         """The parameters that the training thread should copy after its current step, for each upcoming round."""
-        prefetcher = self._prefetcher
-        return {} if prefetcher is None else prefetcher.prefetch_requests
+        return self._prefetcher.prefetch_requests
 
     @property
     def sweep_requests(self) -> Mapping[RoundPlan, PreparedSelection]:
         """The parts of the model that a lone worker should copy all at once; a new object for each request."""
-        prefetcher = self._prefetcher
-        return {} if prefetcher is None else prefetcher.sweep_requests
+        return self._prefetcher.sweep_requests
 
     @property
     def is_in_lone_sweep(self) -> bool:
         """Whether the open round takes its values from a copy of the whole model."""
         status, size = self.status, self._flat_model.layout.num_parameters
-        if self._prefetcher is None or status.plan is None:
+        if not self._is_prefetching or status.plan is None:
             return False
         return is_lone_sweep_round(status.plan, status.config, size, self.memory_policy)
 
@@ -199,7 +198,7 @@ class Communicator:
         """Hand the model values that were copied in advance, for rounds that may not be open yet, to the I/O thread."""
 
         def stage() -> None:
-            if self._prefetcher is not None:
+            if self._is_prefetching:
                 self._prefetcher.on_staged_values(staged)
 
         self._call_soon(stage)
@@ -217,7 +216,11 @@ class Communicator:
 
     def enable_prefetch(self, sync_interval_s: float | None) -> None:
         """From the next round on, send model values that were copied in advance, so no round waits for a step."""
-        self._prefetcher = Prefetcher(
+        self._prefetcher = self._make_prefetcher(sync_interval_s)
+        self._is_prefetching = True
+
+    def _make_prefetcher(self, sync_interval_s: float | None = None) -> Prefetcher:
+        return Prefetcher(
             self._engine,
             self._flat_model,
             self._contribute,
@@ -230,8 +233,9 @@ class Communicator:
         """Stop sending model values copied in advance, and let the training thread copy them for each open round."""
 
         def stop() -> None:
-            prefetcher, self._prefetcher = self._prefetcher, None
-            pending = None if prefetcher is None else prefetcher.cancel_round()
+            self._is_prefetching = False
+            pending = self._prefetcher.cancel_round()
+            self._prefetcher = self._make_prefetcher()  # Drops the requests and frees the copies.
             if pending is not None:
                 # A copy that is still in flight may yet become the contribution to this round.
                 self._call_after_copies((), lambda: defer_if_unsent(pending))
@@ -242,7 +246,7 @@ class Communicator:
             if is_open and self._engine.contribution_log.record is None:
                 self._defer_to_training_thread(pending)
 
-        if self._prefetcher is not None:
+        if self._is_prefetching:
             self._call_soon(stop)
 
     def send_ready_message(self) -> None:
@@ -274,7 +278,7 @@ class Communicator:
             return
 
         mailbox = self.mailbox
-        prefetcher = self._prefetcher
+        is_prefetching = self._is_prefetching  # The training thread may set it at any time.
         round_to_prefetch = None
         # Queue everything under one lock. The training thread must not see an open round before the update that the
         # round builds on, or the last update without the end of the run.
@@ -282,12 +286,12 @@ class Communicator:
             for item in items:
                 match item:
                     case PreparedUpdate(update):
-                        mailbox.updates.append(item if prefetcher is None else self._compactor.compact(item))
+                        mailbox.updates.append(self._compactor.compact(item) if is_prefetching else item)
                         mailbox.num_delivered += 1
-                        if prefetcher is not None:
-                            prefetcher.on_update(mailbox.num_delivered, update)
+                        if is_prefetching:
+                            self._prefetcher.on_update(mailbox.num_delivered, update)
                         mailbox.pending_round = round_to_prefetch = None
-                    case PendingRound() if prefetcher is None:
+                    case PendingRound() if not is_prefetching:
                         mailbox.pending_round = item
                     case PendingRound():
                         round_to_prefetch = item
@@ -296,11 +300,10 @@ class Communicator:
                     case RunEnded():
                         mailbox.run_end = item
                         mailbox.pending_round = round_to_prefetch = None
-                        if prefetcher is not None:
-                            prefetcher.cancel_round()
+                        self._prefetcher.cancel_round()
 
-        if prefetcher is not None and round_to_prefetch is not None:
-            prefetcher.on_round_open(round_to_prefetch)
+        if round_to_prefetch is not None:
+            self._prefetcher.on_round_open(round_to_prefetch)
 
     def copy_global_model(self) -> tuple[Floats, Floats]:
         """Return copies of the global model's parameters and buffers, as flat float32 arrays."""
@@ -347,7 +350,7 @@ class Communicator:
             if messages is None:
                 on_rejected()
                 return
-            if messages and self.observer is not None:
+            if messages:
                 assert engine.contribution_log.record is not None
                 self.observer.on_contribution(engine, engine.contribution_log.record)
             self._send(messages)
@@ -440,7 +443,7 @@ class Communicator:
 
     def _prepare_round(self, announcement: RoundOpened) -> PendingRound:
         plan = announcement.plan
-        if self._prefetcher is not None and can_prefetch(plan):
+        if self._is_prefetching and can_prefetch(plan):
             selection = self._prefetcher.prepare_selection(plan, announcement.indexer)
         else:
             selection = self._flat_model.select(announcement.indexer)
@@ -450,7 +453,7 @@ class Communicator:
     def _prepare_aggregate(self, result: AggregateUpdate, now: float) -> PreparedUpdate:
         """Turn a committed round into the change of the local model."""
         round_number = result.plan.round
-        staged = None if self._prefetcher is None else self._prefetcher.used_values.get(round_number)
+        staged = self._prefetcher.used_values.get(round_number)
         no_change = PreparedUpdate(_without_arrays(result), now, EMPTY_SELECTION, staged_values=staged)
         if self._is_own_update(result):  # Merging it would only add rounding errors, and reset newer buffers.
             return replace(no_change, update=_without_arrays(replace(result, buffers=None)))

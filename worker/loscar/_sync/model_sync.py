@@ -307,8 +307,7 @@ class ModelSync:
             prepared = self.mailbox.updates.popleft()
         update = prepared.update
         observer = self.communicator.observer
-        if observer is not None:
-            observer.before_merge(update)
+        observer.before_merge(update)
 
         # The steps between two slices do not count toward the duration of the merge.
         for _ in self._update_parameters(prepared):
@@ -328,8 +327,7 @@ class ModelSync:
             self.copier.save_buffers()
             self._flat_model.load_buffers(update.buffers, only_changed=True)
 
-        if observer is not None:
-            observer.after_merge(update)
+        observer.after_merge(update)
         if isinstance(update, AggregateUpdate):
             self._finish_round(prepared, update, started_s)
 

@@ -304,7 +304,7 @@ def make_server_group(
     identity: Mapping[str, Any],
     servers: Sequence[ConnectionOptions],
     on_round: Callable[[RoundRecord], None] | None,
-    observer: SyncObserver | None,
+    observer: SyncObserver,
 ) -> ServerGroup:
     """Create the objects of both threads for each of the `servers`, which are in the order of the shards.
 

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from typing import Protocol
-
 from loscar_core.worker.contribution_log import ContributionRecord
 from loscar_core.worker.effects import ModelUpdate
 from loscar_core.worker.state_machine import WorkerStateMachine
 
 
-class SyncObserver(Protocol):
-    """Callbacks for what a worker sends to the server and merges into its model. The worker waits for each call."""
+class SyncObserver:
+    """Callbacks for what a worker sends to the server and merges into its model. The worker waits for each call.
+
+    This class ignores all of them, and serves a worker that nothing observes.
+    """
 
     def on_contribution(self, engine: WorkerStateMachine, record: ContributionRecord) -> None:
         """Called on the I/O thread after the worker's update for a round was encoded, and before any of it is sent."""
@@ -24,3 +25,6 @@ class SyncObserver(Protocol):
 
     def after_merge(self, update: ModelUpdate) -> None:
         """Called in the training thread after an update was applied to the model."""
+
+
+NO_OBSERVER = SyncObserver()
