@@ -115,11 +115,10 @@ class ContributionBuilder:
             NonFiniteError: If the local model contains NaN or infinity.
         """
         plan = open_round.plan
-        sent_steps = total_steps - self.unsent_steps.steps_left_after(plan.count, total_steps)
-        run_steps = to_run_steps(sent_steps, self.run_steps.offset)
-        if 0 < sent_steps <= len(self.script_steps):
-            run_steps = self.script_steps[sent_steps - 1]
+        update_steps = run_steps = 0
         if values is not None:
+            update_steps = self.unsent_steps.steps_in(plan.count, total_steps)
+            run_steps = self._count_run_steps(plan.count, total_steps)
             indexer = open_round.indexer
             self.rounder.subtract_rounded(indexer, replica.gather(indexer), values)
         buffers = self._statistics.without_resets(buffers, replica.buffers)
@@ -133,9 +132,9 @@ class ContributionBuilder:
             local_steps=local_steps,
             overlap_steps=overlap_steps,
             total_steps=total_steps,
-            update_steps=0 if values is None else self.unsent_steps.steps_in(plan.count, total_steps),
+            update_steps=update_steps,
             samples_per_step=samples_per_step,
-            run_steps=0 if values is None else run_steps,
+            run_steps=run_steps,
             missed_steps=self.run_steps.missed,
             loss=self.loss,
             num_edits=self.num_edits,
@@ -157,12 +156,20 @@ class ContributionBuilder:
         if has_values:
             self.unsent_steps.on_included(open_round.plan.count, total_steps)
 
+    def _count_run_steps(self, count: int, total_steps: int) -> int:
+        """Return the run's step count once the next `count` coordinates are included as of `total_steps`."""
+        sent_steps = total_steps - self.unsent_steps.steps_left_after(count, total_steps)
+        if 0 < sent_steps <= len(self.script_steps):
+            return self.script_steps[sent_steps - 1]
+        return to_run_steps(sent_steps, self.run_steps.offset)
+
     def _without_rounding(self, buffers: Floats, replica_buffers: Floats) -> Floats:
         """Return the model's buffers, with the global value wherever the model has merely rounded that value."""
         if not self._buffer_rounder.is_needed:
             return buffers
         finite = np.where(np.abs(replica_buffers) <= MAX_MAGNITUDE, replica_buffers, np.float32(0))
-        is_rounded = (buffers == self._buffer_rounder.rounded(None, finite)) & (finite == replica_buffers)
+        rounded = self._buffer_rounder.round_in_place(slice(0, finite.size), finite.copy())
+        is_rounded = (buffers == rounded) & (finite == replica_buffers)
         return np.where(is_rounded, replica_buffers, buffers)
 
 

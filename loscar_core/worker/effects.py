@@ -95,14 +95,14 @@ class CatchUpUpdate:
     block the I/O thread for too long.
 
     Attributes:
-        indices: A slice of K coordinates that contains all that changed; None for all coordinates.
+        indices: A slice of K coordinates that contains all that changed.
         replica: Global model at `indices` before the catch-up, K float32.
         new_replica: Global model at `indices` after the catch-up, K float32.
         buffers: New values of the model's buffers, float32, or None.
         long_absence: Whether the worker missed more rounds than it takes to send every coordinate once.
     """
 
-    indices: Indexer | None
+    indices: Indexer
     replica: Floats
     new_replica: Floats
     buffers: Floats | None
@@ -114,11 +114,11 @@ class CorrectionUpdate:
     """Subtract from the local model a contribution that counts as included, although no aggregate has reported it.
 
     Attributes:
-        indices: Coordinates to correct, as K ascending int64 indices or a slice; None for all coordinates.
+        indices: Coordinates to correct, as K ascending int64 indices or a slice.
         change: Values to add to the local model at `indices`, K float32.
     """
 
-    indices: Indexer | None
+    indices: Indexer
     change: Floats
 
 

@@ -38,16 +38,10 @@ class LowPrecisionRounder:
         """Whether the model has a bfloat16 or float16 tensor."""
         return bool(self._ranges)
 
-    def rounded(self, indexer: Indexer | None, values: Floats) -> Floats:
-        """Like `round_in_place`, but return a copy, or `values` itself if the model has no low-precision tensor."""
-        return self.round_in_place(indexer, values.copy()) if self._ranges else values
-
-    def round_in_place(self, indexer: Indexer | None, values: Floats) -> Floats:
-        """Round `values`, which are at the ascending coordinates `indexer` (None for all), in place and return them."""
+    def round_in_place(self, indexer: Indexer, values: Floats) -> Floats:
+        """Round `values`, which are at the ascending coordinates `indexer`, in place and return them."""
         for start, end, dtype in self._ranges:
-            selected = values[
-                selection_offsets_within(slice(0, values.size) if indexer is None else indexer, start, end)
-            ]
+            selected = values[selection_offsets_within(indexer, start, end)]
             for offset in range(0, selected.size, ROUNDING_BLOCK_SIZE):
                 block = selected[offset : offset + ROUNDING_BLOCK_SIZE]
                 block[:] = round_to_half_precision(block, dtype)
@@ -63,4 +57,4 @@ class LowPrecisionRounder:
             return
         for offset in range(0, values.size, ROUNDING_BLOCK_SIZE):
             block = slice(offset, min(offset + ROUNDING_BLOCK_SIZE, values.size))
-            values[block] -= self.rounded(slice_indexer(indexer, block), replica[block])
+            values[block] -= self.round_in_place(slice_indexer(indexer, block), replica[block].copy())

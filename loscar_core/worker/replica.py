@@ -144,8 +144,8 @@ class WorkerReplica(GlobalModelReplica):
             self.status = ReplicaStatus.IN_SYNC
         else:
             before = snapshot.previous[snapshot.changed]
-            if after.size:  # Copy, because later rounds may change the vector before the model merges `after`.
-                self.vector[snapshot.changed] = after
+            # Copy, because later rounds may change the vector before the model merges `after`.
+            self.vector[snapshot.changed] = after
         self.buffers = snapshot.buffers.copy()
         self.position = catch_up.position
         self.digest = catch_up.digest

@@ -457,7 +457,7 @@ class WorkerStateMachine:
         snapshot = self.snapshot
         if snapshot is not None and snapshot.is_replaying:
             snapshot.add_replayed_chunk(chunk)
-            return self._apply_snapshot(snapshot) if snapshot.is_complete else []
+            return self._apply_snapshot_if_complete(snapshot)
         self._require_open_round(chunk.round, "an aggregate for").add_chunk(chunk, may_be_empty=snapshot is not None)
         return []
 
@@ -535,7 +535,7 @@ class WorkerStateMachine:
             self.replica.replace_vector(snapshot.parameters, ReplicaStatus.RECEIVING)
         else:
             self.replica.read_own_parameters()
-        return self._apply_snapshot(snapshot) if snapshot.is_complete else []
+        return self._apply_snapshot_if_complete(snapshot)
 
     def _allocate_snapshot(self, catch_up: CatchUp) -> IncomingSnapshot:
         # A first download of everything becomes the replica. Others are copies, for which memory may be too scarce.
@@ -549,10 +549,12 @@ class WorkerStateMachine:
         if snapshot is None or chunk.kind is not SnapshotKind.CATCH_UP:
             raise MalformedMessageError("received snapshot values that were not announced")
         snapshot.add_chunk(chunk)
-        return self._apply_snapshot(snapshot) if snapshot.is_complete else []
+        return self._apply_snapshot_if_complete(snapshot)
 
-    def _apply_snapshot(self, snapshot: IncomingSnapshot) -> list[WorkerEffect]:
+    def _apply_snapshot_if_complete(self, snapshot: IncomingSnapshot) -> list[WorkerEffect]:
         """Adopt a completely downloaded global model, correct the local model accordingly, and rejoin the rounds."""
+        if not snapshot.is_complete:
+            return []
         replica = self.replica
         catch_up = snapshot.catch_up
         self.snapshot = None
@@ -567,8 +569,7 @@ class WorkerStateMachine:
         elif not catch_up.is_empty:
             min_count = min((entry.plan.count for entry in catch_up.recent_rounds if entry.plan.count), default=1)
             long_absence = missed_rounds > ceil_div(replica.vector.size, min_count)
-            indices = None if after.size == replica.vector.size else snapshot.changed
-            effects.append(CatchUpUpdate(indices, before, after, replica.buffers, long_absence))
+            effects.append(CatchUpUpdate(snapshot.changed, before, after, replica.buffers, long_absence))
 
         if self._awaits_resync:  # The snapshot was partial, but a diverged replica needs a full one.
             return [*effects, SendMessage(ResyncRequest(replica.position.round))]

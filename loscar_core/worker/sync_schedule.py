@@ -89,11 +89,12 @@ class SyncSchedule:
             return TrainingAction.MERGE
 
         # Follow the open round. The I/O thread may have contributed to it from values that were copied in advance.
-        if opened is not None and opened.plan.round != self.open_round:
-            self.open_round = opened.plan.round
-            self.is_round_requested = False  # Also if the worker has missed its round: the request was for that one.
-        if opened is not None and opened.contributed and self.in_flight_round is None:
-            self.on_capture(opened.plan)
+        if opened is not None:
+            if opened.plan.round != self.open_round:
+                self.open_round = opened.plan.round
+                self.is_round_requested = False  # Also if the worker has missed its round: the request was for it.
+            if opened.contributed and self.in_flight_round is None:
+                self.on_capture(opened.plan)
 
         if self.in_flight_round is not None:
             if self.in_final_round:
@@ -105,9 +106,9 @@ class SyncSchedule:
 
     def _action_before_capture(self, opened: RoundOpened | None, now: float) -> TrainingAction:
         """Return the next action of a worker that has no round in flight."""
-        if opened is not None and opened.plan.kind.ends_training:
-            return TrainingAction.CAPTURE
         if opened is not None:
+            if opened.plan.kind.ends_training:
+                return TrainingAction.CAPTURE
             self._training_ended = False  # The run was recovered from a state before its final round.
         if self._training_ended:
             return TrainingAction.WAIT

@@ -83,7 +83,9 @@ def test_only_steps_count_as_progress(audited: AuditedModel) -> None:
 
 def test_a_step_in_the_middle_of_a_merge_counts_once(audited: AuditedModel) -> None:
     """A large merge is spread over several steps."""
-    moved = CatchUpUpdate(None, np.zeros(SIZE, np.float32), np.full(SIZE, 0.5, np.float32), None, long_absence=False)
+    moved = CatchUpUpdate(
+        slice(0, SIZE), np.zeros(SIZE, np.float32), np.full(SIZE, 0.5, np.float32), None, long_absence=False
+    )
     audited.audit_log.before_merge(moved)
     audited.change(0.25)
     audited.step(1.0)
@@ -95,7 +97,7 @@ def test_a_step_in_the_middle_of_a_merge_counts_once(audited: AuditedModel) -> N
 def test_progress_discarded_after_a_long_absence_does_not_count(audited: AuditedModel) -> None:
     audited.step(1.0)
     before, after = np.zeros(SIZE, np.float32), np.full(SIZE, 2.0, np.float32)
-    audited.merge(CatchUpUpdate(None, before, after, None, long_absence=False), 2.0)
+    audited.merge(CatchUpUpdate(slice(0, SIZE), before, after, None, long_absence=False), 2.0)
     np.testing.assert_allclose(audited.audit_log.learned, np.ones(SIZE), atol=1e-6)
-    audited.merge(CatchUpUpdate(None, before, after, None, long_absence=True), 1.75)
+    audited.merge(CatchUpUpdate(slice(0, SIZE), before, after, None, long_absence=True), 1.75)
     np.testing.assert_allclose(audited.audit_log.learned, np.full(SIZE, 0.75), atol=1e-6)

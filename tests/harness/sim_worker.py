@@ -292,5 +292,5 @@ class SimWorker:
             self.overwritten[update.plan.indexer(self.engine.run.require_config().seed, self.live.size)] = True
         if isinstance(update, we.CatchUpUpdate) and update.long_absence:
             # Rejoining after a long absence may discard part of the progress.
-            indices = slice(None) if update.indices is None else update.indices
+            indices = update.indices
             self.progress[indices] += (self.live - self._before)[indices] - (update.new_replica - update.replica)

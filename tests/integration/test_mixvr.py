@@ -194,9 +194,9 @@ def test_corrections_do_not_move_a_worker_that_ignores_catch_up() -> None:
     [model_sync] = session.model_syncs
     before, replica, correction = view.read_parameters(), np.zeros(3, np.float32), np.ones(3, np.float32)
     for update in (
-        CorrectionUpdate(None, correction),
+        CorrectionUpdate(slice(0, correction.size), correction),
         CorrectionUpdate(np.array([0, 2]), -correction[:2]),
-        CatchUpUpdate(None, replica, correction, None, long_absence=False),
+        CatchUpUpdate(slice(0, correction.size), replica, correction, None, long_absence=False),
     ):
         session.communicator.deliver_to_training_thread([update])
         merge_pending(model_sync)

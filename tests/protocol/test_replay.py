@@ -73,7 +73,7 @@ def test_missed_rounds_cost_only_their_aggregates(num_missed: int, selection: Se
     assert num_bytes < 0.6 * num_missed * SIZE / SWEEP_LENGTH  # Half a byte for each missed value, and the scales.
     [update] = [effect for effect in worker.receive(messages) if isinstance(effect, CatchUpUpdate)]
     worker.assert_in_sync()
-    changed = slice(None) if update.indices is None else update.indices
+    changed = update.indices
     np.testing.assert_array_equal(update.replica, old[changed])
     np.testing.assert_array_equal(update.new_replica, worker.engine.replica.vector[changed])
     worker.run_rounds(2)

@@ -105,7 +105,7 @@ class AuditLog:
         if isinstance(update, CatchUpUpdate) and update.long_absence:
             change = update.new_replica.astype(np.float64) - update.replica
             self.learned = self.live() - self._merge_offset
-            self.learned[slice(None) if update.indices is None else update.indices] -= change
+            self.learned[update.indices] -= change
 
     # --- records --------------------------------------------------------------------------------------------
 

@@ -144,7 +144,7 @@ class WorkerTarget:
                     self.opened = effect
                 case we.AggregateUpdate() | we.CatchUpUpdate():
                     self.merged += 1
-                    size = self.engine.layout.num_parameters if effect.indices is None else indexer_size(effect.indices)
+                    size = indexer_size(effect.indices)
                     assert effect.replica.size == effect.new_replica.size == size
                     assert not isinstance(effect, we.AggregateUpdate) or effect.sent is None or effect.sent.size == size
                 case _:

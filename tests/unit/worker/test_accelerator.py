@@ -115,7 +115,9 @@ def test_catch_up_works_on_a_device_without_float64() -> None:
     """After a long absence, the worker compares its progress with that of the others."""
     view = FlatModel(make_model())
     worker, zeros = make_worker(view), np.zeros(view.layout.num_parameters, np.float32)
-    worker.communicator.deliver_to_training_thread([CatchUpUpdate(None, zeros, zeros + 1, None, long_absence=True)])
+    worker.communicator.deliver_to_training_thread(
+        [CatchUpUpdate(slice(0, zeros.size), zeros, zeros + 1, None, long_absence=True)]
+    )
     merge_pending(worker.primary)
     assert not worker.mailbox.updates
 

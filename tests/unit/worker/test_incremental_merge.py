@@ -85,8 +85,8 @@ def test_incremental_merge_gives_the_same_model_as_merging_at_once(seed: int) ->
             round_ += 1
             values, more = rng.integers(-50, 50, (2, SIZE)).astype(np.float32)
             updates: list[ModelUpdate] = [make_aggregate(round_, int(rng.integers(1, SIZE)), rng)] * 5
-            updates += [CatchUpUpdate(None, values, more, None, long_absence=False)]
-            updates += [CorrectionUpdate(None, values)]
+            updates += [CatchUpUpdate(slice(0, values.size), values, more, None, long_absence=False)]
+            updates += [CorrectionUpdate(slice(0, values.size), values)]
             update = updates[rng.integers(len(updates))]
             for worker in (at_once, sliced):
                 worker.communicator.deliver_to_training_thread([deepcopy(update)])

@@ -75,7 +75,7 @@ def test_aggregates_of_the_same_coordinates_are_combined() -> None:
 
 def test_aggregates_are_not_combined_across_another_update() -> None:
     worker = make_worker()
-    correction = CorrectionUpdate(None, np.full(SIZE, 10, np.float32))
+    correction = CorrectionUpdate(slice(0, SIZE), np.full(SIZE, 10, np.float32))
     for update in (make_aggregate(1, 0, 1), correction, make_aggregate(1 + SWEEP_LENGTH, 10, 1)):
         worker.communicator.deliver_to_training_thread([update])
     assert all(waiting.selection.size for waiting in worker.mailbox.updates)

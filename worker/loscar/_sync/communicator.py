@@ -596,7 +596,7 @@ def make_status(engine: WorkerStateMachine) -> EngineStatus:
 
 def _without_arrays(update: AggregateUpdate | CatchUpUpdate) -> ModelUpdate:
     if isinstance(update, CatchUpUpdate):
-        return replace(update, indices=None, replica=EMPTY_ARRAY, new_replica=EMPTY_ARRAY)
+        return replace(update, indices=slice(0, 0), replica=EMPTY_ARRAY, new_replica=EMPTY_ARRAY)
     sent = None if update.sent is None else EMPTY_VECTOR
     return replace(
         update, indices=slice(0, 0), replica=EMPTY_ARRAY, new_replica=EMPTY_ARRAY, aggregate=EMPTY_VECTOR, sent=sent

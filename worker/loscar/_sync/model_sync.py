@@ -92,9 +92,9 @@ class UnsentProgressTracker:
                 self._unsent[self.in_flight] = False
         self.in_flight = None
 
-    def mark_unsent(self, indexer: Indexer | None) -> None:
-        """Mark the coordinates in `indexer`, or all for None, as holding local training that must still be sent."""
-        self._unsent[slice(None) if indexer is None else indexer] = True
+    def mark_unsent(self, indexer: Indexer) -> None:
+        """Mark the coordinates in `indexer` as holding local training that must still be sent."""
+        self._unsent[indexer] = True
 
 
 @critical_section
