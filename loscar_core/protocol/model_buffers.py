@@ -35,8 +35,6 @@ def diff_buffers(values: Floats, previous: Floats) -> Floats | None:
     Raises:
         NonFiniteError: If a value has become NaN.
     """
-    if not values.size:
-        return None
     changed = values.view(np.int32) != previous.view(np.int32)
     if not changed.any():
         return None

@@ -60,8 +60,6 @@ class Shard:
         Raises:
             ConfigError: If the model is so small that this shard gets no coordinates.
         """
-        if self.count == 1:
-            return full_layout
         first, end = self.coordinate_range(full_layout.num_parameters)
         starts = tensor_offsets(full_layout.parameters)
         pieces = []
@@ -99,22 +97,14 @@ def concat_shard_layouts(layouts: Sequence[Layout]) -> Layout:
     filled = 0  # Number of values seen so far of the tensor that is being reassembled.
     for piece in (spec for layout in layouts for spec in layout.parameters):
         tensor, low, high = piece.origin()
-        if tensor is piece:
-            if filled:
-                raise MalformedMessageError(
-                    f"the shards do not fit together: {specs[-1].name} ends after {filled} values"
-                )
-            specs.append(piece)
-            continue
-
-        # The boundary between two shards cuts this tensor, so each piece must begin where the last one ended.
+        # Each piece must begin a tensor after a complete one, or continue where the last piece ended.
         if low == 0 and not filled:
             specs.append(tensor)
         # The shards may have their layouts from workers with different precisions.
         continues_tensor = bool(specs) and specs[-1].structure == tensor.structure and low == filled
         if not continues_tensor or high - low != piece.size or high > tensor.size:
             raise MalformedMessageError(
-                f"the shards do not fit together: {piece.name} comes after {filled} of its values"
+                f"the shards do not fit together: {piece.name} comes after {filled} values of a tensor"
             )
         filled = high if high < tensor.size else 0
 

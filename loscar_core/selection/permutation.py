@@ -109,8 +109,6 @@ def permute(positions: NDArray[np.int64] | NDArray[np.uint64], n: int, key: Perm
         raise ConfigError(f"positions must be a 1-D integer array, not {positions.ndim}-D {positions.dtype.name}")
     if positions.size and (int(positions.min()) < 0 or int(positions.max()) >= n):
         raise ConfigError(f"a position lies outside [0, {n})")
-    if n == 1:
-        return np.zeros(positions.size, dtype=np.int64)
     images = _permute_domain(positions.astype(np.int64, copy=False), bits, key)
     # Permute the results outside [0, n) again. This terminates, because each cycle of the permutation returns to its
     # starting point, which is inside.
