@@ -58,8 +58,8 @@ class FrozenTensorCheck:
     ) -> None:
         self._frozen = frozen
         self._expected = {spec.name: spec for spec in (*expected, *non_persistent)}
-        shards = [(ref.spec.name, ref.tensor) for ref in frozen if ref.held is not None]
-        self._expected |= {spec.name: spec for spec in _describe(shards)}  # A rank can check only its own part.
+        shards = (ref for ref in frozen if ref.held is not None)  # A rank can check only its own part.
+        self._expected |= {spec.name: spec for ref in shards for spec in _describe(ref.spec.name, ref.tensor)}
         self._non_persistent = {spec.name for spec in non_persistent}
         tensors = (getattr(ref.owner, ref.key) for ref in frozen)
         self._versioned = [weakref.ref(tensor) for tensor in tensors if not tensor.is_inference()]
@@ -88,9 +88,10 @@ class FrozenTensorCheck:
 
     def _start_comparison(self) -> None:
         started_s = time.perf_counter()
-        for name, tensor in _iter_dense([(ref.spec.name, ref.tensor) for ref in self._frozen]):
-            if name in self._expected and tensor.numel() and not tensor.is_meta:  # The script may have freed it.
-                self._pending.append((make_tensor_spec(name, tensor), copy_to_host(_fingerprint(tensor))))
+        for ref in self._frozen:
+            for name, tensor in _iter_dense(ref.spec.name, ref.tensor):
+                if name in self._expected and tensor.numel() and not tensor.is_meta:  # The script may have freed it.
+                    self._pending.append((make_tensor_spec(name, tensor), copy_to_host(_fingerprint(tensor))))
         self._due_s = started_s + (time.perf_counter() - started_s) / MAX_CHECK_TIME_FRACTION
 
     def finish_comparison(self) -> None:
@@ -127,39 +128,31 @@ def fingerprint_tensors(frozen: Sequence[TensorRef]) -> tuple[TensorSpec, ...]:
 
     If any tensors are sharded, all ranks must call this function. They gather one of these tensors at a time.
     """
-    if any(ref.held is not None for ref in frozen):
-        return tuple(spec for ref in frozen for spec in _describe([(ref.spec.name, ref.gather())]))
-    return _describe([(ref.spec.name, ref.tensor) for ref in frozen])
+    return tuple(spec for ref in frozen for spec in _describe(ref.spec.name, ref.gather()))
 
 
-def _describe(named: Sequence[tuple[str, Tensor | None]]) -> tuple[TensorSpec, ...]:
-    tensors = list(_iter_dense(named))
-    with torch.no_grad():
-        # Queue all computations before reading any result, because each read waits for the GPU.
-        queued = [(name, tensor, _fingerprint(tensor)) for name, tensor in tensors]
-        return tuple(_make_spec(name, tensor, fingerprint) for name, tensor, fingerprint in queued)
+def _describe(name: str, tensor: Tensor | None) -> Iterator[TensorSpec]:
+    """Yield the spec and fingerprint of each dense component of a tensor. This waits for a GPU."""
+    for component_name, component in _iter_dense(name, tensor):
+        values = _fingerprint(component).tolist()
+        if not np.isfinite(values[:2]).all():
+            values = _fingerprint(component, clean=True).tolist()
+        yield make_tensor_spec(component_name, component, fingerprint=values)
 
 
-def _make_spec(name: str, tensor: Tensor, fingerprint: Tensor) -> TensorSpec:
-    values = fingerprint.tolist()
-    if not np.isfinite(values[:2]).all():
-        values = _fingerprint(tensor, clean=True).tolist()
-    return make_tensor_spec(name, tensor, fingerprint=values)
-
-
-def _iter_dense(tensors: Sequence[tuple[str, Tensor | None]]) -> Iterator[tuple[str, Tensor]]:
-    """Yield named dense tensors, splitting tensor subclasses and sparse tensors into their components."""
-    for name, tensor in tensors:
-        if tensor is None:
-            yield name, torch.empty(0, dtype=torch.float32, device="cpu")
-        elif hasattr(tensor, "__tensor_flatten__"):
-            inner, _ = tensor.__tensor_flatten__()
-            yield from _iter_dense([(f"{name}.{attribute}", getattr(tensor, attribute)) for attribute in inner])
-        elif tensor.layout is not torch.strided:
-            sparse = tensor.detach().to_sparse(layout=torch.sparse_coo).coalesce()
-            yield from ((f"{name}.indices", sparse.indices()), (f"{name}.values", sparse.values()))
-        else:
-            yield name, tensor.detach()
+def _iter_dense(name: str, tensor: Tensor | None) -> Iterator[tuple[str, Tensor]]:
+    """Yield a named dense tensor, or the components of a tensor subclass or a sparse tensor."""
+    if tensor is None:
+        yield name, torch.empty(0, dtype=torch.float32, device="cpu")
+    elif hasattr(tensor, "__tensor_flatten__"):
+        inner, _ = tensor.__tensor_flatten__()
+        for attribute in inner:
+            yield from _iter_dense(f"{name}.{attribute}", getattr(tensor, attribute))
+    elif tensor.layout is not torch.strided:
+        sparse = tensor.detach().to_sparse(layout=torch.sparse_coo).coalesce()
+        yield from ((f"{name}.indices", sparse.indices()), (f"{name}.values", sparse.values()))
+    else:
+        yield name, tensor.detach()
 
 
 def _fingerprint(tensor: Tensor, *, clean: bool = False) -> Tensor:
