@@ -129,11 +129,12 @@ class BufferSync:
         def is_unchanged(span: slice) -> bool:
             return np.array_equal(values[span].view(np.int32), previous[span].view(np.int32))
 
-        kept = self._moving_averages if self.keeps_moving_averages else ()
-        spans = {id(ref): span for ref, span in self._entries}
+        entries = self._entries
         if only_changed:
-            spans = {key: span for key, span in spans.items() if key not in kept and not is_unchanged(span)}
-        for group, digits in self._group_tensors([entry for entry in self._entries if id(entry[0]) in spans]):
+            kept = self._moving_averages if self.keeps_moving_averages else ()
+            entries = [(ref, span) for ref, span in entries if id(ref) not in kept and not is_unchanged(span)]
+        spans = {id(ref): span for ref, span in entries}
+        for group, digits in self._group_tensors(entries):
             group_values = np.concatenate([values[spans[id(ref)]] for ref, _ in group])
             host = torch.from_numpy(group_values if digits == 1 else join_floats_into_integers(group_values, digits))
             _write(group, copy_to_device(host, group[0][1].device))
@@ -166,19 +167,12 @@ class BufferSync:
                 ref.spec.name,
             )
 
-    def back_up(self) -> Callable[[], None]:
-        """Copy the buffers to the host, and return a function that restores them."""
-        global_values = self._global_values
-        tensors = [ref.tensor for ref, _ in self._entries]
-        copies = [(tensor, tensor.to("cpu", copy=True)) for tensor in tensors if tensor is not None]
-
-        def restore() -> None:
-            self._global_values = global_values
-            with torch.no_grad():
-                for tensor, copy in copies:
-                    tensor.copy_(copy)
-
-        return restore
+    def back_up(self, undo: ExitStack) -> None:
+        """Copy the buffers to the host, and restore them when `undo` is closed."""
+        undo.callback(setattr, self, "_global_values", self._global_values)
+        for ref, _ in self._entries:
+            if (tensor := ref.tensor) is not None:
+                undo.callback(tensor.copy_, tensor.to("cpu", copy=True))
 
 
 def keep_statistics(modules: Iterable[nn.Module], undo: ExitStack) -> None:

@@ -198,23 +198,24 @@ class FlatModel:
         _require_initialized(module)
         require_supported_parallelism(module, ranks.global_ranks if ranks else ())
 
-        named: list[tuple[str, Tensor]] = [(n, p) for n, p in module.named_parameters() if p.requires_grad]
-        for name, parameter in named:
+        named: dict[str, Tensor] = {name: p for name, p in module.named_parameters() if p.requires_grad}
+        for name, parameter in named.items():
             require_plain_tensor(name, local_values(parameter))
             if parameter.dtype not in FLOAT_DTYPES:
                 raise ConfigError(f"parameter {name} has dtype {parameter.dtype}, which cannot be averaged").with_hint(
                     "freeze it, or store complex numbers as real pairs and use `torch.view_as_complex`"
                 )
-        self.total_parameters = sum(p.numel() for _, p in named)
-        self._names = [name for name, _ in named]
-        self.parameters = [parameter for _, parameter in named]
+        self._names = list(named)
+        self.parameters = list(named.values())
 
         # Describe the model, so that the server can check that all workers have the same one.
         metadata = metadata or {}
         excluded = {key for key, value in metadata.items() if value is None}
         buffers, frozen, non_persistent = classify_tensors(module, set(extra_buffers), sizes, sync_frozen=sync_frozen)
         names = StateDictNames(module)
-        trained_specs = tuple(names.describe_trained(make_tensor_spec(unwrapped_name(module, n), p)) for n, p in named)
+        trained_specs = tuple(
+            names.describe_trained(make_tensor_spec(unwrapped_name(module, n), p)) for n, p in named.items()
+        )
         buffer_specs = tuple(names.describe(ref.spec) for ref in buffers)
         self.layout = Layout(
             trained_specs,
@@ -224,6 +225,7 @@ class FlatModel:
             tuple(spec for spec in fingerprint_tensors(non_persistent) if metadata_key(spec) not in excluded),
             has_unsaved_state=not names.are_covered_by(trained_specs + buffer_specs),
         )
+        self.total_parameters = self.layout.num_parameters
 
         # Make the parameters views of flat storages, in which a range of coordinates is cheap to copy and merge.
         self._first_coordinate = 0
@@ -239,7 +241,7 @@ class FlatModel:
         self._views: list[FlatModel] = []
 
         # Watch for later changes that would make the workers' models differ unnoticed.
-        self.change_detector = ModelChangeDetector(module, dict(named))
+        self.change_detector = ModelChangeDetector(module, named)
         self.buffers = BufferSync(buffers, self.layout.parameters)
         synced = {spec.name for spec in self.layout.buffers}
         unsynced = [ref for ref in frozen if ref.held is not None or ref.spec.name not in synced]
@@ -387,11 +389,10 @@ class FlatModel:
         spans = self._storage_map
         segments = []
         first_span = int(np.searchsorted(spans.span_starts, coordinates.start, side="right")) - 1
-        for span in range(first_span, len(spans.span_storage)):
+        end_span = int(np.searchsorted(spans.span_starts[:-1], coordinates.stop))
+        for span in range(first_span, end_span):
             start = max(int(spans.span_starts[span]), coordinates.start)
             stop = min(int(spans.span_starts[span + 1]), coordinates.stop)
-            if start >= coordinates.stop:
-                break
             if start < stop:
                 shift = int(spans.span_shift[span])
                 positions = slice(start - coordinates.start, stop - coordinates.start)
@@ -700,7 +701,7 @@ class FlatModel:
         self._prepare_writes()
         for tensor in (*self.storages, *self.shadow_weights.tensors):
             self._backup.callback(tensor.copy_, tensor.to("cpu", copy=True))  # A second model may not fit on the GPU.
-        self._backup.callback(self.buffers.back_up())
+        self.buffers.back_up(self._backup)
 
     @torch.no_grad()
     def _restore_backup(self) -> None:
@@ -744,21 +745,21 @@ def _move_to_storages(parameters: Sequence[Tensor], *, separate: bool = False) -
         storages = _fill_storages(parameters, specs, offsets, strides, via_host=not separate)
 
     # Describe where each range of the flat vector is stored.
-    starts = [0, *accumulate(p.numel() for p in parameters)]
-    shifts = [(storage, start - first) for (storage, start), first in zip(offsets, starts, strict=False)]
-    # A new span starts at each padding gap, and at each change of storage or memory order.
-    span_heads = [
-        i for i, shift in enumerate(shifts) if i == 0 or (shift, kernels[i]) != (shifts[i - 1], kernels[i - 1])
-    ]
+    starts = np.array([0, *accumulate(p.numel() for p in parameters)], np.int64)
+    storage_numbers, storage_starts = np.array(offsets, np.int64).reshape(-1, 2).T
+    shifts = storage_starts - starts[:-1]
+    # A new span starts at the first parameter, at each padding gap, and at each change of storage or memory order.
+    placements = np.column_stack([storage_numbers, shifts, kernels])
+    heads = np.flatnonzero(np.diff(placements, axis=0, prepend=-1).any(axis=1))
     return StorageMap(
         storages,
         tuple(offsets),
         [(p.data_ptr(), p.numel()) for p in map(local_values, parameters)],
         strides,
-        np.array([*(starts[i] for i in span_heads), starts[-1]], np.int64),
-        np.array([shifts[i][0] for i in span_heads], np.int64),
-        np.array([shifts[i][1] for i in span_heads], np.int64),
-        np.array([kernels[i] for i in span_heads], np.int64),
+        span_starts=np.append(starts[heads], starts[-1]),
+        span_storage=storage_numbers[heads],
+        span_shift=shifts[heads],
+        span_kernels=np.array(kernels, np.int64)[heads],
     )
 
 

@@ -133,11 +133,11 @@ def dataset_metadata(dataset: Any) -> dict[str, Any]:
             return dict(_label_entries("labels", {index: label for label, index in classes.items()}))
         features = getattr(dataset, "features", None)
         if isinstance(features, Mapping):
-            columns = ((column, getattr(feature, "names", None)) for column, feature in features.items())
-            entries = (
-                _label_entries(f"dataset.{column}", dict(enumerate(names))) for column, names in columns if names
-            )
-            return {key: label for column in entries for key, label in column}
+            metadata: dict[str, Any] = {}
+            for column, feature in features.items():
+                names = getattr(feature, "names", None) or ()
+                metadata.update(_label_entries(f"dataset.{column}", dict(enumerate(names))))
+            return metadata
         dataset = getattr(dataset, "dataset", None)
     return {}
 
