@@ -82,10 +82,9 @@ class EncodedVector:
             count = chunk.stop - chunk.start
             cuts = set()
             for end in (max(0, start - chunk.start), min(count, stop - chunk.start)):
-                block_start = end if end == count else end - end % QUANTIZATION_BLOCK_SIZE
-                cuts |= (
-                    {end} if end == block_start else {block_start, min(count, block_start + QUANTIZATION_BLOCK_SIZE)}
-                )
+                cuts.add(min(count, ceil_div(end, QUANTIZATION_BLOCK_SIZE) * QUANTIZATION_BLOCK_SIZE))
+                if end < count:  # An end inside a block needs a cut on both sides.
+                    cuts.add(end - end % QUANTIZATION_BLOCK_SIZE)
             for low, high in pairwise(sorted(cuts)):
                 payload = self.dtype.codec.cut(chunk.payload, count, low, high)
                 yield EncodedChunk(chunk.start + low, chunk.start + high, payload)

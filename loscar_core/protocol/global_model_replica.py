@@ -132,7 +132,7 @@ class GlobalModelReplica:
         if plan.round != self.position.round + 1:
             raise AssertionError(f"round {plan.round} committed on top of {self.position}")
         self.vector[indices] = values
-        if buffers is not None and buffers.size:
+        if buffers is not None:
             self.buffers = buffers
         self.digest = digest
         self.position = Position(term, plan.round)

@@ -89,14 +89,17 @@ class IncomingSnapshot(BlockReceiver):
         stale = merge_blocks(catch_up.stale, self.values.size)
         if merge_blocks(stale + self.stale, self.values.size) != stale:
             raise MalformedMessageError("the catch-up omits blocks that the worker has not received")
-        missed = catch_up.recent_rounds[-catch_up.num_replayed :] if catch_up.num_replayed else ()
-        first, last = self.position.round + 1, catch_up.position.round
-        is_gapless = len(missed) == last - first + 1 and all(e.plan.round == n for n, e in enumerate(missed, first))
-        if not catch_up.num_replayed:
+        missed: tuple[HistoryEntry, ...] = ()
+        if catch_up.num_replayed:
+            missed = catch_up.recent_rounds[-catch_up.num_replayed :]
+            first, last = self.position.round + 1, catch_up.position.round
+            is_gapless = all(entry.plan.round == number for number, entry in enumerate(missed, first))
+            if not (0 < len(missed) == last - first + 1 and is_gapless):
+                raise MalformedMessageError(f"a replay must have the rounds {first} to {last}")
+        else:
             self.position = catch_up.position
             self.digest = catch_up.digest
-        elif not (missed and is_gapless):
-            raise MalformedMessageError(f"a replay must have the rounds {first} to {last}")
+
         self.catch_up = catch_up
         self.stale = stale
         self._missed_rounds = deque(missed)

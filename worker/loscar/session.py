@@ -340,7 +340,8 @@ class Session:
             return
         communicator = self._worker.servers.primary.communicator
         welcome = communicator.status.welcome
-        if welcome is not None and welcome.stop_denied:
+        assert welcome is not None  # The worker has joined.
+        if welcome.stop_denied:
             raise StopDeniedError(f"the join URL of worker {self.name} may not stop the run")
         communicator.stop_run(reason)
 

@@ -163,14 +163,16 @@ class DriftCorrection:
         """Update the corrections. Raises MalformedMessageError or NonFiniteError if the server's values are invalid."""
         for start, stop, own, mean in changes:
             target = np.zeros(stop - start, np.float32)
+            rate = 1.0
             if mean:
+                rate = DRIFT_RATE
                 target = DRIFT_STRENGTH * (
                     decode(mean, GRADIENT_DTYPE, target.size) - decode(own, GRADIENT_DTYPE, target.size)
                 )
             for index, part, positions in self._iter_parts(start, stop):
                 correction = self._corrections[index].view(-1)[part]
                 values = copy_to_device(torch.from_numpy(target[positions]), correction.device)
-                correction.lerp_(values.to(correction.dtype), DRIFT_RATE if mean else 1.0)
+                correction.lerp_(values.to(correction.dtype), rate)
 
     def _pop_mean(self, start: int, stop: int) -> HostCopy:
         """Start to copy the mean gradient of the coordinates [start, stop) to the host, and begin their next window."""

@@ -317,8 +317,6 @@ class ModelSync:
 
         # Update the state other than the parameters.
         match update:
-            case AggregateUpdate(plan=plan):
-                self.round = plan.round
             case CorrectionUpdate(indices) if self._drain is not None:
                 self._drain.mark_unsent(indices)
             case ContributionsResolved(round_number):
@@ -362,6 +360,7 @@ class ModelSync:
 
     def _finish_round(self, prepared: PreparedUpdate, aggregate: AggregateUpdate, merge_started_s: float) -> None:
         """Update the step counts after a round's average was merged into the model, and call the user's callbacks."""
+        self.round = aggregate.plan.round
         has_contribution = aggregate.contributed and self._resolve_contribution(aggregate.plan.round, aggregate)
         if prepared.staged_values is not None:
             self.schedule.last_overlap_steps = self.stats.steps - prepared.staged_values.steps

@@ -378,7 +378,8 @@ def _raise_if_joined_after_end(status: EngineStatus) -> None:
     """Raise RunFinishedError if the clock of an ended run has not advanced since the server accepted this worker."""
     if status.config.split_work and status.is_main_worker:
         return  # Its earlier process may have failed before it could evaluate and save the final model.
-    if status.welcome is not None and status.elapsed_s <= status.welcome.elapsed_s:
+    assert status.welcome is not None
+    if status.elapsed_s <= status.welcome.elapsed_s:
         raise RunFinishedError(
             f"run {status.run_name} has finished after {status.position.round} rounds; "
             "its server only serves the final model"

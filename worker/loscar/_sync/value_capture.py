@@ -97,14 +97,11 @@ class ValueCapturer:
         self._prefetch_in_progress = None
         self._num_step_boundaries = 1
         self._copies = {}
-        self._flat_model.reattach_parameters()
         on_disk = self._communicator.memory_policy.spills_to_disk
         for plan, selection in requests.items():
             # The shared pool would keep the memory of a whole model after the sweep.
             pool = self._communicator.array_pool if on_disk else ArrayPool()
-            self._copies[plan] = copy = HostCopy(selection.size, pool, on_disk=on_disk)
-            for _ in self._flat_model.gather_incrementally(selection, copy, lambda: False):
-                pass
+            self._copies[plan] = copy = self._flat_model.gather(selection, pool, on_disk=on_disk)
             if on_disk:
                 copy.values()  # Lets the next part reuse the pinned memory, which PyTorch never releases.
         self._submit_copies(self._count_merged(is_merging=is_merging), schedule)

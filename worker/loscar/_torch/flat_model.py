@@ -404,9 +404,9 @@ class FlatModel:
                 segments.append(Segment(int(spans.span_storage[span]), indices, positions))
         return PreparedSelection(len(coordinates), tuple(segments))
 
-    def gather(self, selection: PreparedSelection, pool: ArrayPool | None = None) -> HostCopy:
+    def gather(self, selection: PreparedSelection, pool: ArrayPool | None = None, *, on_disk: bool = False) -> HostCopy:
         """Copy the selected values to the host. On a GPU this only queues the copy; `HostCopy.values` waits for it."""
-        copy = HostCopy(selection.size, pool or ArrayPool())
+        copy = HostCopy(selection.size, pool or ArrayPool(), on_disk=on_disk)
         self.reattach_parameters()
         for _ in self.gather_incrementally(selection, copy, lambda: False):
             pass

@@ -87,10 +87,12 @@ class ModelChangeDetector:
 
         `requires_grad` alone is not enough, because adversarial training switches it on and off.
         """
-        self._checks_since_unfreeze = self._checks_since_unfreeze + 1 if parameters else 0
         if not parameters:
+            self._checks_since_unfreeze = 0
             self._checksums.clear()
-        elif self._checks_since_unfreeze.bit_count() == 1:  # Only at powers of two: a checksum reads all values.
+            return
+        self._checks_since_unfreeze += 1
+        if self._checks_since_unfreeze.bit_count() == 1:  # Only at powers of two: a checksum reads all values.
             for p in parameters:
                 checksum = _checksum(p)
                 if self._checksums.setdefault(id(p), checksum) != checksum:

@@ -197,11 +197,12 @@ class ShadowWeights:
             # It is one if its values are close to the weights. The result is read later, to avoid waiting for a GPU.
             for path, entries in candidates.items():
                 key = optimizer_id, path
-                if key not in self._is_shadow and key not in self._pending_distances:
-                    self._pending_distances[key] = copy_to_host(self._squared_distance(entries))
-                if key in self._pending_distances and (wait or self._pending_distances[key].is_ready):
-                    distance, norm = self._pending_distances.pop(key).values()
-                    self._is_shadow[key] = bool(distance < MAX_SHADOW_RELATIVE_DISTANCE**2 * norm)
+                if key not in self._is_shadow:
+                    if key not in self._pending_distances:
+                        self._pending_distances[key] = copy_to_host(self._squared_distance(entries))
+                    if wait or self._pending_distances[key].is_ready:
+                        distance, norm = self._pending_distances.pop(key).values()
+                        self._is_shadow[key] = bool(distance < MAX_SHADOW_RELATIVE_DISTANCE**2 * norm)
                 if self._is_shadow.get(key):
                     self._move_to_flat(key, entries, storages)
 
