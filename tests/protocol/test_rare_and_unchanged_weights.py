@@ -107,7 +107,6 @@ def test_rows_that_all_workers_train_are_not_rare_for_a_slow_straggler(monkeypat
     aggregate = _AsyncAccumulator._aggregate
 
     def record(accumulator: _AsyncAccumulator, state: BucketSum, out: Any) -> None:
-        assert state.weights is not None
         rare_fractions.append(sum(np.diff(ranges)[::2].sum() for ranges in state.weights.rare_rows) / out.size)
         aggregate(accumulator, state, out)
 

@@ -54,6 +54,8 @@ ALL_ZERO_BUCKET_CRC = -1
 MAX_STEP_COUNT_RISE = 1 << 24
 """Largest rise of the run's step count in one round, so that false reports cannot make the count overflow."""
 
+_NO_WEIGHTS = BucketWeights(scales=(), total_weight=1.0)
+
 
 @dataclass(slots=True)
 class BucketSum:
@@ -63,7 +65,7 @@ class BucketSum:
         updates: The contributions. In a bucket of buffers, NaN marks an unchanged value.
         received: CRC of each contribution, or `ALL_ZERO_BUCKET_CRC`.
         norms: `block_norms` of each contribution that has parameter values.
-        weights: Weights of the contributions; None while the bucket is open.
+        weights: Weights of the contributions; empty while the bucket is open.
         result: The encoded aggregate; None while the bucket is open.
     """
 
@@ -71,13 +73,13 @@ class BucketSum:
     updates: dict[int, EncodedVector] = field(default_factory=dict)
     received: dict[int, int] = field(default_factory=dict)
     norms: dict[int, Floats] = field(default_factory=dict)
-    weights: BucketWeights | None = None
+    weights: BucketWeights = _NO_WEIGHTS
     result: AggregateChunk | None = None
 
     @property
     def included(self) -> list[int]:
         """The slots whose contributions the aggregate includes, in ascending order."""
-        return sorted(self.received.keys() - (self.weights.deferred_slots if self.weights else ()))
+        return sorted(self.received.keys() - self.weights.deferred_slots)
 
     def update_rms_by_worker_slot(self) -> dict[int, float]:
         """Return the root mean square of each contribution; 0 if it has no parameter values."""
@@ -86,7 +88,6 @@ class BucketSum:
 
     def progress_by_slot(self, stepped_slots: Collection[int]) -> dict[int, Progress]:
         """Return the contributions that have a weight, and that contain either changes or optimizer steps."""
-        assert self.weights is not None
         assert self.weights.speeds is not None
         progress = {}
         for slot, speed, scale in zip(self.included, self.weights.speeds, self.weights.scales, strict=True):
@@ -97,7 +98,6 @@ class BucketSum:
 
     def aggregate(self, out: Floats) -> None:
         """Combine the contributions in slot order, and write the result into `out`."""
-        assert self.weights is not None
         slots = self.included
         updates = [self.updates[slot] for slot in slots]
         aggregate(self.weights, updates, self.bucket.size, map(self._norms_of, slots), out)
@@ -122,7 +122,7 @@ class RoundAccumulator:
         rows: The rows of the model, or None to average rare rows like all others.
         momentum: The outer step's moving average, float32 of shape (num_parameters,), or None without an outer step.
             Closing a bucket updates it in place.
-        gain_controller: Observes the outer steps on ranges of coordinates, if it is not None.
+        gain_controller: Observes the outer steps on ranges of coordinates. An outer step requires it.
 
     Attributes:
         residual_storage: Holds the residual on the selection after the round, for the closed buckets. It may be longer
@@ -187,7 +187,7 @@ class RoundAccumulator:
     @property
     def is_empty(self) -> bool:
         """Whether no worker has sent anything for this round and nothing has been averaged."""
-        return all(state.result is None and not state.received for state in self._sums)
+        return not self._num_received and not self.has_aggregated_buckets
 
     @property
     def num_incomplete(self) -> int:
@@ -233,7 +233,7 @@ class RoundAccumulator:
 
     def weights(self) -> list[BucketWeights]:
         """Return the weights of each closed bucket."""
-        return [state.weights for state in self._sums if state.weights is not None]
+        return [state.weights for state in self._sums if state.result is not None]
 
     @property
     def aggregate_bytes(self) -> int:
@@ -326,7 +326,6 @@ class RoundAccumulator:
         digest = replica.next_digest(values, buffers)
         replica.commit(term, self.plan, self.indexer, values, buffers, digest, self.members)
         first = self._sums[0]
-        assert first.weights is not None
         for slot, scale in zip(first.included, first.weights.scales, strict=True):
             if scale > 0:
                 replica.steps = max(replica.steps, self._run_steps[slot])
@@ -347,12 +346,13 @@ class RoundAccumulator:
 
     def _apply_outer_step(self, state: BucketSum, update: Floats, selected: Indexer) -> None:
         """Apply the bucket's outer step, if it has one, to its `update` of the coordinates `selected`, in place."""
-        if state.weights is None or state.weights.outer_step is None or not update.size:
+        if state.weights.outer_step is None or not update.size:
             return
         assert self._momentum is not None
+        assert self._gain_controller is not None
         momentum = self._momentum[selected]
         outer_step = state.weights.outer_step
-        if isinstance(selected, slice) and self._gain_controller is not None:
+        if isinstance(selected, slice):
             with self._gain_controller.observe(update, selected.start, outer_step.num_steps):
                 outer_step.apply(update, momentum)
         else:
@@ -364,7 +364,6 @@ class RoundAccumulator:
         return state.progress_by_slot(self._stepped_slots)
 
     def _mark_rare_rows(self, state: BucketSum) -> None:
-        assert state.weights is not None
         if self._rows is None or state.weights.speeds is None:
             return
         selected = slice_indexer(self.indexer, slice(state.bucket.start, state.bucket.stop))
@@ -406,7 +405,6 @@ class RoundAccumulator:
 
     def _count_aggregate_entries(self, state: BucketSum, update: Floats) -> int:
         """Return how many values the top-k aggregate of a bucket may have, given its update without the residual."""
-        assert state.weights is not None
         # If the aggregate omitted coordinates of a worker, that worker would subtract progress and not get it back.
         return int(np.count_nonzero(update)) + state.weights.num_stragglers * self.plan.top_k_within(update.size)
 
@@ -421,7 +419,6 @@ class RoundAccumulator:
 
     def _average_buffers(self, state: BucketSum, current: Floats, /) -> Floats | None:
         """Return the average of a bucket of buffers, or None if no worker has changed `current`."""
-        assert state.weights is not None
         weights = dict(zip(state.included, state.weights.buffer_weights, strict=True))
         changed = [slot for slot, weight in weights.items() if weight and state.received[slot] != ALL_ZERO_BUCKET_CRC]
         # A straggler trains on while the final round waits for it, which overstates its speed.

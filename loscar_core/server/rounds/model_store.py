@@ -44,9 +44,12 @@ class GlobalModelStore:
 
         # Even in float32, a top-k message omits the values that are tiny beside its largest one.
         is_lossy = config.wire_dtype is not WireDtype.FLOAT32 or config.selection is SelectionKind.TOPK
-        self.residual = self._allocate_vector() if is_lossy or residual is not None else None
-        if self.residual is not None and residual is not None:
+        self.residual: Floats | None = None
+        if residual is not None:
+            self.residual = self._allocate_vector()
             self.residual[:] = residual
+        elif is_lossy:
+            self.residual = self._allocate_vector()
 
         # A new server starts without momentum, which only slows its first sweeps.
         self.momentum = self._allocate_vector() if TrainingPolicy.for_run(config).has_outer_momentum else None
@@ -105,9 +108,9 @@ class GlobalModelStore:
         finally:
             self._copies = [other for other in self._copies if other is not arrays]
 
-        if residual is None and self.residual is not None:  # The residual was created during the copy.
-            return replica.copy(vector_out), self.residual.copy()
-        return replica.copy(vector_out), None if residual is None else residual_out
+        if residual is None:  # The residual may have been created during the copy.
+            residual_out = None if self.residual is None else self.residual.copy()
+        return replica.copy(vector_out), residual_out
 
     def update_copies(self, indexer: Indexer) -> None:
         """Write changed coordinates into the unfinished copies of the model that checkpoints and downloads take."""

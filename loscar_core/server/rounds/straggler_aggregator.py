@@ -198,10 +198,11 @@ class StragglerAggregator(Aggregator):
         sync = self._sync
         slot = self.member.slot
         assert isinstance(accumulator, _AsyncAccumulator)
-        received = [
-            bucket for bucket in accumulator.unaggregated_buckets() if accumulator.has_received_bucket(slot, bucket)
+        messages: list[ServerMessage] = [
+            accumulator.aggregate_bucket(bucket)
+            for bucket in accumulator.unaggregated_buckets()
+            if accumulator.has_received_bucket(slot, bucket)
         ]
-        messages: list[ServerMessage] = [accumulator.aggregate_bucket(bucket) for bucket in received]
         if not accumulator.is_complete:
             return messages
         round_ = accumulator.plan.round
@@ -264,7 +265,6 @@ class _AsyncAccumulator(RoundAccumulator):
 
     def _average_buffers(self, state: BucketSum, known: Floats) -> Floats | None:
         """Return the global model's buffers in one bucket, or None if the straggler keeps its values `known`."""
-        assert state.weights is not None
         for slot, weight in zip(state.included, state.weights.buffer_weights, strict=True):
             if self._sync.is_final_round and weight and state.received[slot] != ALL_ZERO_BUCKET_CRC:
                 by_worker = self._sync.straggler_buffers.setdefault(state.bucket.start, {})

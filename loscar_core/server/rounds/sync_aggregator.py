@@ -385,6 +385,6 @@ class SyncAggregator(Aggregator):
         Args:
             update: The weighted contribution, one float32 value per coordinate.
         """
+        assert self.open_round is not None
         self.store.add_to_residual(indexer, update)
-        if self.open_round is not None:  # The residual may not have existed when this round opened.
-            self.open_round.residual = self.store.residual
+        self.open_round.residual = self.store.residual  # The residual may not have existed when this round opened.
