@@ -195,13 +195,13 @@ class _RoundTimer:
         self._first_delay_s = first_delay_s
         self._durations_s: deque[float] = deque(maxlen=TUNING_INTERVAL_ROUNDS)  # Since the round size last changed.
         self._rounds_since_decision = 0
-        self._last_decision_s: float | None = None
+        self._last_decision_s = math.inf  # No decision is due before `start`.
         self._fixed_latency_s = 0.0
         self._previous_sample: tuple[int, float] | None = None  # (bytes, seconds) of a round before the last change.
 
     def start(self, now: float) -> None:
         """Start the wait for the first decision. Later calls do nothing."""
-        if self._last_decision_s is None:
+        if self._last_decision_s == math.inf:
             self._last_decision_s = now + self._first_delay_s - TUNING_INTERVAL_S
 
     def record(self, duration_s: float) -> None:
@@ -210,8 +210,6 @@ class _RoundTimer:
         self._rounds_since_decision += 1
 
     def is_due(self, now: float) -> bool:
-        if self._last_decision_s is None:
-            return False
         return is_tuning_due(self._rounds_since_decision, now - self._last_decision_s)
 
     def on_decision(self, now: float) -> None:
@@ -273,17 +271,22 @@ class AutoTuner:
         self._has_reported = False
 
         # Choose the initial settings. A resumed run continues with those of its last round.
-        self.encoding = self._find_initial_encoding(last_plan)
         self.pause_s = 0.0 if config.has_fixed_sync_schedule else config.sync_interval_s or MIN_ROUND_INTERVAL_S
-        self.sweep_length = 1
         self.min_sweep_s = 0.0
-        self.has_large_buckets = last_plan is not None and last_plan.has_large_buckets
-        self.count = num_parameters if fixed_count is None else fixed_count
-        if self._tunes_density and last_plan is not None:
-            self._set_sweep_length(num_parameters / last_plan.count)
-        elif self._tunes_density:
-            initial_length = payload_size(self.encoding.wire_dtype, num_parameters) / INITIAL_ROUND_BYTES
-            self._set_sweep_length(max(self._memory_policy.min_sweep_length, _nearest_power_of_two(initial_length)))
+        self.sweep_length = 1
+        if last_plan is None:
+            self.encoding = self._find_closest_encoding(num_parameters, payload_size(WireDtype.INT4, num_parameters))
+            self.has_large_buckets = False
+            num_rounds = payload_size(self.encoding.wire_dtype, num_parameters) / INITIAL_ROUND_BYTES
+            length: float = max(self._memory_policy.min_sweep_length, _nearest_power_of_two(num_rounds))
+        else:
+            self.encoding = self._find_closest_encoding(last_plan.count, last_plan.contribution_bytes)
+            self.has_large_buckets = last_plan.has_large_buckets
+            length = num_parameters / last_plan.count
+        if fixed_count is None:
+            self._set_sweep_length(length)
+        else:
+            self.count = fixed_count
 
     @property
     def round_bytes(self) -> int:
@@ -300,10 +303,8 @@ class AutoTuner:
         """Begin with the smallest messages, because the link is known to be slow."""
         self.encoding = self._encodings[0]
 
-    def _find_initial_encoding(self, last_plan: RoundPlan | None) -> Encoding:
-        """Return the allowed encoding whose size is closest to that of `last_plan`, or else to that of int4."""
-        count = self._num_parameters if last_plan is None else last_plan.count
-        size = payload_size(WireDtype.INT4, count) if last_plan is None else last_plan.contribution_bytes
+    def _find_closest_encoding(self, count: int, size: int) -> Encoding:
+        """Return the allowed encoding in which a contribution to `count` coordinates is closest to `size` bytes."""
         return min(reversed(self._encodings), key=lambda encoding: abs(encoding.num_bytes(count) - size))
 
     def _set_sweep_length(self, length: float) -> None:
