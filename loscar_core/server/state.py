@@ -140,7 +140,7 @@ class ServerState:
         assert phase in PHASE_TRANSITIONS[self.phase], f"from {self.phase} to {phase}"
         self.phase = phase
         if phase is ServerPhase.FINISHED:
-            self._final_incarnations = {member.incarnation for member in self.members.workers()}
+            self._final_incarnations = set(self.members.names.by_incarnation)
 
     @property
     def replica(self) -> GlobalModelReplica | None:
@@ -167,7 +167,8 @@ class ServerState:
         elapsed_s = self.handler.elapsed_s(now)
         if elapsed_s < 0:
             return None
-        rounds = self.replica.position.round if self.replica else 0
+        assert self.replica is not None
+        rounds = self.replica.position.round
         if not self.config.split_work:
             return self.config.progress(rounds, elapsed_s, self.run_steps)
         by_limits = self.config.progress(rounds, elapsed_s, 0)  # The script's steps override --steps.
@@ -250,8 +251,7 @@ class ServerState:
 
     def takes_part(self, member: Member) -> bool:
         """Return whether a member's process is connected, on any stream, or has stayed until the run finished."""
-        current = self.members.names.by_name.get(member.name)
-        is_connected = current is not None and current.incarnation == member.incarnation
+        is_connected = member.incarnation in self.members.names.by_incarnation
         return is_connected or member.incarnation in self._final_incarnations
 
     def _show_until_return(self, name: str, text: str) -> None:

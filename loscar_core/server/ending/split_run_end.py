@@ -39,7 +39,7 @@ class EndDeadlines:
         scheduler = self._server.split_run.scheduler
         if not scheduler.end.tick:
             return {}
-        members = {member.incarnation: member for member in self._server.members.workers()}
+        members = self._server.members.names.by_incarnation
         # A worker without a report has not begun to train, unless it has returned to a restarted server.
         deadlines = {
             incarnation: member.stats.joined_s + self._server.limits.round_timeout_s * member.hello.has_model_state
@@ -119,8 +119,6 @@ class EndDeadlines:
     def are_last_batches_trained(self) -> bool:
         """Return whether the script's loop has ended, and no worker within its deadline has a micro-batch left."""
         scheduler = self._server.split_run.scheduler
-        awaited = (
-            member for member in self._server.members.workers() if member.incarnation not in self._aggregator.abandoned
-        )
-        loops = (scheduler.workers.get(member.incarnation) for member in awaited)
+        awaited = self._server.members.names.by_incarnation.keys() - self._aggregator.abandoned
+        loops = (scheduler.workers.get(incarnation) for incarnation in awaited)
         return scheduler.end.tick > 0 and not any(loop is None or scheduler.has_work_left(loop) for loop in loops)

@@ -56,6 +56,10 @@ class DisconnectedWorkers:
         """Return the incarnations of the disconnected workers that have the incarnation or name of `member`."""
         return {member.incarnation, self._by_name.get(member.name, b"")} & self._absences.keys()
 
+    def _find_connected(self, members: Collection[Member]) -> set[bytes]:
+        """Return the incarnations of the recorded workers that have returned as one of `members`."""
+        return {incarnation for member in members for incarnation in self.matching_incarnations(member)}
+
     def remove(self, member: Member) -> None:
         """Forget the absence of a member that participates again or has left permanently."""
         for incarnation in self.matching_incarnations(member):
@@ -70,7 +74,7 @@ class DisconnectedWorkers:
         """
         expected = self.reconnect_deadlines(now)
         num_absent = len(self._absences)
-        connected = {incarnation for member in workers for incarnation in self.matching_incarnations(member)}
+        connected = self._find_connected(workers)
         for member in workers:
             if member.state is MemberState.ACTIVE:
                 self.remove(member)
@@ -83,15 +87,18 @@ class DisconnectedWorkers:
 
     def reconnect_deadlines(self, now: float) -> dict[bytes, float]:
         """Return the server time until which each worker may return, by incarnation, omitting expired ones."""
-        deadlines = {incarnation: absence.since_s + self._timeout_s for incarnation, absence in self._absences.items()}
-        return {incarnation: deadline_s for incarnation, deadline_s in deadlines.items() if now < deadline_s}
+        return {
+            incarnation: deadline_s
+            for incarnation, absence in self._absences.items()
+            if now < (deadline_s := absence.since_s + self._timeout_s)
+        }
 
     def names_counted_in_mean(self, state: GlobalModelReplica, present: Collection[Member]) -> list[str]:
         """Return the names of the disconnected workers that still count in the divisor of the next round's mean.
 
         The members in `present` are omitted, since a worker that has returned stays recorded until a round opens.
         """
-        returned = {incarnation for member in present for incarnation in self.matching_incarnations(member)}
+        returned = self._find_connected(present)
         absences = [absence for incarnation, absence in self._absences.items() if incarnation not in returned]
         rounds = {absence.round for absence in absences}
         recent = {round_ for round_ in rounds if not _has_covered_model(state, round_)}

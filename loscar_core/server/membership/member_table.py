@@ -119,10 +119,9 @@ class WorkerSlotTable:
 
     def other_worker_in_slot(self, slot: int, name: str) -> str | None:
         """Return the name of a worker other than `name` that holds or has reserved `slot`, if any."""
-        if self._names.get(slot, name) != name:
-            return self._names[slot]
-        reservation = self._reserved.get(slot)
-        return reservation[0] if reservation is not None and reservation[0] != name else None
+        reserved_for, _ = self._reserved.get(slot, (name, 0.0))
+        holder = self._names.get(slot, reserved_for)
+        return None if holder == name else holder
 
     def reserved_names(self, now: float) -> set[str]:
         return {name for name, expiry_s in self._reserved.values() if expiry_s > now}

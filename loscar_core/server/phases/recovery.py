@@ -116,7 +116,7 @@ class Recovery(PhaseHandler):
         """Continue the interrupted upload if its donor is back, or choose again if the donor has another model now."""
         upload = self._interrupted
         assert upload is not None
-        donor = next((member for member in self.members.workers() if member.incarnation == upload.incarnation), None)
+        donor = self.members.names.by_incarnation.get(upload.incarnation)
         if donor is None:
             return None
         if not upload.is_held_by(donor.hello):
@@ -129,14 +129,13 @@ class Recovery(PhaseHandler):
         if not (self.members.by_peer and self.server.has_enough_workers()):
             return
         workers = self.members.workers()
-        # Prefer a worker that was sent the run's initial model before. If a worker has failed to deliver, prefer
-        # the others, since it may have come back.
-        donor = min(
-            workers,
-            key=lambda member: (member.peer if self._donor_failed else 0, -member.hello.position.term, member.slot),
-        )
-        if not self._donor_failed:  # Among workers with equal weights, the nearest is probably fastest.
-            same_weights = [member for member in workers if member.hello.vector_checksum == donor.hello.vector_checksum]
+        if self._donor_failed:  # That worker may have come back on a later stream, so the others are asked first.
+            donor = min(workers, key=lambda member: member.peer)
+        else:
+            # Prefer a worker that was sent the run's initial model before. Among workers with equal weights, the
+            # nearest is probably fastest.
+            first = min(workers, key=lambda member: (-member.hello.position.term, member.slot))
+            same_weights = [member for member in workers if member.hello.vector_checksum == first.hello.vector_checksum]
             donor = min(same_weights, key=lambda m: (m.hello.is_bandwidth_limited, m.stats.speed.rtt_s or math.inf))
         self._request_snapshot(donor, SnapshotKind.INITIAL_MODEL)
 

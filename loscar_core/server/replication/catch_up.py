@@ -249,9 +249,7 @@ class CatchUpSender:
 
         At the commit it gets only those for the blocks that it holds, which leaves more bandwidth for the others.
         """
-        if member.replication.transfer is None or member.straggler_aggregator is not None:
-            return False
-        return self._aggregator.open_round is not None
+        return member.replication.transfer is not None and member.straggler_aggregator is None
 
     def broadcast_chunks(self, chunks: Sequence[AggregateChunk]) -> list[ServerEffect]:
         """Send new averages of the open round to the workers, except those that are paused or have stale blocks."""
@@ -291,17 +289,17 @@ class CatchUpSender:
         plan, state = accumulator.plan, self._aggregator.replica
         max_backlog_bytes = MAX_BACKLOG_FRACTION * state.vector.nbytes if self._avoids_snapshots else 0
         size = accumulator.aggregate_bytes
-        for member in self._members.by_peer.values():
-            if member.is_streaming and member.straggler_aggregator is None:
-                member.replication.sent_round = plan.round
-                member.replication.backlog_rounds += 1
-                member.replication.backlog_bytes += size
-                if member.replication.backlog_rounds <= self._limits.max_backlog_rounds:
-                    continue
-                if member.replication.transfer is None and member.replication.backlog_bytes < max_backlog_bytes:
-                    member.is_contributing = False  # It is too far behind to contribute to the next round (R9).
-                else:
-                    member.pause_streaming(state)
+        for peer in self._members.streaming_peers():
+            member = self._members.by_peer[peer]
+            member.replication.sent_round = plan.round
+            member.replication.backlog_rounds += 1
+            member.replication.backlog_bytes += size
+            if member.replication.backlog_rounds <= self._limits.max_backlog_rounds:
+                continue
+            if member.replication.transfer is None and member.replication.backlog_bytes < max_backlog_bytes:
+                member.is_contributing = False  # It is too far behind to contribute to the next round (R9).
+            else:
+                member.pause_streaming(state)
 
 
 def _report_differing_copy(member: Member, round_: int) -> LogLine:
