@@ -162,8 +162,9 @@ class ServerStateMachine(ServerState):
             has no model or discards it during the copy.
         """
         aggregator, layout = self.handler.aggregator, self.layout
-        if aggregator is None or layout is None:
+        if aggregator is None:
             return
+        assert layout is not None
         replica, residual = yield from aggregator.store.copy_incrementally(vector_out, residual_out)
         if self.handler.aggregator is aggregator:
             finish_reason, pending_stop_reason = self.end_reasons

@@ -286,10 +286,11 @@ class DivergenceGuard:
         # A large update that has not proved harmful waits for more losses, unless no later round could take it.
         elif not self._awaits_evidence(name, is_large=ratio > 1):
             self._accept(name, is_large=ratio > 1)
-        elif is_last and worker.quarantine_steps is not None:
-            self._quarantine(name)
         elif is_last:
-            self._accept(name, is_large=True)
+            if worker.quarantine_steps is None:
+                self._accept(name, is_large=True)
+            else:
+                self._quarantine(name)
         elif worker.verdict is Verdict.ACCEPT:
             worker.set_verdict(Verdict.DEFER)
 

@@ -47,13 +47,15 @@ def handle_faulty_workers(server: ServerState, aggregator: SyncAggregator) -> No
     while guard.notices:
         name, text = guard.notices.pop(0)
         server.log(text)
-        if guard.is_quarantined(name) and name in by_name:
-            _show_quarantine(server, by_name[name], text)
+        member = by_name.get(name)
+        if member is None:
+            continue
+        if guard.is_quarantined(name):
+            _show_quarantine(server, member, text)
             record = aggregator.weighting.work.records.get(name)
             if record is not None:  # The steps of its trial are discarded too.
-                server.split_run.scheduler.ledger.drop(by_name[name].stats.count_micro_batches(record.deferred_steps))
-        if name in by_name:
-            server.send(by_name[name], LogMessage(text, is_informational=not guard.is_quarantined(name)))
+                server.split_run.scheduler.ledger.drop(member.stats.count_micro_batches(record.deferred_steps))
+        server.send(member, LogMessage(text, is_informational=not guard.is_quarantined(name)))
 
     for name in guard.find_diverged():
         if name in by_name:

@@ -22,13 +22,16 @@ def reply_to_heartbeat(server: ServerState, member: Member, heartbeat: Heartbeat
         ConfigError: If the member's training loop differs from the run's.
     """
     report = heartbeat.report
-    committed_round = None
     is_discarded = server.is_quarantined(member)
-    if server.handler.aggregator is not None:
-        server.handler.aggregator.weighting.work.on_heartbeat(member.name, report.steps)
-        committed_round = server.handler.aggregator.aggregator_for(member).replica.position.round
+    run_round = 0
+    if (aggregator := server.handler.aggregator) is not None:
+        aggregator.weighting.work.on_heartbeat(member.name, report.steps)
+        committed_round = aggregator.aggregator_for(member).replica.position.round
+        member.stats.staleness = max(0, committed_round - heartbeat.round)
+        if member.straggler_aggregator is not None:  # It has round numbers of its own, so it is sent the run's too.
+            run_round = aggregator.replica.position.round
     has_new_fingerprint = report.batch_fingerprint != 0 and member.stats.report.batch_fingerprint == 0
-    member.stats.record_heartbeat(heartbeat, committed_round)
+    member.stats.record_heartbeat(heartbeat)
     if has_new_fingerprint:
         warn_about_batches(server, member)
 
@@ -36,8 +39,6 @@ def reply_to_heartbeat(server: ServerState, member: Member, heartbeat: Heartbeat
     if server.phase is ServerPhase.RUNNING and member.replication.snapshot_acked and not is_discarded:
         server.reported_steps = max(server.reported_steps, report.run_steps)
 
-    # A straggler has round numbers of its own, so it is sent the run's round separately.
-    run_round = server.replica.position.round if member.straggler_aggregator and server.replica else 0
     num_pending = server.handler.num_workers_awaited_by(member)
     receipt = None
     # No run is recovered from a straggler, so its report may cover steps that the recovered model will lack.

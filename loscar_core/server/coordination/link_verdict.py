@@ -180,10 +180,14 @@ def review(server: ServerState, sync: SyncAggregator, member: Member) -> Partici
     straggler = member.straggler_aggregator
     lacks_model = isinstance(straggler, StragglerAggregator) and straggler.uses_top_k
     download_bytes = lacks_model * _count_download_bytes(server, record)
-    speeds = (  # The rate of a member's rounds includes the time for their replies.
-        LinkSpeed(rate, TOP_K_REPLY_FACTOR * rate, stats.speed.rtt_s) for rate in (stats.min_link_rate, stats.link_rate)
-    )
-    at_least, measured = (_measure_link(server, record, speed, download_bytes) for speed in speeds)
+
+    def measure_at(rate: float) -> Measurements:
+        # The rate of a member's rounds includes the time for their replies.
+        speed = LinkSpeed(rate, TOP_K_REPLY_FACTOR * rate, stats.speed.rtt_s)
+        return _measure_link(server, record, speed, download_bytes)
+
+    at_least = measure_at(stats.min_link_rate)
+    measured = measure_at(stats.link_rate)
     if record.participation is Participation.NONE:
         measured = at_least
     elif record.participation is Participation.ASYNCHRONOUS_TOP_K:

@@ -136,7 +136,7 @@ def _count_useful_workers(scheduler: MicroBatchScheduler) -> int:
 def _is_surplus(scheduler: MicroBatchScheduler, worker: ScheduledWorker) -> bool:
     """Return whether a worker, the earlier ones and the main worker do the work of more machines than are useful."""
     workers = [*takewhile(lambda other: other is not worker, scheduler.workers.values()), worker]
-    if scheduler.main is not None and all(other is not scheduler.main for other in workers):
+    if scheduler.main is not None and scheduler.main not in workers:
         workers.append(scheduler.main)
     working = (other for other in workers if other.disconnected_s is None and not other.is_excluded)
     speeds = [1 / step_s for other in working if (step_s := other.compute_s_for(TICKS_PER_STEP))]

@@ -33,10 +33,9 @@ class StoppedWorkers:
     def _report(self, name: str) -> None:
         # A worker may pause in every epoch. Its first warning returns to the status each time, without a log line.
         member = self._server.members.names.by_name.get(name)
-        is_paused = member is not None and not member.stats.report.done
-        if is_paused and name in self._reported_pauses:
-            return
-        if is_paused:
+        if member is not None and not member.stats.report.done:
+            if name in self._reported_pauses:
+                return
             self._reported_pauses.add(name)
 
         server = self._server

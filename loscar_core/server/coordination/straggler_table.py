@@ -47,9 +47,6 @@ class StragglerTable:
             aggregator for aggregator in self._aggregators.values() if aggregator.member.state is MemberState.STRAGGLER
         ]
 
-    def aggregator_for(self, member: Member) -> StragglerAggregator | None:
-        return None if member.straggler_aggregator is None else self._aggregators.get(member.incarnation)
-
     def demote_to_straggler(self, member: Member, now: float) -> bool:
         """Switch a slow worker to asynchronous rounds. Return False if there is no space for its copy of the model."""
         sync = self._sync
@@ -188,7 +185,8 @@ class StragglerTable:
         """Demote a member, and announce its first asynchronous round in place of the next synchronous one."""
         self.demote(member)
         straggler = member.straggler_aggregator
-        if straggler is not None and straggler.open_round is not None:
+        if straggler is not None:
+            assert straggler.open_round is not None
             elapsed_s = self._clock.elapsed_s(self._server.now)
             self._server.send(member, straggler.make_commit_message(straggler.open_round.plan, elapsed_s))
             self._sync.planner.reset_tuner()
@@ -234,10 +232,11 @@ class StragglerTable:
 
     def end(self, *, delivers_model: bool) -> None:
         """End the rounds of stragglers. With `delivers_model`, those that keep no own model get the final one."""
-        for straggler in self.connected:
-            if delivers_model and not straggler.keeps_own_model:
-                self._promote(straggler)
-        if delivers_model:  # Those that return later get the model too.
+        if delivers_model:
+            for straggler in self.connected:
+                if not straggler.keeps_own_model:
+                    self._promote(straggler)
+            # The stragglers that return later get the model too.
             self._aggregators = {worker: each for worker, each in self._aggregators.items() if each.keeps_own_model}
 
         for straggler in self._aggregators.values():

@@ -31,10 +31,11 @@ def warn_about_batches(server: ServerState, member: Member) -> None:
     """Warn in the logs of the server and the workers concerned if `member` has the same batches as others.
 
     Only connected workers are compared, because a restarted worker may repeat the batches of its previous process.
+    `member` must have reported its fingerprint.
     """
     fingerprint = member.stats.report.batch_fingerprint
-    others = [m for m in server.members.workers() if m is not member and m.stats.report.batch_fingerprint]
-    concerned = [m for m in others if m.stats.report.batch_fingerprint == fingerprint]
+    workers = server.members.workers()
+    concerned = [m for m in workers if m is not member and m.stats.report.batch_fingerprint == fingerprint]
     if not concerned:
         return
     text = (

@@ -255,14 +255,11 @@ class MemberStats:
         self.latency_s = previous.latency_s
         self.recent_latency_s = previous.recent_latency_s
 
-    def record_heartbeat(self, heartbeat: Heartbeat, committed_round: int | None) -> None:
-        """Store a worker's heartbeat. Its staleness is measured against `committed_round`, unless that is None."""
+    def record_heartbeat(self, heartbeat: Heartbeat) -> None:
         self.merged_round = heartbeat.round
         self.report = heartbeat.report
         self.timeline = (self.timeline + heartbeat.report.timeline)[-MAX_TIMELINE_BYTES:]
         self.speed.on_report(heartbeat.report)
-        if committed_round is not None:
-            self.staleness = max(0, committed_round - heartbeat.round)
 
     def count_micro_batches(self, steps: int) -> float:
         """Return the usual number of micro-batches in so many of the worker's own steps."""

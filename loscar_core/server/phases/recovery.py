@@ -240,7 +240,8 @@ class Recovery(PhaseHandler):
 
     def _finish_transfer(self) -> Training | None:
         """Return the handler that trains from the model that a worker has sent, or None while it is still arriving."""
-        if self._transfer is None or not self._transfer.is_complete:
+        assert self._transfer is not None
+        if not self._transfer.is_complete:
             return None
         replica, header = self._transfer.to_replica(), self._transfer.header
         donor = self.members.by_peer[self._transfer.peer]

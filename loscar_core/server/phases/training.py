@@ -42,6 +42,7 @@ from loscar_core.server.membership.member import Member
 from loscar_core.server.phases.base import PhaseHandler
 from loscar_core.server.replication.catch_up import CatchUpSender
 from loscar_core.server.rounds.barrier import AggregateBuckets, NoWorkers, RestartRound, RoundBarrier, WaitForWorkers
+from loscar_core.server.rounds.straggler_aggregator import StragglerAggregator
 from loscar_core.server.rounds.sync_aggregator import SyncAggregator
 from loscar_core.server.run_clock import RunClock
 from loscar_core.server.state import ServerPhase, ServerState
@@ -77,13 +78,16 @@ class Training(PhaseHandler):
         is_from_worker: bool = False,
     ) -> None:
         super().__init__(server)
-        run_config = server.config if config is None else config.with_server_overrides(server.config)
-        run_config = server.with_named_main_worker(run_config)
-        replica.vector, replica.buffers = (np.require(v, requirements="W") for v in (replica.vector, replica.buffers))
-        self.clock = RunClock(elapsed_s)
         term = max(server.highest_seen_term, replica.position.term) + 1
         if config is None:
+            run_config = server.config
             replica.position = Position(term, 0)
+        else:
+            run_config = config.with_server_overrides(server.config)
+        run_config = server.with_named_main_worker(run_config)
+        replica.vector = np.require(replica.vector, requirements="W")
+        replica.buffers = np.require(replica.buffers, requirements="W")
+        self.clock = RunClock(elapsed_s)
         assert server.layout is not None
         self.aggregator = SyncAggregator(
             replica, server.layout, run_config, server.limits, server.members, residual, is_from_worker=is_from_worker
@@ -246,7 +250,7 @@ class Training(PhaseHandler):
         member.on_contribution(self.now)
         if not self.aggregator.add_contribution(member, message, self.now):
             return starts_contributing  # The member is now available for a round.
-        if (straggler := self.stragglers.aggregator_for(member)) is not None:
+        if isinstance(straggler := member.straggler_aggregator, StragglerAggregator):
             self.stragglers.serve(straggler)
             if straggler.ended:
                 self._advance_rounds()  # The final round may have been waiting for this straggler.
@@ -263,9 +267,9 @@ class Training(PhaseHandler):
         """
         if bucket is None:
             self._has_postponed_buckets = False
-        while (accumulator := self.aggregator.open_round) is not None and (
-            barrier := self.aggregator.barrier
-        ) is not None:
+        while (barrier := self.aggregator.barrier) is not None:
+            accumulator = self.aggregator.open_round
+            assert accumulator is not None
             stopping = self.server.ending.stop_reason is not None
             stragglers_pending = bool(self.stragglers.unfinished)
             decision = barrier.decide(self.now, bucket=bucket, stopping=stopping, stragglers_pending=stragglers_pending)
@@ -339,8 +343,9 @@ class Training(PhaseHandler):
         elapsed_s = self.elapsed_s(self.now)
         if next_plan.kind is RoundKind.END:
             self._ending.report_outcome()  # Workers leave as soon as they know of the end.
-        for member in slow_members if next_plan.kind.is_regular else ():
-            self.stragglers.demote_at_commit(member)
+        if next_plan.kind.is_regular:
+            for member in slow_members:
+                self.stragglers.demote_at_commit(member)
         server.broadcast(aggregator.make_commit_message(next_plan, elapsed_s))
         self._catch_up.on_commit(accumulator)
         duration_s = self.now - aggregator.opened_s
@@ -410,12 +415,10 @@ class Training(PhaseHandler):
 
     def deadlines(self) -> Iterator[float | None]:
         yield from self.stragglers.disconnected_deadlines().values()
-        if self.server.phase is ServerPhase.FINISHED:
-            return
         if self.server.phase is ServerPhase.SYNCING:
             yield from self.server.future_deadlines(self.server.join_deadline(), self._start.latest_start())
             return
-        if (barrier := self.aggregator.barrier) is None:
+        if (barrier := self.aggregator.barrier) is None:  # The run has finished.
             return
         if self._has_postponed_buckets:
             yield self.now
