@@ -37,6 +37,11 @@ MIN_JUDGED_S = 30.0
 """Until a run ends, a worker is called unhelpful only after it has trained beside others for this long."""
 
 
+def finite_or_none(loss: float | None) -> float | None:
+    """Return a reported loss, or None if it is unknown, NaN or infinite."""
+    return loss if loss is not None and math.isfinite(loss) else None
+
+
 class Share(NamedTuple):
     """A worker's part in the run.
 
@@ -199,7 +204,7 @@ class Accountant:
             if loss is not None and old.loss is not None:
                 weight = min(1.0, num_new / min(work.batches, LOSS_WINDOW_BATCHES))
                 loss = weight * loss + (1 - weight) * old.loss
-            new = replace(new, loss=loss if math.isfinite(loss or 0.0) else None, advanced_s=now_s)
+            new = replace(new, loss=finite_or_none(loss), advanced_s=now_s)
 
         self.workers[name] = new
         self.batch_rates.setdefault(name, RecentRate()).add(now_s, new.total.batches)

@@ -9,7 +9,7 @@ The name of a field gives its unit: `_s` is seconds, `_ago_s` is seconds since a
 
 from __future__ import annotations
 
-import math
+from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, fields, replace
 from typing import Any, TypeVar, cast
@@ -20,6 +20,7 @@ from loscar_core.protocol.messages import WorkerReport
 from loscar_core.protocol.round_plan import resolve_num_coordinates, resolve_selection
 from loscar_core.protocol.training_policy import TrainingPolicy
 from loscar_core.selection.selectors import SelectionKind
+from loscar_core.server.accounting import finite_or_none
 from loscar_core.server.ending.run_ending import ALL_WORKERS_DONE, LOOP_HAS_ENDED
 from loscar_core.server.membership.member import Member
 from loscar_core.server.rounds.sync_aggregator import SyncAggregator
@@ -356,8 +357,10 @@ def build_status(
     aggregator, members = machine.handler.aggregator, machine.members.workers()
     work_fractions = aggregator.weighting.work_fractions([member.name for member in members]) if aggregator else {}
     main_first = sorted(members, key=lambda member: member.name != machine.config.main_worker)
-    rejected_kinds = sorted({rejection.kind for rejection in rejections})
     policy = TrainingPolicy.for_run(machine.config)
+    rejection_counts: Counter[str] = Counter()
+    for rejection in rejections:
+        rejection_counts[rejection.kind] += rejection.count
 
     status = RunStatus(
         run_id=machine.run_id.hex(),
@@ -397,7 +400,7 @@ def build_status(
             )
             for departure in machine.members.departures.recent
         ),
-        rejection_counts={kind: sum(r.count for r in rejections if r.kind == kind) for kind in rejected_kinds},
+        rejection_counts=dict(sorted(rejection_counts.items())),
         rejections=tuple(rejections),
     )
 
@@ -469,21 +472,23 @@ def _with_account(status: RunStatus, machine: ServerStateMachine) -> RunStatus:
         for name, (fraction, speed, saved_s, helps, alone_s) in gain.shares.items()
     )
     total_s = duration_s + JOIN_AND_LEAVE_S
+    if gain.alone_range_s is not None:
+        lowest_s, highest_s = gain.alone_range_s
+        status = replace(status, min_speedup=lowest_s / total_s, max_speedup=highest_s / duration_s)
+    if validation is not None:
+        step = None if validation.is_final else validation.step
+        status = replace(status, validation_loss=finite_or_none(validation.loss), validation_step=step)
     return replace(
         status,
         script=account.script,
         warnings=accountant.warnings,
         loss=accountant.loss,
-        validation_loss=validation.loss if validation and math.isfinite(validation.loss) else None,
-        validation_step=validation.step if validation and not validation.is_final else None,
         eta_s=eta_s,
         duration_s=duration_s,
         fastest_worker=gain.fastest,
         alone_s=gain.alone_s,
         alone_eta_s=alone_eta_s,
         speedup=gain.alone_s and gain.alone_s / total_s,
-        min_speedup=None if gain.alone_range_s is None else gain.alone_range_s[0] / total_s,
-        max_speedup=None if gain.alone_range_s is None else gain.alone_range_s[1] / duration_s,
         shares=tuple(sorted(shares, key=lambda share: -share.share_fraction)),
     )
 
@@ -502,9 +507,7 @@ def _find_catch_up_step(member: Member, machine: ServerStateMachine) -> int | No
 def _member_status(
     member: Member, machine: ServerStateMachine, now: float, work_fractions: Mapping[str, float]
 ) -> MemberStatus:
-    report = member.stats.report
-    if report.loss is not None and not math.isfinite(report.loss):
-        report = replace(report, loss=None)
+    report = replace(member.stats.report, loss=finite_or_none(member.stats.report.loss))
     batch_rate = machine.accountant.batch_rates.get(member.name)
     return MemberStatus(
         name=member.name,
