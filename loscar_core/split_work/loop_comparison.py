@@ -1,7 +1,7 @@
 """Compares the training loop of a worker with the run's reference loop, which is usually the main worker's.
 
 Machines can share a script's work only if step k means the same samples and settings on all of them. Each check in
-this module looks for one way in which that is false, and returns the difference or None.
+this module looks for one way in which that is false, and raises ConfigError or returns a warning.
 """
 
 from __future__ import annotations
@@ -11,9 +11,10 @@ from collections.abc import Iterator
 from itertools import islice
 from statistics import mode
 
-from loscar_core.errors import ConfigError, LoscarError
+from loscar_core.errors import ConfigError
 from loscar_core.split_work.micro_batches import (
     MicroBatchReport,
+    ScriptSetting,
     StepFingerprint,
     behind_run_error,
 )
@@ -54,8 +55,9 @@ def compare_settings(worker: ScheduledWorker, reference: ScheduledWorker) -> lis
     refused: list[str] = []
     tolerated: list[str] = []
     for name, setting in (ours | theirs).items():
-        our_value = ours[name].value if name in ours else "not given"
-        their_value = theirs[name].value if name in theirs else "not given"
+        missing = ScriptSetting(name, "not given")
+        our_value = ours.get(name, missing).value
+        their_value = theirs.get(name, missing).value
         is_comparable = setting.is_argument or (name in ours and name in theirs)
         if is_comparable and our_value != their_value:
             (refused if setting.must_match else tolerated).append(f"{name} is {our_value} instead of {their_value}")
@@ -131,29 +133,36 @@ class CommonSteps:
 # --- Differences for which a worker is refused --------------------------------------------------------------
 
 
-def _check_length(steps: CommonSteps) -> ConfigError | None:
+def require_same_training(steps: CommonSteps) -> None:
+    """Raise ConfigError if two loops differ so much that they cannot share the work."""
+    _check_dataset(steps)
+    _check_samples_per_step(steps)
+    _check_length(steps)
+    _check_learning_rate(steps)
+    _check_epoch_boundaries(steps)
+
+
+def _check_length(steps: CommonSteps) -> None:
     ours, theirs = steps.worker.report.total_steps, steps.reference.report.total_steps
     if 0 != ours != theirs != 0:
-        return _refusal(steps.reference, f"this script takes {ours} steps instead of {theirs}")
-    return None
+        raise _refusal(steps.reference, f"this script takes {ours} steps instead of {theirs}")
 
 
-def _check_dataset(steps: CommonSteps) -> ConfigError | None:
-    if not steps.always_differ("dataset_size"):
-        return None
-    return _dataset_size_error(steps.reference, *steps.values("dataset_size")[0])
+def _check_dataset(steps: CommonSteps) -> None:
+    if steps.always_differ("dataset_size"):
+        raise _dataset_size_error(steps.reference, *steps.values("dataset_size")[0])
 
 
-def _check_samples_per_step(steps: CommonSteps) -> ConfigError | None:
+def _check_samples_per_step(steps: CommonSteps) -> None:
     report = steps.worker.report
     ours, theirs = report.samples_per_step, steps.reference.report.samples_per_step
     if len(set(steps.values("num_samples"))) == 1 and steps.always_differ("num_samples"):
         ours, theirs = steps.values("num_samples")[0]
     if not 0 != ours != theirs != 0:
-        return None
+        return
     difference = f"this script has {ours} samples in a step instead of {theirs}"
     remedy = _suggest_batch_size(report, ours, theirs, steps.reference.report)
-    return _refusal(
+    raise _refusal(
         steps.reference, f"{difference}. {remedy}", "Use the same product of batch size, accumulation and ranks"
     )
 
@@ -176,29 +185,25 @@ def _suggest_batch_size(own: MicroBatchReport, ours: int, theirs: int, other: Mi
     return f"{advice} a new run whose main worker has {describe(other_ranks, other.per_step, theirs)}"
 
 
-def _check_learning_rate(steps: CommonSteps) -> LoscarError | None:
+def _check_learning_rate(steps: CommonSteps) -> None:
     """Find a script that has lowered its rate while skipping, because all of its evaluations saw the same model."""
     if steps.has_trained or not steps.latest:
-        return None
+        return
     own, other = steps.latest[0]
-    if not _has_other_rate(own, steps.reference):
-        return None
-    return behind_run_error(f"has set a learning rate of {own.learning_rate:.3g}, not {other.learning_rate:.3g},")
+    if _has_other_rate(own, steps.reference):
+        raise behind_run_error(f"has set a learning rate of {own.learning_rate:.3g}, not {other.learning_rate:.3g},")
 
 
-def _check_epoch_boundaries(steps: CommonSteps) -> ConfigError | None:
+def _check_epoch_boundaries(steps: CommonSteps) -> None:
     """Find a script whose other size of micro-batches has shifted its epochs."""
     if not (steps.always_differ("num_micro_batches") and steps.always_differ("first_sample")):
-        return None
+        return
     difference = (
         f"with {_describe_division(steps)}, this script reads other samples in step {steps.latest[0][0].step + 1}, so "
         "its epochs have another number of steps or another order"
     )
     remedy = "Cut the dataset to a multiple of the samples per step, or use the same batch size"
-    return _refusal(steps.reference, difference, remedy)
-
-
-REFUSING_CHECKS = _check_dataset, _check_samples_per_step, _check_length, _check_learning_rate, _check_epoch_boundaries
+    raise _refusal(steps.reference, difference, remedy)
 
 
 # --- Differences that cause a warning -----------------------------------------------------------------------

@@ -95,11 +95,6 @@ class MicroBatchLedger:
         if max(self.position, self.lost_ticks, self.num_trained, self.num_repeated, self.num_dropped) > MAX_TICK:
             raise MalformedMessageError("the counts of a micro-batch ledger are out of range")
 
-    @property
-    def end(self) -> int:
-        """The tick after the last one that is done."""
-        return self.done[-1][1] if self.done else 0
-
 
 @dataclass(frozen=True, slots=True)
 class Watermark:

@@ -8,12 +8,12 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from loscar_core.split_work.loop_comparison import (
-    REFUSING_CHECKS,
     CommonSteps,
     check_comparability,
     check_order,
     compare_probes,
     compare_settings,
+    require_same_training,
 )
 from loscar_core.split_work.micro_batch_schedule import MicroBatchScheduler
 from loscar_core.split_work.micro_batches import (
@@ -79,9 +79,7 @@ class SplitRun:
             return LoopDifferences(settings)
 
         steps = CommonSteps(worker, reference, has_trained=has_trained)
-        for check in REFUSING_CHECKS:
-            if (error := check(steps)) is not None:
-                raise error
+        require_same_training(steps)
         return LoopDifferences(settings, check_order(steps), check_comparability(steps))
 
     def replace_reference(self, main: ScheduledWorker, old: ScheduledWorker) -> None:

@@ -15,6 +15,7 @@ from processes import Process, Processes, Server, descendants, status_of, wait_u
 from torch import Tensor
 
 from loscar_core.protocol.checkpoint import SavedState
+from loscar_core.split_work.ledger import Ledger
 from loscar_core.split_work.micro_batches import TICKS_PER_STEP
 from loscar_core.system.processes import INTERRUPT_GRACE_S
 from loscar_server.checkpoint import CheckpointStore
@@ -128,7 +129,7 @@ def test_script_that_fails_with_nan_sends_nothing_more(processes: Processes, tmp
     machine = Machine(processes, tmp_path, "sgd")
     assert machine.start(FAULT="nan", FAULT_STEP="37").wait(DEADLINE_S) == 1
     saved = machine.stop_server()
-    assert saved.micro_batches.end == saved.replica.steps * TICKS_PER_STEP < 37 * TICKS_PER_STEP
+    assert Ledger(saved.micro_batches).end == saved.replica.steps * TICKS_PER_STEP < 37 * TICKS_PER_STEP
 
 
 @slow

@@ -29,6 +29,7 @@ from loscar_core.server.config import ServerLimits
 from loscar_core.server.effects import CloseStream, SendToPeers
 from loscar_core.server.membership.member import CallerIdentity
 from loscar_core.server.state_machine import ServerStateMachine
+from loscar_core.split_work.ledger import Ledger
 from loscar_core.split_work.micro_batches import TICKS_PER_STEP
 from loscar_core.worker.state_machine import WorkerStateMachine
 
@@ -128,7 +129,7 @@ def test_every_checkpoint_holds_one_step_and_resuming_trains_exactly_the_rest(se
             break
         if (sync.drained or rng.random() < 0.1) and (state := machine.save()) is not None:
             saved = state
-            assert set(saved.replica.vector.tolist()) == {saved.micro_batches.end / TICKS_PER_STEP}
+            assert set(saved.replica.vector.tolist()) == {Ledger(saved.micro_batches).end / TICKS_PER_STEP}
             if not sync.drain_started:
                 periodic_steps.add(saved.replica.steps)
         if machine.loop.has_ended or not machine.worker.has_joined:
