@@ -11,44 +11,76 @@ from safetensors import SafetensorError
 
 from loscar_core.compression.integer_encoding import FLOATS_PER_INTEGER_DTYPE, split_integers_into_floats
 from loscar_core.errors import ConfigError, LoscarError, ModelMismatchError
+from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.model_layout import Layout, TensorSpec, require_same_layout, tensor_offsets
+from loscar_core.server.config import InitialModelSource
 from loscar_server.checkpoint import map_safetensors, read_checkpoint
 
-_NUMPY_DTYPES = {"BF16": "<u2", "BOOL": "?", "F16": "<f2", "F32": "<f4", "F64": "<f8", "U8": "u1"} | {
-    f"I{8 * size}": f"<i{size}" for size in (1, 2, 4, 8)
+_NUMPY_DTYPES = {
+    "BOOL": "?",
+    "U8": "u1",
+    "I8": "<i1",
+    "I16": "<i2",
+    "I32": "<i4",
+    "I64": "<i8",
+    "BF16": "<u2",
+    "F16": "<f2",
+    "F32": "<f4",
+    "F64": "<f8",
 }
 """NumPy dtype for each safetensors dtype. NumPy has no bfloat16, so such tensors are read as raw 16-bit integers."""
 
 
-class InitialModelFile:
-    """An initial model in a server checkpoint, or in a safetensors file keyed by `state_dict` names.
+def open_initial_model(path: Path) -> InitialModelSource:
+    """Open the initial model in a server checkpoint, or in a safetensors file keyed by `state_dict` names.
+
+    The file is mapped now, so that it does not matter if it is replaced before the first worker joins.
 
     Raises:
         ConfigError: The file cannot be read, or contains NaN or infinity.
     """
+    try:
+        metadata, entries, data = map_safetensors(path)
+        if "crc" in metadata:
+            return _CheckpointModel(str(path), read_checkpoint(path))
+    except (OSError, SafetensorError, LoscarError) as error:
+        raise ConfigError(f"--init-from {path} is not a readable safetensors file: {error}").with_hint(
+            "give a checkpoint, or a model that `loscar fetch` or safetensors.torch.save_model has written"
+        ) from None
+    return _StateDictModel(str(path), entries, data)
 
-    def __init__(self, path: Path) -> None:
-        self.name = str(path)
-        try:
-            # Mapped now, so that it does not matter if the file is replaced before the first worker joins.
-            metadata, self._entries, self._data = map_safetensors(path)
-            self._checkpoint = read_checkpoint(path) if "crc" in metadata else None
-        except (OSError, SafetensorError, LoscarError) as error:
-            raise ConfigError(f"--init-from {path} is not a readable safetensors file: {error}").with_hint(
-                "give a checkpoint, or a model that `loscar fetch` or safetensors.torch.save_model has written"
-            ) from None
-        self.start_id = None if self._checkpoint is None else self._checkpoint.config.start_id
-        for name, entry in self._entries.items():
-            is_readable = self._checkpoint is None and entry["dtype"] in _NUMPY_DTYPES
-            if is_readable and not np.isfinite(self._tensor_values(name)).all():
-                raise ConfigError(f"--init-from {path}: tensor {name} holds NaN or infinity")
+
+class _CheckpointModel:
+    """The global model in a checkpoint of another run."""
+
+    def __init__(self, name: str, checkpoint: SavedState) -> None:
+        self.name = name
+        self.start_id: int | None = checkpoint.config.start_id
+        self._checkpoint = checkpoint
+
+    def check(self, layout: Layout) -> None:
+        require_same_layout(self._checkpoint.layout, layout)
+
+    def load(self, layout: Layout, parameters: Floats, buffers: Floats) -> None:
+        parameters[:] = self._checkpoint.replica.vector
+        buffers[:] = self._checkpoint.replica.buffers
+
+
+class _StateDictModel:
+    """The tensors of a safetensors file, given by the header's `entries` and the mapped `data`."""
+
+    def __init__(self, name: str, entries: dict[str, Any], data: NDArray[np.uint8]) -> None:
+        self.name = name
+        self.start_id: int | None = None
+        self._entries = entries
+        self._data = data
+        for tensor_name, entry in entries.items():
+            if entry["dtype"] in _NUMPY_DTYPES and not np.isfinite(self._tensor_values(tensor_name)).all():
+                raise ConfigError(f"--init-from {name}: tensor {tensor_name} holds NaN or infinity")
 
     def check(self, layout: Layout) -> None:
         """Raise ModelMismatchError if the file lacks a trainable parameter, or a tensor does not fit the layout."""
-        if self._checkpoint is not None:
-            require_same_layout(self._checkpoint.layout, layout)
-            return
         for spec in layout.parameters:
             tensor = spec.origin().tensor
             if not self._stored_names(tensor):
@@ -76,10 +108,6 @@ class InitialModelFile:
 
         The layout must have passed `check`. Buffers that the file lacks keep their values.
         """
-        if self._checkpoint is not None:
-            parameters[:] = self._checkpoint.replica.vector
-            buffers[:] = self._checkpoint.replica.buffers
-            return
         for specs, vector in ((layout.parameters, parameters), (layout.buffers, buffers)):
             for spec, start in zip(specs, tensor_offsets(specs), strict=False):
                 if self._stored_names(spec.origin().tensor):

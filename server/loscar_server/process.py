@@ -9,7 +9,7 @@ import secrets
 import signal
 import time
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -39,7 +39,7 @@ from loscar_server.checkpoint import CheckpointStore
 from loscar_server.checkpoint_saver import CheckpointSaver
 from loscar_server.config import ServerOptions
 from loscar_server.event_log import EventLog
-from loscar_server.initial_model import InitialModelFile
+from loscar_server.initial_model import open_initial_model
 from loscar_server.resume import load_start_state
 from loscar_server.service import ParameterService
 
@@ -85,10 +85,11 @@ def format_effect(effect: fx.ServerEffect) -> tuple[int, str] | None:
 
 def _make_machine(options: ServerOptions, run_name: str, saved: SavedState | None) -> ServerStateMachine:
     limits = replace(options.limits, file_allocator=allocate_in_temp_file)
-    if options.init_from is not None and saved is None:  # The file may be gone by the time a run is resumed.
-        limits = replace(limits, initial_model=InitialModelFile(options.init_from))
-    elif options.init_from is not None:
-        log.info("--init-from has no effect, since the run is resumed from its checkpoint")
+    if options.init_from is not None:
+        if saved is None:  # The file may be gone by the time a run is resumed.
+            limits = replace(limits, initial_model=open_initial_model(options.init_from))
+        else:
+            log.info("--init-from has no effect, since the run is resumed from its checkpoint")
     run_id = run_id_from_name(run_name) if run_name else os.urandom(16)
     config = replace(options.config, name=run_name, start_id=secrets.randbits(63))
     return ServerStateMachine(
@@ -99,45 +100,47 @@ def _make_machine(options: ServerOptions, run_name: str, saved: SavedState | Non
 class ServerProcess:
     """A parameter server that runs on the caller's event loop: call `start`, `wait_finished` and `close`.
 
-    Args:
-        on_effect: Called with every event that the state machine emits, other than `SendToPeers` and `CloseStream`.
-
     Attributes:
         address: HOST:PORT on which the server listens; empty before `start`.
+        listeners: Called with every event that the state machine emits, other than `SendToPeers` and `CloseStream`.
     """
 
-    def __init__(self, options: ServerOptions, on_effect: Callable[[fx.ServerEffect], None] | None = None) -> None:
+    def __init__(self, options: ServerOptions) -> None:
         self._options = options
-        self._on_effect = on_effect
         self._event_log = None if options.event_log is None else EventLog(options.event_log)
         self.address = ""
+        self.listeners: list[Callable[[fx.ServerEffect], None]] = []
         self._server: grpc.aio.Server | None = None
         self._timer_task: asyncio.Task[None] | None = None
         self._tasks: list[asyncio.Task[None]] = []
+        self._store: CheckpointStore | None = None
+        self._saver: CheckpointSaver | None = None
 
-        directory = options.checkpoint_dir
-        store = None if directory is None else CheckpointStore(directory, options.keep_checkpoints)
-        try:
-            run_name, saved = load_start_state(store, options)
+        save_final_state = allocate_copy = None
+        with ExitStack() as on_failure:
+            if options.checkpoint_dir is not None:
+                self._store = CheckpointStore(options.checkpoint_dir, options.keep_checkpoints)
+                on_failure.callback(self._store.close)
+            run_name, saved = load_start_state(self._store, options)
             machine = _make_machine(options, run_name, saved)
-            if store is not None:
-                store.set_run_name(machine.run_name)
-        except BaseException:
-            if store is not None:
-                store.close()
-            raise
-        self._store = store
+            if self._store is not None:
+                self._store.set_run_name(machine.run_name)
+                self._saver = CheckpointSaver(self._store, machine, options.checkpoint_every_s)
+                self.listeners.append(self._saver.on_effect)
+                save_final_state = self._saver.save
+                allocate_copy = self._store.allocate_file_backed_array
+            on_failure.pop_all()
+
         self._resumed_position = None if saved is None else saved.replica.position
-        self._saver = None if store is None else CheckpointSaver(store, machine, options.checkpoint_every_s)
         self.service = ParameterService(
             machine,
             options.security.token,
             self._handle_effect,
             options.stream_limits,
-            save_final_state=None if self._saver is None else self._saver.save,
-            allocate_copy=None if store is None else store.allocate_file_backed_array,
+            save_final_state=save_final_state,
+            allocate_copy=allocate_copy,
         )
-        if saved is not None and saved.finish_reason:
+        if machine.phase is ServerPhase.FINISHED:
             self._report_ignored_options()
 
     def _handle_effect(self, effect: fx.ServerEffect) -> None:
@@ -150,13 +153,12 @@ class ServerProcess:
             if self._store is not None:  # The server may have adopted the run of its workers.
                 with suppress(ResourceError):  # The next checkpoint names the run too, and reports a full disk.
                     self._store.set_run_name(self.service.machine.run_name)
-            if (aggregator := self.service.machine.handler.aggregator) is not None:
-                log.debug("memory policy: %s", aggregator.memory_policy.name)
+            aggregator = self.service.machine.handler.aggregator
+            assert aggregator is not None
+            log.debug("memory policy: %s", aggregator.memory_policy.name)
             self._report_ignored_options()
-        if self._saver is not None:
-            self._saver.on_effect(effect)
-        if self._on_effect is not None:
-            self._on_effect(effect)
+        for listener in self.listeners:
+            listener(effect)
 
     def _report_ignored_options(self) -> None:
         """Warn about command-line options that differ from the configuration of a resumed or recovered run."""
@@ -193,10 +195,8 @@ class ServerProcess:
         reflection.enable_server_reflection(names, server)
         try:
             bound_port = add_port(server, format_address(host, port), self._options.security)
-        except RuntimeError:
-            bound_port = 0
-        if bound_port == 0:  # Another process took the port after the check above.
-            raise PortInUseError(f"cannot listen on {format_address(host, port)}")
+        except RuntimeError:  # Another process took the port after the check above.
+            raise PortInUseError(f"cannot listen on {format_address(host, port)}") from None
         await server.start()
         if self._options.nat:
             from loscar_proto.rpc.iroh_tunnel import TunnelListener, bind_endpoint
@@ -313,8 +313,9 @@ async def serve(
         ResourceError: The last checkpoint could not be written.
     """
     loop = asyncio.get_running_loop()
-    process = ServerProcess(options, None if metrics is None else metrics.record)
+    process = ServerProcess(options)
     if metrics is not None:
+        process.listeners.append(metrics.record)
         metrics.set_service(process.service, loop)
     await process.start()
     exit_requested = asyncio.Event()

@@ -10,7 +10,7 @@ from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.config import run_id_from_name
 from loscar_server.checkpoint import CheckpointStore
 from loscar_server.config import ServerOptions
-from loscar_server.initial_model import InitialModelFile
+from loscar_server.initial_model import open_initial_model
 
 log = logging.getLogger("loscar.server")
 
@@ -73,4 +73,4 @@ def load_start_state(store: CheckpointStore | None, options: ServerOptions) -> t
 
 def _is_checkpoint_of(path: Path, saved: SavedState) -> bool:
     # The file of a run's initial model may be gone by the time that run is resumed.
-    return path.is_file() and InitialModelFile(path).start_id == saved.config.start_id
+    return path.is_file() and open_initial_model(path).start_id == saved.config.start_id
