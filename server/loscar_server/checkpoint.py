@@ -23,10 +23,10 @@ from numpy.typing import NDArray
 from safetensors import SafetensorError, safe_open
 
 from loscar_core.compression.checksum import crc32
-from loscar_core.errors import ConfigError, LoscarError, ResourceError
+from loscar_core.errors import ConfigError, LoscarError
 from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.global_model_replica import Floats, as_bytes
-from loscar_core.system.atomic_files import open_atomic
+from loscar_core.system.atomic_files import explain_write_error, open_atomic
 from loscar_core.system.files import lock_exclusively, sync_directory
 from loscar_core.system.memory import allocate_file_backed
 from loscar_proto.formats.checkpoint import NamedArrays, decode_server_state, encode_server_state
@@ -56,11 +56,9 @@ class CheckpointStore:
         self.directory = directory
         self.max_checkpoints = max_checkpoints
         self._last_intact: Path | None = None  # Newest checkpoint that this process has written or read.
-        try:
+        with explain_write_error(f"checkpoints in {directory}", ConfigError):
             directory.mkdir(parents=True, exist_ok=True)
             self._lock = os.open(directory / "lock", os.O_RDWR | os.O_CREAT, 0o644)
-        except OSError as error:
-            raise ConfigError(f"checkpoints in {directory}: {error.strerror or error}") from None
         try:
             lock_exclusively(self._lock)
         except OSError:
@@ -83,13 +81,11 @@ class CheckpointStore:
         Raises:
             ResourceError: The name cannot be written. A supervisor may succeed by restarting the process.
         """
-        try:
+        with explain_write_error(f"checkpoints in {self.directory}"):
             if run_name != self.run_name:
                 os.ftruncate(self._lock, 0)
                 os.lseek(self._lock, 0, os.SEEK_SET)
                 os.write(self._lock, run_name.encode())
-        except OSError as error:
-            raise ResourceError(f"checkpoints in {self.directory}: {error.strerror or error}") from None
 
     def close(self) -> None:
         """Release the directory for another server."""

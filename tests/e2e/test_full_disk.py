@@ -127,7 +127,8 @@ def test_unwritable_logs_do_not_end_the_run(processes: Processes, tmp_path: Path
 
 def test_full_disk_at_startup_is_a_resource_error(tmp_path: Path) -> None:
     """A supervisor should restart a server after a `ResourceError`, but not after a `ConfigError`."""
-    with file_size_limit(0), pytest.raises(ResourceError, match=f"checkpoints in {tmp_path}: File too large"):
+    expected = f"checkpoints in {tmp_path} cannot be written: File too large"
+    with file_size_limit(0), pytest.raises(ResourceError, match=expected):
         ServerProcess(ServerOptions(checkpoint_dir=tmp_path))
 
 

@@ -191,7 +191,7 @@ def test_invalid_emulation_option_is_rejected(
         ("--advertise a:b", "--advertise 'a:b': expected HOST:PORT"),
         ("--advertise a --token-file DIR/file", "--advertise is for join URLs, which other security options disable"),
         ("--resume", "--resume needs --checkpoint-dir"),
-        ("--checkpoint-dir DIR/file", "checkpoints in DIR/file: File exists"),
+        ("--checkpoint-dir DIR/file", "checkpoints in DIR/file cannot be written: File exists"),
         ("--checkpoint-dir DIR --checkpoint-every 0s", "--checkpoint-every must be greater than 0, got '0s'"),
         ("--event-log DIR", "--event-log DIR cannot be written: Is a directory"),
         ("--min-workers 0", "--min-workers must be at least 1, got '0'"),

@@ -79,7 +79,8 @@ def test_images_have_a_non_root_user_and_the_server_has_a_health_check() -> None
     [
         pytest.param(
             SERVER_IMAGE, ("--tmpfs", "/mnt:ro"), "server --checkpoint-dir /mnt/checkpoints",
-            3, "checkpoints in /mnt/checkpoints: Read-only file system", id="read-only checkpoint volume",
+            3, "checkpoints in /mnt/checkpoints cannot be written: Read-only file system",
+            id="read-only checkpoint volume",
         ),
         pytest.param(
             WORKER_IMAGE, ("-e", "LOSCAR_SAVE_MODEL=/srv/model"), "join --task digits",
