@@ -211,18 +211,22 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
 
     async def _reply_to_health_check(self, context: Context) -> None:
         """Reply SERVING to a health check that has no token, without reading its request."""
-        host = self._host_of(peer_address(context))
-        if self._probes_by_host[host] >= MAX_HEALTH_CHECKS_PER_HOST:
-            await self.reject(
-                context, RejectedError(f"{host} has {self._probes_by_host[host]} health checks open already")
-            )
-        self._probes_by_host[host] += 1
-        try:
+        async with self._count_call(context, self._probes_by_host, MAX_HEALTH_CHECKS_PER_HOST, "health checks open"):
             await context.write(HEALTHY_RESPONSE)
+
+    @contextlib.asynccontextmanager
+    async def _count_call(self, context: Context, by_host: Counter[str], limit: int, noun: str) -> AsyncIterator[None]:
+        """Count a call in `by_host` while it is open. Reject it if its host has `limit` such calls already."""
+        host = self._host_of(peer_address(context))
+        if by_host[host] >= limit:
+            await self.reject(context, RejectedError(f"{host} has {by_host[host]} {noun} already"))
+        by_host[host] += 1
+        try:
+            yield
         finally:
-            self._probes_by_host[host] -= 1
-            if not self._probes_by_host[host]:
-                del self._probes_by_host[host]
+            by_host[host] -= 1
+            if not by_host[host]:
+                del by_host[host]
 
     async def parse_request(self, message_type: type[M], data: bytes, context: Context) -> M:
         """Decode the request of an authenticated call, and reject the call if the request is malformed."""
@@ -259,19 +263,12 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
     @contextlib.asynccontextmanager
     async def _admit_stream(self, context: Context) -> AsyncIterator[None]:
         self._mark_authenticated(context)
-        host = self._host_of(peer_address(context))
         # Behind a proxy or NAT, all workers have the same host. Only --max-workers limits their number.
-        if self._streams_by_host[host] >= self.limits.streams_per_host + self._count_members():
-            await self.reject(context, RejectedError(f"{host} has {self._streams_by_host[host]} streams already"))
-        self._streams_by_host[host] += 1
-        try:
+        limit = self.limits.streams_per_host + self._count_members()
+        async with self._count_call(context, self._streams_by_host, limit, "streams"):
             # Send the metadata now. If it went with the first message, a blocked write would also block the status.
             await context.send_initial_metadata(())
             yield
-        finally:
-            self._streams_by_host[host] -= 1
-            if not self._streams_by_host[host]:
-                del self._streams_by_host[host]
 
     async def write_or_reject(self, context: Context, data: bytes) -> None:
         """Write a message to a download stream. Reject the call if the client stalls or its token was revoked."""

@@ -9,6 +9,7 @@ import math
 import time
 
 from loscar_core.protocol.position import Position
+from loscar_core.protocol.round_plan import RoundKind
 from loscar_core.server import effects as fx
 from loscar_core.server.state import ServerPhase
 from loscar_core.server.state_machine import ServerStateMachine
@@ -101,8 +102,8 @@ class CheckpointSaver:
 
     def _should_wait_for_final_checkpoint(self) -> bool:
         """Return whether to skip a periodic checkpoint because it would delay the imminent final one."""
-        aggregator = self._machine.handler.aggregator
-        in_final_rounds = aggregator is not None and aggregator.open_round is not None and aggregator.is_final_round
+        current = self._machine.current_round
+        in_final_rounds = current is not None and current.plan.kind is RoundKind.FINAL
         saved_recently = time.monotonic() < self._saved_at_s + 2 * self._interval_s
         return in_final_rounds and saved_recently and bool(self._machine.members.by_peer)
 

@@ -28,11 +28,8 @@ class FinalCheckpointGate:
         self._save = save
         self._apply_effects = apply_effects
         self._task: asyncio.Task[None] | None = None
-        self._deferred: list[fx.ServerEffect] | None = None
-
-    @property
-    def is_saving(self) -> bool:
-        return self._deferred is not None
+        self._deferred: list[fx.ServerEffect] = []
+        self.is_saving = False
 
     def filter(self, effects: list[fx.ServerEffect]) -> list[fx.ServerEffect]:
         """Return the effects to carry out now, and defer the others until the final model is saved.
@@ -40,10 +37,10 @@ class FinalCheckpointGate:
         The first `RunFinished` among them starts the save.
         """
         if self._save is not None and any(isinstance(effect, fx.RunFinished) for effect in effects):
-            self._deferred = []
+            self.is_saving = True
             self._task = asyncio.create_task(self._save_and_release(self._save), name="final save")
             self._save = None
-        if self._deferred is None:
+        if not self.is_saving:
             return effects
         self._deferred.extend(effect for effect in effects if not _is_urgent(effect))
         return [effect for effect in effects if _is_urgent(effect)]
@@ -55,8 +52,8 @@ class FinalCheckpointGate:
 
     async def _save_and_release(self, save: Callable[[], Awaitable[None]]) -> None:
         await save()
-        deferred = self._deferred or []
-        self._deferred = None
+        self.is_saving = False
+        deferred, self._deferred = self._deferred, []
         self._apply_effects(deferred)
 
 

@@ -34,7 +34,7 @@ ROUND_SECONDS_BUCKETS = (
     *(10.0, 15.0, 20.0, 30.0, 60.0, 120.0, 300.0, 600.0),
 )
 ROUND_KIND_LABELS = [kind.name.lower() for kind in RoundKind if kind is not RoundKind.END and not kind.is_async]
-MEMBER_STATES = [state for state in MemberState if state is not MemberState.GONE]
+MEMBER_STATES = [*(state.value for state in MemberState if state is not MemberState.GONE), QUARANTINED]
 ERROR_LABELS = [error.__name__ for error in all_errors()]
 
 METRIC_NAME_OVERRIDES = {
@@ -149,7 +149,7 @@ def _metric_name(name: str) -> str:
 def _member_metrics(status: RunStatus) -> Iterator[Metric]:
     """Yield the number of workers in each state, and the mean and maximum of each numeric member field."""
     states = GaugeMetricFamily("loscar_server_members", "Number of workers, by state.", labels=["state"])
-    for state in (*(state.value for state in MEMBER_STATES), QUARANTINED):
+    for state in MEMBER_STATES:
         states.add_metric([state], sum(member.state == state for member in status.members))
     yield states
     for name in numeric_fields(MemberStatus()):

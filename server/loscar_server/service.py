@@ -59,6 +59,8 @@ from loscar_server.worker_streams import StreamTable, WorkerStream
 
 log = logging.getLogger("loscar.server")
 
+DEFAULT_STREAM_LIMITS = StreamLimits()
+
 GOODBYE_FLUSH_TIMEOUT_S = 5.0
 """Time that a closing stream gets to send its queued messages."""
 
@@ -126,7 +128,7 @@ class ParameterService:
         machine: ServerStateMachine,
         token: str | JoinUrlIssuer | None,
         on_effect: Callable[[fx.ServerEffect], None],
-        stream_limits: StreamLimits | None = None,
+        stream_limits: StreamLimits = DEFAULT_STREAM_LIMITS,
         save_final_state: Callable[[], Awaitable[None]] | None = None,
         allocate_copy: CopyAllocator | None = None,
     ) -> None:
@@ -135,9 +137,7 @@ class ParameterService:
         self.first_round = 0
         self.hosts: tuple[HostStatus, ...] = ()
         self.finished = asyncio.Event()
-        self.admission = AdmissionInterceptor(
-            token, stream_limits or StreamLimits(), lambda: len(machine.members.by_peer)
-        )
+        self.admission = AdmissionInterceptor(token, stream_limits, lambda: len(machine.members.by_peer))
         self._on_effect = on_effect
         self._allocate_copy = allocate_copy
         self.streams = StreamTable()
@@ -290,8 +290,7 @@ class ParameterService:
             self._apply_effects(self.machine.tick(now))
             if now >= last_check_s + MAX_TICK_INTERVAL_S:
                 last_check_s = now
-                self._drop_stalled(now)
-                self._drop_revoked()
+                self._drop_stalled_and_revoked(now)
             if now >= last_release_s + MEMORY_RELEASE_INTERVAL_S:
                 last_release_s = now
                 release_freed_memory()
@@ -299,15 +298,12 @@ class ParameterService:
             remaining_s = math.inf if wakeup_s is None else wakeup_s - self.clock()
             await asyncio.sleep(min(MAX_TICK_INTERVAL_S, max(0.001, remaining_s)))
 
-    def _drop_stalled(self, now: float) -> None:
-        """Close the streams of peers that have stopped reading, even if they are still sending."""
+    def _drop_stalled_and_revoked(self, now: float) -> None:
+        """Close the streams of peers that have stopped reading, even if they still send, or whose URL was revoked."""
         for peer, stream in list(self.streams.by_peer.items()):
             stalled_since_s = stream.outbox.stalled_since_s
             if stalled_since_s is not None and now >= stalled_since_s + self.admission.limits.stall_timeout_s:
                 self._reject(peer, slow_reader_error(self.admission.limits.stall_timeout_s))
-
-    def _drop_revoked(self) -> None:
-        for peer, stream in list(self.streams.by_peer.items()):
             if stream.caller.join_url_name in self.admission.revoked_names and not stream.outbox.closing:
                 self._reject(peer, revoked_error(stream.caller.join_url_name))
 
@@ -364,14 +360,15 @@ class ParameterService:
             phase=(ServerPhase.RUNNING if self._final_save.is_saving else self.machine.phase).value,
             rejections=self.admission.rejections.status(now),
         )
-        tunnels = self.admission.tunnels
-        routes = tunnels.current_routes() if tunnels else {}
-        transferred = {member.name: self.streams.count_bytes(member.peer) for member in self.machine.members.workers()}
+        routes: dict[str, str] = {}
+        warnings = status.warnings
+        if (tunnels := self.admission.tunnels) is not None:
+            routes = tunnels.current_routes()
+            warnings += tunnels.warnings
         members = tuple(
-            replace(member, route=routes.get(member.address, ""), bytes_transferred=transferred[member.name])
-            for member in status.members
+            replace(shown, route=routes.get(shown.address, ""), bytes_transferred=self.streams.count_bytes(member.peer))
+            for shown, member in zip(status.members, self.machine.members.workers(), strict=True)
         )
-        warnings = status.warnings + (tunnels.warnings if tunnels else ())
         return replace(status, members=members, warnings=warnings, hosts=self.hosts)
 
     async def stop_run(self, data: bytes, context: Context) -> pb.StopReply:
