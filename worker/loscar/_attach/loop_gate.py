@@ -85,10 +85,10 @@ def _has_own_cause(error: Exception) -> bool:
     if isinstance(error, MACHINE_ERRORS) or MACHINE_ERROR_TEXT.search(str(error)):
         return True
     entry = error.__traceback__
-    while entry is not None and entry.tb_next is not None:
-        entry = entry.tb_next
     if entry is None or isinstance(error, AssertionError):  # An assertion may be about what a pass leaves behind.
         return False
+    while entry.tb_next is not None:
+        entry = entry.tb_next
     code = entry.tb_frame.f_code
     return not is_library_code(code) and dis.opname[code.co_code[entry.tb_lasti]] == "RAISE_VARARGS"
 
@@ -136,10 +136,9 @@ class LoopGate:
         self.loop: Loop | None = None
         self.before_question: Callable[[], None] = lambda: None
         self.early_leaves: WeakValueDictionary[int, torch.Tensor] = WeakValueDictionary()
-        self._worker: Worker | None = None
         self.history = ScriptHistory([current_stack()], life)
         self._patches = Patches()
-        self._patched_rules: list[object] = []
+        self._patched_cell_ids: set[int] = set()  # The patches keep these cells alive.
         self._step_depth = sys.maxsize  # The `module_depth` of the optimizer's steps.
         self._is_in_backward = False
         self._is_in_step = False
@@ -188,7 +187,6 @@ class LoopGate:
             ConfigError: If the run splits the script's work, and this script does not allow that.
         """
         self._early_pass.close()
-        self._worker = worker
         self._patches.thread_id = threading.get_ident()
         splits_work = worker.status.splits_work
         first_parameter = worker.flat_model.parameters[0]
@@ -215,8 +213,6 @@ class LoopGate:
         """Undo all patches. If the script has failed with `error` because of a skipped pass, add a note to it."""
         _open_gates.remove(self)
         self._patches.close()
-        if self._worker is not None:
-            self._worker.step_counter.is_step_skipped = False
         if self.loop is not None:
             self.loop.close()
         self.explain(error)
@@ -233,15 +229,14 @@ class LoopGate:
         self.history.num_questions += 1
         self.before_question()
         self._early_pass.close()
-        if self._worker and self._worker.ranks and self.history.life.phase is Phase.ENDED:
-            log.warning("the run has ended, and this machine trains on alone; if it has ended too early, give --steps")
         if self.loop is None:
             self._early_pass.enter_context(self._early_random_numbers)
-        return (
-            not isinstance(self.adapter, AskingLoop)
-            or self.history.life.has_ended
-            or self.adapter.should_compute(batch)
-        )
+            return True
+        if not self.loop.has_ended:
+            return not isinstance(self.adapter, AskingLoop) or self.adapter.should_compute(batch)
+        if self.loop.worker.ranks is not None and self.history.life.phase is Phase.ENDED:
+            log.warning("the run has ended, and this machine trains on alone; if it has ended too early, give --steps")
+        return True
 
     def _prepare_loading(self) -> Loop | None:
         """Restore the script's generators for a sampler, and return the loop if it runs in the calling thread."""
@@ -288,12 +283,10 @@ class LoopGate:
 
     def _trains_other_model(self, losses: object) -> bool:
         """Return whether a backward pass reaches only a model that the script has created after joining."""
-        if self._worker is None or not self._has_new_parameters or not isinstance(self.adapter, ReplayedLoop):
-            return False
-        if self.adapter.has_called_model:
+        if not self._has_new_parameters or not isinstance(self.adapter, ReplayedLoop) or self.adapter.has_called_model:
             return False
         reached = set(map(id, _iter_parameters(losses)))
-        return bool(reached) and reached.isdisjoint(map(id, self._worker.flat_model.parameters))
+        return bool(reached) and reached.isdisjoint(map(id, self.adapter.loop.worker.flat_model.parameters))
 
     def _refuse_updates_by_hand(self, losses: object) -> None:
         count = len(self.history.backward_sites)
@@ -317,12 +310,13 @@ class LoopGate:
     def _patch_step(self, optimizer: Optimizer) -> None:
         """Put `_on_step` between PyTorch's step hooks and the update rule of the optimizer's class."""
         cell = find_update_rule(type(optimizer).step)
-        if cell is not None and not any(cell is patched for patched in self._patched_rules):
-            self._patched_rules.append(cell)
+        if cell is not None and id(cell) not in self._patched_cell_ids:
+            self._patched_cell_ids.add(id(cell))
             self._patches.replace(cell, "cell_contents", self._on_step)
 
     def _is_own(self, optimizer: Optimizer) -> bool:
-        return self._worker is not None and self._worker.flat_model.shadow_weights.trains_model(optimizer)
+        assert self.loop is not None
+        return self.loop.worker.flat_model.shadow_weights.trains_model(optimizer)
 
     @disable_dynamo
     def _ensure_gradient(self, optimizer: Any) -> None:
@@ -362,7 +356,8 @@ class LoopGate:
 
     @disable_dynamo
     def _count_omitted_step(self, optimizer: Optimizer) -> None:
-        if self.loop is not None and self._is_own(optimizer):
+        assert self.loop is not None
+        if self._is_own(optimizer):
             self.loop.call_record.follow_step(optimizer)
             self._begin_step(optimizer)
             self._after_step(optimizer)
@@ -376,7 +371,8 @@ class LoopGate:
         undo = ExitStack()
 
         def run_closure() -> Any:
-            if losses and self.adapter is not None:
+            assert self.adapter is not None
+            if losses:
                 self.adapter.on_closure_repeated(optimizer)
             losses.append(closure())
             if len(losses) == 1 and not self._begin_step(optimizer, undo):
@@ -401,17 +397,17 @@ class LoopGate:
         """Return whether the loop decides about a step. Raises ConfigError for a step inside the backward pass."""
         if self._is_in_step or not self._is_own(optimizer):  # A wrapper's inner optimizer, or a parent class.
             return False
-        if self._is_in_backward and self.loop is not None:
+        if self._is_in_backward:
+            assert self.loop is not None
             self.loop.refuse(*STEP_IN_BACKWARD)
         return True
 
     @disable_dynamo
     def _begin_step(self, optimizer: Optimizer, undo: ExitStack | None = None) -> bool:
         """Return whether `optimizer` should change the parameters. Closing `undo` restores its settings."""
-        worker, loop = self._worker, self.loop
-        assert worker is not None
-        assert loop is not None
         assert self.adapter is not None
+        loop = self.adapter.loop
+        worker = loop.worker
         self._num_step_calls += 1
         self._optimizers.add(optimizer)
         if self._passes_at_update != loop.position.num_passes:
@@ -431,10 +427,11 @@ class LoopGate:
         return applies
 
     def _after_step(self, optimizer: Optimizer) -> None:
-        if self.adapter is not None and not self._is_in_step and self._is_own(optimizer):
+        assert self.adapter is not None
+        if not self._is_in_step and self._is_own(optimizer):
             self._finished.append(ref(optimizer))
             self.adapter.loop.wait_if_audited()
-            if not (self._worker and self._worker.ranks and self.is_updating):  # Ranks may end the run there.
+            if not (self.adapter.loop.worker.ranks and self.is_updating):  # Ranks may end the run there.
                 self.adapter.after_step()
 
 

@@ -11,7 +11,6 @@ import sys
 from collections import Counter
 from collections.abc import Callable
 from contextlib import ExitStack
-from dataclasses import replace
 from typing import Any
 
 from torch import nn
@@ -19,7 +18,8 @@ from torch.optim import Optimizer
 
 from loscar._attach.deferred.deferred_batch import count_samples
 from loscar._attach.loops.interception import ModuleInterceptor
-from loscar._attach.loops.loop import BackwardCall, Loop, LoopAdapter
+from loscar._attach.loops.loop import BackwardCall, LoopAdapter
+from loscar._attach.loops.plain_loop import PlainLoop
 from loscar._attach.loops.script_history import ScriptHistory
 from loscar._attach.loops.step_position import StepPosition
 from loscar._sync.worker import Worker
@@ -42,16 +42,16 @@ class AskingLoop(LoopAdapter):
         "script must not rely on what the loop's body leaves behind (docs/reference/scripts.md)."
     )
     supports_ranks = True
+    loop: PlainLoop
 
     def __init__(self, worker: Worker, optimizer: Optimizer, patches: Patches, history: ScriptHistory) -> None:
         position = StepPosition(lambda: self._per_step)
-        super().__init__(Loop(worker, optimizer, patches, history, position), history)
+        super().__init__(PlainLoop(worker, optimizer, patches, history, position), history)
         self._worker = worker
         self._interceptor = ModuleInterceptor(worker.flat_model.parameters, self._call_module)
         patches.callback(self._interceptor.close)
-        splitter = self.loop.start_splitting_plain_loop()
         # If the loop skips the line with the optimizer's step, gradients must not be left over from a part of a step.
-        splitter.settings = replace(splitter.settings, takes_whole_steps=True)
+        self.loop.takes_whole_steps = True
         self._per_step: int = max(1, history.num_questions // (1 + history.num_omitted_steps))
         self._own_generators = ExitStack()  # Open from the answer to the end of the pass's last backward call.
         self._num_backward_calls = len(history.backward_sites) // self._per_step  # In the current pass.
@@ -66,7 +66,6 @@ class AskingLoop(LoopAdapter):
 
     def _call_module(self, module: nn.Module, call: Callable[..., Any], args: Any, kwargs: Any) -> Any:
         """Call a trained module, which may be the script's first use of its final model."""
-        assert self.loop.end_detector is not None
         self.loop.end_detector.on_read()
         return call(*args, **kwargs)
 
@@ -102,7 +101,7 @@ class AskingLoop(LoopAdapter):
     @property
     def _skips_updates(self) -> bool:
         """Whether the loop has so far left out its optimizer's step after each skipped pass."""
-        return self.loop.splitter is not None and self.loop.splitter.settings.takes_whole_steps
+        return self.loop.splitter is not None and self.loop.takes_whole_steps
 
     def use_script_random_numbers(self) -> None:
         """Give the script its random numbers back, because code that every machine runs may follow."""
@@ -158,10 +157,9 @@ class AskingLoop(LoopAdapter):
         self._num_backward_calls -= 1  # The number of repetitions varies.
 
     def on_step(self, optimizer: Optimizer) -> bool:
-        splitter = self.loop.splitter
         # If the loop takes its optimizer step after a skipped pass, several workers can share a step after all.
-        if splitter is not None and not self._position.weight:
-            splitter.settings = replace(splitter.settings, takes_whole_steps=False)
+        if not self._position.weight:
+            self.loop.takes_whole_steps = False
         was_first_step = self._position.is_first_step
         applies = super().on_step(optimizer)
         if was_first_step:

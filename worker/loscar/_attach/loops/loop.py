@@ -4,9 +4,9 @@ A pass is one forward and one backward computation over a micro-batch. In a run 
 skips the passes of other workers. After the end of any run it skips all of them, so that the script soon reaches its
 own evaluation and saving code. The loop's counters, data position and learning rate advance as usual.
 
-A `Loop` consists of a `StepPosition` and a `WorkSplitter`, and for a plain loop also of an `EndDetector` and a
-`RestartState`. A `LoopAdapter` knows where the passes of one kind of script begin. The training thread owns
-these objects.
+A `Loop` consists of a `StepPosition` and a `WorkSplitter`. A `PlainLoop` also infers where the script has started and
+where it ends. A `LoopAdapter` knows where the passes of one kind of script begin. The training thread owns these
+objects.
 """
 
 from __future__ import annotations
@@ -23,10 +23,7 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from loscar._attach.deferred.stand_in import has_stand_ins, load_stand_ins
 from loscar._attach.life_cycle import Phase
 from loscar._attach.loops.call_record import CallRecord
-from loscar._attach.loops.end_detector import EndDetector
 from loscar._attach.loops.interception import CallSite
-from loscar._attach.loops.loop_end import TrainingLoops
-from loscar._attach.loops.restart_state import RestartState, find_first_step
 from loscar._attach.loops.script_history import ScriptHistory
 from loscar._attach.loops.skipping_cost import SkippingCost
 from loscar._attach.loops.step_position import StepPosition
@@ -84,7 +81,6 @@ class Loop:
         random_numbers: The generators for code that only some machines run.
         remedy: What the user should change if the loop is refused because its passes depend on each other.
         schedulers: The schedulers of the model's optimizers.
-        end_detector: Finds the end of a plain loop. None for a trainer, and if the run splits no work.
         before_finish: Called when the loop ends, before the model receives its final values.
     """
 
@@ -104,14 +100,12 @@ class Loop:
         self.remedy = ASK_REMEDY
         self.skipping_cost = SkippingCost()
         self.schedulers: list[LRScheduler] = []
-        self.end_detector: EndDetector | None = None
         self.before_finish: Callable[[], None] = lambda: None
-        self._worker = worker
+        self.worker = worker
         self._optimizer = optimizer
         self._patches = patches
         self._history = history
         self._splitter: Splitter | None = None
-        self._restart: RestartState | None = None
         self._has_shared_passes = False
         self._has_to_restore_files = False
         self._applies_update = False
@@ -120,34 +114,18 @@ class Loop:
 
     def start_splitting(self, first_step: int, settings: dict[str, object]) -> Splitter:
         """Share the work of a script that has started at `first_step`. All machines must have the same `settings`."""
-        if self._worker.ranks is not None and is_schedule_free(self._optimizer):
+        if self.worker.ranks is not None and is_schedule_free(self._optimizer):
             raise cannot_split_error("its ranks use a schedule-free optimizer", "use another optimizer")
-        self.schedulers = _find_schedulers(self._worker)
+        self.schedulers = _find_schedulers(self.worker)
         has_begun = first_step + self._history.num_omitted_steps > 0  # Only some machines may have had overflows.
         script = describe_script(self._optimizer, self.schedulers, settings, has_begun=has_begun)
-        make_splitter = WorkSplitter if self._worker.ranks is None else RankSplitter
+        make_splitter = WorkSplitter if self.worker.ranks is None else RankSplitter
         self._splitter = make_splitter(
-            self._worker, self._history.life, LoopSettings(first_step, script), self._history.find_datasets
+            self.worker, self._history.life, LoopSettings(first_step, script), self._history.find_datasets
         )
         self._has_to_restore_files = True
         self._patches.callback(set_fast_path(self.call_record.follow_step))
         return self._splitter
-
-    def start_splitting_plain_loop(self) -> Splitter:
-        """Share the work of a loop that the script has written itself, whose start and end have to be inferred."""
-        history, start_id = self._history, self._worker.status.start_id
-        first_step = find_first_step(self._optimizer, start_id)
-        loops = TrainingLoops(history.setup_stacks, history.started_at)
-        loops.record_step()
-        epochs = None if first_step else loops.outermost_range(accumulates=len(history.backward_sites) > 1)
-        splitter = self.start_splitting(first_step, {"the loop": epochs} if epochs else {})
-        self.position.begin_step(first_step + history.num_omitted_steps)
-
-        self._restart = RestartState(self._worker, splitter, self.position, self._optimizer)
-        self._restart.watch(self._patches)
-        self.end_detector = EndDetector(splitter, self.position, loops, history, self.finish, self._worker)
-        self.end_detector.watch(self._patches)
-        return splitter
 
     # --- State ----------------------------------------------------------------------------------------------
 
@@ -165,27 +143,28 @@ class Loop:
         """The files with which a restarted script continues, even after the run's end. None unless work is split."""
         return None if self._splitter is None else self._splitter.optimizers.local_state
 
+    def _is_behind_at(self, step: int) -> bool:
+        return self._splitter is not None and self._splitter.is_behind(step)
+
     @property
     def is_behind(self) -> bool:
         """Whether the script still skips forward to the run, so that the model does not belong to its step."""
-        return self._splitter is not None and self._splitter.is_behind(self.position.steps_taken)
+        return self._is_behind_at(self.position.steps_taken)
 
     @property
     def is_within_run(self) -> bool:
         """Whether the run, which may have finished, extends to the script's current step."""
-        return self.splitter is not None or bool(
-            self._splitter and self._splitter.is_behind(self.position.steps_taken - 1)
-        )
+        return self.splitter is not None or self._is_behind_at(self.position.steps_taken - 1)
 
     @property
     def skips_earlier_training(self) -> bool:
         """Whether the script skips steps that the run has trained without it, as after a restart."""
-        return self.is_behind and not self._worker.status.joined_at_start
+        return self.is_behind and not self.worker.status.joined_at_start
 
     @property
     def may_fail_from_skipping(self) -> bool:
         """Whether the latest pass was skipped, and the script has not gone on to an evaluation."""
-        is_same_mode = self._worker.flat_model.module.training == self._is_training_mode
+        is_same_mode = self.worker.flat_model.module.training == self._is_training_mode
         return self.is_skipping and is_same_mode and not self.has_ended
 
     @property
@@ -209,9 +188,7 @@ class Loop:
     def begin_pass(self, inputs: object, num_samples: int) -> float:
         """Begin the next pass of the current step, and return the factor for its gradient, or 0 if it is skipped."""
         position = self.position
-        if self.end_detector is not None:
-            self.end_detector.on_pass()
-        self._is_training_mode = self._worker.flat_model.module.training
+        self._is_training_mode = self.worker.flat_model.module.training
 
         # After the end of the run, every pass is skipped.
         splitter = self.splitter
@@ -257,8 +234,7 @@ class Loop:
             samples = None  # Equal indices would make other inputs count as augmentation.
         history.loaded_batch = history.loaded_samples = None
 
-        # Only a plain loop acts on the evaluations of skipped steps, which a changed rate would show.
-        rate = 0.0 if self._restart is None else _read_learning_rate(self._optimizer)
+        rate = self._read_compared_rate()
         data = None if has_stand_ins(data) else data
         per_step = position.read_per_step()
         is_audited = self.call_record.is_audited
@@ -266,15 +242,17 @@ class Loop:
             position.step, position.index, per_step, data, num_samples, samples, rate, model_inputs, is_audited
         )
 
+    def _read_compared_rate(self) -> float:
+        """Return the learning rate that the server compares between the machines, or 0 for no comparison."""
+        return 0.0
+
     def wait_if_audited(self) -> None:
         """Let the device finish its work if the current step is an audit, which is timed."""
         if self.call_record.is_audited and (splitter := self.splitter) is not None:
             splitter.timer.wait_for_device()
 
     def set_between_passes(self, is_between: bool) -> None:
-        """Record whether the latest pass is complete. Only then can a plain loop have ended."""
-        if self.end_detector is not None:
-            self.end_detector.is_between_passes = is_between and not (self.position.is_first_step or self.has_ended)
+        """Record whether the latest pass is complete. Only a `PlainLoop` needs to know that."""
 
     def on_step(self, optimizer: Optimizer) -> bool:
         """Account for a step of `optimizer` after its passes, and return whether it should change the parameters.
@@ -283,7 +261,6 @@ class Loop:
         and decay, and some optimizers would take it for convergence.
         """
         position = self.position
-        self._follow_plain_loop()
         if not self.call_record.is_fast and self.local_state is not None:
             self.local_state.register(optimizer)
 
@@ -311,30 +288,17 @@ class Loop:
             self.call_record.count_computed_step()
         return applies
 
-    def _follow_plain_loop(self) -> None:
-        """Record in which loops of the script's source the optimizer is taking its step."""
-        detector, servers = self.end_detector, self._worker.servers
-        if detector is None:
-            return
-        assert self._restart is not None
-        detector.is_between_passes = False
-        if not self.call_record.is_fast:
-            detector.loops.record_step()
-        self._restart.on_step(detector.loops.may_stop_early)
-        if not (self.call_record.is_audited and self.splitter and servers):
-            return
-
-        work = servers.stats.work
-        if (total := detector.estimate_total_steps(work.position or 0, self.schedulers)) is not None:
-            work.total_steps = total
+    def after_step(self) -> None:
+        """Prepare for the end of the script's training, which may follow any step."""
 
     # --- The end --------------------------------------------------------------------------------------------
 
     def on_script_end(self) -> None:
         """End the training of a script that is about to exit normally."""
-        if self.end_detector is not None and self.splitter is not None:
-            self.end_detector.warn_about_missed_end()
         self.finish()
+
+    def _check_end(self) -> None:
+        """Raise ConfigError if the loop must not end the run here. A trainer's own end needs no check."""
 
     def finish(self) -> None:
         """Wait for the run's final model, because the script's loop has ended, and leave the script alone."""
@@ -343,23 +307,23 @@ class Loop:
         self.set_between_passes(False)  # The following uses of the model must not end the loop again.
         if self.splitter is not None:
             self.before_finish()
-            if self._restart is not None and not self._history.asks_if_catching_up:
-                self._restart.check_end()
+            self._check_end()
 
-        if self._splitter is not None and (self._worker.steps or not self._worker.finished):
+        if self._splitter is not None and (self.worker.steps or not self.worker.finished):
             self._splitter.log_share()
         if self.splitter is not None:
             self.splitter.finish()
-        if self._num_steps_after_end and self._worker.status.is_main_worker:
+        if self._num_steps_after_end and self.worker.status.is_main_worker:
             log.warning("the run ended before this script, which skipped its last %d steps", self._num_steps_after_end)
 
         self._history.life.enter(Phase.ENDED)
         self._update_files()
-        self._worker.step_counter.is_step_skipped = False
+        self.worker.step_counter.is_step_skipped = False
         self._patches.close()
 
     def close(self) -> None:
-        if self._splitter is not None and self._worker.finished:
+        self.worker.step_counter.is_step_skipped = False
+        if self._splitter is not None and self.worker.finished:
             self._splitter.optimizers.local_state.remove()
 
 
@@ -398,9 +362,7 @@ class LoopAdapter:
 
     def after_step(self) -> None:
         """Prepare for the end of the script's training, which may follow any step."""
-        self.loop.set_between_passes(True)
-        if self.loop.end_detector is not None:
-            self.loop.end_detector.after_step()
+        self.loop.after_step()
 
 
 def _find_schedulers(worker: Worker) -> list[LRScheduler]:
@@ -415,10 +377,6 @@ def _find_schedulers(worker: Worker) -> list[LRScheduler]:
     if any(type(other).__module__.startswith("opacus.") for other in live_instances(Optimizer)):
         raise ConfigError("Opacus is not supported, because each machine would count only a part of the privacy cost")
     return own
-
-
-def _read_learning_rate(optimizer: Optimizer) -> float:
-    return max([rate for group in optimizer.param_groups if isinstance(rate := group.get("lr"), float)], default=0.0)
 
 
 def scale_losses(tensors: Any, factor: float) -> Any:

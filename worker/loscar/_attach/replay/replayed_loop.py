@@ -19,9 +19,11 @@ from torch import nn
 from torch.optim import LBFGS, Optimizer
 
 from loscar._attach.deferred.deferred_batch import count_samples
+from loscar._attach.loops.end_detector import EndDetector
 from loscar._attach.loops.interception import CallSite, ModuleInterceptor, call_site
 from loscar._attach.loops.loop import MIN_SKIPPED_PASSES, MIN_TURN_STEPS, BackwardCall, Loop, LoopAdapter
 from loscar._attach.loops.loop_end import find_loop_library
+from loscar._attach.loops.plain_loop import PlainLoop
 from loscar._attach.loops.script_history import ScriptHistory
 from loscar._attach.loops.skipping_cost import Obstacle
 from loscar._attach.loops.step_position import StepPosition
@@ -53,15 +55,21 @@ class ReplayedLoop(LoopAdapter):
 
     def __init__(self, worker: Worker, optimizer: Optimizer, patches: Patches, history: ScriptHistory) -> None:
         position = StepPosition(lambda: self._per_step)
-        super().__init__(Loop(worker, optimizer, patches, history, position), history)
+        self._end_detector: EndDetector | None = None
+        self._first_optimizers: WeakSet[Optimizer] = WeakSet()  # Those that the model has when it joins.
+        loop: Loop
+        if worker.status.splits_work:
+            loop = PlainLoop(worker, optimizer, patches, history, position)
+            self._end_detector = loop.end_detector
+            self._end_detector.is_own_use = lambda: self._context.is_suspended  # A deferred call uses the model too.
+            trains_model = worker.flat_model.shadow_weights.trains_model
+            self._first_optimizers.update(filter(trains_model, live_instances(Optimizer)))
+        else:  # The run has finished, so all passes are skipped.
+            loop = Loop(worker, optimizer, patches, history, position)
+        super().__init__(loop, history)
         self._worker = worker
         self._interceptor = ModuleInterceptor(worker.flat_model.parameters, self._call_module)
         patches.callback(self._interceptor.close)
-        self._first_optimizers: WeakSet[Optimizer] = WeakSet()  # Those that the model has when it joins.
-        if worker.status.splits_work:
-            self.loop.start_splitting_plain_loop()
-            trains_model = worker.flat_model.shadow_weights.trains_model
-            self._first_optimizers.update(filter(trains_model, live_instances(Optimizer)))
         self._choose_advice()
         self._parameters = list(worker.flat_model.parameters)
         self._training_sites: set[CallSite] = set()
@@ -99,8 +107,6 @@ class ReplayedLoop(LoopAdapter):
         self._interceptor.handler = fast_path.call_module
         self._zero_gradients.watch(patches, worker.flat_model)
         self.loop.before_finish = self._replay.close_passes  # No further pass would close them.
-        if self.loop.end_detector is not None:  # A deferred call uses the model too.
-            self.loop.end_detector.is_own_use = lambda: self._context.is_suspended
 
     def _choose_advice(self) -> None:
         """Recommend `should_compute` only to a user who can edit the loop."""
@@ -119,7 +125,7 @@ class ReplayedLoop(LoopAdapter):
             site = None if self._context.is_suspended or not torch.is_grad_enabled() else call_site()
             if site is not None:
                 self.loop.call_record.follow_call(site)
-            if (detector := self.loop.end_detector) is not None:
+            if (detector := self._end_detector) is not None:
                 if site is not None and site not in self._sites_before_step and detector.loops.is_before_step():
                     self._sites_before_step.add(site)
                 detector.on_read()
@@ -179,7 +185,7 @@ class ReplayedLoop(LoopAdapter):
         self._is_graph_retained = call.retains_graph
 
         # After the end of a run without split work, the script may still use its gradients for anything.
-        if self._position.weight or (self.loop.end_detector is None and not is_replayable):
+        if self._position.weight or (self._end_detector is None and not is_replayable):
             self._zero_gradients.remove()
             with self._context.suspend():
                 call.run(self._position.weight or 1.0)
