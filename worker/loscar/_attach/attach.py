@@ -39,6 +39,7 @@ from loscar._attach.model_discovery import (
 from loscar._attach.optimizer_roles import OptimizerRoles, new_parameters_error
 from loscar._attach.schedule_check import ScheduleCutOffCheck
 from loscar._attach.splitting.local_state import state_root
+from loscar._attach.splitting.rank_splitting import Splitter
 from loscar._attach.splitting.work_splitting import DRAIN_TIMEOUT_S
 from loscar._attach.unfreezing import FrozenWriteCheck
 from loscar._join import check_join_arguments, join, override_arguments
@@ -67,7 +68,7 @@ TRAINERS = {
     "lightning.pytorch.trainer.trainer": ("fit", "loscar._attach.trainers.lightning_hooks"),
     "pytorch_lightning.trainer.trainer": ("fit", "loscar._attach.trainers.lightning_hooks"),
 }
-"""For each module with a class `Trainer`, its training method and the module whose `install` adds the callback."""
+"""For each module with a class `Trainer`, its training method and the module that finds or adds its callback."""
 
 attached_blocks: list[AttachContext] = []
 """The open `attach` blocks. A trainer's callback uses the session of the innermost."""
@@ -132,6 +133,16 @@ class AttachContext:
     def loop(self) -> Loop | None:
         return None if self.gate is None else self.gate.loop
 
+    @property
+    def splitter(self) -> Splitter | None:
+        """The object that assigns passes, or None unless the run splits the work and something is left to train."""
+        return None if self.loop is None else self.loop.splitter
+
+    @property
+    def is_updating(self) -> bool:
+        """Whether only some of the parameters may have received the current step."""
+        return self.gate is not None and self.gate.is_updating
+
     def __reduce__(self) -> tuple[Callable[[], AttachContext], tuple[()]]:
         """Pickle only the arguments. Lightning's `ddp_spawn` sends the callbacks to its processes in this way."""
         return partial(AttachContext, self.servers, exit_on_finish=self.exit_on_finish, options=self.options), ()
@@ -161,8 +172,12 @@ class AttachContext:
     def __exit__(
         self, exc_type: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> bool:
+        return self.exit_block(error)
+
+    def exit_block(self, error: BaseException | None) -> bool:
+        """End the block as `with` does after `error`, and return whether that error only reports the run's end."""
         self._patches.close()
-        run_finished = exc_type is RunFinishedExit
+        run_finished = isinstance(error, RunFinishedExit)
         if error is not None and not isinstance(error, LoscarError):  # A refused script must not change the model.
             self.send_remaining_progress()
 
@@ -182,11 +197,15 @@ class AttachContext:
             error = late_error
             raise
         finally:
-            details = (None, None, None) if error is None else (type(error), error, error.__traceback__)
             self._close_gate(error)
-            self.global_model_scope.__exit__(*details)
-            if self.session is not None:
-                self.session.__exit__(*details)
+            self.unload_global_model(error)
+            if self.worker is not None:
+                self.worker.exit_block(error)
+
+    def unload_global_model(self, error: BaseException | None) -> None:
+        """Close `global_model_scope` as the end of a `with` block does after `error`."""
+        details = (None, None, None) if error is None else (type(error), error, error.__traceback__)
+        self.global_model_scope.__exit__(*details)
 
     def close(self) -> None:
         """End the block and leave the run at once, and keep the model as it is."""
@@ -208,8 +227,8 @@ class AttachContext:
             if not all(worker.gather(all(values.sum(dtype=torch.float32).isfinite() for values in storages))):
                 return
 
-            if self.loop is not None and self.loop.splitter is not None:
-                self.loop.splitter.on_interrupt()
+            if (splitter := self.splitter) is not None:
+                splitter.on_interrupt()
             if worker.status.connected and not worker.drain(DRAIN_TIMEOUT_S):
                 log.warning("the last steps could not be sent within %.0f s", DRAIN_TIMEOUT_S)
 
@@ -278,7 +297,8 @@ class AttachContext:
 
     def _record_call(self, module: torch.nn.Module, _: object) -> AbstractContextManager[None] | None:
         self._called_ids.add(id(module))
-        return None if self.gate is None else self.gate.isolate_early_call(module)
+        assert self.gate is not None  # Calls are observed only until the join.
+        return self.gate.isolate_early_call(module)
 
     def _before_step(self, optimizer: Optimizer) -> None:
         optimizer = unwrap_optimizer(optimizer)
@@ -365,7 +385,7 @@ class AttachContext:
                 self._close_gate()
 
         # Joining has replaced the weights by the global model.
-        splitter = self.loop.splitter if self.loop else None
+        splitter = self.splitter
         if training.has_own_checkpoint and splitter is not None and splitter.try_advance_run():
             log.info("continuing from the script's own checkpoint, because the server has no later one", extra=KEY_FACT)
             training.restore_checkpoint(worker)
@@ -381,10 +401,12 @@ class AttachContext:
         finally:
             self.life.enter(Phase.WAITING if self.session is None else Phase.JOINED)
         record_role(is_main=session.status.is_main_worker)
-        log.info(
-            "%s joined run %s with %s", session.name, session.status.run_name, type(model).__name__, extra=KEY_FACT
-        )
+        log_join(session, model)
         return session._worker
+
+
+def log_join(session: Session, model: torch.nn.Module) -> None:
+    log.info("%s joined run %s with %s", session.name, session.status.run_name, type(model).__name__, extra=KEY_FACT)
 
 
 @cache
@@ -395,12 +417,15 @@ def watch_trainings() -> None:
 
 
 def _patch_trainer(module: ModuleType) -> None:
-    method, integration = TRAINERS[module.__name__]
+    method, integration_name = TRAINERS[module.__name__]
 
     def train(original: Callable[..., Any], trainer: Any, *args: Any, **kwargs: Any) -> Any:
-        callback = import_module(integration).install(trainer, module)
+        integration = import_module(integration_name)
+        callback = integration.find_callback(trainer)
         if callback is None:
-            return original(trainer, *args, **kwargs)
+            if not attached_blocks:
+                return original(trainer, *args, **kwargs)
+            callback = integration.add_callback(trainer, module)
         warn_if_untested(module.__name__.partition(".")[0])
         return callback.run_training(original, trainer, *args, **kwargs)
 

@@ -19,7 +19,6 @@ from transformers.trainer import TRAINER_STATE_NAME
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR, TrainOutput, get_last_checkpoint
 from typing_extensions import Self
 
-from loscar._attach.attach import attached_blocks
 from loscar._attach.random_numbers import record_generators
 from loscar._attach.trainers.trackers import disable_wandb, mute_transformers
 from loscar._attach.trainers.trainer_integration import Role, TrainerIntegration, is_early_stopping
@@ -192,7 +191,7 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
 
     def _take_role_if_joined(self, args: TrainingArguments, state: TrainerState) -> None:
         """Prepare the trainer for its part in the run."""
-        if not self._awaits_role or self.session is None:
+        if (session := self._new_session) is None:
             return
         trainer = _find_trainer()
         callbacks = trainer.callback_handler.callbacks
@@ -200,7 +199,7 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
         is_logging = state.is_world_process_zero and any(map(_is_tracker, earlier_callbacks))
         saves_checkpoints = args.should_save and args.save_strategy != "no"
         self._take_role([(args.output_dir, "")] if saves_checkpoints else [], has_open_trackers=is_logging)
-        if getattr(args, "sync_ref_model", False) and (state.global_step or not self.session.status.joined_at_start):
+        if getattr(args, "sync_ref_model", False) and (state.global_step or not session.status.joined_at_start):
             log.warning(
                 "the reference model of sync_ref_model begins as the initial model again, because neither TRL nor the "
                 "run saves it. Its penalty therefore differs from that of an uninterrupted training "
@@ -326,12 +325,14 @@ def _mute(trainer: Trainer) -> None:
     disable_wandb()
 
 
-def install(trainer: Trainer, _: ModuleType) -> LoscarCallback | None:
-    """Return the trainer's callback, and add one for `loscar.attach` if it has none."""
-    callback = next((other for other in trainer.callback_handler.callbacks if isinstance(other, LoscarCallback)), None)
-    if callback is None and attached_blocks:
-        callback = _AutomaticCallback(None)
-        trainer.add_callback(callback)
+def find_callback(trainer: Trainer) -> LoscarCallback | None:
+    return next((other for other in trainer.callback_handler.callbacks if isinstance(other, LoscarCallback)), None)
+
+
+def add_callback(trainer: Trainer, _: ModuleType) -> LoscarCallback:
+    """Give the trainer a callback for `loscar.attach`, and return that callback."""
+    callback = _AutomaticCallback(None)
+    trainer.add_callback(callback)
     return callback
 
 

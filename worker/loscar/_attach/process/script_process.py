@@ -29,7 +29,7 @@ from typing import Any
 
 import torch
 
-from loscar._attach.attach import AttachContext, RunFinishedExit, attached_blocks
+from loscar._attach.attach import AttachContext, RunFinishedExit, attached_blocks, log_join
 from loscar._attach.life_cycle import Phase
 from loscar._attach.loops.interception import is_called_from
 from loscar._attach.main_worker import is_main_worker, record_role, share_role
@@ -47,7 +47,7 @@ from loscar.session import Session
 from loscar_core.errors import ConfigError, LoscarError, SessionFailedError
 from loscar_core.protocol.messages import LeaveReason
 from loscar_core.system.critical_section import is_in_critical_section
-from loscar_core.system.log_handler import KEY_FACT, JsonFormatter, TqdmLogHandler
+from loscar_core.system.log_handler import JsonFormatter, TqdmLogHandler
 from loscar_core.system.processes import call_in_forked_children, terminate_when_unlocked
 from loscar_core.system.script_report import (
     ATTACH_ENV_VAR,
@@ -187,9 +187,7 @@ class ScriptProcess:
     def _adopt(self, session: Session, model: torch.nn.Module) -> None:
         """Look after a session that the script has opened, as the block would after its own."""
         self._block.session = session
-        log.info(
-            "%s joined run %s with %s", session.name, session.status.run_name, type(model).__name__, extra=KEY_FACT
-        )
+        log_join(session, model)
         if self._block.exit_on_finish:
             session._worker.on_step = partial(_exit_if_finished, session)
 
@@ -245,7 +243,7 @@ class ScriptProcess:
             return
         signal.signal(signal.SIGINT, signal.SIG_DFL)  # Ctrl+C now ends any wait. Lightning has disabled it.
         try:
-            self._outer_block.__exit__(type(error) if error else None, error, None)
+            self._outer_block.exit_block(error)
         except LoscarError as exit_error:
             self._on_uncaught(type(exit_error), exit_error, exit_error.__traceback__)
 
@@ -270,7 +268,7 @@ class ScriptProcess:
             return False
 
         # The signal may arrive in the middle of a change to the weights. It is then raised again a little later.
-        would_tear_model = gate and gate.is_updating and time.monotonic() < self._first_signal_s + MAX_UPDATE_WAIT_S
+        would_tear_model = self._block.is_updating and time.monotonic() < self._first_signal_s + MAX_UPDATE_WAIT_S
         if would_tear_model or is_in_critical_section(frame):
             threading.Timer(SIGNAL_RETRY_S, _thread.interrupt_main, [number]).start()
             return False
@@ -298,8 +296,7 @@ class ScriptProcess:
 
     def _stop_ranks_together(self, ranks: RankGroup, _: object) -> None:
         """Act on the first rank's signal before an optimizer step, which all ranks reach in the same state."""
-        gate = self._block.gate
-        if ranks.stop_signal is not None and not (gate and gate.is_updating):
+        if ranks.stop_signal is not None and not self._block.is_updating:
             self._rank_patches.close()
             self._rank_timer.cancel()
             ranks.stops_together = True

@@ -17,7 +17,6 @@ import torch
 from torch import Tensor
 from torch.nn.parameter import is_lazy
 
-from loscar._attach.attach import attached_blocks
 from loscar._attach.loop_gate import repeated_training_error
 from loscar._attach.loops.interception import is_tuning
 from loscar._attach.trainers.lightning_logs import LightningLogs
@@ -133,13 +132,13 @@ class LightningHooks(TrainerIntegration):
 
     def _take_role_if_joined(self, trainer: Any) -> None:
         """Prepare the trainer for its part in the run."""
-        if not self._awaits_role or self.session is None:
+        if (session := self._new_session) is None:
             return
-        _check_finetuning(trainer, self.session._worker.flat_model.parameters)
+        _check_finetuning(trainer, session._worker.flat_model.parameters)
         is_logging = bool(trainer.loggers) and not _import_from_lightning(trainer, "utilities").rank_zero_only.rank
         self._take_role(_list_outputs(trainer), has_open_trackers=is_logging)
         if self._role is Role.EQUAL:
-            trainer.should_stop = trainer.should_stop or self.session.finished
+            trainer.should_stop = trainer.should_stop or session.finished
             return
 
         # The run splits work, so logged numbers must not include the micro-batches that this worker skips.
@@ -254,7 +253,7 @@ class LightningHooks(TrainerIntegration):
 
     def on_save_checkpoint(self, trainer: Any, pl_module: Any, checkpoint: dict[str, Any]) -> None:
         self._has_new_results = True
-        if self._splitter is not None:
+        if self._run.splitter is not None:
             shared_state = self._shared_random_state
             checkpoint[RANDOM_STATE_KEY] = torch.get_rng_state() if shared_state is None else shared_state
         if self._shared_random_state is None and self._load_global_model():  # A validation has loaded it already.
@@ -338,10 +337,12 @@ def _make_automatic_callback(base: type) -> LightningHooks:
     return callback
 
 
-def install(trainer: Any, module: ModuleType) -> LightningHooks | None:
-    """Return the trainer's callback, and add one for `loscar.attach` if it has none. `module` defines its class."""
-    callback = next((other for other in trainer.callbacks if isinstance(other, LightningHooks)), None)
-    if callback is None and attached_blocks:
-        callback = _make_automatic_callback(module.Callback)
-        trainer.callbacks.insert(0, callback)
+def find_callback(trainer: Any) -> LightningHooks | None:
+    return next((other for other in trainer.callbacks if isinstance(other, LightningHooks)), None)
+
+
+def add_callback(trainer: Any, module: ModuleType) -> LightningHooks:
+    """Give the trainer a callback for `loscar.attach`, and return that callback. `module` defines the trainer."""
+    callback = _make_automatic_callback(module.Callback)
+    trainer.callbacks.insert(0, callback)
     return callback

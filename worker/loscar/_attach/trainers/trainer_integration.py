@@ -19,7 +19,6 @@ from loscar._attach.attach import AttachContext, attached_blocks, watch_training
 from loscar._attach.loop_gate import LoopFactory
 from loscar._attach.main_worker import is_main_worker
 from loscar._attach.random_numbers import record_generators
-from loscar._attach.splitting.rank_splitting import Splitter
 from loscar._join import preview_join
 from loscar._torch.patches import Patches
 from loscar._torch.shadow_weights import unwrap_optimizer
@@ -84,8 +83,9 @@ class TrainerIntegration:
         return None if session is None or session.closed or self._run.life.has_ended else session
 
     @property
-    def _splitter(self) -> Splitter | None:
-        return self._run.loop.splitter if self._run.loop else None
+    def _new_session(self) -> Session | None:
+        """The session from the join until the trainer has taken its role, and otherwise None."""
+        return self.session if self._awaits_role else None
 
     def _make_block(self) -> AttachContext:
         return AttachContext(self._servers, exit_on_finish=False, options=self._options)
@@ -157,8 +157,8 @@ class TrainerIntegration:
 
     def _evaluate(self, evaluate: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Call `evaluate`, and let the other workers train on up to the next evaluation meanwhile."""
-        if self._splitter is not None:
-            self._splitter.pause()
+        if self._run.splitter is not None:
+            self._run.splitter.pause()
         with self._own_random_numbers():
             return evaluate(*args, **kwargs)
 
@@ -191,18 +191,22 @@ class TrainerIntegration:
 
     def _load_results(self) -> Any:
         """Return what an earlier process has saved if the trainer has to skip forward, or else None."""
-        loop, worker, saved = self._run.loop, self._run.worker, None
-        if worker and loop and loop.local_state and loop.is_behind:
-            saved = worker.call("the trainer's results", partial(loop.local_state.load, "trainer"))
+        loop, saved = self._run.loop, None
+        if loop is not None and loop.is_behind:
+            assert loop.local_state is not None
+            saved = loop.worker.call("the trainer's results", partial(loop.local_state.load, "trainer"))
         self._evaluated_until, results = saved or (0, None)
         return results
 
     def _save_results(self, step: int, results: object) -> None:
         """Keep the trainer's record of its evaluations, which a restarted trainer does not repeat."""
         self._has_new_results = False
-        is_first_rank = self._run.worker is not None and self._run.worker.servers is not None
-        if self._role is Role.MAIN and is_first_rank and self._splitter is not None and not self._is_quiet(step):
-            self._splitter.optimizers.local_state.save("trainer", (step, results))
+        splitter, worker = self._run.splitter, self._run.worker
+        if self._role is not Role.MAIN or splitter is None or self._is_quiet(step):
+            return
+        assert worker is not None
+        if worker.servers is not None:  # Only the first rank writes the file.
+            splitter.optimizers.local_state.save("trainer", (step, results))
 
     def _is_quiet(self, step: int) -> bool:
         """Return whether the trainer must not evaluate, save or log, because the model does not belong to `step`."""
@@ -221,7 +225,7 @@ class TrainerIntegration:
         session = self._training_session
         # With split work, the local model is the global one plus this worker's latest steps on the same data. It is
         # never older, whereas the global model stands still whenever a round waits for a slow or sleeping worker.
-        if session is None or self._splitter is not None:
+        if session is None or self._run.splitter is not None:
             return False
         # Schedule-free optimizers derive the evaluated weights from their own copy.
         if session._worker.ranks is None and session._worker.flat_model.shadow_weights.tensors:
@@ -239,12 +243,11 @@ class TrainerIntegration:
         self._patches.close()
         self._patches = Patches()
         self._is_in_run = self._awaits_role = False
-        error_type = None if error is None else type(error)
         if self in _block_owners:
             _block_owners.remove(self)
-            self._run.__exit__(error_type, error, None)
+            self._run.exit_block(error)
         else:
-            self._run.global_model_scope.__exit__(error_type, error, None)
+            self._run.unload_global_model(error)
 
     def _finish(self) -> None:
         """Wait for the final model, and then leave the model to the trainer, which may load its best one.
