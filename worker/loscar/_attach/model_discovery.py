@@ -113,8 +113,7 @@ def live_instances(cls: type[T]) -> list[T]:
 
 def is_in_open_session(worker: Worker, optimizer: Optimizer) -> bool:
     """Return whether `worker` is open and averages any parameter that `optimizer` trains."""
-    joined_ids = {id(p) for p in worker.flat_model.parameters}
-    return not worker.closed and any(id(p) in joined_ids for p in trainable_parameters(optimizer))
+    return not worker.closed and not set(worker.flat_model.parameters).isdisjoint(trainable_parameters(optimizer))
 
 
 def has_stepped(optimizer: Optimizer) -> bool:
@@ -127,6 +126,10 @@ def has_stepped(optimizer: Optimizer) -> bool:
     copies = find_exact_copies(optimizer)
     tensors = (tensor for tensor in iter_tensors(list(optimizer.state.values())) if tensor not in copies)
     return any(type(t) is not torch.Tensor or (t.flatten() != t.flatten()[:1]).any() for t in tensors)
+
+
+def all_parameters(optimizers: Iterable[Optimizer]) -> list[torch.Tensor]:
+    return [p for optimizer in optimizers for p in parameters_of(optimizer)]
 
 
 def trainable_parameters(optimizer: Optimizer) -> list[torch.Tensor]:
@@ -146,7 +149,7 @@ def find_model(optimizers: Sequence[Optimizer], called: Collection[int] = ()) ->
     """
     modules = [m for m in live_instances(nn.Module) if not isinstance(m, ModelWithTensors | ExtraTensors)]
     owned = {id(p): p for module in modules for p in module.parameters(recurse=False)}
-    optimized = {id(p): p for optimizer in optimizers for p in parameters_of(optimizer)}
+    optimized = {id(p): p for p in all_parameters(optimizers)}
     unowned = [p for key, p in optimized.items() if key not in owned]
     reject_master_weights(unowned, modules, (p for key, p in owned.items() if p.requires_grad and key not in optimized))
 

@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from loscar._attach.loops.loop import MIN_TURN_STEPS
-from loscar._attach.model_discovery import trainable_parameters
+from loscar._attach.model_discovery import all_parameters, trainable_parameters
 from loscar._attach.unfreezing import UNFREEZING_DOCS
 from loscar._sync.worker import Worker
 from loscar._torch.optimizer_hooks import parameters_of
@@ -42,7 +42,7 @@ class OptimizerRoles:
 
     def warn_about_untrained_inputs(self, optimizers: Iterable[Optimizer]) -> None:
         """Warn if the first step has given gradients to parameters that no later optimizer will be allowed to train."""
-        known = self._synced_ids | {id(p) for optimizer in optimizers for p in parameters_of(optimizer)}
+        known = self._synced_ids.union(map(id, all_parameters(optimizers)))
         unknown = [p for key, p in self._first_loss_inputs.items() if key not in known and isinstance(p, nn.Parameter)]
         if unknown and not self._worker.flat_model.is_sharded:  # FSDP2 computes with copies of its parameters.
             log.warning(

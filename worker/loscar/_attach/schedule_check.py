@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 
 import torch
 from torch.optim import Optimizer
@@ -21,8 +22,8 @@ class ScheduleCutOffCheck:
 
     def __init__(self) -> None:
         self._highest_rate = 0.0
-        self._last_rate: float | None = None
-        self._has_changed = False
+        self._lowest_rate = math.inf
+        self._last_rate = 0.0
 
     def before_step(self, optimizer: Optimizer, *, has_run_finished: bool) -> None:
         if has_run_finished:
@@ -33,14 +34,15 @@ class ScheduleCutOffCheck:
         readable = [float(r) for r in rates if r is not None and (not isinstance(r, torch.Tensor) or r.is_cpu)]
         if readable:
             rate = max(readable)
-            self._has_changed |= self._last_rate not in (None, rate)
+            self._lowest_rate = min(self._lowest_rate, rate)
             self._highest_rate = max(self._highest_rate, rate)
             self._last_rate = rate
 
     def warn_if_cut_off(self) -> None:
-        rate = self._last_rate or 0.0
-        if self._has_changed and rate > MAX_FINAL_RATE_FRACTION * self._highest_rate:
-            self._has_changed = False  # Warn only once.
+        rate = self._last_rate
+        has_changed = self._lowest_rate < self._highest_rate
+        if has_changed and rate > MAX_FINAL_RATE_FRACTION * self._highest_rate:
+            self._lowest_rate = math.inf  # Warn only once.
             log.warning(
                 "the run ended before the script's schedule did, at a learning rate of %.3g (%.0f%% of its highest "
                 "value), so the model was not annealed. To complete the schedule, set no limit and split the work, "

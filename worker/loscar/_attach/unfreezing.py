@@ -12,11 +12,10 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from loscar._attach.model_discovery import live_instances
+from loscar._attach.model_discovery import all_parameters, live_instances
 from loscar._sync.worker import Worker
 from loscar._torch.flat_model import FLOAT_DTYPES
 from loscar._torch.module_wrappers import unwrapped_name
-from loscar._torch.optimizer_hooks import parameters_of
 from loscar._torch.patches import Patches
 from loscar_core.errors import ConfigError
 
@@ -49,7 +48,7 @@ def find_followed(model: nn.Module, optimizers: Sequence[Optimizer], options: Ma
     # Quantized weights cannot be trained, and the user has declared extra buffers to be no weights.
     named = {unwrapped_name(model, name): p for name, p in model.named_parameters()}
     buffers = {named.get(name) for name in options.get("extra_buffers", ())}
-    held = {p for optimizer in optimizers for p in parameters_of(optimizer)} - buffers
+    held = set(all_parameters(optimizers)) - buffers
     trained = {p for p in held if p.requires_grad}
     frozen: set[Tensor] = {p for p in held - trained if type(p) is nn.Parameter and p.dtype in FLOAT_DTYPES}
 
@@ -88,8 +87,6 @@ def _find_copies(frozen: set[Tensor], trained: set[Tensor]) -> set[Tensor]:
         if copy.shape == original.shape
         and samples[copy].dist(samples[original]) < MAX_COPY_DISTANCE * samples[original].norm()
     ]
-    if not pairs:
-        return set()
 
     # The layers of a stack, such as `nn.TransformerEncoder`, may begin as copies of each other.
     modules = live_instances(nn.Module)

@@ -105,11 +105,11 @@ class EndDetector:
             return
         if (os.getpid(), threading.get_ident()) != self._owner:  # A loader's forked process has the same call stack.
             return
-        step, expected_steps = self._position.step, self._splitter.expected_steps
-        if step < (expected_steps or 0):  # The user has said that the script goes on.
+        if self._expects_further_steps:
             return
 
         # A loop that counts from 0 to its limit inclusive, as in nanoGPT, saves before a last step that nothing uses.
+        step, expected_steps = self._position.step, self._splitter.expected_steps
         is_expected_end = is_save and step == expected_steps and not self._position.num_pending_computed
         if is_expected_end or not self.loops.may_step_again():
             with torch.inference_mode(mode=False):
@@ -123,6 +123,11 @@ class EndDetector:
                 log.info("checkpoints before the last step hold this machine's local model, which is near the run's")
             self._saved_at_step = self._position.step
         return write(*args, **kwargs)
+
+    @property
+    def _expects_further_steps(self) -> bool:
+        """Whether the user has said that the script goes on."""
+        return self._position.step < (self._splitter.expected_steps or 0)
 
     @property
     def _shares_training(self) -> bool:
@@ -172,7 +177,7 @@ class EndDetector:
     def warn_about_missed_end(self) -> None:
         """Tell the user that the script is exiting, and has not used the run's final model."""
         splitter, step = self._splitter, self._position.step
-        if step < (splitter.expected_steps or 0):
+        if self._expects_further_steps:
             log.warning(
                 "the script took %d steps, not %d, so it used its model before the run's final round; use the run's "
                 "final model, and next time omit --steps (`loscar server` then needs --split-work)",

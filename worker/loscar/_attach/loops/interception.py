@@ -75,8 +75,8 @@ class ModuleInterceptor:
     def descend(self) -> None:
         """Intercept the children of the modules that training has not called, because it may call them directly."""
         uncalled, self._uncalled = self._uncalled, set()
-        for child in [child for module in uncalled for child in module.children()]:
-            self._intercept(child)
+        for module in uncalled:
+            self._intercept_children(module)
 
     def close(self) -> None:
         for module, call in self._original_calls.items():
@@ -89,12 +89,15 @@ class ModuleInterceptor:
     def _is_trained(self, module: nn.Module) -> bool:
         return hasattr(module, "_parameters") and not self._trained_ids.isdisjoint(map(id, module.parameters()))
 
+    def _intercept_children(self, module: nn.Module) -> None:
+        for child in module.children():
+            self._intercept(child)
+
     def _intercept(self, module: nn.Module) -> None:
         if module in self._original_calls or not self._is_trained(module):
             return
         if getattr(module.forward, "__func__", None) is nn.Module.forward:  # A container, such as ModuleList.
-            for child in module.children():
-                self._intercept(child)
+            self._intercept_children(module)
             return
         self._uncalled.add(module)
         self._original_calls[module] = vars(module).get("_compiled_call_impl")  # Set by `module.compile()`.

@@ -60,7 +60,11 @@ def _read_locals(frame: FrameType) -> dict[str, Any]:
 
 def current_stack() -> list[Line]:
     """Return the lines that the script is running, outermost first."""
-    return [(frame.f_code, frame.f_lineno) for frame in reversed(script_frames())]
+    return _list_lines(script_frames())
+
+
+def _list_lines(frames: list[FrameType]) -> list[Line]:
+    return [(frame.f_code, frame.f_lineno) for frame in reversed(frames)]
 
 
 @functools.cache  # The user may edit the file while it runs.
@@ -92,9 +96,9 @@ def _nodes_around(code: CodeType, line: int) -> list[ast.AST]:
     return list(_walk_scope(scopes[-1] if scopes else tree))
 
 
-def _loops_around(code: CodeType, line: int) -> list[LoopNode]:
-    """Return the loops in `code` that contain `line`, outermost first."""
-    return [node for node in _nodes_around(code, line) if isinstance(node, LoopNode) and _contains(node, line)]
+def _enclosing_nodes(code: CodeType, line: int, kind: Any) -> list[Any]:
+    """Return the nodes of this `kind` in `code` that contain `line`, outermost first."""
+    return [node for node in _nodes_around(code, line) if isinstance(node, kind) and _contains(node, line)]
 
 
 def is_library_code(code: CodeType) -> bool:
@@ -105,7 +109,7 @@ def is_library_code(code: CodeType) -> bool:
 def find_loop_library() -> str | None:
     """Return the name of the library that runs the loop around the caller, or None if the user has written its body."""
     for frame in takewhile(lambda frame: is_library_code(frame.f_code), script_frames()):
-        if _loops_around(frame.f_code, frame.f_lineno):
+        if _enclosing_nodes(frame.f_code, frame.f_lineno, LoopNode):
             return str(frame.f_globals.get("__package__") or frame.f_globals["__name__"]).partition(".")[0]
     return None
 
@@ -197,6 +201,7 @@ class TrainingLoops:
         self._started_at = started_at
         self._is_source_outdated = False
         self._setup_stacks = setup_stacks
+        self._known_files: set[str] = set()
         self._known_lines: set[Line] = set()
         self._last_lines: dict[CodeType, int] = {}  # The last line of each function that may lead to a step.
         self._loops: dict[CodeType, dict[LoopNode, _TrainingLoop]] = {}
@@ -209,7 +214,7 @@ class TrainingLoops:
     def _training_frames(self) -> list[FrameType]:
         """Return the script's frames, innermost first, without those that have been at their line since the setup."""
         frames = script_frames()
-        lines = [(frame.f_code, frame.f_lineno) for frame in reversed(frames)]
+        lines = _list_lines(frames)
         num_outer = max(len(list(takewhile(bool, map(operator.eq, lines, stack)))) for stack in self._setup_stacks)
         return frames[: len(frames) - num_outer]
 
@@ -219,21 +224,21 @@ class TrainingLoops:
         for frame in self._training_frames():
             code, line = frame.f_code, frame.f_lineno
             if (code, line) not in self._known_lines:
-                if all(known.co_filename != code.co_filename for known, _ in self._known_lines):
+                if code.co_filename not in self._known_files:
+                    self._known_files.add(code.co_filename)
                     with suppress(OSError):
                         self._is_source_outdated |= Path(code.co_filename).stat().st_mtime > self._started_at
                 self._known_lines.add((code, line))
-                calls = [node for node in _nodes_around(code, line) if isinstance(node, ast.Call)]
-                names = {
-                    ast.unparse(call.func) for call in calls if _contains(call, line) and _callee_name(call) in callees
-                }
+                own_calls = _enclosing_nodes(code, line, ast.Call)
+                names = {ast.unparse(call.func) for call in own_calls if _callee_name(call) in callees}
+                calls = (node for node in _nodes_around(code, line) if isinstance(node, ast.Call))
                 for other in {line, *(call.lineno for call in calls if ast.unparse(call.func) in names)}:
                     self._add_training_line(code, other)
             callees.add(code.co_name)
 
     def _add_training_line(self, code: CodeType, line: int) -> None:
         self._last_lines[code] = max(self._last_lines.get(code, 0), _end_of_call(code, line))
-        for loop in _loops_around(code, line):
+        for loop in _enclosing_nodes(code, line, LoopNode):
             setup_lines = (number for stack in self._setup_stacks for other, number in stack if other is code)
             if not any(_contains(loop, number) for number in setup_lines):
                 self._loops.setdefault(code, {})[loop] = _TrainingLoop(loop)
@@ -291,16 +296,20 @@ class TrainingLoops:
                 return False
         return True
 
+    def _stepping_frames(self) -> list[FrameType]:
+        """Return the training frames whose functions have led to an optimizer step, innermost first."""
+        return [frame for frame in self._training_frames() if frame.f_code in self._last_lines]
+
     def is_before_step(self) -> bool:
         """Return whether `may_step_again` is true at the caller's lines in every iteration of the script's loops."""
-        frames = [frame for frame in self._training_frames() if frame.f_code in self._last_lines]
+        frames = self._stepping_frames()
         return not self.has_source or (bool(frames) and frames[0].f_lineno <= self._last_lines[frames[0].f_code])
 
     def may_step_again(self) -> bool:
         """Return False if the lines that have taken optimizer steps cannot be reached from the caller anymore."""
         if sys.exc_info()[1] is not None or self.is_before_step():  # A failing script must not end the run.
             return True
-        frames = [frame for frame in self._training_frames() if frame.f_code in self._last_lines]
+        frames = self._stepping_frames()
         return any(
             _end_of_call(frame.f_code, frame.f_lineno) < self._last_lines[frame.f_code]
             or not all(loop.is_last_iteration(frame) for loop in self._enclosing_loops(frame))
@@ -311,5 +320,4 @@ class TrainingLoops:
 @functools.lru_cache(maxsize=256)
 def _end_of_call(code: CodeType, line: int) -> int:
     """Return the last line of the call that `line` is part of."""
-    calls = (node for node in _nodes_around(code, line) if isinstance(node, ast.Call) and _contains(node, line))
-    return max((call.end_lineno or line for call in calls), default=line)
+    return max((call.end_lineno for call in _enclosing_nodes(code, line, ast.Call)), default=line)

@@ -32,7 +32,7 @@ MAX_SEARCHED_ITEMS = 64
 
 _BASE_ATTRIBUTES = frozenset(vars(nn.Module())) | {"_compiled_call_impl"}
 
-_PLAIN_TYPES = frozenset({bool, int, float, str, type(None)})
+_UNSEARCHED_TYPES = frozenset({bool, int, float, str, type(None), *weakref.ProxyTypes})
 _OTHER_METHODS = "on_", "validation_", "test_"
 
 
@@ -49,10 +49,13 @@ class _Attribute(NamedTuple):
         return is_same and (self.number, self.versions) == (other.number, other.versions)
 
 
+_MISSING = _Attribute(object, None, [], [])
+
+
 def _iter_arrays(value: object, depth: int = 0) -> Iterator[Any]:
     """Yield the tensors and NumPy arrays in `value`, other than parameters."""
     items: Iterable[object] = ()
-    if type(value) in weakref.ProxyTypes or isinstance(value, nn.Parameter):
+    if type(value) in _UNSEARCHED_TYPES or isinstance(value, nn.Parameter):
         return
     if isinstance(value, Tensor | np.ndarray):
         yield value
@@ -64,8 +67,7 @@ def _iter_arrays(value: object, depth: int = 0) -> Iterator[Any]:
         items = getattr(value, "__dict__", {}).values()
     if depth < MAX_SEARCH_DEPTH:
         for item in list(islice(items, MAX_SEARCHED_ITEMS)):
-            if type(item) not in _PLAIN_TYPES:
-                yield from _iter_arrays(item, depth + 1)
+            yield from _iter_arrays(item, depth + 1)
 
 
 def _hook_variables(hook: Any) -> Mapping[str, object]:
@@ -115,16 +117,16 @@ class ModuleState:
             # Weight normalization and pruning derive `weight` from parameters such as `weight_g` in every pass.
             ignored = _BASE_ATTRIBUTES | {name.rpartition("_")[0] for name, _ in owner._parameters.items()}
             values = {name: value for name, value in vars(owner).items() if name not in ignored}
-            if with_buffers and not vars(owner).get("track_running_stats"):
-                values |= owner._buffers.items()
             if with_buffers:
+                if not vars(owner).get("track_running_stats"):
+                    values |= owner._buffers.items()
                 variables = (item for hook in owner._forward_hooks.values() for item in _hook_variables(hook).items())
                 kept = ((name, value) for name, value in variables if not isinstance(value, int | float))
                 values |= {f"{name} of a forward hook": value for name, value in kept if name not in ignored}
 
             # A tensor's version counter reveals an in-place change without a copy of its values.
             for name, value in values.items():
-                arrays = [] if type(value) in _PLAIN_TYPES else list(_iter_arrays(value))
+                arrays = list(_iter_arrays(value))
                 versions = [
                     array._version for array in arrays if isinstance(array, Tensor) and not array.is_inference()
                 ]
@@ -135,7 +137,7 @@ class ModuleState:
         """Return the names of the attributes that differ in `earlier`. A counter that nothing reads does not count."""
         changed = []
         for name, attribute in self._attributes.items():
-            previous = earlier._attributes.get(name, _Attribute(attribute.owner, None, [], []))
+            previous = earlier._attributes.get(name, _MISSING)
             if not attribute.equals(previous) and (
                 attribute.arrays or _is_read_by(attribute.owner, name.rpartition(".")[2])
             ):
@@ -143,11 +145,10 @@ class ModuleState:
         return changed
 
     def is_number(self, name: str) -> bool:
-        return name in self._attributes and self._attributes[name].number is not None
+        return self._attributes.get(name, _MISSING).number is not None
 
     def tensors_of(self, name: str) -> list[Tensor]:
-        attribute = self._attributes.get(name)
-        return [] if attribute is None else [array for array in attribute.arrays if isinstance(array, Tensor)]
+        return [array for array in self._attributes.get(name, _MISSING).arrays if isinstance(array, Tensor)]
 
 
 class DataFlowTracker(TorchFunctionMode):

@@ -42,28 +42,33 @@ class SkippingCost:
     def report_once(self, timer: PassTimer) -> None:
         """Log the cost if there is one. Loading alone causes no warning unless it is slow."""
         self._num_checks += 1
-        if self._has_reported or not (self.forward or self.loading or self._num_checks == TIMING_CHECK):
+        if self._has_reported:
             return
-        skip_s, compute_s = timer.skipped.mean_s, timer.computed.mean_s
-        is_slow = 2 * skip_s > compute_s
-
+        obstacles: dict[str, Obstacle] = {}
+        if self.forward:
+            obstacles["repeats the others' forward passes"] = self.forward
         # The forward pass needs the batch, so only an obstacle with a remedy of its own adds to that.
-        loading = None if self.forward and not (self.loading and self.loading.remedy) else self.loading
-        obstacles = {"repeats the others' forward passes": self.forward, "loads all batches": loading}
-        if not (self.forward or self.loading) and is_slow:
+        if self.loading and (self.loading.remedy or not self.forward):
+            obstacles["loads all batches"] = self.loading
+        if not obstacles:
+            if self._num_checks != TIMING_CHECK or not _is_slow(timer):
+                return
             obstacles["runs the rest of the loop"] = Obstacle("only the model and a map-style DataLoader are skipped")
-        if not any(obstacles.values()):
-            return
 
         self._has_reported = True
-        remedies = {obstacle.remedy or self.remedy: None for obstacle in obstacles.values() if obstacle}
+        skip_s, compute_s = timer.skipped.mean_s, timer.computed.mean_s
+        remedies = {obstacle.remedy or self.remedy: None for obstacle in obstacles.values()}
         edits = ". Also ".join(filter(None, remedies))
         level = logging.INFO if skip_s > MIN_REPORTED_COST * compute_s else logging.DEBUG
         log.log(
-            logging.WARNING if is_slow or self.forward else level,
+            logging.WARNING if _is_slow(timer) or self.forward else level,
             "every machine %s. Skipping a micro-batch therefore takes %.3g s, and computing one %.3g s%s",
-            ", and ".join(f"{work}, because {obstacle.reason}" for work, obstacle in obstacles.items() if obstacle),
+            ", and ".join(f"{work}, because {obstacle.reason}" for work, obstacle in obstacles.items()),
             skip_s,
             compute_s,
             edits and f". To avoid that, {edits}",
         )
+
+
+def _is_slow(timer: PassTimer) -> bool:
+    return 2 * timer.skipped.mean_s > timer.computed.mean_s

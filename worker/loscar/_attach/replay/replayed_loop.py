@@ -27,7 +27,7 @@ from loscar._attach.loops.plain_loop import PlainLoop
 from loscar._attach.loops.script_history import ScriptHistory
 from loscar._attach.loops.skipping_cost import Obstacle
 from loscar._attach.loops.step_position import StepPosition
-from loscar._attach.model_discovery import live_instances
+from loscar._attach.model_discovery import all_parameters, live_instances
 from loscar._attach.replay.fast_path import FastPath
 from loscar._attach.replay.model_pass import ModelPass, ReplayContext
 from loscar._attach.replay.output_replay import OutputReplay
@@ -269,13 +269,13 @@ class ReplayedLoop(LoopAdapter):
             self._leaders.append(optimizer)
             self._num_turn_steps = 0
         self._num_turn_steps += 1
-        if self._num_turn_steps == MIN_TURN_STEPS and self._first_optimizers:
+        if self._num_turn_steps == MIN_TURN_STEPS:
             self._warn_about_idle_optimizers()
 
     def _warn_about_idle_optimizers(self) -> None:
         """Warn once about an optimizer whose later steps may cause a refusal."""
         # An optimizer for parameters that are being trained already is usually a part of a wrapper.
-        trained = {p for optimizer in (*self._leaders, *self._stepped) for p in parameters_of(optimizer)}
+        trained = set(all_parameters([*self._leaders, *self._stepped]))
         idle = [o for o in self._first_optimizers if isinstance(o, LBFGS) or not trained.issuperset(parameters_of(o))]
         self._first_optimizers.clear()
         if idle:
