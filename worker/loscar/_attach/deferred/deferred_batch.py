@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from loscar._attach.deferred.safe_types import flatten, unflatten
-from loscar._attach.deferred.stand_in import Call, Recorder, Slot, StandIn, load_stand_ins
+from loscar._attach.deferred.stand_in import Call, Recorder, Slot, StandIn, load_stand_ins, peek
 from loscar._torch.module_calls import iter_tensors
 
 WRITERS = {"setitem", "add", "sub", "mul", "div", "iadd", "isub", "imul", "idiv", "itruediv"}
@@ -112,7 +112,7 @@ def _run_on_templates(call: Call, first: Tensor) -> Any:
 def count_samples(data: object) -> int:
     """Return the usual length of a batch's first tensor, or 0 if it is unknown. This never loads the batch."""
     for tensor in iter_tensors(data):
-        known = tensor.peek() if isinstance(tensor, StandIn) else tensor
+        known = peek(tensor)
         if known.dim():
             is_usual = known is tensor or getattr(tensor.recorder, "has_usual_length", False)  # type: ignore[attr-defined]
             return known.shape[0] if is_usual else 0

@@ -363,6 +363,11 @@ def is_pending(value: object) -> bool:
     return isinstance(value, StandIn) and value.slot.value is None
 
 
+def peek(value: Any) -> Any:
+    """Return a stand-in's true tensor or its template without computing anything, and any other value as it is."""
+    return value.peek() if isinstance(value, StandIn) else value
+
+
 def as_plain(value: Any) -> Any:
     """Return an ordinary tensor for a tracked one, and any other value as it is."""
     if not isinstance(value, TrackedTensor):

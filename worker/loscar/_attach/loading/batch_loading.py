@@ -24,12 +24,12 @@ from weakref import WeakKeyDictionary, WeakValueDictionary
 
 import torch
 from torch import Tensor
-from torch.utils.data import BatchSampler, DataLoader, IterableDataset, RandomSampler, TensorDataset, default_collate
+from torch.utils.data import DataLoader, IterableDataset, RandomSampler, TensorDataset, default_collate
 
 from loscar._attach.deferred.deferred_batch import DeferredBatch, KnownSizes, count_samples
 from loscar._attach.deferred.safe_types import describe_layout, describe_type, flatten, is_dense_tensor, unflatten
 from loscar._attach.deferred.stand_in import Call
-from loscar._attach.loading.known_sizes import find_known_sizes
+from loscar._attach.loading.known_sizes import find_known_sizes, find_sampler
 from loscar._attach.loops.interception import CallSite, call_site
 from loscar._attach.loops.loop import Loop
 from loscar._attach.loops.script_history import ScriptHistory
@@ -53,7 +53,7 @@ MAX_READ_AHEAD = 256
 """Number of batches by which a script may read ahead of its passes before their samples count as unknown."""
 
 
-_describe_tensor = attrgetter("shape", "dtype", "device", "requires_grad")
+_describe_tensor = attrgetter("shape", "dtype", "device")
 
 
 class _Request(NamedTuple):
@@ -97,14 +97,13 @@ class _Source:
             return
 
         tensors, structure = flatten(batch)
-        is_dense = all(map(is_dense_tensor, tensors))
-        description = (structure, list(map(_describe_tensor, tensors))) if is_dense else None
-        if self.is_checked and description == self.description:
-            return
-        self.description = description
         if unsafe := [leaf for leaf in tensors if not is_dense_tensor(leaf) or leaf.requires_grad]:
             self.obstacle = Obstacle(f"the loader yields {describe_type(unsafe[0])}", TENSORS_REMEDY)
             return
+        description = structure, list(map(_describe_tensor, tensors))
+        if self.is_checked and description == self.description:
+            return
+        self.description = description
 
         # Compare two batches of the same size to learn what all batches have in common.
         if size == self.size:
@@ -178,6 +177,10 @@ class _Epoch:
     reader_id: int | None = None
     yielded: deque[object] = field(default_factory=lambda: deque(maxlen=MAX_READ_AHEAD))  # Indices, latest first.
 
+    @property
+    def is_next_deferred(self) -> bool:
+        return bool(self.requests) and self.requests[0].is_deferred
+
     def count_batches(self, iterator: LoaderIterator) -> int:
         """Return the number of batches, or 0 if it is unknown. A sampler may take long to count them."""
         if self.length is None:
@@ -194,7 +197,7 @@ class _Epoch:
         if loop is None or not loop.may_skip or len(self.requests) >= MAX_PREFETCH_WINDOWS * window:
             return False
         # A sampler runs further code at its end, which it may reach with the last batch.
-        if not _has_fixed_order(iterator._index_sampler) or number + 1 >= self.count_batches(iterator):
+        if not _has_fixed_order(find_sampler(iterator)) or number + 1 >= self.count_batches(iterator):
             return False
         # A batch whose owner is still unknown would be loaded. A later skip shows that the server has decided.
         distance = self.first_pass + number - loop.position.total_passes
@@ -208,13 +211,11 @@ def _prefetch_window(iterator: Any) -> int:
 
 def _count_free_slots(iterator: Any) -> int:
     """Return how many more batches the iterator's processes may prefetch."""
-    window = _prefetch_window(iterator)
-    return window - len(iterator._task_info) if window and not iterator._shutdown else 0
+    return _prefetch_window(iterator) - len(iterator._task_info) if _has_running_processes(iterator) else 0
 
 
-def _has_fixed_order(batch_sampler: Any) -> bool:
+def _has_fixed_order(sampler: object) -> bool:
     """Return whether a sampler is known to use no generator of the script between its first and its last batch."""
-    sampler: Any = batch_sampler.sampler if type(batch_sampler) is BatchSampler else None
     if isinstance(sampler, RandomSampler) and (sampler.replacement or len(sampler) > len(sampler.data_source)):
         return False
     return type(sampler).__module__.partition(".")[0] in ("torch", "accelerate", "transformers")
@@ -224,6 +225,11 @@ def _is_standard(iterator: object) -> bool:
     return type(iterator).__module__ == DataLoader.__module__
 
 
+def _has_running_processes(iterator: Any) -> bool:
+    """Return whether the iterator is a standard one whose processes still accept requests."""
+    return iterator._num_workers > 0 and _is_standard(iterator) and not iterator._shutdown
+
+
 def _call_for_script(load: Callable[[Any], Any], iterator: Any) -> Any:
     with script_clock.running:
         return load(iterator)
@@ -231,9 +237,7 @@ def _call_for_script(load: Callable[[Any], Any], iterator: Any) -> Any:
 
 def _can_load_samples(iterator: Any) -> bool:
     """Return whether `_load_batch` takes any list of indices, and loads it in a process that the dataset expects."""
-    return iterator._auto_collation and (
-        not iterator._num_workers or (_is_standard(iterator) and not iterator._shutdown)
-    )
+    return iterator._auto_collation and (not iterator._num_workers or _has_running_processes(iterator))
 
 
 def _iter_attributes(dataset: object) -> Iterator[dict[str, Any]]:
@@ -261,7 +265,7 @@ def _load_unless_stateful(iterator: Any, indices: Any, seed: int) -> Any:
 def _load_batch(iterator: Any, indices: Any, seed: int = 0) -> Any:
     """Load a batch out of turn, in one of the iterator's processes if they are running. The seed 0 is a random one."""
     seed = seed or secrets.randbits(32)
-    if not (iterator._num_workers and _is_standard(iterator)) or iterator._shutdown:
+    if not _has_running_processes(iterator):
         fetcher: Any = MapDatasetFetcher(
             iterator._dataset, iterator._auto_collation, iterator._collate_fn, drop_last=False
         )
@@ -405,7 +409,7 @@ class BatchLoading:
                     next_indices,
                     begins_epoch=iterator._num_yielded == 1,
                 )
-                if length := epoch.length or epoch.count_batches(iterator):
+                if length := epoch.count_batches(iterator):
                     history.loader_position = iterator._num_yielded - 1, length
                     history.loader_first_pass = epoch.first_pass
         return batch
@@ -453,10 +457,10 @@ class BatchLoading:
         if not requests:  # An iterator with processes draws ahead, so its epoch is over.
             epoch.source.release_processes(iterator)
         try:
-            if not (requests and requests[0].is_deferred):
+            if not epoch.is_next_deferred:
                 batch = _call_for_script(load, iterator)
         except StopIteration:
-            if not (requests and requests[0].is_deferred):
+            if not epoch.is_next_deferred:
                 raise
         finally:
             request = requests.popleft() if requests else _Request()

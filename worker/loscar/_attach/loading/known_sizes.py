@@ -36,6 +36,11 @@ def _list_names(code: CodeType, variables: dict[str, Any]) -> set[str]:
     return names.union(*(_list_names(other, variables) for other in inner))
 
 
+def find_sampler(iterator: Any) -> Any:
+    """Return the sampler from which a loader draws single indices, or None if it has its own kind of batch sampler."""
+    return iterator._index_sampler.sampler if type(iterator._index_sampler) is data.BatchSampler else None
+
+
 def find_known_sizes(iterator: Any, batch: object, batch_size: int) -> KnownSizes | None:
     """Return the sizes that all full batches share with `batch`, or None if not even their structure is certain."""
     # The collate function decides the shapes, and those of PyTorch and Transformers are known.
@@ -44,11 +49,11 @@ def find_known_sizes(iterator: Any, batch: object, batch_size: int) -> KnownSize
         collate = collate.data_collator
     package, name = library_name(collate if hasattr(collate, "__name__") else type(collate))
     stacks = (package, name) in STACKING_FUNCTIONS
-    if not stacks and package in ("torch", "transformers"):
-        return KnownSizes.NONE  # Their other functions pad or join the samples.
-
-    # The script's own function is judged by the names that it uses. It may drop or pad samples.
     if not stacks:
+        if package in ("torch", "transformers"):
+            return KnownSizes.NONE  # Their other functions pad or join the samples.
+
+        # The script's own function is judged by the names that it uses. It may drop or pad samples.
         function = collate if hasattr(collate, "__code__") else getattr(collate, "func", collate.__call__)
         if not hasattr(function, "__code__"):
             return None
@@ -63,7 +68,7 @@ def find_known_sizes(iterator: Any, batch: object, batch_size: int) -> KnownSize
             return KnownSizes.NONE
 
     # In a random order, samples of unequal shapes would meet in a batch, and could not be stacked.
-    sampler: Any = iterator._index_sampler.sampler if type(iterator._index_sampler) is data.BatchSampler else None
+    sampler = find_sampler(iterator)
     is_shuffled = isinstance(sampler, RANDOM_SAMPLERS) or (type(sampler) is data.DistributedSampler and sampler.shuffle)
     if (is_shuffled and batch_size > 1) or type(iterator._dataset) is data.TensorDataset:
         return KnownSizes.ALL

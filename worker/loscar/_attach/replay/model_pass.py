@@ -33,6 +33,7 @@ from loscar._attach.deferred.stand_in import (
     as_plain,
     is_pending,
     load_stand_ins,
+    peek,
 )
 from loscar._attach.loops.interception import CallSite, call_site
 from loscar._attach.random_numbers import OwnRandomNumbers, unless_checkpointed
@@ -297,7 +298,7 @@ def _is_number(tensor: Tensor) -> bool:
     if not isinstance(tensor, TrackedTensor):
         return tensor.numel() == 1
     with DisableTorchFunctionSubclass():
-        return isinstance(tensor, Metric) or not (tensor.peek() if isinstance(tensor, StandIn) else tensor).dim()
+        return isinstance(tensor, Metric) or not peek(tensor).dim()
 
 
 def _classify(call: Call, template: Tensor) -> type[StandIn]:

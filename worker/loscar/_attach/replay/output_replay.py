@@ -83,8 +83,10 @@ class ModelCall:
 
     def find_reason_to_compute(self, call: Call) -> str:
         """Return why the recording cannot stand for `call`, or an empty string."""
-        if self.obstacle or self.changed_attribute:
-            return self.obstacle or f"the model's forward pass changes `{self.changed_attribute}`"
+        if self.obstacle:
+            return self.obstacle
+        if self.changed_attribute:
+            return f"the model's forward pass changes `{self.changed_attribute}`"
         if self.recording.pass_number < 0:
             return "the previous pass was not recorded"
         if not self._has_arguments(call):

@@ -15,7 +15,7 @@ from torch.overrides import TorchFunctionMode
 
 from loscar._attach.deferred.deferred_batch import DeferredBatch
 from loscar._attach.deferred.safe_types import Structure, is_dense_tensor
-from loscar._attach.deferred.stand_in import Call, StandIn, as_plain, is_pending
+from loscar._attach.deferred.stand_in import Call, StandIn, as_plain, is_pending, peek
 from loscar._torch.private_api import DisableTorchFunctionSubclass
 
 SELECTIONS = {"nonzero", "argwhere", "masked_select", "unique", "unique_consecutive", "bincount", "nms", "tolist"}
@@ -191,7 +191,7 @@ class Recording:
 def first_length(leaves: list[Any]) -> int | None:
     """Return the length of the first tensor or template that has one."""
     for leaf in leaves:
-        tensor = leaf.peek() if isinstance(leaf, StandIn) else leaf
+        tensor = peek(leaf)
         if isinstance(tensor, Tensor) and tensor.dim():
             return tensor.shape[0]
     return None
