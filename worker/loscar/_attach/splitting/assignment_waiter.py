@@ -39,10 +39,13 @@ class AssignmentWaiter:
         return bool(is_own)
 
     def _look_up(self, step: int, index: int, per_step: int) -> bool | None:
-        cursor = self._mailbox.cursor
-        if cursor.claim_early_report():
+        self.report_early_if_due()
+        return self._mailbox.cursor.is_own(step, index, per_step)
+
+    def report_early_if_due(self) -> None:
+        """Let the I/O thread report before the next heartbeat if the loop will soon need a further assignment."""
+        if self._mailbox.cursor.claim_early_report():
             self._connection.call_soon(self._connection.schedule_report)
-        return cursor.is_own(step, index, per_step)
 
     def wait_for_first_assignment(self) -> None:
         """Report now, and wait until the server has compared this loop with the main worker's and planned for it."""

@@ -119,7 +119,8 @@ class DataComparison:
     however many ranks there are, so its `first_sample` and the probes can be compared with those of any other worker.
 
     Attributes:
-        probes: The samples of the loop's datasets, or None before `probe_datasets`.
+        probes: The samples of the loop's datasets.
+        has_probed: Whether `probe_datasets` has been called.
     """
 
     def __init__(self, first_step: int, num_ranks: int = 1) -> None:
@@ -135,11 +136,15 @@ class DataComparison:
         self._later_batches: deque[tuple[object, bytes]] = deque(maxlen=NUM_REMEMBERED_BATCHES)
         self._has_unchecked_epoch = False
         self._has_warned = False
-        self.probes: tuple[DatasetProbe, ...] | None = None
+        self._probed_sketches: set[bytes] = set()  # Of the first batch of each probe.
+        self.probes: tuple[DatasetProbe, ...] = ()
+        self.has_probed = False
 
     def probe_datasets(self, datasets: Iterable[DatasetReader]) -> None:
         """Load the same few samples as every other machine, so that the server can compare them before any update."""
         self.probes = tuple(DatasetProbe(self._first_step, dataset.size, self._probe(dataset)) for dataset in datasets)
+        self._probed_sketches = {probe.batches[0] for probe in self.probes if probe.batches}
+        self.has_probed = True
 
     def _probe(self, dataset: DatasetReader) -> tuple[bytes, ...]:
         """Return the value of `DatasetProbe.batches`."""
@@ -246,7 +251,7 @@ class DataComparison:
         if self._has_warned or not self._has_unchecked_epoch:
             return
         self._has_unchecked_epoch = False
-        probed = {probe.batches[0] for probe in self.probes or () if probe.batches}
+        probed = self._probed_sketches
         with suppress(Exception):
             if not probed or sketch_batch(samples.load(_spread_indices(0, samples.dataset_size), 1)) in probed:
                 return
@@ -254,7 +259,7 @@ class DataComparison:
 
     def _warn_once(self) -> None:
         # The server trusts a probe to have found all augmentation, and warns only about loops without one.
-        if not self._has_warned and any(probe.batches for probe in self.probes or ()):
+        if not self._has_warned and self._probed_sketches:
             self._has_warned = True
             log.warning(
                 "this machine's inputs cannot be compared with the run's: they have other values, but the script "
@@ -323,7 +328,8 @@ def digest_indices(indices: Any, count: int | None = None) -> int:
 
 def digest_weights(optimizer: Optimizer) -> str:
     trained = [p for p in parameters_of(optimizer) if p.requires_grad and not p.is_sparse]
-    return _digest(_sample(local_values(p)) for p in trained[-MAX_HASHED_TENSORS:]).hex()
+    samples = [_sample(local_values(p)).tolist() for p in trained[-MAX_HASHED_TENSORS:]]
+    return blake2b(repr(samples).encode(), digest_size=8).hexdigest()
 
 
 def has_tensors(data: object) -> bool:
@@ -333,7 +339,3 @@ def has_tensors(data: object) -> bool:
 def _sample(tensor: Tensor) -> Tensor:
     """Return at most `MAX_SKETCHED_VALUES` evenly spaced values of a tensor, as a flat tensor on the CPU."""
     return tensor.detach().reshape(-1)[:: find_stride(tensor.numel(), MAX_SKETCHED_VALUES)].cpu()
-
-
-def _digest(samples: Iterable[Tensor]) -> bytes:
-    return blake2b(repr([sample.tolist() for sample in samples]).encode(), digest_size=8).digest()

@@ -130,8 +130,10 @@ class LocalState:
         self._has_warned = False
         self._schedule_save(worker.flat_model.layout.num_parameters / EXPECTED_PARAMETERS_PER_S)
         marker = self._directory / ".gitignore"
-        self.created_at = marker.stat().st_mtime if marker.exists() else None
-        if self.created_at is None:
+        self.created_at: float | None = None
+        if marker.exists():
+            self.created_at = marker.stat().st_mtime
+        else:
             with suppress(OSError):
                 self._directory.mkdir(parents=True, exist_ok=True)
                 marker.write_text("*\n", encoding="ascii")
@@ -198,13 +200,12 @@ class LocalState:
         self.last_save = step, checkpoint_step
         started_s = time.perf_counter()
         for optimizer in self._updated:
-            older = [state for state in self._find_states(optimizer) if state.is_own and state.step != step]
+            older = {state for state in self._find_states(optimizer) if state.is_own and state.step != step}
             limits = checkpoint_step, step
             needed = {max((state for state in older if state.step <= limit), default=None) for limit in limits}
-            for state in older:
-                if state not in needed:
-                    with suppress(OSError):
-                        state.path.unlink()
+            for state in older - needed:
+                with suppress(OSError):
+                    state.path.unlink()
             self.save(f"{self.register(optimizer)}-{step}", (_describe_shapes(optimizer), optimizer.state_dict()))
         self._schedule_save(time.perf_counter() - started_s)
 

@@ -91,11 +91,11 @@ class PassTimer:
     def _record_duration(self) -> None:
         if self.has_paused:  # An evaluation is no cost of skipping, although it may follow a skipped pass.
             self._stats.activity.current = Activity.COMPUTING
-        if self.running is not None and self._stats.work.is_interval_exact:
-            loading_s = self._loading_s if self.running is self.computed else 0.0
-            self.running.add(self._stats.read_busy_s() - self._started_s + loading_s)
+        loading_s = 0.0
         if self.running is self.computed:
-            self._loading_s = 0.0
+            loading_s, self._loading_s = self._loading_s, 0.0
+        if self.running is not None and self._stats.work.is_interval_exact:
+            self.running.add(self._stats.read_busy_s() - self._started_s + loading_s)
         self.running = None
 
     def record_loading(self, duration_s: float) -> None:

@@ -243,7 +243,7 @@ class WorkSplitter:
         return applies
 
     def _probe_datasets_once(self) -> None:
-        if self._comparison.probes is None:
+        if not self._comparison.has_probed:
             self._comparison.probe_datasets(self._find_datasets()[:MAX_PROBED_DATASETS])
 
     def begin_pass(self, batch: MicroBatch) -> float:
@@ -348,7 +348,7 @@ class WorkSplitter:
 
     def _make_report(self) -> MicroBatchReport:
         self._next_pause = self._pauses.next_after(self._cursor.position) if self._life.phase is Phase.TRAINING else 0
-        return replace(
+        report = replace(
             self._cursor.make_report(self._per_step),
             total_steps=self.settings.total_steps,
             takes_whole_steps=self.settings.takes_whole_steps,
@@ -364,9 +364,10 @@ class WorkSplitter:
             is_interrupted=self._is_interrupted,
             next_pause=self._next_pause,
             steps=self._comparison.pop_ended_steps(is_sample=not self.is_main and self._life.phase is Phase.TRAINING),
-            settings=self.settings.script if self._mailbox.needs_settings else (),
-            probes=(self._comparison.probes or ()) if self._mailbox.needs_settings else (),
         )
+        if self._mailbox.needs_settings:
+            return replace(report, settings=self.settings.script, probes=self._comparison.probes)
+        return report
 
     # --- Steps ----------------------------------------------------------------------------------------------
 
@@ -382,8 +383,7 @@ class WorkSplitter:
                 self._life.enter(Phase.TRAINING)
             self._mailbox.make_micro_batch_report = self._make_report
             # The first report thereby travels while the loop computes the pass in which its model's call is found.
-            if self._cursor.claim_early_report():
-                self._connection.call_soon(self._connection.schedule_report)
+            self._waiter.report_early_if_due()
         if self._waiter.is_run_ending:  # At the end, the server is about to log the final counts.
             self._connection.request_heartbeat()
 

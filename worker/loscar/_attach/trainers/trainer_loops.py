@@ -46,6 +46,11 @@ def has_epoch_hook(trainer: Any) -> bool:
     return any(hook.__module__.partition(".")[0] not in LIGHTNING_PACKAGES for hook in hooks)
 
 
+def _find_loss(output: Any) -> Any:
+    """Return the loss in a result of `training_step`."""
+    return output.get("loss") if isinstance(output, Mapping) else output
+
+
 class _TrainerLoop(LoopAdapter):
     """The part that both trainers share. A subclass calls `_start`, and `_begin_pass` and `_compute` in each pass."""
 
@@ -113,20 +118,20 @@ class _TrainerLoop(LoopAdapter):
         self._num_checked_passes += 1
         before = ModuleState(model, with_buffers=False)
         tensors = [(name, tensor) for name in self._changed_attributes for tensor in before.tensors_of(name)]
-        tracker = DataFlowTracker(tensors) if tensors else None
-        with self.loop.random_numbers, tracker or nullcontext():
+        tracker = DataFlowTracker(tensors)
+        with self.loop.random_numbers, tracker if tensors else nullcontext():
             output = training_step()
 
         earlier_changes = self._changed_attributes
         self._changed_attributes = ModuleState(model, with_buffers=False).changed_since(before)
-        loss = output.get("loss") if isinstance(output, Mapping) else output
+        loss = _find_loss(output)
         for name in self._changed_attributes:
             if name in earlier_changes and before.is_number(name):
                 self.loop.refuse(
                     f"`training_step` changes and reads `{name}`, which would then differ between machines",
                     "derive that number from the trainer's global_step",
                 )
-            if tracker is not None and name in tracker.sources_of(loss):
+            if name in tracker.sources_of(loss):
                 self.loop.refuse(
                     f"its loss depends on `{name}`, which the previous micro-batch has left in the model",
                     "make the micro-batches independent",
@@ -184,9 +189,11 @@ class TransformersLoop(_TrainerLoop):
         """Count the labels of a step, which loads its batches. Postpone that if the whole step may be skipped."""
         count_step = partial(count, batches, *args, **kwargs)
         # The count adds up the ranks' labels, so it must not depend on which batches each of them has loaded.
-        is_postponed = self._worker.ranks is not None or all(map(has_stand_ins, batches))
-        self._count_step_labels = cache(count_step) if is_postponed else None
-        return None if self._count_step_labels else count_step()
+        if self._worker.ranks is not None or all(map(has_stand_ins, batches)):
+            self._count_step_labels = cache(count_step)
+            return None
+        self._count_step_labels = None
+        return count_step()
 
     @property
     def steps_taken(self) -> int:
@@ -295,7 +302,7 @@ class LightningLoop(_TrainerLoop):
             if not is_used:
                 keep_statistics(module.modules(), undo)
             output = self._compute(module, lambda: training_step(batch, *args, **kwargs))
-        loss = output.get("loss") if isinstance(output, Mapping) else output
+        loss = _find_loss(output)
         if isinstance(loss, Tensor):
             self._computed_epoch = self._trainer.current_epoch
             self._own_loss = loss.detach().float().mean()
