@@ -103,13 +103,9 @@ class FoundTraining:
 def _group_with_live_optimizers(optimizer: Optimizer) -> list[Optimizer]:
     """Find the other optimizers that belong to the same training as `optimizer`, record the group, and return them."""
     group = _optimizer_groups.get(optimizer)
-    is_fresh = group is None and not has_stepped(optimizer)
-    others = []
-    for other in live_instances(Optimizer):
-        if other is optimizer or _optimizer_groups.get(other) is not group:
-            continue
-        if is_fresh and has_stepped(other):  # Probably left over from an earlier notebook cell.
-            continue
-        others.append(other)
+    others = [o for o in live_instances(Optimizer) if o is not optimizer and _optimizer_groups.get(o) is group]
+    if group is None and not has_stepped(optimizer):
+        # Those that have taken steps are probably left over from an earlier notebook cell.
+        others = [other for other in others if not has_stepped(other)]
     _optimizer_groups.update(dict.fromkeys([optimizer, *others], group or object()))
     return others

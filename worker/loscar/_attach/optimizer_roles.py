@@ -99,8 +99,8 @@ class OptimizerRoles:
         if previous_step is None:
             trained_ids = set(map(id, trainable_parameters(optimizer)))
             synced_ids = self._synced_ids
-            if not trained_ids <= synced_ids:
-                if any(key in self._first_loss_inputs for key in trained_ids - synced_ids):
+            if unsynced_ids := trained_ids - synced_ids:
+                if not unsynced_ids.isdisjoint(self._first_loss_inputs):
                     raise _partial_average_error(optimizer)
                 log.warning(
                     "%s trains parameters that the run does not average, because no optimizer had them when the model "

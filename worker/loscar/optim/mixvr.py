@@ -173,8 +173,10 @@ class MixVR(torch.optim.Optimizer):
             self._shared_d.copy_(estimator["d"])
             self._shared_d_round.fill_(round_)
             group["d_round"] = round_
+            group["steps_left"] = 0
+        else:
+            group["steps_left"] = method.local_steps
         group["round"] = round_
-        group["steps_left"] = 0 if averages_d else method.local_steps
         # Each synchronization advances t by the local steps plus one, even if this worker missed some steps.
         group["t"] = 1 + (round_ - 1) // 2 * (method.local_steps + 1)
 

@@ -296,7 +296,7 @@ class Recorder:
 
     def defer(self, call: Call, slots: list[Slot], structure: Structure | None = None) -> None:
         """Remember a call, whose result has the given `structure` and a leaf for each slot."""
-        leaves = [self._keep(leaf) if isinstance(leaf, Tensor) else leaf for leaf in call.leaves]
+        leaves = self._keep_tensors(call.leaves)
         with DisableTorchFunctionSubclass():
             autocast = read_autocast(call.tensors[0] if call.tensors else None)
         has_grad = torch.is_grad_enabled()
@@ -304,8 +304,11 @@ class Recorder:
 
     def defer_like(self, model: DeferredCall, function: Any, leaves: list[Any], slot: Slot) -> None:
         """Remember a call with one result, whose arguments have the structure and the modes of an earlier call's."""
-        leaves = [self._keep(leaf) if isinstance(leaf, Tensor) else leaf for leaf in leaves]
+        leaves = self._keep_tensors(leaves)
         self._calls.append(DeferredCall(function, leaves, model.structure, [slot], None, *model[-2:]))
+
+    def _keep_tensors(self, leaves: list[Any]) -> list[Any]:
+        return [self._keep(leaf) if isinstance(leaf, Tensor) else leaf for leaf in leaves]
 
     def _keep(self, tensor: Any) -> object:
         """Return the operand with which a deferred call will see the values that `tensor` has now."""

@@ -181,6 +181,10 @@ class _Epoch:
     def is_next_deferred(self) -> bool:
         return bool(self.requests) and self.requests[0].is_deferred
 
+    def loads_here(self, iterator: Any) -> bool:
+        """Return whether the iterator is a standard one without processes."""
+        return self.is_standard and not iterator._num_workers
+
     def count_batches(self, iterator: LoaderIterator) -> int:
         """Return the number of batches, or 0 if it is unknown. A sampler may take long to count them."""
         if self.length is None:
@@ -344,7 +348,7 @@ class BatchLoading:
         epoch = self._find_epoch(iterator)
         if epoch is None:
             return draw(iterator)
-        if epoch.requests and epoch.is_standard and not iterator._num_workers:  # `_load_here` has drawn them.
+        if epoch.requests and epoch.loads_here(iterator):  # `_load_here` has drawn them.
             return epoch.requests[0].indices
         loop = self._get_loop()
         if not epoch.may_draw(iterator, loop):
@@ -421,7 +425,7 @@ class BatchLoading:
         if iterator._num_yielded and not epoch.source.is_training:
             epoch.source.is_training = self._count_passes() > epoch.first_pass
         started_s = time.perf_counter()
-        if epoch.is_standard and not iterator._num_workers:
+        if epoch.loads_here(iterator):
             request, batch = self._load_here(load, iterator, epoch, loop)
         else:
             request, batch = self._load_unless_deferred(load, iterator, epoch)

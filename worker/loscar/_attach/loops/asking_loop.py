@@ -101,7 +101,7 @@ class AskingLoop(LoopAdapter):
     @property
     def _skips_updates(self) -> bool:
         """Whether the loop has so far left out its optimizer's step after each skipped pass."""
-        return self.loop.splitter is not None and self.loop.takes_whole_steps
+        return self.loop.takes_whole_steps
 
     def use_script_random_numbers(self) -> None:
         """Give the script its random numbers back, because code that every machine runs may follow."""

@@ -152,9 +152,9 @@ class ScriptProcess:
             )
         # An orphaned script would train on beside the one that the user starts next.
         terminate_when_unlocked(self._report_dir / PARENT_LOCK_FILE)
-        joining_block = next((block for block in attached_blocks if block.life.phase is Phase.JOINING), None)
-        self._script_owns_session = joining_block is None
-        self._block = joining_block or self._outer_block
+        joining_blocks = (block for block in attached_blocks if block.life.phase is Phase.JOINING)
+        self._block = next(joining_blocks, self._outer_block)
+        self._script_owns_session = self._block.life.phase is not Phase.JOINING
         self._block.exit_on_finish |= self._settings["exit_on_finish"]
         if self._script_owns_session:
             self._outer_block.close()  # It must not join again at the first optimizer step.
@@ -273,13 +273,14 @@ class ScriptProcess:
             threading.Timer(SIGNAL_RETRY_S, _thread.interrupt_main, [number]).start()
             return False
 
-        previous = self._shutdown
-        self._shutdown = _Shutdown.INTERRUPTED if number == signal.SIGINT else _Shutdown.TERMINATING
-        if self._shutdown is _Shutdown.TERMINATING:
+        if number == signal.SIGINT:
+            previous, self._shutdown = self._shutdown, _Shutdown.INTERRUPTED
+            if self._script_owns_session and previous is _Shutdown.NONE:  # A second Ctrl+C ends the wait.
+                self._block.send_remaining_progress()  # An `attach` block does that itself after the KeyboardInterrupt.
+        else:
+            self._shutdown = _Shutdown.TERMINATING
             self._block.send_remaining_progress()
             session.close(LeaveReason.RESTARTING)  # Otherwise the final round would wait for its last update.
-        elif self._script_owns_session and previous is _Shutdown.NONE:  # A second Ctrl+C ends the wait.
-            self._block.send_remaining_progress()  # An `attach` block does that itself after the KeyboardInterrupt.
         return True
 
     def _waits_for_ranks(self, worker: Worker, number: int) -> bool:

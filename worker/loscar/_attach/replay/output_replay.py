@@ -222,16 +222,17 @@ class OutputReplay:
         is_skipped = self._should_skip((args, kwargs))
         current = self.open_pass or self.begin_pass(is_skipped=is_skipped)
         call = Call(partial(self.compute_late, known, current.priority), args, kwargs)
-        if is_skipped and not (reason := known.find_reason_to_compute(call)):
-            current.recorded_since = min(current.recorded_since, known.recording.pass_number)
-            return current.replay(call, known.recording, partial(known.classify, call))
-        is_tracked = is_skipped or self.should_track(current)
         if is_skipped:
+            if not (reason := known.find_reason_to_compute(call)):
+                current.recorded_since = min(current.recorded_since, known.recording.pass_number)
+                return current.replay(call, known.recording, partial(known.classify, call))
+            is_tracked = True
             current.reason_to_compute = current.reason_to_compute or reason
             with ExitStack() as undo:
                 keep_statistics(known.modes, undo)
                 output = self._compute(known, site, current.priority, call)
         else:
+            is_tracked = self.should_track(current)
             output = self._compute(known, site, current.priority if is_tracked else -1, call)
         return current.track(output, call) if is_tracked and not known.obstacle else output
 

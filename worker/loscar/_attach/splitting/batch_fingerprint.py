@@ -174,14 +174,14 @@ class DataComparison:
     def record(self, batch: MicroBatch) -> None:
         step, samples = self._current, batch.samples
         num_samples = batch.num_samples * self._num_ranks
-        if step is not None and step.step == batch.step:
-            self._current = replace(
-                step,
-                num_micro_batches=step.num_micro_batches + self._num_ranks,
-                num_samples=step.num_samples + num_samples,
-            )
-            return
         if step is not None:
+            if step.step == batch.step:
+                self._current = replace(
+                    step,
+                    num_micro_batches=step.num_micro_batches + self._num_ranks,
+                    num_samples=step.num_samples + num_samples,
+                )
+                return
             (self._first_steps if step.step < self._first_step + NUM_FIRST_STEPS else self._later_steps).append(step)
 
         # Sketching every batch would slow down a small model. With this interval, the first steps of a resumed script

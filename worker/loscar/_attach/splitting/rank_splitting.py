@@ -99,20 +99,22 @@ class RankSplitter:
 
     # --- Reports, which only the first rank makes -----------------------------------------------------------
 
-    def pause(self) -> None:
+    def _tell(self, function: Callable[[WorkSplitter], None]) -> None:
+        """Call `function` on the first rank, without waiting for the others."""
         if self._leader is not None:
-            self._leader.pause()
+            function(self._leader)
+
+    def pause(self) -> None:
+        self._tell(WorkSplitter.pause)
 
     def ignore_pass_duration(self) -> None:
         self.timer.running = None
 
     def on_update(self, *, applies: bool) -> None:
-        if self._leader is not None:
-            self._leader.on_update(applies=applies)
+        self._tell(lambda leader: leader.on_update(applies=applies))
 
     def log_share(self) -> None:
-        if self._leader is not None:
-            self._leader.log_share()
+        self._tell(WorkSplitter.log_share)
 
     # --- Decisions, in which all ranks take part ------------------------------------------------------------
 

@@ -93,10 +93,11 @@ class LightningLogs:
             name = meta.forked_name(on_step)
             if on_step:
                 is_false = meta.fx in GRADIENT_HOOKS or (meta.fx, meta.name) not in self._measured
+            elif _is_total(result):
+                is_false = True
+                self._hide_total(metrics, {name, meta.name})
             else:
-                is_false = _is_total(result) or epoch == self._last_resumed_epoch
-                if _is_total(result):
-                    self._hide_total(metrics, {name, meta.name})
+                is_false = epoch == self._last_resumed_epoch
             if is_false:
                 metrics["log"].pop(name, None)
         return metrics

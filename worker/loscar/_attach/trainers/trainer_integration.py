@@ -93,9 +93,12 @@ class TrainerIntegration:
     def _predict_role(self) -> None:
         """Ask the server for this worker's role, because a trainer opens its trackers and files before it can join."""
         self._role = Role.EQUAL
-        if self.is_automatic and not attached_blocks:
+        if attached_blocks:
+            block = attached_blocks[-1]
+        elif self.is_automatic:
             return
-        block = attached_blocks[-1] if attached_blocks else self._make_block()
+        else:
+            block = self._make_block()
         if block.session is not None:  # A second training cannot be split.
             return
 
