@@ -119,3 +119,29 @@ def test_process_without_the_variables_is_reported_while_it_runs(processes: Proc
     pipe.write_text("")
     assert worker.wait() == ConfigError.exit_code
     assert "PYTHONPATH" in worker.err.splitlines()[-1]
+
+
+ASKS_ITS_CHILD = """
+import subprocess, sys, torch, loscar
+model = torch.nn.Linear(2, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+for step in range(10):
+    model(torch.ones(2)).square().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+child = subprocess.check_output([sys.executable, "-c", "import loscar; print(loscar.is_main_worker())"], text=True)
+print("roles:", loscar.is_main_worker(), child)
+"""
+
+
+@pytest.mark.slow
+def test_child_inherits_a_role_that_a_bare_server_gives_only_at_the_join(processes: Processes, tmp_path: Path) -> None:
+    server = processes.server("--split-work", "--min-workers", "2")
+    (tmp_path / "train.py").write_text(ASKS_ITS_CHILD)
+    joins = [
+        processes.loscar("join", server.address, "--name", name, "--", sys.executable, "train.py", cwd=tmp_path)
+        for name in ("first", "second")
+    ]
+    for join in joins:
+        assert join.wait() == 0, join.err
+    assert sorted(join.out.strip() for join in joins) == ["roles: False False", "roles: True True"]

@@ -17,9 +17,9 @@ def record_role(*, is_main: bool) -> None:
     _is_main = is_main
 
 
-def share_role(directory: Path) -> None:
+def share_role(directory: Path, *, is_main: bool) -> None:
     """Leave the role of this joined process to its descendants. A fork server would not pass a new variable on."""
-    (directory / f"role-{os.getpid()}").write_bytes(b"main" if _is_main else b"")
+    (directory / f"role-{os.getpid()}").write_bytes(b"main" if is_main else b"")
 
 
 def inherit_role(directory: Path) -> bool:

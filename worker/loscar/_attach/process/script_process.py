@@ -205,7 +205,7 @@ class ScriptProcess:
             session._worker.on_final_model = writer.write  # It is saved on arrival, before a crash can lose it.
         FailureRecord.file_in(self._report_dir).unlink(missing_ok=True)  # The command may have made an earlier attempt.
         (self._report_dir / JOINED_FILE).touch()
-        share_role(self._report_dir)
+        share_role(self._report_dir, is_main=session.status.is_main_worker)
 
     # --- Leaving --------------------------------------------------------------------------------------------
 
