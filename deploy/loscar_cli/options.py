@@ -153,13 +153,14 @@ def _parse_field(flag: str, field: str, spec: Option, types: tuple[Any, ...], te
     text = str(text)  # Some libraries reject subclasses of str, such as `DefaultOptionValue`.
 
     # The word `auto` and an option's own parser take precedence over its type.
-    if spec.allows_auto and text == "auto":
-        return text if str in types else None
-    if spec.allows_auto and int in types:
-        try:
-            return parse_int(flag, text)
-        except ConfigError:
-            raise ConfigError(f"{flag} must be a number of steps or auto, got {text!r}") from None
+    if spec.allows_auto:
+        if text == "auto":
+            return text if str in types else None
+        if int in types:
+            try:
+                return parse_int(flag, text)
+            except ConfigError:
+                raise ConfigError(f"{flag} must be a number of steps or auto, got {text!r}") from None
     if spec.parse is not None:
         try:
             return spec.parse(text)

@@ -179,4 +179,4 @@ def prepare_run(settings: CommandSettings, project: Project, container: Namespac
 
     if selected.note:
         announce(selected.note.replace("--run-name ", "LOSCAR_RUN_NAME="))
-    announce(f"{'Starting' if selected.is_new else 'Resuming'} {selected.name}.")
+    announce(f"{selected.action} {selected.name}.")

@@ -64,10 +64,11 @@ def run(args: Namespace) -> int:
             print(f"revoked the join URLs named {args.revoke}; their workers are disconnected")
         return 0
 
-    if expires and args.name is None:
-        raise ConfigError("--expires needs --name: the server's own join URL never expires")
-    if args.allow_stop and args.name is None:
-        raise ConfigError("--allow-stop needs --name: the server's own join URL can always stop the run")
+    if args.name is None:
+        if expires:
+            raise ConfigError("--expires needs --name: the server's own join URL never expires")
+        if args.allow_stop:
+            raise ConfigError("--allow-stop needs --name: the server's own join URL can always stop the run")
     join_url = issuer.issue(args.name, expires, may_stop=args.allow_stop)
     if args.json:
         print_json({"join": join_url})

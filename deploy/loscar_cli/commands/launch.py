@@ -280,14 +280,13 @@ async def _watch(args: Namespace, selected: SelectedRun, plan: FleetPlan, ports:
     fleet = plan.make_fleet(selected, server_arguments, port=port, dashboard=dashboard)
     if dashboard:
         fleet.launch.remove_server_addresses()
-        action = "Attaching to" if selected.is_running else "Starting" if selected.is_new else "Resuming"
-        announce(*filter(None, [selected.note]), f"{action} {selected.name} on {plan.main_host}.")
+        announce(*filter(None, [selected.note]), f"{selected.action} {selected.name} on {plan.main_host}.")
 
     status = await RunWatcher(fleet, detaches=args.detach).watch(shows_table=not (selected.is_running and dashboard))
     if status is not None and fleet.final_status is not None:
         add_final_host_states(run_dir)
-        failure = next(host.failure for host in fleet.hosts if host.is_main)
-        _announce_end(args, fleet.final_status, status, run_dir, failure)
+        assert fleet.main is not None
+        _announce_end(args, fleet.final_status, status, run_dir, fleet.main.failure)
     return status or 0
 
 
@@ -348,12 +347,13 @@ async def _launch(args: Namespace, selected: SelectedRun, settings: dict[str, An
         advise=lambda status: [_advise(args, run_dir, local.failure, status, retry)],
         reconnect_wait_s=RECONNECT_WAIT_S if selected.is_taken_over else 0.0,
     )
-    if (run_dir / HOSTS_DIR).exists() and outcome.run is not None:
-        from loscar_cli.run_dir.report import add_final_host_states
+    if outcome.run is not None:
+        if (run_dir / HOSTS_DIR).exists():
+            from loscar_cli.run_dir.report import add_final_host_states
 
-        add_final_host_states(run_dir)
-    if outcome.run is not None and not args.unattended:
-        _announce_end(args, outcome.run, outcome.exit_status, run_dir, local.failure)
+            add_final_host_states(run_dir)
+        if not args.unattended:
+            _announce_end(args, outcome.run, outcome.exit_status, run_dir, local.failure)
     if not isinstance(workers, ScriptWorkers) and workers.error is not None:
         raise workers.error
     return outcome.exit_status
@@ -397,9 +397,8 @@ def _announce_end(args: Namespace, run: RunStatus, status: int, run_dir: Path, f
 def _announce_start(args: Namespace, selected: SelectedRun, addresses: dict[str, str]) -> None:
     from loscar_cli.tls.join_urls import format_private_address_note
 
-    action = "Starting" if selected.is_new else "Resuming"
     if args.hosts is not None:
-        announce(f"{action} {selected.name}.", f"Dashboard: {addresses['dashboard']}")
+        announce(f"{selected.action} {selected.name}.", f"Dashboard: {addresses['dashboard']}")
         return
 
     join = ["loscar", "join"]
@@ -407,7 +406,7 @@ def _announce_start(args: Namespace, selected: SelectedRun, addresses: dict[str,
         announce(f"Resuming {selected.name}, which is trained. To give its model to another machine's script too, run:")
         join += ["--run-name", selected.name]
     else:
-        announce(f"{action} {selected.name}. To add a machine that has the same script and data, run there:")
+        announce(f"{selected.action} {selected.name}. To add a machine that has the same script and data, run there:")
     shared = ["--extra-buffers", ",".join(args.extra_buffers)] if args.extra_buffers else []
     command = redact_command(args.command)
     announce(f"    {shlex.join([*join, addresses['join'], *shared, '--', *command])}")

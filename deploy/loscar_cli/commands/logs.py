@@ -6,10 +6,8 @@ import asyncio
 import sys
 from argparse import ArgumentParser, Namespace
 
-from loscar_cli.hosts.fleet_record import FleetRecord
 from loscar_cli.hosts.host_files import HostFiles
-from loscar_cli.hosts.remote_run import RemoteRun
-from loscar_cli.launch.run_history import find_latest_run
+from loscar_cli.hosts.remote_run import RemoteRun, find_run_with_hosts
 from loscar_core.errors import ConfigError
 from loscar_core.system import event_loops
 from loscar_proto.rpc.address import LAUNCH_DIR
@@ -29,14 +27,14 @@ def run(args: Namespace) -> int:
         ConfigError: If the latest run has no such host.
         ConnectError: If the host may have further output, but is unreachable.
     """
-    run_dir = find_latest_run(LAUNCH_DIR)
-    record = None if run_dir is None else FleetRecord.read(run_dir)
-    if run_dir is None or record is None:
+    remote = find_run_with_hosts()
+    if remote is None:
         raise ConfigError("the latest run in this directory has no hosts, or there is none").with_hint(
             f"run this where you have run `loscar launch --hosts`; other logs are in {LAUNCH_DIR}/RUN/logs"
         )
+    record = remote.record
     name = record.config.find_host("HOST", args.host or record.main_host or next(iter(record.config.hosts)))
-    event_loops.run(_print_output(RemoteRun(run_dir, record), name, follows=args.follow))
+    event_loops.run(_print_output(remote, name, follows=args.follow))
     return 0
 
 

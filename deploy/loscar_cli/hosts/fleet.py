@@ -53,6 +53,7 @@ class Fleet:
     """Runs a task for each host, and publishes the hosts' states.
 
     Attributes:
+        main: The host that has the server, or None if this command does not follow one.
         monitor: Follows the run's server, once that is known.
         final_status: The run's last status, if a main host has ended without a monitor's seeing it.
     """
@@ -60,6 +61,8 @@ class Fleet:
     def __init__(self, launch: SharedLaunch, hosts: Sequence[RemoteHost]) -> None:
         self.launch = launch
         self.hosts = hosts
+        self.main = next((host for host in hosts if host.is_main), None)
+        self._others = [host for host in hosts if not host.is_main]
         self.monitor: RunMonitor | None = None
         self.final_status: RunStatus | None = None
         self._tasks: dict[RemoteHost, asyncio.Task[None]] = {}
@@ -110,13 +113,14 @@ class Fleet:
 
     async def wait_for_preparation(self, is_over: Callable[[], bool]) -> None:
         """Show a line for each host until enough of them are installed, and then let the main worker begin."""
-        workers = [host for host in self.hosts if not host.is_main]
+        main, workers = self.main, self._others
 
         def are_settled() -> bool:
             return is_over() or not any(host.is_preparing for host in workers)
 
         with self._table:
-            await wait_until(lambda: is_over() or not any(host.is_main and host.is_preparing for host in self.hosts))
+            if main is not None:
+                await wait_until(lambda: is_over() or not main.is_preparing)
             await wait_until(lambda: are_settled() or any(host.job.device for host in workers), MAX_PREPARATION_WAIT_S)
             await wait_until(are_settled, MAX_STRAGGLER_WAIT_S)
         self.publish()
@@ -157,8 +161,9 @@ class Fleet:
         """Close the SSH connections, and leave the hosts' jobs running."""
         self.publish()
         self._watching.cancel()
-        states = read_hosts(self.launch.run_dir)
-        await wait_until(lambda: all(host.sent_states == states for host in self.hosts if host.is_main), QUIET_STOP_S)
+        if (main := self.main) is not None:
+            states = read_hosts(self.launch.run_dir)
+            await wait_until(lambda: main.sent_states == states, QUIET_STOP_S)
         self._cancel()
         await wait_until(lambda: not self.list_running())
 
@@ -188,8 +193,9 @@ class Fleet:
             announce(f"Waiting for the installation or the script on {', '.join(names)}. Ctrl+C skips this.")
         await wait_until(lambda: not list_needed())
         if not splits_work:
-            others = (host for host in self.hosts if host.job.device and not host.is_main)
-            announce(*(f"The files of {host.name} are in {host.project} there." for host in others))
+            for host in self._others:
+                if host.job.device:
+                    announce(f"The files of {host.name} are in {host.project} there.")
 
 
 class FleetWorkers:

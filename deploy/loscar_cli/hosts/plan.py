@@ -75,15 +75,16 @@ class FleetPlan:
         if running is not None and running.main_host is not None:
             self.main_host = running.main_host
 
-        if self.main_host is None and (machine := find_machine(local_name)) in config.hosts:
-            raise ConfigError(f"--hosts names {machine}, which is also this machine's name").with_hint(
-                "this machine trains anyway, so remove it from the hosts, or give it another --name"
-            )
-        if self.main_host is not None and (args.workers or args.name or args.link):
+        if self.main_host is None:
+            if (machine := find_machine(local_name)) in config.hosts:
+                raise ConfigError(f"--hosts names {machine}, which is also this machine's name").with_hint(
+                    "this machine trains anyway, so remove it from the hosts, or give it another --name"
+                )
+        elif args.workers or args.name or args.link:
             raise ConfigError(
                 "--workers, --name and --link are for this machine, which does not train with --main-worker"
             )
-        if self.main_host is not None and args.init_from:
+        elif args.init_from:
             args.init_from = os.path.relpath(args.init_from)
             config.include.append(args.init_from)
         if running is None and (problem := config.find_unset_variable()):  # Only a new job needs the variables.

@@ -31,7 +31,7 @@ from loscar_cli.launch.worker_names import find_machine
 from loscar_cli.log_format import WarningLine, announce
 from loscar_cli.run_dir.reader import HOSTS_DIR, read_hosts
 from loscar_core.errors import ConnectError, ServerLostError, WorkerFailedError
-from loscar_core.server.status import HostStatus, RunStatus
+from loscar_core.server.status import DepartureStatus, HostStatus, MemberStatus, RunStatus, ShareStatus
 from loscar_core.system.script_report import FailureRecord
 from loscar_core.system.used_files import RECORD_FILE, parse_entries
 from loscar_proto.rpc.address import format_address, parse_address
@@ -149,9 +149,9 @@ class RemoteHost:
 
     def update_status(self, run: RunStatus, *, has_ended: bool) -> None:
         """Set `status` from the host's job and the server's view. `has_ended` is whether the method `run` has ended."""
-        is_member = any(find_machine(member.name) == self.name for member in run.members)
-        has_left = any(find_machine(departure.name) == self.name for departure in run.departures)
-        has_share = any(find_machine(share.name) == self.name for share in run.shares)
+        is_member = self._is_among(run.members)
+        has_left = self._is_among(run.departures)
+        has_share = self._is_among(run.shares)
         self.has_joined |= is_member
         self.has_trained |= has_share and (is_member or has_left)  # A share may also be from an earlier launch.
 
@@ -175,6 +175,9 @@ class RemoteHost:
         previous, self.status = self.status, HostStatus(name=self.name, state=state, reason=reason)
         if self.status != previous:  # Once the host has failed, another command may be following it.
             self._save()
+
+    def _is_among(self, workers: Iterable[MemberStatus | DepartureStatus | ShareStatus]) -> bool:
+        return any(find_machine(worker.name) == self.name for worker in workers)
 
     def _save(self) -> None:
         self._files.save(SavedHost(**asdict(self.status), has_job=self._has_job, offsets=self._offsets))

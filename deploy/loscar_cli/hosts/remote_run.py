@@ -43,11 +43,18 @@ class RemoteRun(NamedTuple):
             return from_json((await session.call("describe_run", name=self.run_dir.name))["last_status"])
 
 
+def find_run_with_hosts(output: Path = LAUNCH_DIR) -> RemoteRun | None:
+    """Return the latest run if it has hosts."""
+    run_dir = find_latest_run(output)
+    if run_dir is None or (record := FleetRecord.read(run_dir)) is None:
+        return None
+    return RemoteRun(run_dir, record)
+
+
 def find_remote_run(output: Path = LAUNCH_DIR) -> RemoteRun | None:
     """Return the latest run if its server is on a host, and no command has seen its end yet."""
-    run_dir = find_latest_run(output)
-    record = None if run_dir is None else FleetRecord.read(run_dir)
-    return RemoteRun(run_dir, record) if run_dir and record and record.is_active else None
+    run = find_run_with_hosts(output)
+    return run if run and run.record.is_active else None
 
 
 @asynccontextmanager

@@ -33,7 +33,7 @@ class RunWatcher:
     def __init__(self, fleet: Fleet, *, detaches: bool) -> None:
         self._fleet = fleet
         self._launch = fleet.launch
-        self._main = next((host for host in fleet.hosts if host.is_main), None)
+        self._main = fleet.main
         self._detaches = detaches
         self._is_interrupted = False
         self._must_exit = False
@@ -125,12 +125,13 @@ class RunWatcher:
         fleet, main = self._fleet, self._main
         self._read_final_status()
         fleet.publish()
-        if main is not None and self._launch.record.is_active:
-            text = f"{self._launch.run_dir.name} may still be running on {main.name}, and its files are not fetched"
-            raise ConnectError(text).with_hint("repeat the command to attach to it again")
-        if main is None and any(host.status.state == "failed" for host in fleet.hosts):
+        status = 0
+        if main is not None:
+            if self._launch.record.is_active:
+                text = f"{self._launch.run_dir.name} may still be running on {main.name}, and its files are not fetched"
+                raise ConnectError(text).with_hint("repeat the command to attach to it again")
+            status = main.exit_status
+        elif any(host.status.state == "failed" for host in fleet.hosts):
             raise WorkerFailedError(fleet.describe_failures()).with_hint("correct the causes, and repeat the command")
         fleet.announce_problems()
-        if self._is_interrupted:
-            return 128 + signal.SIGINT
-        return 0 if main is None else main.exit_status
+        return 128 + signal.SIGINT if self._is_interrupted else status

@@ -136,6 +136,13 @@ class SelectedRun(NamedTuple):
     is_taken_over: bool = False
     is_running: bool = False
 
+    @property
+    def action(self) -> str:
+        """What the command does with the run, as the beginning of a message."""
+        if self.is_running:
+            return "Attaching to"
+        return "Starting" if self.is_new else "Resuming"
+
 
 class RunHistory:
     """The file `launch.json` in the directory of `loscar launch`. Only one process may change it at a time.

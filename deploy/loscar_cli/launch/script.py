@@ -224,20 +224,10 @@ class ScriptWorkers:
             ConfigError: If the command exits successfully without having joined.
             ResourceError: If the final model could not be saved.
         """
-        # Tell the workers whose role is already known that they are not the main worker.
-        monitor.own_names = [worker.name for worker in self._workers]
-        monitor.try_claim_name(self._workers[0].name)
-        for worker in self._workers:
-            if monitor.status.config["split_work"] and monitor.status.main_worker not in ("", worker.name):
-                (worker.report_dir / script_report.NOT_MAIN_FILE).touch()
-
-        # The marker outlives a failed main worker, so that the same command can take its name again.
         first = self._workers[0]
-        may_be_main = monitor.status.config["split_work"] and monitor.status.main_worker in ("", first.name)
-        if may_be_main:
-            with suppress(OSError):
-                self._state_root.mkdir(parents=True, exist_ok=True)
-                self._pending_file.touch()
+        monitor.own_names = [worker.name for worker in self._workers]
+        monitor.try_claim_name(first.name)
+        may_be_main = monitor.status.config["split_work"] and self._assign_roles(monitor.status.main_worker)
         async with AsyncExitStack() as stack:
             await self._prepare_links(stack, monitor)
             with warn_about_missing_hook(first.process.pid, first.joined_marker.exists) as lacks_hook:
@@ -258,6 +248,24 @@ class ScriptWorkers:
         record = script_report.FinalModelRecord.read(first.report_dir)
         _log_final_model(record, succeeded=status == 0 and self.stop_signal is None)
         return status
+
+    def _assign_roles(self, main_worker: str) -> bool:
+        """Tell the workers that cannot be the main worker of a split run, and return whether the first one can.
+
+        Args:
+            main_worker: The name of the main worker, or an empty string if the run has none yet.
+        """
+        others = [worker for worker in self._workers if main_worker not in ("", worker.name)]
+        for worker in others:
+            (worker.report_dir / script_report.NOT_MAIN_FILE).touch()
+        if self._workers[0] in others:
+            return False
+
+        # The marker outlives a failed main worker, so that the same command can take its name again.
+        with suppress(OSError):
+            self._state_root.mkdir(parents=True, exist_ok=True)
+            self._pending_file.touch()
+        return True
 
     async def _prepare_links(self, stack: AsyncExitStack, monitor: RunMonitor) -> None:
         """Start the emulated link of each worker, or else measure the real link while the scripts import."""

@@ -209,15 +209,19 @@ def _format_share(share: ShareStatus, status: RunStatus) -> str:
     if share.helps and share.saved_s is not None:
         text += f", saved about {format_estimate(share.saved_s)}"
     elif share.helps is False:
-        text += ", did not help" if status.phase == "finished" else ", does not help"
+        text += f", {_format_no_help(status)}"
     return f"{text}; alone, it would need about {format_estimate(share.alone_s)}" if share.alone_s else text
+
+
+def _format_no_help(status: RunStatus) -> str:
+    return "did not help" if status.phase == "finished" else "does not help"
 
 
 def format_share_cells(share: ShareStatus, status: RunStatus) -> list[str]:
     """Format a worker's share in the order of `SHARE_COLUMNS`."""
     saved = f"about {format_estimate(share.saved_s)}" if share.helps and share.saved_s else NO_VALUE
     if share.helps is False:
-        saved = "did not help" if status.phase == "finished" else "does not help"
+        saved = _format_no_help(status)
     alone_s = status.alone_s if share.name == status.fastest_worker else share.alone_s
     return [f"{share.share_fraction:.0%}", saved, f"about {format_estimate(alone_s)}" if alone_s else NO_VALUE]
 

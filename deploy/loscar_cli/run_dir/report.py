@@ -72,8 +72,10 @@ def _build_state(run_dir: Path) -> dict[str, Any]:
     for point in read_loss_curve(run_dir):
         step = np.interp(point.elapsed_s, times_s, steps)  # An evaluation records only its time.
         test_losses.add([point.elapsed_s, point.loss, round(step)])
-    note = "saved report of a simulation" if "churn" in options else "saved report"
-    if "step_time" in options and "churn" not in options:
+    note = "saved report"
+    if "churn" in options:
+        note += " of a simulation"
+    elif "step_time" in options:
         note += " of emulated machines, whose steps are padded with sleep"
     if statuses[-1].phase != "finished":
         note += "; the run had not finished"

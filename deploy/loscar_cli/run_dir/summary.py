@@ -53,41 +53,48 @@ def build_summary(
     method = load_method(config.method)
     final_rounds = num_final_rounds(config, status.num_parameters, TransferSizes()) if status.num_parameters else 0
 
+    def collect(name: str) -> list[Any]:
+        return [worker[name] for worker in workers]
+
     return {
         "task": None,
         "method": method.name,
         "merge": status.merge,
         "workers": len(workers),
-        "density": config.density if config.density is not None else "auto",
+        "density": _or_auto(config.density),
         "selection": status.selection,
-        "overlap_steps": config.overlap_steps if config.overlap_steps is not None else "auto",
-        "local_steps": config.local_steps if config.local_steps is not None else "auto",
+        "overlap_steps": _or_auto(config.overlap_steps),
+        "local_steps": _or_auto(config.local_steps),
         "wire_dtype": config.wire_dtype.value if config.wire_dtype else "auto",
         "seed": config.seed,
         "term": status.term,
         "first_round": status.first_round,
         "rounds": max(0, status.round - final_rounds),
         "final": config.final_round.value,
-        "steps": [w["steps"] for w in workers],
+        "steps": collect("steps"),
         "wall_seconds": status.elapsed_s,
         "loss": None,
         "accuracy": None,
         "target_loss": None,
         "seconds_to_target": None,
-        "bytes_up": [w["bytes_up"] for w in workers],
-        "bytes_down": [w["bytes_down"] for w in workers],
+        "bytes_up": collect("bytes_up"),
+        "bytes_down": collect("bytes_down"),
         "bytes_wire_up": None,
         "bytes_wire_down": None,
-        "step_seconds_median": [w["step_seconds_median"] for w in workers],
-        "idle_fraction": [w["idle_fraction"] for w in workers],
+        "step_seconds_median": collect("step_seconds_median"),
+        "idle_fraction": collect("idle_fraction"),
         "contributions": {key: sum(w["contributions"][key] for w in workers) for key in CONTRIBUTION_COUNTS},
-        "reconnects": sum(w["reconnects"] for w in workers),
+        "reconnects": sum(collect("reconnects")),
         "stopped": status.stop_reason,
         "lost_progress": status.lost_progress,
         "hosts": [asdict(host) for host in status.hosts],
         "method_options": {name: getattr(value, "value", value) for name, value in method.settings().items()},
         **_valley_width(distances),
     }
+
+
+def _or_auto(setting: float | None) -> float | str:
+    return "auto" if setting is None else setting
 
 
 def _valley_width(distances: Sequence[tuple[int, float]]) -> dict[str, float]:

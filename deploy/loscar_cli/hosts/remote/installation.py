@@ -153,7 +153,7 @@ class Installation:
         # The script is known to work with the launcher's PyTorch, and with the versions in its lock file. But these may
         # not exist for the host's Python or GPU, and the project may require another PyTorch, so they are preferences.
         torch_preference = [] if self._inherits_torch else [f"torch=={version}"]
-        attempts = torch_preference + spec.preferences, torch_preference, spec.preferences, []
+        attempts: list[list[str]] = [torch_preference + spec.preferences, torch_preference, spec.preferences, []]
         constraints = self._workspace.job / "constraints.txt"
         for lines in dict.fromkeys(map(tuple, attempts)):
             constraints.write_text("\n".join(lines))
