@@ -25,7 +25,7 @@ COPY pyproject.toml constraints.txt deploy/docker/requirements.py wheels* /build
 RUN python3 requirements.py container metrics > requirements.txt \
     && python3 -m pip --python /opt/loscar/bin/python install --find-links /build -c constraints.txt -r requirements.txt
 ENV PATH=/opt/loscar/bin:$PATH
-LABEL org.opencontainers.image.version=0.1.0 org.opencontainers.image.licenses=Apache-2.0
+LABEL org.opencontainers.image.version=0.2.0 org.opencontainers.image.licenses=Apache-2.0
 ENTRYPOINT ["loscar-entry"]
 
 FROM common AS package
