@@ -36,14 +36,14 @@ def markdown_table(headings: Sequence[str], rows: Sequence[Sequence[str]]) -> st
 
 def overview() -> str:
     """Return a table of the speedups of two machines that are equal, unequal, or connected by a slow link."""
-    labels = {"lora equal": "Equal speeds", "lora half": "The second at half speed"}
-    cases = {label: load("headline_lora")["cases"][key] for key, label in labels.items()}
+    cases = {
+        ("Equal speeds", "SmolLM2-135M with LoRA"): load("headline_lora")["cases"]["lora equal"],
+        ("The second at half speed", "SmolLM2-135M with LoRA"): load("headline_lora")["cases"]["lora half"],
+        ("The second with 2 Mbit/s of upload", "Pythia-14M, all weights"): load("headline_thin")["cases"]["thin equal"],
+    }
     rows = [
-        [label, "SmolLM2-135M with LoRA", f"{case['speedup']:.2f}×", f"{case['speedup_to_equal_loss']:.2f}×"]
-        for label, case in cases.items()
+        [*labels, f"{case['speedup']:.2f}×", f"{case['speedup_to_equal_loss']:.2f}×"] for labels, case in cases.items()
     ]
-    thin_speedup = f"{load('thin_link')['means']['two']:.2f}× without overhead"
-    rows.append(["The second on a slow link", "Mean of four small scripts", "not measured", thin_speedup])
     return markdown_table(["Two machines", "Script", "Throughput", "Speedup to an equal loss"], rows)
 
 
