@@ -19,7 +19,7 @@ from playwright.sync_api import sync_playwright
 DOCS = Path(__file__).parent
 DASHBOARD = "127.0.0.1:8080"
 LINKS = {"laptop": "rtt=40ms,rate=50mbit", "old-pc": "rtt=120ms,jitter=20ms,rate=10mbit"}
-TRAINING_MS = 40_000
+TRAINING_MS = 30_000
 
 VALIDATION = """
         if i % 100 == 0:
@@ -46,7 +46,7 @@ def main() -> None:
 
         start("launch", "--name=desktop", "--listen=127.0.0.1:0", f"--dashboard={DASHBOARD}", "--min-workers=3")
         browser = stack.enter_context(sync_playwright()).chromium.launch(executable_path=shutil.which("chromium"))
-        page = browser.new_page(viewport={"width": 1200, "height": 1200})
+        page = browser.new_page(viewport={"width": 1200, "height": 1230})
         while not (project / ".loscar/local-url").exists():
             page.wait_for_timeout(100)
         for name, link in LINKS.items():
