@@ -26,7 +26,7 @@ def _map_anonymous(size: int) -> mmap.mmap:
     """Map `size` bytes of memory, with huge pages if available, whose first write is about six times as fast."""
     flags = {"flags": mmap.MAP_PRIVATE} if hasattr(mmap, "MAP_PRIVATE") else {}
     memory = mmap.mmap(-1, size, **flags)
-    if hasattr(mmap, "MADV_HUGEPAGE"):
+    if hasattr(memory, "madvise") and hasattr(mmap, "MADV_HUGEPAGE"):
         with contextlib.suppress(OSError):
             memory.madvise(mmap.MADV_HUGEPAGE)
     return memory
