@@ -79,6 +79,12 @@ class MissingStateError(ConfigError):
     hint = "create loscar.optim.MixVR before loscar.join, and train with it"
 
 
+class UnreadableFileError(ConfigError):
+    """A file that LOSCAR has stored is damaged, cannot be read, or is from a newer release."""
+
+    hint = "restore the file from a backup, or use the release that has written it; nothing was changed"
+
+
 class PortInUseError(ConfigError):
     """The server cannot listen on its address, because another process uses it."""
 

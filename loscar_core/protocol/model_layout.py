@@ -48,6 +48,9 @@ multiplied by the position.
 FROZEN_INTEGER_TOLERANCE = 2e-2
 """Accepted relative difference for frozen integer tensors. Different hardware quantizes a few weights differently."""
 
+PARTIAL_LAYOUT_METADATA = "loscar.layout", "partial"
+"""The entry of `Layout.metadata` that stands for `Layout.is_partial`."""
+
 _ROTARY_TABLE = re.compile(r"inv_freq|(^|\.)freqs|(^|[._])(rope|rotary)")
 """Names of non-persistent buffers that determine what the weights mean. Others may be samples or statistics."""
 
@@ -160,6 +163,11 @@ class Layout:
     @property
     def has_mixvr_state(self) -> bool:
         return any(spec.name.endswith(STATE_BUFFERS) for spec in self.buffers)
+
+    @property
+    def is_partial(self) -> bool:
+        """Whether this layout of a checkpoint may omit frozen tensors and buffers, which a worker must then supply."""
+        return PARTIAL_LAYOUT_METADATA in self.metadata
 
     @cached_property
     def buffer_size(self) -> int:

@@ -40,6 +40,7 @@ from loscar_core.protocol.messages import (
 from loscar_core.server import effects as fx
 from loscar_core.server.accounting import Accountant
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
+from loscar_core.server.checkpoint_model import CheckpointModel
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.coordination import link_verdict
 from loscar_core.server.coordination.heartbeats import reply_to_heartbeat
@@ -99,7 +100,11 @@ class ServerStateMachine(ServerState):
         """Enter recovery with a checkpoint as the fallback, or finish at once if the saved run had finished."""
         self.config.check_can_resume(saved.config)
         self.run_id = saved.run_id
-        self.layout = saved.layout
+        if saved.layout.is_partial:  # The first worker's model completes it, as in a run that starts from a file.
+            source = CheckpointModel("the checkpoint", saved, replaces_run=False)
+            self.limits = replace(self.limits, initial_model=source)
+        else:
+            self.layout = saved.layout
         self.checkpoint_step = saved.replica.steps
         self.highest_seen_term = saved.term
         self.term = saved.term + 1

@@ -50,7 +50,7 @@ def format_names(names: Sequence[str]) -> str:
     return " and ".join(filter(None, (", ".join(names[:-1]), names[-1])))
 
 
-def _read_version(path: Path, *, is_hashed: bool) -> str:
+def read_version(path: Path, *, is_hashed: bool) -> str:
     """Return "SIZE:CHECKSUM" or "SIZE@SECONDS", or an empty string if the file cannot be read."""
     with suppress(OSError):
         status = path.stat()
@@ -164,7 +164,7 @@ class UsedFiles:
         self.refresh()
         if not self.has(name):
             is_hashed = self._hashed_bytes < MAX_HASHED_TOTAL_BYTES or name.endswith(".py")
-            self._append(name, version or _read_version(self.project / name, is_hashed=is_hashed))
+            self._append(name, version or read_version(self.project / name, is_hashed=is_hashed))
 
     def add_output(self, name: str, step: int) -> None:
         """Record that the script changes a file or directory after so many steps, or has `REMOVED` it."""
@@ -180,7 +180,7 @@ class UsedFiles:
         self.refresh()
         changes = {}
         for name in self.list_inputs():
-            version = _read_version(self.project / name, is_hashed="@" not in self.versions[name])
+            version = read_version(self.project / name, is_hashed="@" not in self.versions[name])
             # A file outside of the project may be temporary, or exist only in the worker's container.
             if version != self.versions[name] and (version or not os.path.isabs(name)):
                 changes[name] = version

@@ -2,7 +2,8 @@
 
 A checkpoint is a safetensors file with the arrays of `loscar_proto.formats.checkpoint`, and their CRCs in its metadata.
 It is written under a temporary name, synced and renamed, so a crash never damages earlier checkpoints. A truncated or
-corrupt file is detected when it is read, and the previous checkpoint is used instead.
+corrupt file is detected when it is read, and the previous checkpoint is used instead. Any other file that cannot be
+used is an error, because continuing without it would discard training.
 """
 
 from __future__ import annotations
@@ -16,14 +17,15 @@ import re
 import shutil
 from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
+import msgspec
 import numpy as np
 from numpy.typing import NDArray
 from safetensors import SafetensorError, safe_open
 
 from loscar_core.compression.checksum import crc32
-from loscar_core.errors import ConfigError, LoscarError
+from loscar_core.errors import ConfigError, MalformedMessageError, UnreadableFileError
 from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.global_model_replica import Floats, as_bytes
 from loscar_core.system.atomic_files import explain_write_error, open_atomic
@@ -31,6 +33,7 @@ from loscar_core.system.files import lock_exclusively, sync_directory
 from loscar_core.system.memory import allocate_file_backed
 from loscar_proto.formats.checkpoint import NamedArrays, decode_server_state, encode_server_state
 from loscar_proto.formats.model_file import encode_safetensors_header
+from loscar_proto.migration.checkpoints import migrate_checkpoint
 
 log = logging.getLogger("loscar.server")
 
@@ -64,10 +67,6 @@ class CheckpointStore:
         except OSError:
             self.close()
             raise ConfigError(f"checkpoints in {directory}: another server uses this directory") from None
-        # Remove the temporary files of a process that was killed while writing.
-        for temp_path in directory.glob("state-*.part"):
-            with contextlib.suppress(OSError):
-                temp_path.unlink()
 
     @property
     def run_name(self) -> str | None:
@@ -110,6 +109,9 @@ class CheckpointStore:
         Raises:
             OSError: The checkpoint cannot be written. The last intact checkpoint is preserved.
         """
+        for temp_path in self.directory.glob("state-*.part"):  # A process was killed while it wrote these.
+            with contextlib.suppress(OSError):
+                temp_path.unlink()
         path = self.directory / f"state-{state.term:06d}-{state.replica.position.round:012d}.safetensors"
         self._write_making_space(path, encode_server_state(state))
         sync_directory(self.directory)
@@ -145,25 +147,60 @@ class CheckpointStore:
 
     def list_paths(self) -> list[Path]:
         """Return the paths of the checkpoints, newest first."""
-        paths = (path for path in self.directory.iterdir() if _FILE_NAME_PATTERN.fullmatch(path.name))
-        return sorted(paths, key=_term_and_round, reverse=True)
+        return _list_checkpoints(self.directory)
 
     def load_newest(self) -> SavedState | None:
-        """Return the newest intact checkpoint, or None if there is none. Damaged files are logged and skipped.
+        """Return the state in the newest intact checkpoint, or None if there is no checkpoint.
 
         The state's term is raised to that of the newest file, so that this server does not reuse the term of a process
         whose checkpoint is damaged.
+
+        Raises:
+            UnreadableFileError: If the run cannot continue from the checkpoints.
         """
-        paths = self.list_paths()
-        for path in paths:
-            try:
-                saved = read_checkpoint(path)
-            except (LoscarError, OSError) as error:
-                log.warning("checkpoint %s is damaged (%s): trying the one before it", path, error)
-                continue
-            self._last_intact = path
-            return replace(saved, term=max(saved.term, _term_and_round(paths[0])[0]))
-        return None
+        if (newest := load_newest_checkpoint(self.directory)) is None:
+            return None
+        self._last_intact, saved, damages = newest
+        for damage in damages:
+            log.warning("%s: trying the one before it", damage)
+        return replace(saved, term=max(saved.term, _term_and_round(self.list_paths()[0])[0]))
+
+
+class NewestCheckpoint(NamedTuple):
+    """The newest intact checkpoint of a directory, and a description of the damage in each later one."""
+
+    path: Path
+    state: SavedState
+    damages: list[str]
+
+
+def load_newest_checkpoint(directory: Path) -> NewestCheckpoint | None:
+    """Read the newest intact checkpoint without changing the directory, or return None if it has no checkpoint.
+
+    Raises:
+        UnreadableFileError: If all checkpoints are damaged, or the newest other one cannot be read or used.
+    """
+    damages: list[str] = []
+    for path in _list_checkpoints(directory):
+        try:
+            return NewestCheckpoint(path, read_checkpoint(path), damages)
+        except ConfigError as error:
+            damages.append(f"checkpoint {path} is damaged ({error})")
+        except MalformedMessageError as error:
+            raise UnreadableFileError(f"checkpoint {path} cannot be used: {error}") from None
+        except OSError as error:
+            raise UnreadableFileError(f"checkpoint {path} cannot be read: {error.strerror or error}") from None
+    if damages:
+        raise UnreadableFileError(f"{damages[0]}, and no earlier one is intact").with_hint(
+            f"restore a checkpoint from a backup, or rename {directory}. The run with the same --run-name then "
+            "continues from its workers if they are still running, and otherwise starts again"
+        )
+    return None
+
+
+def _list_checkpoints(directory: Path) -> list[Path]:
+    paths = (path for path in directory.iterdir() if _FILE_NAME_PATTERN.fullmatch(path.name))
+    return sorted(paths, key=_term_and_round, reverse=True)
 
 
 def _term_and_round(path: Path) -> tuple[int, int]:
@@ -183,7 +220,7 @@ def map_safetensors(path: Path) -> tuple[dict[str, str], dict[str, Any], NDArray
     Raises:
         SafetensorError: The header is invalid or does not match the file's size.
     """
-    with safe_open(path, framework="numpy"):  # Validates the header.
+    with path.open("rb"), safe_open(path, framework="numpy"):  # The first names the cause of an OSError.
         data = np.asarray(np.memmap(path, np.uint8, "r"))
     header_end = 8 + int.from_bytes(data[:8].tobytes(), "little")
     entries = json.loads(data[8:header_end].tobytes())
@@ -197,11 +234,12 @@ def read_checkpoint(path: Path) -> SavedState:
 
     Raises:
         ConfigError: The file is truncated or corrupt.
-        MalformedMessageError: The file is intact, but its content is invalid or has another format version.
+        MalformedMessageError: The file is intact, but its content is invalid or from a newer release.
+        OSError: The file cannot be read.
     """
     try:
         metadata, entries, data = map_safetensors(path)
-        checksums = json.loads(metadata["crc"])
+        checksums = msgspec.json.decode(metadata["crc"], type=dict[str, int])
         arrays: dict[str, NDArray[Any]] = {}
         for name, entry in entries.items():
             values = data[slice(*entry["data_offsets"])]
@@ -209,8 +247,8 @@ def read_checkpoint(path: Path) -> SavedState:
             arrays[name] = values.view(np.float32) if entry["dtype"] == "F32" else values
     except KeyError as error:
         raise ConfigError(f"not a LOSCAR checkpoint: it has no {error}") from None
-    except (SafetensorError, ValueError) as error:
+    except (SafetensorError, msgspec.DecodeError, ValueError, IsADirectoryError) as error:
         raise ConfigError(f"incomplete or corrupt checkpoint: {error}") from None
-    if "state" in arrays and checksums != _checksums(arrays):
+    if not _checksums(arrays).items() <= checksums.items():
         raise ConfigError("its checksums are wrong")
-    return decode_server_state(arrays)
+    return decode_server_state(migrate_checkpoint(metadata, arrays))

@@ -10,10 +10,10 @@ from numpy.typing import NDArray
 from safetensors import SafetensorError
 
 from loscar_core.compression.integer_encoding import FLOATS_PER_INTEGER_DTYPE, split_integers_into_floats
-from loscar_core.errors import ConfigError, LoscarError, ModelMismatchError
-from loscar_core.protocol.checkpoint import SavedState
+from loscar_core.errors import ConfigError, MalformedMessageError, ModelMismatchError, UnreadableFileError
 from loscar_core.protocol.global_model_replica import Floats
-from loscar_core.protocol.model_layout import Layout, TensorSpec, require_same_layout, tensor_offsets
+from loscar_core.protocol.model_layout import Layout, TensorSpec, tensor_offsets
+from loscar_core.server.checkpoint_model import CheckpointModel
 from loscar_core.server.config import InitialModelSource
 from loscar_server.checkpoint import map_safetensors, read_checkpoint
 
@@ -43,28 +43,14 @@ def open_initial_model(path: Path) -> InitialModelSource:
     try:
         metadata, entries, data = map_safetensors(path)
         if "crc" in metadata:
-            return _CheckpointModel(str(path), read_checkpoint(path))
-    except (OSError, SafetensorError, LoscarError) as error:
+            return CheckpointModel(str(path), read_checkpoint(path), replaces_run=True)
+    except MalformedMessageError as error:
+        raise UnreadableFileError(f"--init-from {path} cannot be used: {error}") from None
+    except (OSError, SafetensorError, ConfigError) as error:
         raise ConfigError(f"--init-from {path} is not a readable safetensors file: {error}").with_hint(
             "give a checkpoint, or a model that `loscar fetch` or safetensors.torch.save_model has written"
         ) from None
     return _StateDictModel(str(path), entries, data)
-
-
-class _CheckpointModel:
-    """The global model in a checkpoint of another run."""
-
-    def __init__(self, name: str, checkpoint: SavedState) -> None:
-        self.name = name
-        self.start_id: int | None = checkpoint.config.start_id
-        self._checkpoint = checkpoint
-
-    def check(self, layout: Layout) -> None:
-        require_same_layout(self._checkpoint.layout, layout)
-
-    def load(self, layout: Layout, parameters: Floats, buffers: Floats) -> None:
-        parameters[:] = self._checkpoint.replica.vector
-        buffers[:] = self._checkpoint.replica.buffers
 
 
 class _StateDictModel:

@@ -22,16 +22,16 @@ def load_start_state(store: CheckpointStore | None, options: ServerOptions) -> t
         The run's name, which is empty if it has only an ID, and the checkpoint to resume from, or None.
 
     Raises:
-        ConfigError: The directory has checkpoints but `--resume` is missing, no usable checkpoint was found, or
-            `--init-from` names a checkpoint of the run that would be resumed.
+        ConfigError: The directory has checkpoints but `--resume` is missing, or `--init-from` names a checkpoint of
+            the run that would be resumed.
+        UnreadableFileError: The run cannot continue from its checkpoints.
         RunMismatchError: The checkpoint belongs to another run.
     """
     run_name = options.run_name
     if store is None:
         return run_name or "", None
-    num_checkpoints = len(store.list_paths())
     if not options.resume:
-        if num_checkpoints:
+        if store.list_paths():
             raise ConfigError(
                 f"{store.directory} holds checkpoints of a run: continue it with --resume, or choose another directory"
             )
@@ -39,12 +39,6 @@ def load_start_state(store: CheckpointStore | None, options: ServerOptions) -> t
 
     saved = store.load_newest()
     if saved is None:
-        if num_checkpoints and run_name is None:
-            # A new run would have another ID, so it could not recover the state that the old run's workers hold.
-            raise ConfigError(
-                f"none of the {num_checkpoints} checkpoints in {store.directory} is intact: give --run-name to recover "
-                "the run from its workers, or choose another directory to start a new run"
-            )
         log.info("no checkpoint to resume from in %s", store.directory)
         return run_name or store.run_name or "", None  # The run's workers may still hold its state.
 

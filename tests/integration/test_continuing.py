@@ -21,7 +21,7 @@ from torch.optim import SGD, Adam
 from torch.utils.data import DataLoader, default_collate
 
 import loscar
-from loscar_core.errors import ConfigError
+from loscar_core.errors import ConfigError, UnreadableFileError
 
 pytestmark = [pytest.mark.timeout(150), pytest.mark.usefixtures("no_earlier_optimizers")]
 
@@ -207,10 +207,13 @@ def flip_a_stored_bit(path: Path) -> None:
 
 
 DAMAGES: dict[str, Callable[[Path], object]] = {
-    "never saved": Path.unlink,
     "truncated": lambda path: os.truncate(path, 100),
     "flipped bit": flip_a_stored_bit,
     "other structure": lambda path: torch.save({"state": 1}, path),
+}
+
+MISFITS: dict[str, Callable[[Path], object]] = {
+    "never saved": Path.unlink,
     "other shapes": lambda path: torch.save(([[[2, 2], [1]], [[STEPS]]], torch.load(path)[1]), path),
     "other groups": lambda path: torch.save((torch.load(path)[0], Adam([torch.ones(1)]).state_dict()), path),
     "future step": lambda path: path.rename(path.with_name("optimizer-Adam1-23-w.pt")),
@@ -218,12 +221,33 @@ DAMAGES: dict[str, Callable[[Path], object]] = {
 
 
 @pytest.mark.parametrize("damage", DAMAGES)
+def test_damaged_optimizer_state_is_refused_and_kept(damage: str, address: str) -> None:
+    run(address, interrupt_at=22)
+    paths = list(Path().glob(".loscar/state-*/optimizer-Adam1-*"))
+    for path in paths:
+        DAMAGES[damage](path)
+    with pytest.raises(UnreadableFileError, match=r"optimizer-Adam1-\d+-w.pt is damaged"):
+        run(address)
+    assert sorted(Path().glob(".loscar/state-*/optimizer-Adam1-*")) == sorted(paths)
+
+
+def test_earlier_optimizer_state_replaces_a_damaged_one(address: str, caplog: pytest.LogCaptureFixture) -> None:
+    run(address, interrupt_at=22)
+    (path,) = Path().glob(".loscar/state-*/optimizer-Adam1-22-w.pt")
+    path.with_name("optimizer-Adam1-21-w.pt").write_bytes(path.read_bytes())
+    DAMAGES["truncated"](path)
+    continued = run(address)
+    assert "optimizer-Adam1-22-w.pt is damaged" in caplog.text
+    assert continued.optimizer.state[continued.model.marks]["step"] == STEPS
+
+
+@pytest.mark.parametrize("misfit", MISFITS)
 def test_unusable_optimizer_state_gives_a_warning_and_a_fresh_optimizer(
-    damage: str, address: str, caplog: pytest.LogCaptureFixture
+    misfit: str, address: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     run(address, interrupt_at=22)
     for path in list(Path().glob(".loscar/state-*/optimizer-Adam1-*")):
-        DAMAGES[damage](path)
+        MISFITS[misfit](path)
     continued = run(address)
     assert caplog.text.count("so the optimizer starts afresh") == 1
     assert continued.optimizer.state[continued.model.marks]["step"] == STEPS - 22

@@ -2,19 +2,20 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
 from pathlib import Path
 
 import msgspec
 
 from loscar_cli.hosts.config import FleetConfig
-from loscar_core.errors import ConfigError
 from loscar_core.system.atomic_files import open_atomic
+from loscar_proto.formats.stored_json import read_stored_json
+from loscar_proto.formats.version import record_format
+from loscar_proto.migration.directories import require_known_format
 
 FLEET_FILE = "fleet.json"
 
 
-class FleetRecord(msgspec.Struct):
+class FleetRecord(msgspec.Struct, forbid_unknown_fields=True):
     """The file `FLEET_FILE` in a run's directory.
 
     Attributes:
@@ -33,19 +34,16 @@ class FleetRecord(msgspec.Struct):
 
     @classmethod
     def read(cls, run_dir: Path) -> FleetRecord | None:
-        """Return the record, or None for a run without hosts. Raises ConfigError if it is damaged."""
-        try:
-            with suppress(FileNotFoundError):
-                return msgspec.json.decode((run_dir / FLEET_FILE).read_bytes(), type=cls)
-        except msgspec.DecodeError:
-            raise ConfigError(f"{run_dir / FLEET_FILE} is damaged").with_hint("delete it") from None
-        return None
+        """Return the record, or None for a run without hosts. Raises UnreadableFileError."""
+        require_known_format(run_dir)
+        return read_stored_json(run_dir / FLEET_FILE, cls)
 
     def write(self, run_dir: Path) -> None:
         """Save the record, and keep the hosts that another command has added meanwhile."""
         if (saved := self.read(run_dir)) is not None:
             self.config.hosts = saved.config.hosts | self.config.hosts
         run_dir.mkdir(exist_ok=True)
+        record_format(run_dir)
         with open_atomic(run_dir / FLEET_FILE, mode=0o600) as file:  # A host's `env` may hold secrets.
             file.write(msgspec.json.encode(self))
 

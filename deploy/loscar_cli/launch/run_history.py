@@ -7,7 +7,6 @@ server, and a server with the same run name would recover that run from them.
 from __future__ import annotations
 
 import hashlib
-import json
 import os
 import re
 import shlex
@@ -15,24 +14,30 @@ import shutil
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import asdict, dataclass, replace
 from itertools import count
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import msgspec
+
 from loscar_cli.options import to_arguments
 from loscar_cli.run_dir.writer import RunDirectory
-from loscar_core.errors import ConfigError, ModelChangedError
+from loscar_core.errors import ConfigError, ModelChangedError, UnreadableFileError
 from loscar_core.redaction import redact_command
-from loscar_core.system.atomic_files import open_atomic, write_atomic
+from loscar_core.system.atomic_files import explain_write_error, open_atomic, write_atomic
 from loscar_core.system.claims import claiming, try_claim
 from loscar_core.system.script_report import SCRIPT_PENDING_FILE
 from loscar_core.system.used_files import UsedFiles, format_names
+from loscar_proto.formats.stored_json import read_stored_json
+from loscar_proto.formats.version import record_format
+from loscar_proto.migration.directories import migrate_directory, require_known_format
 from loscar_proto.rpc.address import LAUNCH_DIR
 
 SOURCE_SUFFIXES = frozenset({".py", ".sh", ".yaml", ".yml", ".toml", ".json"})
 NATIVE_DATA_SUFFIXES = frozenset({".arrow", ".feather", ".h5", ".hdf5", ".parquet", ".safetensors"})
 """Files with these suffixes count as inputs if the command names them. Others may be logs or databases."""
+
+HISTORY_FILE = "launch.json"
 
 VACANCY_FILE = "main-worker-vacant"
 """A run's directory has this file while `launch` only serves other machines. It ends when the file is deleted."""
@@ -43,8 +48,7 @@ INTERRUPTED_STATUSES = frozenset({0, 129, 130, 143})
 TAKEOVER_TIMEOUT_S, TAKEOVER_POLL_INTERVAL_S = 600.0, 0.1
 
 
-@dataclass(frozen=True)
-class Invocation:
+class Invocation(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The command line of a run. `UsedFiles` has its files.
 
     Attributes:
@@ -52,12 +56,14 @@ class Invocation:
         options: The options that a run keeps when it is resumed, as command-line arguments.
         command_checksum: SHA-256 of the complete command, because what looks like a secret may be a setting.
         named_files: The existing files that the command names, which a shell or native code may read unobserved.
+        unrecorded_options: The options whose values at the run's start are unknown, so that any value continues it.
     """
 
     command: list[str]
     options: list[str]
     command_checksum: str
     named_files: list[str]
+    unrecorded_options: list[str] = []
 
     @classmethod
     def describe(cls, command: Sequence[str], options: Mapping[str, Any]) -> Invocation:
@@ -66,11 +72,32 @@ class Invocation:
 
     def find_change(self, earlier: Invocation) -> str | None:
         """Return how this invocation differs from an earlier one, or None if it does not."""
-        if self.command != earlier.command:
-            return f"it ran `{shlex.join(earlier.command)}`"
-        if self.options != earlier.options:
+        if self.command_checksum != earlier.command_checksum:
+            is_visible = self.command != earlier.command
+            return f"it ran `{shlex.join(earlier.command)}`" if is_visible else "a hidden argument has changed"
+        options = [option for option in self.options if option.partition("=")[0] not in earlier.unrecorded_options]
+        if options != earlier.options:
             return f"it was launched with {' '.join(redact_command(earlier.options)) or 'other options'}"
-        return "a hidden argument has changed" if self.command_checksum != earlier.command_checksum else None
+        return None
+
+
+class StoredHistory(msgspec.Struct, forbid_unknown_fields=True):
+    """The contents of `HISTORY_FILE`, with the latest run last. `RunHistory` describes the other fields."""
+
+    port: int | None
+    runs: dict[str, Invocation]
+    uses_nat: bool = False
+
+
+def _read_history(directory: Path) -> StoredHistory:
+    """Migrate a directory and return its history, which may be empty. Raises ConfigError."""
+    migrate_directory(directory)
+    try:
+        return read_stored_json(directory / HISTORY_FILE, StoredHistory) or StoredHistory(port=None, runs={})
+    except UnreadableFileError as error:
+        raise error.with_hint(
+            "restore it from a backup, or rename it and pass --run-name to continue an unfinished run"
+        ) from None
 
 
 def is_served_elsewhere(directory: Path) -> bool:
@@ -101,10 +128,9 @@ def find_changed_files(run_dir: Path) -> str | None:
 
 
 def find_latest_run(directory: Path) -> Path | None:
-    """Return the directory of the run that was launched last, without changing anything, or None."""
-    with suppress(OSError, ValueError, KeyError, TypeError, StopIteration):
-        return directory / str(next(reversed(json.loads((directory / "launch.json").read_bytes())["runs"])))
-    return None
+    """Return the directory of the run that was launched last, or None. Raises ConfigError."""
+    name = next(reversed(_read_history(directory).runs), None)
+    return None if name is None else directory / name
 
 
 def advise_restart(run_dir: Path, status: int, goal: str, *, is_named: bool) -> str:
@@ -152,26 +178,21 @@ class RunHistory:
         uses_nat: Whether the latest server was started with `--nat`.
 
     Raises:
-        ConfigError: If the directory cannot be written, or the file is damaged.
+        ConfigError: If the directory cannot be written, or the file is damaged or from a newer release.
     """
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
-        self._file = directory / "launch.json"
+        migrate_directory(directory)  # A migration takes the claim itself.
         self._is_claimed = try_claim(directory, "launch")
-        try:
-            if directory == LAUNCH_DIR or not any(directory.glob("[!.]*")):
+        history = _read_history(directory)
+        self.port = history.port
+        self.uses_nat = history.uses_nat
+        self._runs = history.runs
+        is_own = directory == LAUNCH_DIR or not any(directory.glob("[!.]*"))
+        with explain_write_error(f"--output {directory}", ConfigError):
+            if is_own and not (directory / ".gitignore").exists():
                 write_atomic(directory / ".gitignore", "*\n")  # The directory holds the server's private key.
-            content = json.loads(self._file.read_bytes()) if self._file.exists() else {"port": None, "runs": {}}
-            self.port: int | None = content["port"]
-            self.uses_nat: bool = content.get("uses_nat", False)
-            self._runs = {name: Invocation(**run) for name, run in content["runs"].items()}
-        except OSError as error:
-            raise ConfigError(f"--output {directory} cannot be written: {error.strerror}") from None
-        except (ValueError, KeyError, TypeError, AttributeError):
-            raise ConfigError(f"{self._file} is damaged").with_hint(
-                "delete it, and pass --run-name to continue an unfinished run"
-            ) from None
 
     def select(self, invocation: Invocation, name: str | None) -> SelectedRun:
         """Return the run called `name`, else the latest run if the invocation continues it, else a new run.
@@ -216,14 +237,17 @@ class RunHistory:
 
     def _is_unfinished(self, name: str) -> bool:
         run_dir = self._directory / name
+        require_known_format(run_dir)
         return (run_dir / SCRIPT_PENDING_FILE).exists() or (run_dir.is_dir() and not RunDirectory.is_complete(run_dir))
 
     def claim(self, selected: SelectedRun) -> SelectedRun:
         """Reserve the directory for a run and return that run. Take it over from a `launch` whose script has failed.
 
         Raises:
-            ConfigError: If another process keeps using the directory.
+            ConfigError: If another process keeps using the directory, or the run cannot continue from its files.
         """
+        from loscar_cli.run_dir.integrity import open_unfinished_run
+
         deadline_s = time.monotonic()
         with suppress(FileNotFoundError):
             (self._directory / selected.name / VACANCY_FILE).unlink()
@@ -236,6 +260,8 @@ class RunHistory:
                 )
             time.sleep(TAKEOVER_POLL_INTERVAL_S)
             self._is_claimed = try_claim(self._directory, "launch")
+        if not selected.is_new:
+            open_unfinished_run(self._directory / selected.name)
         return selected
 
     def record(self, name: str, invocation: Invocation) -> None:
@@ -252,7 +278,7 @@ class RunHistory:
             used_files.add_input(used_files.to_name(path))
 
         self._runs.pop(name, None)
-        self._runs[name] = replace(invocation, named_files=named_files)
+        self._runs[name] = msgspec.structs.replace(invocation, named_files=named_files)
         self._save()
 
     def discard(self, name: str) -> None:
@@ -262,7 +288,8 @@ class RunHistory:
         self._save()
 
     def _save(self) -> None:
-        runs = {name: asdict(run) for name, run in self._runs.items()}
-        content = {"port": self.port, "uses_nat": self.uses_nat, "runs": runs}
-        with open_atomic(self._file, mode=0o600) as file:  # A command may contain an unrecognized secret.
-            file.write(json.dumps(content, indent=2).encode())
+        record_format(self._directory)
+        content = msgspec.json.encode(StoredHistory(self.port, self._runs, self.uses_nat))
+        # A command may contain an unrecognized secret.
+        with open_atomic(self._directory / HISTORY_FILE, mode=0o600) as file:
+            file.write(msgspec.json.format(content))

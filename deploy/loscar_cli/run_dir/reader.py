@@ -1,6 +1,6 @@
 """Reads the files of a run directory. Only config.toml is required, because a run that ended early lacks others.
 
-Unless stated otherwise, all functions raise a ConfigError that names the file if it is malformed.
+Unless stated otherwise, all functions raise a ConfigError that names the file if it is malformed or too new.
 """
 
 from __future__ import annotations
@@ -14,11 +14,14 @@ from typing import Any, NamedTuple
 import msgspec
 
 from loscar_core.backports import tomllib
-from loscar_core.errors import ConfigError, DataMissingError, MalformedMessageError
+from loscar_core.errors import ConfigError, DataMissingError, MalformedMessageError, UnreadableFileError
 from loscar_core.server.status import HostStatus, RunStatus
 from loscar_proto.convert.status_json import from_json
+from loscar_proto.formats.stored_json import read_stored_json
+from loscar_proto.migration.directories import require_known_format
 
 RUN_DIR_HINT = "pass a directory written by `loscar run` or by another command's --output"
+METRICS_HINT = "restore the file from a backup, or rename it; the run then continues without its earlier charts"
 
 HOSTS_DIR = "hosts"
 """`loscar launch --hosts` reports each host's state in a file here, which the server copies into the run's status."""
@@ -31,8 +34,16 @@ class LossPoint(NamedTuple):
     loss: float
 
 
+class _TestResult(msgspec.Struct):
+    """The fields of summary.json on whose types a report relies."""
+
+    loss: float | None = None
+    accuracy: float | None = None
+
+
 def load_options(run_dir: Path) -> dict[str, Any]:
     """Return the options in config.toml. Raise DataMissingError if there is no such file."""
+    require_known_format(run_dir)
     config = run_dir / "config.toml"
     if not config.is_file():
         raise DataMissingError(f"{run_dir} is not a run directory: it has no config.toml").with_hint(RUN_DIR_HINT)
@@ -44,19 +55,18 @@ def load_options(run_dir: Path) -> dict[str, Any]:
 
 def read_summary(run_dir: Path) -> dict[str, Any] | None:
     """Return the contents of summary.json, or None if the run has not finished."""
-    path = run_dir / "summary.json"
-    if not path.is_file():
-        return None
-    return _parse_object(path.read_text(encoding="utf-8", errors="replace"), path, "it")
+    read_stored_json(run_dir / "summary.json", _TestResult)
+    return read_stored_json(run_dir / "summary.json", dict[str, Any])
 
 
 def read_statuses(run_dir: Path) -> list[RunStatus]:
     """Return the server's statuses in metrics.jsonl."""
+    require_known_format(run_dir)
     path = run_dir / "metrics.jsonl"
     try:
         return [from_json(line) for line in _complete_lines(path)]
     except MalformedMessageError as error:
-        raise ConfigError(f"{path} cannot be read: {error}") from None
+        raise UnreadableFileError(f"{path} cannot be read: {error}").with_hint(METRICS_HINT) from None
 
 
 def read_hosts(run_dir: Path) -> tuple[HostStatus, ...]:
@@ -77,7 +87,11 @@ def read_json_lines(path: Path, fields: set[str]) -> list[dict[str, Any]]:
     """Return the records of a JSON-lines file, which must all contain `fields`. A missing file has no records."""
     records = []
     for number, line in enumerate(_complete_lines(path), start=1):
-        record = _parse_object(line, path, f"line {number}")
+        record = None
+        with suppress(json.JSONDecodeError):  # These files may have NaN, which msgspec rejects.
+            record = json.loads(line)
+        if not isinstance(record, dict):
+            raise ConfigError(f"{path} cannot be read: line {number} is not a JSON object")
         if missing := fields - record.keys():
             raise ConfigError(f"{path} cannot be read: line {number} has no {min(missing)}")
         records.append(record)
@@ -89,10 +103,3 @@ def _complete_lines(path: Path) -> list[str]:
         return []
     # The text after the last line break may still be being written.
     return path.read_text(encoding="utf-8", errors="replace").split("\n")[:-1]
-
-
-def _parse_object(text: str, path: Path, subject: str) -> dict[str, Any]:
-    with suppress(json.JSONDecodeError):
-        if isinstance(value := json.loads(text), dict):
-            return value
-    raise ConfigError(f"{path} cannot be read: {subject} is not a JSON object")

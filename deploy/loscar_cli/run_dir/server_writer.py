@@ -38,11 +38,8 @@ class ServerRunWriter:
 
     def __init__(self, args: Namespace) -> None:
         self._run_dir = RunDirectory(args.output, resume=True)
-        self._run_dir.write_options(args)
-        if self._run_dir.metrics.exists():  # A crash may have left an incomplete last line.
-            os.truncate(self._run_dir.metrics, self._run_dir.metrics.read_bytes().rfind(b"\n") + 1)
+        self._args = args
         self._best_effort = BestEffortWrites(str(self._run_dir.metrics))
-        self._trackers = open_trackers(args.report_to or (), self._run_dir.path, load_options(self._run_dir.path))
         self._last_status = RunStatus()
 
     def read_earlier_statuses(self, run_id: str) -> list[RunStatus]:
@@ -55,6 +52,13 @@ class ServerRunWriter:
 
     def start(self, service: ParameterService) -> None:
         """Start a task that appends the status every second, and saves the model and summary when the run finishes."""
+        # No file changes before now, because the server may refuse its checkpoints.
+        run_dir = self._run_dir
+        run_dir.write_options(self._args)
+        if run_dir.metrics.exists():  # A crash may have left an incomplete last line.
+            os.truncate(run_dir.metrics, run_dir.metrics.read_bytes().rfind(b"\n") + 1)
+        self._trackers = open_trackers(self._args.report_to or (), run_dir.path, load_options(run_dir.path))
+
         self._service = service
         service.hosts = read_hosts(self._run_dir.path)
         self._hosts_task = asyncio.create_task(self._follow_hosts(), name="hosts")

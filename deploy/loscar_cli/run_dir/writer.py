@@ -19,6 +19,8 @@ from loscar_core.server.status import RunStatus
 from loscar_core.system.atomic_files import explain_write_error, write_atomic
 from loscar_core.system.log_rotation import append_to_series
 from loscar_proto.convert.status_json import to_json
+from loscar_proto.formats.version import record_format
+from loscar_proto.migration.directories import migrate_directory
 
 RUNS_DIR = Path("runs")
 
@@ -46,7 +48,7 @@ class RunDirectory:
         resume: If true, accept a directory that contains an unfinished run.
 
     Raises:
-        ConfigError: If the directory already contains a run or cannot be written.
+        ConfigError: If the directory already contains a run, is from a newer release, or cannot be written.
     """
 
     def __init__(self, path: Path | None, *, resume: bool = False) -> None:
@@ -57,6 +59,7 @@ class RunDirectory:
             self.evaluations = self.path / "evaluations.jsonl"
             self.model = self.path / "model.safetensors"
             self.summary = self.path / "summary.json"
+            migrate_directory(self.path)
             self.path.mkdir(parents=True, exist_ok=True)
             if self.summary.exists() or (self.config.exists() and not resume):
                 raise ConfigError(f"--output {self.path} already contains a run: choose another directory")
@@ -97,6 +100,7 @@ class RunDirectory:
             if value is not None and name not in omitted
         }
         with explain_write_error(self.config):
+            record_format(self.path)
             write_atomic(self.config, tomli_w.dumps(settings), is_shared=True)
 
     def write_summary(self, summary: dict[str, Any]) -> None:

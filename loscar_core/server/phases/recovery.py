@@ -158,6 +158,8 @@ class Recovery(PhaseHandler):
             self.is_recovering = False
             self._interrupted = None
             self.server.enter_phase(ServerPhase.WAITING)
+        elif saved.layout.is_partial:
+            self._request_initial_model()
         elif self.members.by_peer:
             self.server.log(f"resuming from the checkpoint at round {saved.replica.position.round}")
             return self._run_from(saved)
@@ -247,8 +249,12 @@ class Recovery(PhaseHandler):
         donor = self.members.by_peer[self._transfer.peer]
         if header is None:
             donor.on_initial_upload(*self._transfer.measure_request(self.now))
-            return Training(self.server, self._initial_state(replica, donor))
-        if self.limits.initial_model is not None:
+            replica = self._initial_state(replica, donor)
+            if (saved := self._checkpoint) is None:
+                return Training(self.server, replica)
+            replica.position = saved.replica.position
+            return Training(self.server, replica, saved.config, saved.elapsed_s, saved.residual)
+        if self.limits.initial_model is not None and self._checkpoint is None:
             self.server.log("--init-from has no effect, since the run has begun already")
         return Training(self.server, replica, header.config, header.elapsed_s, is_from_worker=True)
 
@@ -283,7 +289,9 @@ class Recovery(PhaseHandler):
 
     def finish(self, reason: str) -> None:
         """End the run. The checkpoint's model becomes the final model, if there is one."""
-        if self._checkpoint is not None:
+        # A partial model cannot be sent to a worker that has joined with the complete one.
+        if self._checkpoint is not None and not (self._checkpoint.layout.is_partial and self.members.by_peer):
+            self.server.layout = self._checkpoint.layout
             training = self._run_from(self._checkpoint)
             self.server.handler = training
             training.finish(reason)

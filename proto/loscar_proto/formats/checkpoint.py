@@ -26,9 +26,7 @@ from loscar_proto.convert.fields import (
     layout_to_pb,
 )
 from loscar_proto.convert.reflection import check_at_most
-
-FORMAT_VERSION = 2
-"""Incremented whenever the meaning of a saved state changes."""
+from loscar_proto.formats.version import FORMAT_VERSION
 
 MAX_SAVED_HISTORY_ROUNDS = 64
 """Number of recent committed rounds that a saved state records."""

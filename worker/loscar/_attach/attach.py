@@ -60,6 +60,7 @@ from loscar_core.system.file_watcher import FileWatcher, watching
 from loscar_core.system.log_handler import KEY_FACT
 from loscar_core.system.script_report import ATTACH_ENV_VAR, no_optimizer_step_error
 from loscar_core.system.used_files import UsedFiles
+from loscar_proto.migration.directories import migrate_directory
 
 log = logging.getLogger("loscar.worker")
 
@@ -153,6 +154,7 @@ class AttachContext:
             attached_blocks[0].close()  # The script's own block takes its place.
         self._patches = Patches()
         if ATTACH_ENV_VAR not in os.environ:  # Otherwise all of this has begun before the script's first line.
+            migrate_directory(state_root())
             record = UsedFiles(Path.cwd(), state_root(), is_shared=False)
             self._patches.enter_context(keep_earlier_files(record))
             self._patches.enter_context(watching(FileWatcher(record)))

@@ -326,9 +326,10 @@ def digest_indices(indices: Any, count: int | None = None) -> int:
     return crc32(values[:count]) or 1
 
 
-def digest_weights(optimizer: Optimizer) -> str:
+def digest_weights(optimizer: Optimizer, choose_stride: Callable[[int, int], int] = find_stride) -> str:
+    """Return a hash of evenly spaced values of the last trained tensors. `find_stride` describes the function."""
     trained = [p for p in parameters_of(optimizer) if p.requires_grad and not p.is_sparse]
-    samples = [_sample(local_values(p)).tolist() for p in trained[-MAX_HASHED_TENSORS:]]
+    samples = [_sample(local_values(p), choose_stride).tolist() for p in trained[-MAX_HASHED_TENSORS:]]
     return blake2b(repr(samples).encode(), digest_size=8).hexdigest()
 
 
@@ -336,6 +337,6 @@ def has_tensors(data: object) -> bool:
     return next(iter_tensors(data), None) is not None
 
 
-def _sample(tensor: Tensor) -> Tensor:
+def _sample(tensor: Tensor, choose_stride: Callable[[int, int], int] = find_stride) -> Tensor:
     """Return at most `MAX_SKETCHED_VALUES` evenly spaced values of a tensor, as a flat tensor on the CPU."""
-    return tensor.detach().reshape(-1)[:: find_stride(tensor.numel(), MAX_SKETCHED_VALUES)].cpu()
+    return tensor.detach().reshape(-1)[:: choose_stride(tensor.numel(), MAX_SKETCHED_VALUES)].cpu()

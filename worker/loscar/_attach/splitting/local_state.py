@@ -11,7 +11,6 @@ import os
 import re
 import shutil
 import time
-import zipfile
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -25,8 +24,10 @@ from torch.optim import Optimizer
 from loscar._attach.model_discovery import has_stepped
 from loscar._attach.splitting.batch_fingerprint import digest_weights
 from loscar._sync.worker import Worker
+from loscar._torch.indexing import find_stride
 from loscar._torch.private_api import pytree
 from loscar._torch.shadow_weights import is_schedule_free
+from loscar_core.errors import UnreadableFileError
 from loscar_core.system.atomic_files import open_atomic
 from loscar_core.system.earlier_files import record_training_start
 from loscar_core.system.file_search import find_modification_times
@@ -37,6 +38,9 @@ from loscar_core.system.script_report import (
     SCRIPT_PENDING_FILE,
     STATE_DIR_ENV_VAR,
 )
+from loscar_proto.formats.version import record_format
+from loscar_proto.formats.worker_state import STATE_HINT, require_intact_archive
+from loscar_proto.migration.directories import find_format_2_stride
 from loscar_proto.rpc.address import LAUNCH_DIR
 
 log = logging.getLogger("loscar.worker")
@@ -63,8 +67,8 @@ def find_saved_position(optimizer: Optimizer) -> str | None:
     times = find_modification_times(state_root(), "state-*/weights-*")
     if not times:  # The digest reads all weights.
         return None
-    name = f"weights-{digest_weights(optimizer)}"
-    paths = (path for path in times if path.name == name)
+    names = {f"weights-{digest_weights(optimizer, rule)}" for rule in (find_stride, find_format_2_stride)}
+    paths = (path for path in times if path.name in names)
     for path in sorted(paths, key=times.__getitem__, reverse=True):  # An earlier run may have had the same weights.
         with suppress(FileNotFoundError):
             return path.read_text(encoding="ascii")
@@ -78,11 +82,8 @@ class _SavedState(NamedTuple):
 
 
 def _read(path: Path) -> Any:
-    """Load a file, after verifying the checksums that `torch.save` writes and `torch.load` ignores."""
-    with zipfile.ZipFile(path) as archive:
-        has_checksums = any(entry.CRC for entry in archive.infolist())  # A script can turn them off.
-        if has_checksums and archive.testzip() is not None:
-            raise ValueError("its checksums are wrong")
+    """Load a file. Raises UnreadableFileError if it is damaged, and another error if it has more than data."""
+    require_intact_archive(path)
     return torch.load(path, map_location="cpu", weights_only=True)
 
 
@@ -111,7 +112,7 @@ def _load_state(optimizer: Optimizer, shapes: object, state: dict[str, Any]) -> 
 
 
 class LocalState:
-    """The files of one worker in one run. A failure to read or write them only causes a warning.
+    """The files of one worker in one run. A failure to write them only causes a warning.
 
     Attributes:
         created_at: The `time.time()` at which the run first had a worker in this directory, or None if that is now.
@@ -137,6 +138,8 @@ class LocalState:
             with suppress(OSError):
                 self._directory.mkdir(parents=True, exist_ok=True)
                 marker.write_text("*\n", encoding="ascii")
+        with suppress(OSError):
+            record_format(self._directory)
         record_training_start(self._directory)
 
     def _path(self, kind: str) -> Path:
@@ -153,10 +156,12 @@ class LocalState:
             self._has_warned = True
 
     def load(self, kind: str) -> Any:
-        """Return the saved value, or None."""
+        """Return the saved value, or None. Raises UnreadableFileError."""
         path = self._path(kind)
         try:
             return _read(path) if path.exists() else None
+        except UnreadableFileError:
+            raise
         except Exception as error:
             log.warning("cannot load %s (%s), so that state starts afresh", path, type(error).__name__)
             return None
@@ -210,7 +215,11 @@ class LocalState:
         self._schedule_save(time.perf_counter() - started_s)
 
     def restore_optimizer(self, optimizer: Optimizer, step: int, first_step: int) -> None:
-        """Load the last state up to `step` before the first update, if it follows the script's own `first_step`."""
+        """Load the last state up to `step` before the first update, if it follows the script's own `first_step`.
+
+        Raises:
+            UnreadableFileError: If all such states are damaged.
+        """
         states = [state for state in self._find_states(optimizer) if state.step > first_step]
         outcome = "keeps the state that it has" if has_stepped(optimizer) else "starts afresh"
         common_steps = set.intersection(*self._worker.gather({state.step for state in states}))
@@ -219,15 +228,18 @@ class LocalState:
         is_restarted = self.created_at is not None and self._worker.status.is_main_worker
         had_state = any(state.is_own for state in states) or (is_restarted and self._indices[optimizer] == 1)
 
-        # An unusable state costs some progress but does not prevent training, so it causes only a warning.
+        # Some optimizers cannot load their own intact state, so refusing would end each of their runs at a pause.
         state_step = first_step
         if usable:
             try:
-                _load_state(optimizer, *self._read_on_all_ranks(usable[-1].path))
-                state_step = usable[-1].step
+                saved_step, (shapes, saved) = self._read_last_intact(usable)
+                _load_state(optimizer, shapes, saved)
+                state_step = saved_step
                 log.info(
                     "continuing at step %d with the optimizer's state of step %d", step, state_step, extra=KEY_FACT
                 )
+            except UnreadableFileError:
+                raise
             except Exception as error:
                 reason = error if isinstance(error, ValueError) else type(error).__name__
                 log.warning("cannot load %s (%s), so the optimizer %s", usable[-1].path, reason, outcome)
@@ -243,15 +255,30 @@ class LocalState:
         if usable and is_schedule_free(optimizer):
             optimizer.train()  # type: ignore[attr-defined]  # The script may have been stopped in an evaluation.
 
+    def _read_last_intact(self, states: list[_SavedState]) -> tuple[int, Any]:
+        """Return the step and the contents of the last of `states` whose files are intact on all ranks."""
+        try:
+            return states[-1].step, self._read_on_all_ranks(states[-1].path)
+        except UnreadableFileError as error:
+            if not (earlier := [state for state in states if state.step < states[-1].step]):
+                raise
+            log.warning("%s; trying the state before it", error)
+            return self._read_last_intact(earlier)
+
     def _read_on_all_ranks(self, path: Path) -> Any:
         """Load a file, or raise an error on all ranks if any cannot. Replicas with unequal states would diverge."""
-        saved = None
+        saved, failure = None, None
         try:
             saved = _read(path)
-        finally:
-            are_all_read = all(self._worker.gather(saved is not None))
-        if not are_all_read:
-            raise ValueError("the file of another rank is damaged")
+            if not (isinstance(saved, tuple) and len(saved) == 2):
+                raise UnreadableFileError(f"{path} is damaged, or from a newer release: it has another structure")
+        except Exception as error:
+            failure = error
+        failures = self._worker.gather((failure is not None, isinstance(failure, UnreadableFileError) and str(failure)))
+        if damage := next((damage for _, damage in failures if damage), None):
+            raise UnreadableFileError(damage).with_hint(STATE_HINT)
+        if any(has_failed for has_failed, _ in failures):
+            raise failure or ValueError("another rank cannot load its file")
         return saved
 
     def remove(self) -> None:

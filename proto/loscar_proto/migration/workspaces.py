@@ -1,0 +1,26 @@
+"""Migrates a project's directory on a host. The host's agent runs this module, so it needs only Python itself."""
+
+from __future__ import annotations
+
+import json
+from contextlib import suppress
+from pathlib import Path
+
+from loscar_proto.formats.version import record_format, replace_synced
+
+
+def migrate_workspace(root: Path) -> None:
+    """Bring a workspace of a known format up to date. The commands of its jobs migrate the runs in it.
+
+    Raises:
+        OSError: If a file cannot be written.
+    """
+    # Format 2 has recorded only the directory of the latest run, and has not told the copies from the other originals.
+    last_run, last_launch = root / "last-run.json", root / "last-launch.json"
+    if last_run.exists() and not last_launch.exists():
+        if (root / "originals.json").exists():
+            replace_synced(root / "copies.json", (root / "originals.json").read_bytes())
+        with suppress(ValueError):  # Without this record, the next launch only copies more files.
+            launch = {"run_dir": json.loads(last_run.read_bytes()), "launched_ns": last_run.stat().st_mtime_ns}
+            replace_synced(last_launch, json.dumps(launch).encode())
+    record_format(root)
