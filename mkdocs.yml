@@ -86,6 +86,7 @@ nav:
       - "Tutorial: fine-tune an LLM with LoRA": tutorial-lora.md
       - Does another machine help?: speedup.md
       - Limitations: limitations.md
+      - Compatibility: compatibility.md
   - Guides:
       - Run your script: guides/split-work.md
       - Launch over SSH: guides/hosts.md

@@ -109,9 +109,6 @@ class CheckpointStore:
         Raises:
             OSError: The checkpoint cannot be written. The last intact checkpoint is preserved.
         """
-        for temp_path in self.directory.glob("state-*.part"):  # A process was killed while it wrote these.
-            with contextlib.suppress(OSError):
-                temp_path.unlink()
         path = self.directory / f"state-{state.term:06d}-{state.replica.position.round:012d}.safetensors"
         self._write_making_space(path, encode_server_state(state))
         sync_directory(self.directory)
@@ -158,7 +155,11 @@ class CheckpointStore:
         Raises:
             UnreadableFileError: If the run cannot continue from the checkpoints.
         """
-        if (newest := load_newest_checkpoint(self.directory)) is None:
+        newest = load_newest_checkpoint(self.directory)
+        for temp_path in self.directory.glob("state-*.part"):  # A process was killed while it wrote these.
+            with contextlib.suppress(OSError):
+                temp_path.unlink()
+        if newest is None:
             return None
         self._last_intact, saved, damages = newest
         for damage in damages:

@@ -6,8 +6,10 @@ import logging
 from pathlib import Path
 
 from loscar_core.errors import ConfigError, RunMismatchError
+from loscar_core.methods import METHODS
 from loscar_core.protocol.checkpoint import SavedState
 from loscar_core.protocol.config import run_id_from_name
+from loscar_core.protocol.training_policy import TrainingPolicy
 from loscar_server.checkpoint import CheckpointStore
 from loscar_server.config import ServerOptions
 from loscar_server.initial_model import open_initial_model
@@ -22,8 +24,8 @@ def load_start_state(store: CheckpointStore | None, options: ServerOptions) -> t
         The run's name, which is empty if it has only an ID, and the checkpoint to resume from, or None.
 
     Raises:
-        ConfigError: The directory has checkpoints but `--resume` is missing, or `--init-from` names a checkpoint of
-            the run that would be resumed.
+        ConfigError: The directory has checkpoints but `--resume` is missing, `--init-from` names a checkpoint of
+            the run that would be resumed, or that run's method is unknown.
         UnreadableFileError: The run cannot continue from its checkpoints.
         RunMismatchError: The checkpoint belongs to another run.
     """
@@ -50,6 +52,11 @@ def load_start_state(store: CheckpointStore | None, options: ServerOptions) -> t
         raise ConfigError(
             f"--init-from starts a new run, but {store.directory} holds the run of that checkpoint"
         ).with_hint("choose another --checkpoint-dir for the new run, or omit --init-from to continue the old one")
+    method = TrainingPolicy.for_run(saved.config).method
+    if not (saved.finish_reason or ":" in method or method in METHODS):
+        raise ConfigError(f"the run in {store.directory} uses the method {method}, which this release lacks").with_hint(
+            f"start a new run from its model with --init-from {store.list_paths()[0]}"
+        )
     if saved.finish_reason:
         log.log(
             logging.INFO if options.limits.main_worker else logging.WARNING,  # That worker returns for the model.

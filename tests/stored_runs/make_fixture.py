@@ -36,17 +36,18 @@ OMITTED = re.compile(
 """Keys, and large files that the next command creates again."""
 
 FORMAT_1_WORKER = """
-import sys, time, torch, loscar_worker
+import itertools, sys, time, torch, loscar_worker
 from train import loader, model
 optimizer = torch.optim.SGD(model.parameters(), 0.1)
 with loscar_worker.join("127.0.0.1:50051", model) as session:
-    while not session.finished:
-        for inputs, targets in loader:
-            torch.nn.functional.cross_entropy(model(inputs), targets).backward()
-            optimizer.step()
-            optimizer.zero_grad()
-            session.step()
-            time.sleep(0.01)
+    for inputs, targets in itertools.cycle(loader):
+        torch.nn.functional.cross_entropy(model(inputs), targets).backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        session.step()
+        if session.finished:
+            break
+        time.sleep(0.01)
 torch.save(model.state_dict(), sys.argv[1])
 """
 

@@ -81,7 +81,7 @@ def test_new_run_starts_from_a_finished_checkpoint(version: int, processes: Proc
     server = processes.server("--min-workers", "1", "--init-from", str(list_checkpoints(checkpoints)[-1]))
     model = build_model()
     with loscar.join(server.address, model):
-        torch.testing.assert_close(dict(model.state_dict()), expected, rtol=0, atol=1e-7)
+        torch.testing.assert_close(dict(model.state_dict()), expected, rtol=0, atol=0)
 
 
 def test_paused_run_of_format_1_continues_at_its_round(processes: Processes, tmp_path: Path) -> None:
@@ -112,7 +112,7 @@ def test_finished_run_of_format_1_serves_its_model(processes: Processes, tmp_pat
     assert fetch.wait() == 0, fetch.err
     expected = dict(torch.load(project / "model.pt"))
     del expected["1.num_batches_tracked"]
-    torch.testing.assert_close(load_file(tmp_path / "model.safetensors"), expected, rtol=0, atol=1e-7)
+    torch.testing.assert_close(load_file(tmp_path / "model.safetensors"), expected, rtol=0, atol=0)
 
 
 # --- Refusals -----------------------------------------------------------------------------------------------

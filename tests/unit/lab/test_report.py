@@ -108,7 +108,7 @@ def test_interrupted_run_can_be_reported(run_dir: Path) -> None:
     ("name", "content", "message"),
     [
         ("config.toml", "task = ", "config.toml cannot be read: Invalid value"),
-        ("summary.json", "[]", "summary.json cannot be read: it is not a JSON object"),
+        ("summary.json", "[]", "summary.json is damaged, or from a newer release: Expected `object`"),
         ("metrics.jsonl", "[]\n", "metrics.jsonl cannot be read: invalid status JSON"),
         ("metrics.jsonl", '{"elapsed_s": -1}\n', "has no metrics of a started run"),
         ("evaluations.jsonl", "no JSON\n", "evaluations.jsonl cannot be read: line 1 is not a JSON object"),
