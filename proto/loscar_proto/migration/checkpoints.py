@@ -81,7 +81,7 @@ class _Config1(msgspec.Struct):
     density: float
     coordinates: int | None
     selection: str
-    value_type: WireDtype
+    value_type: str
     merge: MergeKind
     local_steps: int | None
     sync_interval_s: float
@@ -154,13 +154,13 @@ def _convert_config_1(config: _Config1, num_parameters: int, *, start_id: int) -
     """Return settings with which the run keeps its training rule, although the defaults have changed."""
     name, _, options = config.method.partition(":")
     merge = {"cocod": MergeKind.DELAY_CORRECTED, "sparta": MergeKind.OVERWRITE}.get(name)
-    defaults = {"dppf": "push=0.1", "mixvr": "schedule=theory,gamma=0.95,beta=0.1"}.get(name, "")
+    defaults = {"dppf": "lambda=0.1", "mixvr": "schedule=theory,gamma=0.95,beta=0.1"}.get(name, "")
     entries = f"{defaults},{options}".replace(" ", "").replace("share=", "sync_fraction=").split(",")
     options = ",".join({entry.partition("=")[0]: entry for entry in entries if entry}.values())
     return RunConfig(
         density=config.density if config.coordinates is None else config.coordinates / num_parameters,
         selection=SelectionKind.RANGE if config.selection == "block" else SelectionKind(config.selection),
-        wire_dtype=config.value_type,
+        wire_dtype=WireDtype.BFLOAT16 if config.value_type == "float16" else WireDtype(config.value_type),
         merge=merge or config.merge,
         aggregation=Aggregation.MEAN,
         outer_step=OuterStepMode.OFF,

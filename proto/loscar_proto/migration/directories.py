@@ -21,7 +21,7 @@ from loscar_core.system.atomic_files import explain_write_error, open_atomic, wr
 from loscar_core.system.claims import claiming
 from loscar_core.system.file_search import find_modification_times
 from loscar_core.system.used_files import read_version
-from loscar_proto.formats.version import FORMAT_FILE, find_format_problem, record_format
+from loscar_proto.formats.version import FORMAT_FILE, find_format_problem
 
 FORMAT_HINT = "use the release that has written it, or choose another directory; nothing was changed"
 
@@ -109,7 +109,6 @@ def _migrate_history(directory: Path) -> None:
         runs = {name: _migrate_run(directory / name, run) for name, run in history.runs.items()}
         with open_atomic(path, mode=0o600) as file:
             file.write(json.dumps({"port": history.port, "uses_nat": False, "runs": runs}, indent=2).encode())
-        record_format(directory)
 
 
 def _migrate_run(run_dir: Path, run: _Invocation2) -> dict[str, Any]:
