@@ -58,7 +58,7 @@ def _migrate_worker_states(root: Path) -> None:
         if not new.exists():
             # The marker's time says which files are the script's results. Another worker may be migrating too.
             with suppress(FileNotFoundError):
-                (old / "first-start").rename(old / "training-first")
+                (old / "first-start").rename(old / "training-0")
             with suppress(FileNotFoundError):
                 old.rename(new)
 
