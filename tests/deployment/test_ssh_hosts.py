@@ -497,6 +497,66 @@ def test_closed_terminal_leaves_the_run_and_a_rebooted_main_host_continues_it(ho
     assert not hosts.laptop.run_as_root("ss -Hltn4"), "the forwarded ports were closed"
 
 
+def test_second_run_is_refused_by_the_hosts_of_a_live_or_unfetched_run(hosts: SshHosts) -> None:
+    def launch(name: str, options: str = "--hosts gpu1 --main-worker gpu1", status: int = 0) -> str:
+        return output_of(hosts.launch(f"{options} --detach --run-name {name} -- {COMMAND}"), status)
+
+    (hosts.project / "slow").touch()
+    launch("monday", "--hosts gpu1,box --main-worker gpu1")
+    for host in ("gpu1", "box"):
+        refusal = launch("tuesday", f"--hosts {host} --main-worker {host}", WorkerFailedError.exit_code)
+        assert re.search(f"{host}: run monday is still going on there\n.*--run-name monday", refusal)
+    wait_for_batches(hosts.box)
+
+    # A run on another host becomes the latest one, and the first run ends meanwhile.
+    launch("wednesday", "--hosts gpu1-other --main-worker gpu1-other")
+    output_of(hosts.loscar("stop"))
+    for workspace in (*hosts.gpu1.home.glob(".cache/*/*-gpu1"), hosts.box.workspace):
+        (workspace / "project/slow").unlink()
+    wait_until_idle(hosts.gpu1, hosts.box, deadline_s=WAIT_S)
+    assert "the files of run monday are not fetched yet" in launch("tuesday", status=WorkerFailedError.exit_code)
+
+    launch("monday", "")
+    assert_final_model(hosts, "monday")
+    assert "tuesday now runs on gpu1." in launch("tuesday")
+
+
+def test_reused_name_neither_stops_nor_deletes_the_earlier_run(hosts: SshHosts) -> None:
+    arguments = f"--hosts gpu1 --main-worker gpu1 --detach -- {COMMAND}"
+    (hosts.project / "slow").touch()
+    output_of(hosts.launch(arguments))
+    shutil.rmtree(hosts.project / ".loscar")
+    (hosts.project / "slow").unlink()
+
+    refusal = output_of(hosts.launch(arguments), WorkerFailedError.exit_code)
+    wait_for_batches(hosts.gpu1)
+    (remedy,) = re.findall("run run-1 is still going on there\n.*`(.*)`", refusal)
+    output = output_of(hosts.launch(arguments.replace("--detach", "--keep-checkpoints 3"), before=remedy))
+    (kept,) = re.findall(r"had the same name, and is now in /home/me/(\S+)", output)
+    assert list((hosts.gpu1.home / kept).glob("checkpoints/state-*"))
+    assert_final_model(hosts)
+    assert "gpu1 keeps checkpoints in" in output
+    assert list(hosts.gpu1.workspace.glob("runs/run-1/checkpoints/state-*"))
+
+
+def test_backups_of_a_restarted_script_arrive_and_unknown_files_stay_on_the_host(hosts: SshHosts) -> None:
+    arguments = f"--hosts gpu1 --main-worker gpu1 --checkpoint-every 1s -- {COMMAND}"
+    (hosts.project / "slow").touch()
+    edit_script(hosts, step="print(os.getpid(), file=open('out/best', 'w'))")
+    output_of(hosts.launch(f"--detach {arguments}"))
+    wait_for_batches(hosts.gpu1)
+    hosts.gpu1.kill_user_processes()
+    wait_until_idle(hosts.gpu1)
+    workspace = hosts.gpu1.workspace
+    best = (workspace / "project/out/best").read_text()
+    (workspace / "runs/run-1/notes").touch()
+
+    speed_up(hosts.gpu1)
+    (backups,) = re.findall(r"copies are in (\S+)", output_of(hosts.launch(arguments)))
+    assert (hosts.project / backups / "out/best").read_text() == best
+    assert [path.name for path in workspace.glob("runs/run-1/*")] == ["notes"]
+
+
 def test_killed_launcher_leaves_no_process_on_its_hosts(hosts: SshHosts) -> None:
     (hosts.project / "slow").touch()
     (hosts.project / "hosts.toml").write_text("[hosts.gpu1]\n[hosts.box]\nenv = {HANG = 1}")

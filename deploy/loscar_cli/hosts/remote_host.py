@@ -209,8 +209,13 @@ class RemoteHost:
         if self.outage:
             log.warning("%s: the SSH connection is open again", self.name)
             self.outage = ""
+        job = facts["job"]
+        is_own_job = job is not None and Path(job["run_dir"]).name == launch.run_dir.name
         if self.phase is HostPhase.CONNECTING and launch.attaches:
-            await self._attach(facts["job"])
+            await self._attach(job if is_own_job and job["is_main"] == self.is_main else None)
+        elif self.phase in (HostPhase.STARTING, HostPhase.RUNNING) and job is not None and not is_own_job:
+            cause = f"run {Path(job['run_dir']).name} has begun to use it while the connection was down"
+            raise HostError(cause, "add the host again when that run has ended")
 
         for _ in range(MAX_JOBS_PER_SESSION):
             if self.phase in (HostPhase.CONNECTING, HostPhase.COPYING) and not launch.is_stopping:
@@ -226,7 +231,7 @@ class RemoteHost:
 
         if self.is_main:
             await transfers.fetch_results(self._spec.launched_ns)
-            await transfers.fetch_run()
+            await transfers.fetch_run(self._spec)
         self._has_job = False
         self._save()
         with suppress(HostError):  # The job's outcome is known, and does not depend on this cleanup.
@@ -234,8 +239,8 @@ class RemoteHost:
             await transfers.record_namesakes()
 
     async def _attach(self, job: dict[str, Any] | None) -> None:
-        """Continue with the host's job if it belongs to the run, and otherwise wait until the run can use a new one."""
-        if job is not None and job["run_dir"] == self._spec.run_dir:
+        """Continue with the host's `job` of this run, or without one, wait until the run can use a new job."""
+        if job is not None:
             self._spec = JobSpec(**job | {"variables": self._spec.variables})
             self.phase = HostPhase.RUNNING
         elif self.is_main:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import re
 import textwrap
 from collections.abc import Callable, Iterable
@@ -11,6 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from loscar_cli.hosts.busy_hosts import FoundJob, check_replaceable
 from loscar_cli.hosts.project_files import adopt_results
 from loscar_cli.hosts.remote.workspace import (
     FileStamp,
@@ -23,19 +25,26 @@ from loscar_cli.hosts.remote.workspace import (
 from loscar_cli.hosts.shared_launch import SharedLaunch
 from loscar_cli.hosts.ssh import SshSession
 from loscar_cli.log_format import announce
+from loscar_cli.run_dir.reader import HOSTS_DIR
 from loscar_cli.run_dir.writer import DISPLACED_PREFIX
 from loscar_core.system.script_report import SCRIPT_PENDING_FILE
+from loscar_core.system.used_files import BACKUP_DIR, RECORD_FILE, format_names
 from loscar_core.units import format_bytes
 
 log = logging.getLogger("loscar")
 
 MAX_NAMES_LENGTH = 100
 
+CHECKPOINTS_DIR = "checkpoints"
+
 RUN_FILE = re.compile(
     r"config\.toml|(metrics|evaluations)\.jsonl|summary\.json|report\.html|model\.safetensors|"
-    r"logs/(server|details|worker-\d+)\.log|tensorboard/\w[\w.-]*"
+    rf"logs/(server|details|worker-\d+)\.log(\.1)?|tensorboard/\w[\w.-]*|{BACKUP_DIR}-\w+/(?s:.+)"
 )
 """The files that the launching machine takes from a main host's run directory. The checkpoints stay there."""
+
+WORKING_FILE = re.compile(rf"{CHECKPOINTS_DIR}/[^/]+|(state-\w+|{HOSTS_DIR})/.+|{re.escape(RECORD_FILE)}|wandb-id")
+"""The files of that directory that only serve to continue the run, and are of no use once its model has arrived."""
 
 
 class Transfers:
@@ -51,15 +60,19 @@ class Transfers:
         """Make room for the project of a new job, and return the names of the wheels that the host has.
 
         Raises:
-            HostError: If the job should continue a run whose checkpoint the host no longer has.
+            HostError: If another run needs the host, or the job should continue a run whose checkpoint the host no
+                longer has.
         """
         launch = self._launch
-        facts = await self._session.call("prepare_copy")
+        await self._remove_earlier_job(spec)
+        facts = await self._session.call("describe_files")
         if facts["has_results"]:  # The copy would replace what the script of an abandoned run has written.
             await self.fetch_results(facts["last_launch"]["launched_ns"])
-            facts = await self._session.call("prepare_copy")
-        if launch.is_new_run:  # The user may have deleted this machine's history, so that a name is used again.
-            await self._session.call("remove_run", name=launch.run_dir.name)
+            facts = await self._session.call("describe_files")
+        if launch.is_new_run and facts["last_launch"]["launched_ns"] != spec.launched_ns:
+            # The user may have deleted this machine's history, so that a name is used again.
+            if kept_dir := await self._session.call("free_run_name", name=launch.run_dir.name):
+                announce(f"{self._name}: an earlier run had the same name, and is now in {kept_dir} there")
         elif spec.is_main and launch.record.has_checkpoint:
             run = await self._session.call("describe_run", name=launch.run_dir.name)
             if not _has_checkpoint(run["files"]):
@@ -67,6 +80,16 @@ class Transfers:
 
         await self._make_room(spec, facts)
         return list(facts["wheels"])
+
+    async def _remove_earlier_job(self, spec: JobSpec) -> None:
+        """End the host's job unless another run needs it. The output of another run's job stays on the host."""
+        fields = await self._session.call("describe_job")
+        if fields is None or (job := FoundJob(**fields)).belongs_to(self._launch, spec):
+            await self._session.call("remove_job")
+            return
+        check_replaceable(job, self._name, self._launch)
+        kept_dir = await self._session.call("remove_job", keeps_files=True)
+        announce(f"{self._name}: the last output of run {job.run_name} is now in {kept_dir} there")
 
     async def _make_room(self, spec: JobSpec, facts: dict[str, Any]) -> None:
         launch = self._launch
@@ -122,8 +145,8 @@ class Transfers:
             )
         await self._session.call("forget_results")
 
-    async def fetch_run(self) -> None:
-        """Copy the model, the report and the logs of a main host's run into the run's directory here."""
+    async def fetch_run(self, spec: JobSpec) -> None:
+        """Copy the model, the report, the logs and the backups of a main host's run into the run's directory here."""
         run_dir = self._launch.run_dir
         run = await self._session.call("describe_run", name=run_dir.name)
         if paths := [Path(path) for path in run["files"] if RUN_FILE.fullmatch(path)]:
@@ -137,7 +160,20 @@ class Transfers:
         self._launch.record.has_checkpoint = _has_checkpoint(run["files"])
         self._launch.record_main_job(is_active=False)
         if run["is_finished"] and not is_pending:
-            await self._session.call("remove_run", name=run_dir.name)
+            await self._clean_up_run(run["files"], spec)
+
+    async def _clean_up_run(self, paths: list[str], spec: JobSpec) -> None:
+        """Delete those files of a finished run on the host that have arrived here, or that its model replaces."""
+        run_dir = self._launch.run_dir
+        unneeded = {path for path in paths if RUN_FILE.fullmatch(path) and os.path.lexists(run_dir / path)}
+        if "model.safetensors" in unneeded:
+            unneeded.update(filter(WORKING_FILE.fullmatch, paths))
+        if any(argument.startswith("--keep-checkpoints=") for argument in spec.arguments):
+            unneeded = {path for path in unneeded if not _has_checkpoint([path])}
+
+        await self._session.call("remove_run_files", name=run_dir.name, paths=sorted(unneeded))
+        if names := sorted({Path(path).parts[0] for path in paths if path not in unneeded}):
+            announce(f"{self._name} keeps {format_names(names)} in {self._workspace.runs / run_dir.name} there.")
 
     async def record_namesakes(self) -> None:
         """Tell the host which of its new files have a namesake on this machine, without being copies of it."""
@@ -146,7 +182,7 @@ class Transfers:
 
 
 def _has_checkpoint(paths: Iterable[str]) -> bool:
-    return any(path.startswith("checkpoints/state-") for path in paths)
+    return any(path.startswith(f"{CHECKPOINTS_DIR}/state-") for path in paths)
 
 
 def _read_stamps(paths: Iterable[str | Path]) -> dict[str, FileStamp]:

@@ -42,6 +42,9 @@ assert sys.platform != "win32"
 MAX_OUTPUT_BYTES = 1 << 18
 """Size of the output in one reply, which must not occupy a slow connection for long."""
 
+KEPT_PREFIX = "kept"
+"""Numbered directories with this name get the files that are in a launch's way, and that only this host has."""
+
 
 class Agent:
     """The launcher's access to one `Workspace`. Call `open` first."""
@@ -62,10 +65,22 @@ class Agent:
             "job": read_json(workspace.last_launch) if workspace.copied.exists() else None,
         }
 
-    def prepare_copy(self) -> dict[str, Any]:
-        """End any earlier job, and describe the files that the workspace has."""
+    def describe_job(self) -> dict[str, Any] | None:
+        """Return the fields of `FoundJob`, or None if there is no job, or the job has never got its project."""
         workspace = self._workspace
-        self.remove_job()
+        if not workspace.copied.exists() or (spec := read_json(workspace.last_launch)) is None:
+            return None
+        return {
+            "run_name": Path(spec["run_dir"]).name,
+            "launched_ns": spec["launched_ns"],
+            "is_main": spec["is_main"],
+            "is_alive": self._is_job_alive(),
+            "lease": str(workspace.lease) if workspace.lease.exists() else None,
+        }
+
+    def describe_files(self) -> dict[str, Any]:
+        """Describe the files that the workspace has before a copy."""
+        workspace = self._workspace
         return {
             "wheels": os.listdir(workspace.wheels),
             "has_results": workspace.baseline.exists(),
@@ -85,10 +100,32 @@ class Agent:
             "files": list(list_files(run_dir)) if run_dir.exists() else [],
         }
 
-    def remove_run(self, name: str) -> None:
-        """Delete a run's directory, and the history in which `loscar launch` would find its name."""
-        shutil.rmtree(self._workspace.runs / name, ignore_errors=True)
-        (self._workspace.runs / "launch.json").unlink(missing_ok=True)
+    def remove_run_files(self, name: str, paths: list[str]) -> None:
+        """Delete these files of a run, and those of its directories that are then empty."""
+        run_dir = self._workspace.runs / name
+        for path in paths:
+            (run_dir / path).unlink(missing_ok=True)
+        for directory, _, _ in os.walk(run_dir, topdown=False):
+            with suppress(OSError):
+                os.rmdir(directory)
+
+    def free_run_name(self, name: str) -> str | None:
+        """Let a new run have `name`, and return the new path of an earlier run with that name, if there is one."""
+        kept_dir = self._keep(self._workspace.runs / name)
+        history_file = self._workspace.runs / "launch.json"
+        if (history := read_json(history_file)) is not None:
+            history["runs"].pop(name, None)
+            history["port"] = None  # No worker has the new run's join URL yet, and another project may use the port.
+            write_json(history_file, history)
+        return kept_dir
+
+    def _keep(self, path: Path) -> str | None:
+        """Move a directory of the workspace out of the way, and return its new path, or None if it does not exist."""
+        if not path.exists():
+            return None
+        target = find_unused_directory(self._workspace.root, KEPT_PREFIX) / path.relative_to(self._workspace.root)
+        target.parent.mkdir(parents=True)
+        return str(path.rename(target))
 
     def write_host_states(self, directory: str, states: dict[str, Any]) -> None:
         """Give the server the states of the run's hosts, in a directory below `Workspace.runs`."""
@@ -122,7 +159,7 @@ class Agent:
         """
         workspace, project = self._workspace, self._workspace.project
         originals, copies = read_json(workspace.originals, {}), read_json(workspace.copies, {})
-        kept_dir = find_unused_directory(workspace.root, "kept")
+        kept_dir = find_unused_directory(workspace.root, KEPT_PREFIX)
 
         # rsync would replace a file that this host has written, or even delete a directory in the place of a file.
         for path in sorted({*outdated, *files, *directories}):
@@ -243,12 +280,15 @@ class Agent:
             return False
         return True
 
-    def remove_job(self) -> None:
-        """Stop the job if there is one, wait for its exit, and delete its files."""
+    def remove_job(self, keeps_files: bool = False) -> str | None:
+        """Stop the job if there is one, and wait for its exit. Delete its files, or return where they are kept."""
         self._workspace.lease.unlink(missing_ok=True)
         with self._workspace.lock.open("w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
+            if keeps_files:
+                return self._keep(self._workspace.job)
             shutil.rmtree(self._workspace.job, ignore_errors=True)
+            return None
 
 
 def _has_linked_parent(file: Path) -> bool:
