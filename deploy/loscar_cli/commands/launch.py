@@ -146,10 +146,10 @@ def run(args: Namespace) -> int:
     run_options |= {"init_from": args.init_from or False, "main_worker": args.main_worker or False}
     invocation = Invocation.describe(args.command, run_options)
 
-    # A run may be going on already, under another command or on its main host. A new name abandons the latter.
-    remote = find_remote_run(args.output)
+    # A run may be going on already, under another command or on its main host.
+    remote = find_remote_run(args.output, args.run_name)
     is_served = is_served_elsewhere(args.output)
-    if (is_served and args.hosts) or (remote and not is_served and args.run_name in (None, remote.run_dir.name)):
+    if (is_served and args.hosts) or (remote and not is_served):
         return _attach(args, local_name, invocation, is_only_adding=is_served)
     plan = _plan_hosts(args, local_name)
 
@@ -212,6 +212,8 @@ def _attach(args: Namespace, local_name: str, invocation: Invocation, *, is_only
     from loscar_cli.hosts.plan import FleetPlan
 
     history = RunHistory(args.output)
+    if not is_only_adding:
+        history.make_latest(args.run_name)
     selected = history.select_running(invocation, args.run_name)
     if args.nat and not history.uses_nat:
         raise ConfigError(f"{selected.name} is still going on or unfetched, and was started without --nat").with_hint(

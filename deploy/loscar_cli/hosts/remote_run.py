@@ -43,17 +43,17 @@ class RemoteRun(NamedTuple):
             return from_json((await session.call("describe_run", name=self.run_dir.name))["last_status"])
 
 
-def find_run_with_hosts(output: Path = LAUNCH_DIR) -> RemoteRun | None:
-    """Return the latest run if it has hosts."""
-    run_dir = find_latest_run(output)
+def find_run_with_hosts(output: Path = LAUNCH_DIR, name: str | None = None) -> RemoteRun | None:
+    """Return the run called `name`, by default the latest run, if it has hosts."""
+    run_dir = output / name if name else find_latest_run(output)
     if run_dir is None or (record := FleetRecord.read(run_dir)) is None:
         return None
     return RemoteRun(run_dir, record)
 
 
-def find_remote_run(output: Path = LAUNCH_DIR) -> RemoteRun | None:
-    """Return the latest run if its server is on a host, and no command has seen its end yet."""
-    run = find_run_with_hosts(output)
+def find_remote_run(output: Path = LAUNCH_DIR, name: str | None = None) -> RemoteRun | None:
+    """Return the named or the latest run if its server is on a host, and no command has seen its end yet."""
+    run = find_run_with_hosts(output, name)
     return run if run and run.record.is_active else None
 
 

@@ -198,6 +198,12 @@ class RunHistory:
         unused = filter(self._is_unused, (f"run-{number}" for number in count(1)))
         return SelectedRun(next(unused), is_new=True, note=note)
 
+    def make_latest(self, name: str | None) -> None:
+        """Let `select_running` and commands such as `loscar stop` find the run called `name`, if there is one."""
+        if name in self._runs:
+            self._runs[name] = self._runs.pop(name)
+            self._save()
+
     def select_running(self, invocation: Invocation, name: str | None) -> SelectedRun:
         """Return the latest run, which is going on. Raises ConfigError if it has another name or command."""
         latest, earlier = next(reversed(self._runs.items()))
