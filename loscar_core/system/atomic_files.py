@@ -28,7 +28,7 @@ def open_atomic(path: Path, *, mode: int = 0o666, is_shared: bool = False) -> It
     Args:
         mode: Permissions before the umask is applied. On Windows, the file inherits those of its directory.
         is_shared: Whether other processes may write `path` at the same time. Otherwise the temporary file is always
-            PATH.part, so that the next write removes what a killed process has left.
+            PATH.loscar.part, so that the next write removes what a killed process has left.
 
     Raises:
         OSError: The file cannot be written.
@@ -37,7 +37,8 @@ def open_atomic(path: Path, *, mode: int = 0o666, is_shared: bool = False) -> It
         with path.open("wb", buffering=0) as device:
             yield cast(BinaryIO, device)
         return
-    temp_path = path.with_name(f"{path.name}.{uuid4().hex}.part" if is_shared else f"{path.name}.part")
+    # PATH.part may be the user's own file, such as an unfinished download.
+    temp_path = path.with_name(f"{path.name}.{uuid4().hex if is_shared else 'loscar'}.part")
     flags = os.O_RDWR | os.O_CREAT | getattr(os, "O_BINARY", 0) | os.O_TRUNC
     try:
         with open(os.open(temp_path, flags, mode), "wb") as file:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from argparse import ArgumentParser, Namespace
+from contextlib import nullcontext
 from pathlib import Path
 
 from loscar_cli import options
@@ -11,11 +12,15 @@ from loscar_cli.strict_json import print_json
 from loscar_core.errors import RunMismatchError
 from loscar_core.server.status import RunStatus
 from loscar_core.system.atomic_files import check_writable, explain_write_error
+from loscar_core.system.new_files import reserving_new_file
+
+DEFAULT_FILE = Path("model.safetensors")
 
 
 def add_arguments(parser: ArgumentParser) -> None:
     options.add_server_address(parser)
-    parser.add_argument("--output", metavar="FILE", type=Path, default=Path("model.safetensors"), help="output file")
+    text = f"file to write, which replaces an earlier download (default: a new {DEFAULT_FILE})"
+    parser.add_argument("--output", metavar="FILE", type=Path, help=text)
     options.add_json_option(parser)
     options.add_client_security(parser)
 
@@ -49,8 +54,8 @@ def run(args: Namespace) -> int:
             return shards, [await fetch_shard(Shard(i, len(shards)), address) for i, address in enumerate(shards)]
 
     security = options.read_client_security(args)
-    output = args.output
-    check_writable("--output", output)
+    if args.output is not None:
+        check_writable("--output", args.output)
     shards, fetched = event_loops.run(fetch_shards())
     status, first = fetched[0]
     for (other, _), address in zip(fetched, shards, strict=True):
@@ -58,8 +63,9 @@ def run(args: Namespace) -> int:
             raise RunMismatchError(f"{address} serves run {other.run_name}, not {status.run_name}")
     layout = concat_shard_layouts([model.layout for _, model in fetched])
     vector = first.vector if len(fetched) == 1 else np.concatenate([model.vector for _, model in fetched])
-    with explain_write_error(f"--output {output}"):
-        save_model(output, layout, vector, first.buffers)
+    target = reserving_new_file(DEFAULT_FILE) if args.output is None else nullcontext(args.output)
+    with explain_write_error(f"--output {args.output or DEFAULT_FILE}"), target as output:
+        save_model(output, layout, vector, first.buffers, is_shared=True)
     size = model_file_bytes(layout)
     if args.json:
         result = {"file": str(output), "run_id": status.run_id, "phase": status.phase, "bytes": size}

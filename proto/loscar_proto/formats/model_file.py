@@ -10,6 +10,7 @@ from __future__ import annotations
 import json
 import math
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -22,6 +23,7 @@ from loscar_core.compression.integer_encoding import FLOATS_PER_INTEGER_DTYPE, j
 from loscar_core.protocol.global_model_replica import Floats, as_bytes
 from loscar_core.protocol.model_layout import Layout, TensorSpec, tensor_offsets
 from loscar_core.system.atomic_files import open_atomic
+from loscar_core.system.new_files import move_aside
 
 _CHUNK_VALUES = 1 << 20
 """Number of values that are converted and written at a time, to bound memory use."""
@@ -38,7 +40,7 @@ def encode_safetensors_header(
         tensors: Name, NumPy dtype and shape of each tensor, in the order in which they will be written.
         metadata: Key-value pairs to store in the header.
     """
-    header: dict[str, object] = {"__metadata__": metadata}
+    header: dict[str, object] = {}
     start = 0
     for name, dtype, shape in tensors:
         numpy_dtype = np.dtype(dtype)
@@ -46,6 +48,8 @@ def encode_safetensors_header(
         stop = start + numpy_dtype.itemsize * math.prod(shape)
         header[name] = {"dtype": code, "shape": shape, "data_offsets": [start, stop]}
         start = stop
+    # The library puts the metadata first. This order lets `save_model` tell its own files from a pretrained model.
+    header["__metadata__"] = metadata
     text = json.dumps(header, separators=(",", ":")).encode()
     text += b" " * (-len(text) % 8)
     return len(text).to_bytes(8, "little") + text
@@ -53,6 +57,9 @@ def encode_safetensors_header(
 
 def save_model(path: Path, layout: Layout, vector: Floats, buffers: Floats, *, is_shared: bool = False) -> None:
     """Write a model atomically. Equal models produce identical files.
+
+    It replaces only an empty file, or one that this function has written with the same tensor names and shapes.
+    Any other file or symbolic link at `path` is renamed.
 
     Args:
         path: File to write.
@@ -71,10 +78,9 @@ def save_model(path: Path, layout: Layout, vector: Floats, buffers: Floats, *, i
         key=lambda item: (-np.dtype(_file_dtype(item[0])).itemsize, item[0].name),
     )
     metadata = {"format": "pt"}  # Hugging Face's `from_pretrained` rejects other formats.
+    header = encode_safetensors_header(((spec.name, _file_dtype(spec), spec.shape) for spec, _ in tensors), metadata)
     with open_atomic(path, is_shared=is_shared) as file:
-        file.write(
-            encode_safetensors_header(((spec.name, _file_dtype(spec), spec.shape) for spec, _ in tensors), metadata)
-        )
+        file.write(header)
         for spec, values in tensors:
             chunks = (
                 [values]
@@ -82,6 +88,18 @@ def save_model(path: Path, layout: Layout, vector: Floats, buffers: Floats, *, i
                 else np.split(values, range(_CHUNK_VALUES, values.size, _CHUNK_VALUES))
             )
             file.writelines(as_bytes(_to_file_values(spec, chunk)) for chunk in chunks)
+        file.flush()  # On a full disk, the user's file keeps its name.
+        if _is_in_the_way(path, header):
+            move_aside(path)
+
+
+def _is_in_the_way(path: Path, header: bytes) -> bool:
+    """Return whether a model with this header would destroy anything at `path` but an earlier version of itself."""
+    if not path.is_file():  # A device is written to, and a directory causes an error.
+        return path.is_symlink() and not path.exists()
+    with suppress(OSError), path.open("rb") as file:
+        return path.is_symlink() or file.read(len(header)) not in (b"", header)
+    return True
 
 
 def model_file_bytes(layout: Layout) -> int:

@@ -13,7 +13,7 @@ import torch
 from paths import HARNESS
 from processes import Process, Processes, Server, status_of, token_flags, wait_until
 from safetensors import safe_open
-from safetensors.numpy import load_file
+from safetensors.numpy import load_file, save_file
 
 import loscar
 from loscar_proto._generated import parameter_server_pb2 as pb
@@ -131,18 +131,45 @@ def test_unwritable_output_is_named_in_error(processes: Processes, tmp_path: Pat
 
 
 def test_full_disk_leaves_no_partial_file(processes: Processes, tmp_path: Path) -> None:
-    full = Path("/dev/full")
-    if not full.exists():
-        pytest.skip("no /dev/full on this machine")
     server = processes.server("--start-delay", "0s", "--local-steps", "2")
     train(processes, server).wait_for_output("joined run")
     wait_until(lambda: status_of(server.address).round > 0, "a round is committed")
-    os.symlink(full, tmp_path / "model.safetensors.part")
-    process = fetch(processes, server.address, "--output", str(tmp_path / "model.safetensors"))
-    assert process.wait() == 21
-    assert "cannot be written: No space left on device" in process.err
-    assert not os.path.lexists(tmp_path / "model.safetensors.part")
-    assert not (tmp_path / "model.safetensors").exists()
+    directory = tmp_path / "models"
+    directory.mkdir()
+    (directory / "model.safetensors").write_text("mine")
+    limited = "import resource as r; r.setrlimit(r.RLIMIT_FSIZE, (300, 300)); import runpy; "
+    limited += "runpy.run_module('loscar_cli', run_name='__main__')"
+    for options in ([], ["--output", "model.safetensors"]):
+        process = processes.python("-Bc", limited, "fetch", server.address, *options, cwd=directory)
+        assert process.wait() == 21
+        assert "cannot be written: File too large" in process.err
+        assert {path.name: path.read_text() for path in directory.iterdir()} == {"model.safetensors": "mine"}
+
+
+@pytest.mark.extended
+def test_fetch_replaces_only_its_own_download_at_a_named_path(processes: Processes, tmp_path: Path) -> None:
+    server = processes.server("--start-delay", "0s", "--local-steps", "2", "--rounds", "2", "--linger", "1h")
+    assert train(processes, server, "--save-model", str(tmp_path / "final")).wait() == 0
+    directory = tmp_path / "models"
+    directory.mkdir()
+
+    def fetch_name(*options: str) -> str:
+        process = processes.loscar("fetch", server.address, "--json", *options, cwd=directory)
+        assert process.wait() == 0, process.err
+        name = str(json.loads(process.out)["file"])
+        assert (directory / name).read_bytes() == (tmp_path / "final").read_bytes()
+        return name
+
+    # The pretrained model has the run's tensor names and shapes, and the metadata that Transformers writes.
+    save_file(load_file(tmp_path / "final"), directory / "model.safetensors", {"format": "pt"})
+    pretrained = (directory / "model.safetensors").read_bytes()
+    (directory / "model-2.safetensors").symlink_to("unmounted")
+    assert fetch_name() == "model-3.safetensors"
+    for name in ("model.safetensors", "model.safetensors", "model-2.safetensors"):
+        assert fetch_name("--output", name) == name
+    assert (directory / "model-earlier.safetensors").read_bytes() == pretrained
+    assert os.readlink(directory / "model-2-earlier.safetensors") == "unmounted"
+    assert len(os.listdir(directory)) == 5
 
 
 @pytest.mark.extended

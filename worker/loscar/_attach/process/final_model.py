@@ -6,16 +6,16 @@ The values come from the worker's replica, so the script may do anything to its 
 from __future__ import annotations
 
 import tempfile
-from contextlib import suppress
-from itertools import count
+from contextlib import nullcontext, suppress
 from pathlib import Path
 
 from loscar._sync.server_group import ServerGroup
 from loscar_core.protocol.global_model_replica import Floats
+from loscar_core.system.new_files import reserving_new_file
 from loscar_core.system.script_report import FinalModelRecord
 from loscar_proto.formats.model_file import save_model
 
-DEFAULT_FILE_STEM = "loscar-model"
+DEFAULT_FILE_NAME = "loscar-model.safetensors"
 
 
 class FinalModelWriter:
@@ -61,13 +61,8 @@ class FinalModelWriter:
         """Save `final`, or else the local model, to `path` or else a new file in `directory`. Return the file."""
         model = self._servers.flat_model
         vector, buffers = final or (model.read_parameters(), model.read_buffers())
-        target = path or _create_new_file(directory)
-        try:
+        with nullcontext(path) if path else reserving_new_file(directory / DEFAULT_FILE_NAME) as target:
             save_model(target, model.layout, vector, buffers, is_shared=True)
-        except BaseException:
-            if path is None:
-                target.unlink()
-            raise
         return target
 
     def _file_version(self) -> tuple[int, int] | None:
@@ -76,13 +71,3 @@ class FinalModelWriter:
             return None
         status = self._path.stat()
         return status.st_ino, status.st_mtime_ns
-
-
-def _create_new_file(directory: Path) -> Path:
-    """Create an empty file with the first default name that is free, even if other workers do so at the same time."""
-    for number in count(1):
-        path = directory / f"{DEFAULT_FILE_STEM}{'' if number == 1 else f'-{number}'}.safetensors"
-        with suppress(FileExistsError):
-            path.touch(exist_ok=False)
-            return path
-    raise AssertionError("unreachable")
