@@ -62,7 +62,8 @@ def record_training_start(state_dir: Path) -> None:
         starts = find_modification_times(state_dir.parent, f"state-*/{TRAINING_MARKER}*")
         (state_dir / f"{TRAINING_MARKER}{uuid4().hex[:8]}").touch()
         for marker in starts:
-            if marker.parent != state_dir:
+            # The state directory may be the user's own, with a file such as state-a/training-log.
+            if marker.parent != state_dir and re.fullmatch(f"{TRAINING_MARKER}[0-9a-f]{{1,8}}", marker.name):
                 marker.unlink(missing_ok=True)
 
         # The backups may belong to an abandoned run, whose files must not replace those of this one.
@@ -128,6 +129,8 @@ def _make_backups(record: UsedFiles) -> None:
         return
 
     path = record.state_root / BACKUP_DIR / MANIFEST_FILE
+    if any(not entry.name.startswith(".loscar-") for entry in path.parent.glob("*")):
+        raise ResourceError(f"{path.parent} is needed for backups, but has other files").with_hint("rename it")
     try:
         path.parent.mkdir(exist_ok=True)
         write_json(path, names)
@@ -256,13 +259,26 @@ def _restore_numbered_files(record: UsedFiles, backups: dict[str, _Backup], unti
                 partial.replace(path)
 
 
+def _omit_later_files(state_root: Path, backups: dict[str, _Backup]) -> dict[str, _Backup]:
+    """Return the backups without those whose files the user has written since the script was killed."""
+    signs = find_modification_times(state_root, f"state-*/{ALIVE_MARKER}*", f"state-*/{STOP_MARKER}*")
+    ended_at = max(signs.values(), default=math.inf) + MAX_HEARTBEAT_AGE_S
+    return {
+        name: backup
+        for name, backup in backups.items()
+        if not os.path.exists(backup.path) or backup.path.stat().st_mtime <= ended_at
+    }
+
+
 def _review_backups(record: UsedFiles) -> None:
     """After the script's exit, restore its numbered files, and keep only the backups whose content would be lost."""
     directory = record.state_root / BACKUP_DIR
+    if not os.access(directory / MANIFEST_FILE, os.R_OK):  # A directory of this name may be the user's own.
+        return
     backups = _list_backups(record)
     if (directory / SKIPPING_MARKER).exists():
         caught_up_at = max(find_modification_times(directory, CAUGHT_UP_MARKER).values(), default=math.inf)
-        _restore_numbered_files(record, backups, caught_up_at)
+        _restore_numbered_files(record, _omit_later_files(record.state_root, backups), caught_up_at)
 
     kept = record.state_root / f"{BACKUP_DIR}-{uuid4().hex[:8]}"
     lost = {name: copy for name, (path, copy) in sorted(backups.items()) if not _starts_with(path, copy)}

@@ -9,6 +9,7 @@ import shutil
 from pathlib import Path
 
 from loscar_core.system.atomic_files import append_lines, write_atomic
+from loscar_core.system.new_files import move_aside
 
 MAX_FILE_BYTES = 16 << 20
 
@@ -22,7 +23,11 @@ def rotate_if_large(path: Path, max_bytes: int = MAX_FILE_BYTES) -> None:
         OSError: The file cannot be read, or its copy cannot be written.
     """
     if path.stat().st_size > max_bytes:
-        shutil.copyfile(path, f"{path}.1")
+        # An earlier rotation has left a file above the limit, so a smaller file or a link is not from this log.
+        rotated = Path(f"{path}.1")
+        if rotated.is_symlink() or (rotated.exists() and 0 < rotated.stat().st_size <= max_bytes):
+            move_aside(rotated)
+        shutil.copyfile(path, rotated)
         os.truncate(path, 0)
 
 

@@ -508,6 +508,8 @@ def test_second_run_is_refused_by_the_hosts_of_a_live_or_unfetched_run(hosts: Ss
         assert re.search(f"{host}: run monday is still going on there\n.*--run-name monday", refusal)
     wait_for_batches(hosts.box)
 
+    assert not (hosts.project / ".loscar/tuesday").exists()
+
     # A run on another host becomes the latest one, and the first run ends meanwhile.
     launch("wednesday", "--hosts gpu1-other --main-worker gpu1-other")
     output_of(hosts.loscar("stop"))

@@ -26,6 +26,7 @@ from loscar_core.methods.loscar_sgd import MergeKind
 from loscar_core.options import iter_options
 from loscar_core.protocol.config import RunConfig
 from loscar_core.system.atomic_files import write_json
+from loscar_core.system.new_files import check_absent
 from loscar_core.system.plugins import load_method
 from loscar_core.units import read_duration
 from loscar_lab.commands.simulate import simulation_plan
@@ -103,6 +104,7 @@ def run(args: Namespace) -> int:
     output = args.output or RUNS_DIR / time.strftime("%Y%m%d-%H%M%S-compare")
     if (output / "comparison.json").exists():
         raise ConfigError(f"--output {output} already contains a comparison: choose another directory")
+    check_absent(output, ["comparison.png"])
     if args.method is None:
         args.method = DEFAULT_METHODS if args.partition == "iid" else f"{DEFAULT_METHODS},drift-correction"
     names = re.split(r",(?!\s*[\w-]+=)", args.method.replace(" ", ""))  # Commas also separate a method's options.

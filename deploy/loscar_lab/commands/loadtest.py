@@ -20,6 +20,7 @@ from loscar_core.errors import ConfigError, InvalidLoadTestError, LimitMissedErr
 from loscar_core.options import iter_options
 from loscar_core.protocol.config import RunConfig
 from loscar_core.system.atomic_files import check_writable, explain_write_error, write_atomic, write_json
+from loscar_core.system.new_files import check_absent
 from loscar_lab.loadtest.options import LoadTestOptions
 
 if TYPE_CHECKING:
@@ -81,6 +82,7 @@ def run(args: Namespace) -> int:
     with explain_write_error(f"--output {output}", ConfigError):
         output.parent.mkdir(parents=True, exist_ok=True)
     check_writable("--output", output, is_directory=True)
+    check_absent(output, ["loadtest.json", "report.html"])
 
     security = options.read_client_security(args)
     tune_malloc_for_training()

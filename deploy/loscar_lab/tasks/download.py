@@ -100,9 +100,12 @@ def _download(file: DataFile, directory: Path) -> None:
     pooch.get_logger().setLevel("WARNING")
     is_archive = file.url.endswith((".zip", ".tar.gz"))
     name = file.url.rpartition("/")[2] if is_archive else file.path
+    is_provided = os.path.lexists(directory / name)  # The user has put the archive there, so it must stay as it is.
     source = pooch.create(
         directory, "", registry={name: file.known_hash}, urls={name: file.url}, retry_if_failed=MAX_DOWNLOAD_RETRIES
     )
+    if is_provided and not pooch.hashes.hash_matches(directory / name, file.known_hash):
+        raise corrupt_file_error(directory / name, f"it is not the file at {file.url}")
     downloader = pooch.HTTPDownloader(progressbar=sys.stderr.isatty(), chunk_size=1 << 18, timeout=DOWNLOAD_TIMEOUT_S)
     # Unpack on the same file system, so that the directory can be moved into place atomically.
     with tempfile.TemporaryDirectory(dir=directory) as staging_dir:
@@ -116,11 +119,12 @@ def _download(file: DataFile, directory: Path) -> None:
             raise ConfigError(f"{file.url} is not the expected file: {error}") from error
         if is_archive:
             (Path(staging_dir) / file.path).replace(directory / file.path)
+        if is_archive and not is_provided:
             (directory / name).unlink()
 
 
 def corrupt_file_error(path: Path, reason: object) -> ConfigError:
-    return ConfigError(f"{path}: {reason}; remove it and fetch it again, for example with --download")
+    return ConfigError(f"{path}: {reason}; move it elsewhere and fetch it again, for example with --download")
 
 
 def read_bytes(path: Path) -> bytes:
@@ -133,6 +137,6 @@ def read_bytes(path: Path) -> bytes:
     try:
         return path.read_bytes()
     except FileNotFoundError:
-        raise DataMissingError(f"{path} is missing; put it there, or remove its directory and use --download") from None
+        raise DataMissingError(f"{path} is missing; put it there, or rename its directory and use --download") from None
     except OSError as error:
         raise ConfigError(f"{path} cannot be read: {error.strerror or error}") from error

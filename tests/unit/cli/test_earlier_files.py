@@ -188,3 +188,23 @@ def test_backups_of_a_killed_start_are_restored_and_deleted_by_the_next(record: 
     with earlier_files.keep_earlier_files(record):
         assert Path("out/epoch-1.pt").read_text() == "old"
     assert not list(Path().glob("run/earlier*"))
+
+
+def test_file_that_the_user_writes_after_a_killed_start_is_not_restored(record: UsedFiles) -> None:
+    earlier_files._make_backups(record)
+    record_training_start(record.state_root / "state-1")
+    Path(EPOCH_FILES[0]).unlink()
+    Path(EPOCH_FILES[0]).write_text("mine")
+    with earlier_files.keep_earlier_files(record):
+        assert Path(EPOCH_FILES[0]).read_text() == "mine"
+    assert read_kept(EPOCH_FILES[0]) == ["old"]
+
+
+def test_users_files_in_the_state_directory_stay(record: UsedFiles) -> None:
+    names = "run/earlier/notes", f"run/state-of-the-art/{TRAINING_MARKER}log"
+    for name in names:
+        write(name)
+    with pytest.raises(ResourceError, match="has other files"), earlier_files.keep_earlier_files(record):
+        pass
+    record_training_start(record.state_root / "state-1")
+    assert all(map(os.path.exists, names))

@@ -113,6 +113,17 @@ def test_archives_are_unpacked_and_removed(site: Site, tmp_path: Path, kind: str
         assert files_in(tmp_path) == {"top/deep/a"}
     assert site.requests == [f"/{kind}"]
 
+    # An archive that the user has provided stays, whether or not it is the right one.
+    directory = tmp_path / "provided"
+    directory.mkdir()
+    (directory / kind).write_text("mine")
+    with pytest.raises(ConfigError, match="it is not the file at"):
+        download.download_missing([file], directory)
+    assert (directory / kind).read_text() == "mine"
+    (directory / kind).write_bytes(buffer.getvalue())
+    download.download_missing([file], directory)
+    assert files_in(directory) == {"top/deep/a", kind}
+
 
 def test_corrupt_or_truncated_download_leaves_no_file(site: Site, tmp_path: Path) -> None:
     good = site.offer("file", BODY)
