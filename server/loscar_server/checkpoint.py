@@ -65,7 +65,7 @@ class CheckpointStore:
             self.close()
             raise ConfigError(f"checkpoints in {directory}: another server uses this directory") from None
         # Remove the temporary files of a process that was killed while writing.
-        for temp_path in directory.glob("state-*.part"):
+        for temp_path in directory.glob("state-[0-9]*-[0-9]*.safetensors.*part"):
             with contextlib.suppress(OSError):
                 temp_path.unlink()
 

@@ -28,7 +28,7 @@ from loscar_cli.launch.run_history import (
 )
 from loscar_cli.log_format import announce
 from loscar_cli.run_dir.reader import HOSTS_DIR
-from loscar_cli.run_dir.writer import DISPLACED_PREFIX, RunDirectory
+from loscar_cli.run_dir.writer import RunDirectory
 from loscar_cli.worker_options import WorkerOptions
 from loscar_core.errors import ConfigError, IncompleteRunError, LoscarError, PortInUseError
 from loscar_core.options import DEFAULT_SERVER
@@ -176,7 +176,6 @@ def run(args: Namespace) -> int:
         raise
     finally:
         has_model = has_checkpoint(run_dir) or RunDirectory.is_complete(run_dir) or find_remote_run(args.output)
-        may_discard &= not any(run_dir.glob(f"{DISPLACED_PREFIX}-*"))  # These are the user's files.
         if may_discard and not has_model and not any(log.stat().st_size for log in run_dir.glob("logs/worker-*")):
             history.discard(selected.name)
 

@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from loscar_cli.options import to_arguments
+from loscar_cli.run_dir.ownership import has_only_working_files, is_users_directory
 from loscar_cli.run_dir.writer import RunDirectory
 from loscar_core.errors import ConfigError, ModelChangedError
 from loscar_core.redaction import redact_command
@@ -160,7 +161,8 @@ class RunHistory:
         self._file = directory / "launch.json"
         self._is_claimed = try_claim(directory, "launch")
         try:
-            if directory == LAUNCH_DIR or not any(directory.glob("[!.]*")):
+            is_own = directory == LAUNCH_DIR or not any(directory.glob("[!.]*"))
+            if is_own and not os.path.lexists(directory / ".gitignore"):
                 write_atomic(directory / ".gitignore", "*\n")  # The directory holds the server's private key.
             content = json.loads(self._file.read_bytes()) if self._file.exists() else {"port": None, "runs": {}}
             self.port: int | None = content["port"]
@@ -182,6 +184,9 @@ class RunHistory:
         if name is not None:
             if not re.fullmatch(r"\w[\w.-]*", name):
                 raise ConfigError(f"--run-name must consist of letters, digits, dots and dashes, got {name!r}")
+            run_dir = self._directory / name
+            if name not in self._runs and is_users_directory(run_dir):
+                raise ConfigError(f"{run_dir} has files that are not a run's").with_hint("choose another --run-name")
             if not self._is_unused(name) and not self._is_unfinished(name):
                 raise ConfigError(f"run {name} has finished or was deleted").with_hint(
                     "choose another --run-name, or omit the option"
@@ -262,7 +267,9 @@ class RunHistory:
         self._save()
 
     def discard(self, name: str) -> None:
-        """Remove a new run that no worker has joined."""
+        """Remove a new run that no worker has joined, unless the script or a host has left files in its directory."""
+        if not has_only_working_files(self._directory / name):
+            return
         shutil.rmtree(self._directory / name, ignore_errors=True)
         del self._runs[name]
         self._save()

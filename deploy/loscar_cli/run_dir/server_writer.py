@@ -10,6 +10,7 @@ from argparse import Namespace
 from dataclasses import replace
 
 from loscar_cli.monitor.trackers import open_trackers
+from loscar_cli.run_dir.ownership import RESULT_FILES, has_run_config
 from loscar_cli.run_dir.reader import load_options, read_hosts, read_statuses
 from loscar_cli.run_dir.report import write_report
 from loscar_cli.run_dir.summary import summarize_directory
@@ -17,6 +18,7 @@ from loscar_cli.run_dir.writer import RunDirectory
 from loscar_core.errors import ConfigError, LoscarError, ResourceError
 from loscar_core.server.status import RunStatus
 from loscar_core.system.atomic_files import BestEffortWrites
+from loscar_core.system.new_files import check_absent
 from loscar_proto.formats.model_file import save_model
 from loscar_server.service import ParameterService
 
@@ -33,10 +35,12 @@ class ServerRunWriter:
         args: Parsed command line. If `--output` contains an unfinished run, its files are continued.
 
     Raises:
-        ConfigError: If the directory contains a finished run or cannot be written.
+        ConfigError: If the directory has a finished run or files that a run would replace, or cannot be written.
     """
 
     def __init__(self, args: Namespace) -> None:
+        if not has_run_config(args.output):
+            check_absent(args.output, RESULT_FILES)
         self._run_dir = RunDirectory(args.output, resume=True)
         self._run_dir.write_options(args)
         if self._run_dir.metrics.exists():  # A crash may have left an incomplete last line.

@@ -11,6 +11,7 @@ from typing import Any
 import tomli_w
 
 from loscar_cli.options import DefaultOptionValue
+from loscar_cli.run_dir.ownership import PROCESS_FILES, RESULT_FILES, has_run_config
 from loscar_cli.strict_json import dumps
 from loscar_core.errors import ConfigError
 from loscar_core.options import iter_options
@@ -18,6 +19,7 @@ from loscar_core.protocol.config import RunConfig
 from loscar_core.server.status import RunStatus
 from loscar_core.system.atomic_files import explain_write_error, write_atomic
 from loscar_core.system.log_rotation import append_to_series
+from loscar_core.system.new_files import check_absent
 from loscar_proto.convert.status_json import to_json
 
 RUNS_DIR = Path("runs")
@@ -46,7 +48,7 @@ class RunDirectory:
         resume: If true, accept a directory that contains an unfinished run.
 
     Raises:
-        ConfigError: If the directory already contains a run or cannot be written.
+        ConfigError: If the directory already contains a run or files with the same names, or cannot be written.
     """
 
     def __init__(self, path: Path | None, *, resume: bool = False) -> None:
@@ -58,8 +60,10 @@ class RunDirectory:
             self.model = self.path / "model.safetensors"
             self.summary = self.path / "summary.json"
             self.path.mkdir(parents=True, exist_ok=True)
-            if self.summary.exists() or (self.config.exists() and not resume):
+            if self.summary.exists() or (not resume and has_run_config(self.path)):
                 raise ConfigError(f"--output {self.path} already contains a run: choose another directory")
+            if not resume:
+                check_absent(self.path, RESULT_FILES + PROCESS_FILES)
             (self.path / "logs").mkdir(exist_ok=True)
             (self.path / "workers").mkdir(exist_ok=True)
 
