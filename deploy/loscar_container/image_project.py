@@ -5,6 +5,7 @@ An image is read-only, whereas scripts write next to their sources. A worker the
 
 from __future__ import annotations
 
+import filecmp
 import hashlib
 import os
 import subprocess
@@ -12,7 +13,10 @@ import sys
 from collections.abc import Iterable
 from pathlib import Path
 
+from loscar_cli.hosts.remote.workspace import find_unused_directory
 from loscar_cli.launch.requirements import read_requirements
+from loscar_cli.log_format import announce
+from loscar_cli.run_dir.writer import DISPLACED_PREFIX
 from loscar_container.project import is_empty
 from loscar_container.supervisor import Supervisor
 from loscar_core.errors import ConfigError, ResourceError
@@ -50,6 +54,7 @@ def copy_project(source: Path, directory: Path) -> str:
     """Copy the project in `source` to `directory`, and return the project's digest.
 
     A complete copy of the same project is left alone, because a restarted script needs the files that it has written.
+    A file that the copy of another project would replace moves to `.loscar`, because it may be a result.
 
     Raises:
         ConfigError: If `directory` has files that are not from an image, which the copy could replace.
@@ -67,6 +72,13 @@ def copy_project(source: Path, directory: Path) -> str:
         return digest
 
     marker.write_text("")
+    kept_dir = find_unused_directory(marker.parent, DISPLACED_PREFIX)
+    for path in filter(Path.is_file, source.rglob("*")):
+        copy = directory / path.relative_to(source)
+        if copy.is_file() and not filecmp.cmp(path, copy, shallow=False):
+            os.renames(copy, kept_dir / path.relative_to(source))
+    if kept_dir.exists():
+        announce(f"The files that the new image's project replaces are now in {kept_dir}.")
     if subprocess.call(["cp", "--recursive", "--remove-destination", f"{source}/.", directory]):
         raise ResourceError(f"the image's project cannot be copied to {directory}")
     marker.write_text(digest)

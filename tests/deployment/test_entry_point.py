@@ -221,6 +221,7 @@ def test_copy_of_an_images_project_is_replaced_only_by_another_project(tmp_path:
     (source / "state").write_text("changed")
     assert copy_project(source, copy) != digest
     assert (copy / "state").read_text() == "changed"
+    assert (copy / ".loscar/displaced-1/state").read_text() == "written by the script"
     assert (copy / "data").is_symlink()
 
 
