@@ -156,7 +156,8 @@ class CheckpointStore:
             UnreadableFileError: If the run cannot continue from the checkpoints.
         """
         newest = load_newest_checkpoint(self.directory)
-        for temp_path in self.directory.glob("state-*.part"):  # A process was killed while it wrote these.
+        # Remove the temporary files of a process that was killed while writing.
+        for temp_path in self.directory.glob("state-[0-9]*-[0-9]*.safetensors.*part"):
             with contextlib.suppress(OSError):
                 temp_path.unlink()
         if newest is None:

@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from loscar_cli.options import to_arguments
+from loscar_cli.run_dir.ownership import has_only_working_files, is_users_directory
 from loscar_cli.run_dir.writer import RunDirectory
 from loscar_core.errors import ConfigError, ModelChangedError, UnreadableFileError
 from loscar_core.redaction import redact_command
@@ -191,7 +192,7 @@ class RunHistory:
         self._runs = history.runs
         is_own = directory == LAUNCH_DIR or not any(directory.glob("[!.]*"))
         with explain_write_error(f"--output {directory}", ConfigError):
-            if is_own and not (directory / ".gitignore").exists():
+            if is_own and not os.path.lexists(directory / ".gitignore"):
                 write_atomic(directory / ".gitignore", "*\n")  # The directory holds the server's private key.
 
     def select(self, invocation: Invocation, name: str | None) -> SelectedRun:
@@ -203,6 +204,9 @@ class RunHistory:
         if name is not None:
             if not re.fullmatch(r"\w[\w.-]*", name):
                 raise ConfigError(f"--run-name must consist of letters, digits, dots and dashes, got {name!r}")
+            run_dir = self._directory / name
+            if name not in self._runs and is_users_directory(run_dir):
+                raise ConfigError(f"{run_dir} has files that are not a run's").with_hint("choose another --run-name")
             if not self._is_unused(name) and not self._is_unfinished(name):
                 raise ConfigError(f"run {name} has finished or was deleted").with_hint(
                     "choose another --run-name, or omit the option"
@@ -218,6 +222,12 @@ class RunHistory:
             note = f"Not resuming {latest}, because {change}. To resume it anyway, pass --run-name {latest}."
         unused = filter(self._is_unused, (f"run-{number}" for number in count(1)))
         return SelectedRun(next(unused), is_new=True, note=note)
+
+    def make_latest(self, name: str | None) -> None:
+        """Let `select_running` and commands such as `loscar stop` find the run called `name`, if there is one."""
+        if name in self._runs:
+            self._runs[name] = self._runs.pop(name)
+            self._save()
 
     def select_running(self, invocation: Invocation, name: str | None) -> SelectedRun:
         """Return the latest run, which is going on. Raises ConfigError if it has another name or command."""
@@ -282,7 +292,9 @@ class RunHistory:
         self._save()
 
     def discard(self, name: str) -> None:
-        """Remove a new run that no worker has joined."""
+        """Remove a new run that no worker has joined, unless the script or a host has left files in its directory."""
+        if not has_only_working_files(self._directory / name):
+            return
         shutil.rmtree(self._directory / name, ignore_errors=True)
         del self._runs[name]
         self._save()
