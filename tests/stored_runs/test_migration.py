@@ -94,11 +94,13 @@ def test_history_of_a_running_launch_is_not_migrated(project: Path) -> None:
 
 def test_state_after_the_last_rollback_is_used_and_the_others_are_kept(tmp_path: Path) -> None:
     for generation in (0, 1700000000000, 999):
-        (tmp_path / f"state-4f-{generation}").mkdir()
-        (tmp_path / f"state-4f-{generation}/generation").write_text(str(generation))
+        (tmp_path / f"state-4f3a9c01-{generation}").mkdir()
+        (tmp_path / f"state-4f3a9c01-{generation}/.gitignore").write_text(str(generation))
+    (tmp_path / "state-20261231-1").mkdir()  # This one is the user's.
     migrate_directory(tmp_path)
-    assert (tmp_path / "state-4f/generation").read_text() == "1700000000000"
-    assert len(list(tmp_path.iterdir())) == 3
+    assert (tmp_path / "state-4f3a9c01/.gitignore").read_text() == "1700000000000"
+    names = {path.name.removeprefix("state-") for path in tmp_path.iterdir()}
+    assert names == {"20261231-1", "4f3a9c01", "4f3a9c01-0", "4f3a9c01-999"}
 
 
 def write_format_1(directory: Path, **config: object) -> Path:

@@ -198,11 +198,11 @@ def _plan_hosts(args: Namespace, local_name: str) -> FleetPlan | None:
 
 
 def _check_server_location(run_dir: Path, main_host: str | None) -> None:
+    """Raise ConfigError if a host other than `main_host` has the checkpoint. This machine can hand its own over."""
     record = FleetRecord.read(run_dir)
-    earlier = record and record.main_host
-    if has_checkpoint(run_dir) and earlier != main_host:
-        raise ConfigError(f"the checkpoint of {run_dir.name} is on {earlier or 'this machine'}").with_hint(
-            f"{f'pass --main-worker {earlier}' if earlier else 'omit --main-worker'}, or choose another --run-name"
+    if record is not None and record.has_checkpoint and record.main_host != main_host:
+        raise ConfigError(f"the checkpoint of {run_dir.name} is on {record.main_host}").with_hint(
+            f"pass --main-worker {record.main_host}, or choose another --run-name"
         )
 
 

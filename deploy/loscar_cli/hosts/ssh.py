@@ -38,6 +38,8 @@ EXIT_TIMEOUT_S = 2.0
 MAX_REPLY_BYTES = 1 << 30
 
 AGENT_MODULES = (
+    "loscar_proto.formats.version",
+    "loscar_proto.migration.workspaces",
     "loscar_cli.launch.virtual_environment",
     *(f"loscar_cli.hosts.remote.{name}" for name in ("workspace", "installation", "tunnel", "job", "agent")),
 )

@@ -20,6 +20,7 @@ from loscar_cli.hosts.remote.workspace import (
     JobSpec,
     Workspace,
     find_unused_directory,
+    list_files,
     read_stamp,
 )
 from loscar_cli.hosts.shared_launch import SharedLaunch
@@ -45,6 +46,9 @@ RUN_FILE = re.compile(
 
 WORKING_FILE = re.compile(rf"{CHECKPOINTS_DIR}/[^/]+|(state-\w+|{HOSTS_DIR})/.+|{re.escape(RECORD_FILE)}|wandb-id")
 """The files of that directory that only serve to continue the run, and are of no use once its model has arrived."""
+
+HANDED_OVER_FILE = re.compile(rf"config\.toml|metrics\.jsonl|logs/server\.log|state-\w+/.+|{SCRIPT_PENDING_FILE}")
+"""The files that a new main host gets beside the checkpoint, so that its charts, its log and its optimizer continue."""
 
 
 class Transfers:
@@ -77,9 +81,29 @@ class Transfers:
             run = await self._session.call("describe_run", name=launch.run_dir.name)
             if not _has_checkpoint(run["files"]):
                 raise HostError("it no longer has the run's checkpoint", "start a new run with another --run-name")
+        elif spec.is_main:
+            await self._hand_over_run()
 
         await self._make_room(spec, facts)
         return list(facts["wheels"])
+
+    async def _hand_over_run(self) -> None:
+        """Give the host the files from which its server continues, if this machine has had the run's server so far."""
+        from loscar_server.checkpoint import load_newest_checkpoint
+
+        run_dir = self._launch.run_dir
+        paths = list(list_files(run_dir))
+        run = await self._session.call("describe_run", name=run_dir.name)
+        if _has_checkpoint(run["files"]) or not _has_checkpoint(paths):
+            return
+        checkpoint = await asyncio.to_thread(load_newest_checkpoint, run_dir / CHECKPOINTS_DIR)
+        assert checkpoint is not None
+        others = [Path(run_dir.name, path) for path in filter(HANDED_OVER_FILE.fullmatch, paths)]
+
+        # The checkpoint comes last, so that the next command repeats an interrupted transfer.
+        for part in (others, [checkpoint.path.relative_to(run_dir.parent)]):
+            await self._session.upload(run_dir.parent, part, str(self._workspace.runs), lambda _: None)
+        announce(f"{self._name}: it has the checkpoint of {run_dir.name} from now on")
 
     async def _remove_earlier_job(self, spec: JobSpec) -> None:
         """End the host's job unless another run needs it. The output of another run's job stays on the host."""

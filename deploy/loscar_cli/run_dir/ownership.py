@@ -8,7 +8,9 @@ from pathlib import Path
 
 from loscar_cli.run_dir.reader import load_options
 from loscar_core.errors import LoscarError
+from loscar_core.system.script_report import SCRIPT_PENDING_FILE
 from loscar_core.system.used_files import RECORD_FILE
+from loscar_proto.migration.directories import require_known_format
 
 RESULT_FILES = "config.toml", "metrics.jsonl", "evaluations.jsonl", "model.safetensors", "report.html"
 """The files that a run replaces. It writes config.toml first."""
@@ -28,7 +30,8 @@ WORKING_FILE = re.compile(
 
 
 def has_run_config(path: Path) -> bool:
-    """Return whether a directory has a config.toml that LOSCAR has written."""
+    """Return whether a directory has a config.toml that LOSCAR has written. Raises UnreadableFileError."""
+    require_known_format(path)
     with suppress(LoscarError, OSError):
         options = load_options(path)
         return "method" in options and len(RECORDED_OPTIONS & options.keys()) > 1
@@ -37,7 +40,8 @@ def has_run_config(path: Path) -> bool:
 
 def is_users_directory(path: Path) -> bool:
     """Return whether a directory has files, although neither a server nor a worker has used it for a run."""
-    return any(path.glob("*")) and not (has_run_config(path) or (path / RECORD_FILE).exists())
+    is_used = has_run_config(path) or any((path / name).exists() for name in (RECORD_FILE, SCRIPT_PENDING_FILE))
+    return not is_used and any(path.glob("*"))
 
 
 def has_only_working_files(run_dir: Path) -> bool:

@@ -50,7 +50,7 @@ def load_options(run_dir: Path) -> dict[str, Any]:
     try:
         return tomllib.loads(config.read_text(encoding="utf-8"))
     except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
-        raise ConfigError(f"{config} cannot be read: {error}") from None
+        raise UnreadableFileError(f"{config} cannot be read: {error}") from None
 
 
 def read_summary(run_dir: Path) -> dict[str, Any] | None:

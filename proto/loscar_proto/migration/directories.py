@@ -52,7 +52,8 @@ def migrate_directory(directory: Path) -> None:
 
 def _migrate_worker_states(root: Path) -> None:
     """Rename `state-ID-GENERATION` to `state-ID`. A rollback has begun a new generation, so only the last is in use."""
-    names = (re.fullmatch(r"(state-[0-9a-f]+)-(\d+)", path.name) for path in find_modification_times(root, "state-*-*"))
+    markers = find_modification_times(root, "state-*-*/.gitignore")  # The user's own directories lack this file.
+    names = (re.fullmatch(r"(state-[0-9a-f]{8,})-(\d+)", marker.parent.name) for marker in markers)
     for name in sorted(filter(None, names), key=lambda name: int(name[2]), reverse=True):
         old, new = root / name[0], root / name[1]
         if not new.exists():

@@ -36,6 +36,8 @@ from loscar_cli.hosts.remote.workspace import (
     read_stamp,
     write_json,
 )
+from loscar_proto.formats.version import find_format_problem
+from loscar_proto.migration.workspaces import migrate_workspace
 
 assert sys.platform != "win32"
 
@@ -52,13 +54,16 @@ class Agent:
     _workspace: Workspace
 
     def open(self, directory: str) -> dict[str, Any]:
-        """Create the workspace, and describe it and the job to which the launcher could attach."""
+        """Create or migrate the workspace, and describe it and the job to which the launcher could attach."""
         if shutil.which("rsync") is None:
             raise HostError("rsync is not installed", "install it on the host, as with `sudo apt install rsync`")
         workspace = self._workspace = Workspace(Path(directory).expanduser().resolve())
+        if problem := find_format_problem(workspace.root):
+            raise HostError(problem, "use the release that has written it, or set another `directory` for the host")
         workspace.root.mkdir(mode=0o700, parents=True, exist_ok=True)  # It gets the user's code and the run's token.
-        workspace.project.mkdir(exist_ok=True)
-        workspace.wheels.mkdir(exist_ok=True)
+        migrate_workspace(workspace.root)
+        for path in (workspace.project, workspace.wheels, workspace.runs):
+            path.mkdir(exist_ok=True)
         return {
             "root": str(workspace.root),
             "python": sys.version.split()[0],
@@ -200,7 +205,7 @@ class Agent:
     def list_results(self) -> dict[str, Any]:
         """Return the files that a main worker's script has written, each with its earlier `FileStamp` or None."""
         files = list_files(self._workspace.project)
-        baseline = read_json(self._workspace.baseline, files)
+        baseline = read_json(self._workspace.baseline, {}) if self._workspace.baseline.exists() else files
         return {path: baseline.get(path) for path, stamp in files.items() if baseline.get(path) != stamp}
 
     def forget_results(self) -> None:

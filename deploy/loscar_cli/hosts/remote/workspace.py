@@ -11,6 +11,8 @@ from itertools import count
 from pathlib import Path
 from typing import Any, Literal
 
+from loscar_proto.formats.version import replace_synced
+
 LEASE_S = 120
 """Without a message from the launcher for this many seconds, an agent exits, as does a job that is still preparing."""
 
@@ -190,11 +192,16 @@ def list_files(root: Path) -> dict[str, FileStamp]:
 
 def write_json(path: Path, value: object) -> None:
     """Replace a file atomically."""
-    path.with_suffix(".new").write_text(json.dumps(value))
-    path.with_suffix(".new").replace(path)
+    replace_synced(path, json.dumps(value).encode())
 
 
 def read_json(path: Path, default: object = None) -> Any:
-    with suppress(FileNotFoundError, ValueError):  # A power failure may leave an empty file.
-        return json.loads(path.read_bytes())
-    return default
+    """Return the contents of a file, or `default` if it is missing or empty. Raises HostError if it is damaged."""
+    try:
+        content = path.read_bytes()
+        return json.loads(content) if content else default
+    except FileNotFoundError:
+        return default
+    except ValueError as error:
+        remedy = "restore the file, or copy your results from that workspace and rename the file"
+        raise HostError(f"{path} is damaged: {error}", remedy) from None
