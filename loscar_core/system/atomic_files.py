@@ -19,14 +19,15 @@ log = logging.getLogger("loscar")
 
 
 @contextlib.contextmanager
-def open_atomic(path: Path, *, mode: int = 0o666, is_shared: bool = False) -> Iterator[BinaryIO]:
+def open_atomic(path: Path, *, mode: int = 0o600, is_shared: bool = False) -> Iterator[BinaryIO]:
     """Open a temporary file for writing, and sync it and rename it to `path` when the block exits.
 
     On any failure the temporary file is removed and `path` is left untouched. A device such as /dev/null is written to
     directly.
 
     Args:
-        mode: Permissions before the umask is applied. On Windows, the file inherits those of its directory.
+        mode: Permissions before the umask is applied. The default keeps models and secrets from other accounts. On
+            Windows, the file inherits the permissions of its directory.
         is_shared: Whether other processes may write `path` at the same time. Otherwise the temporary file is always
             PATH.part, so that the next write removes what a killed process has left.
 
@@ -40,6 +41,8 @@ def open_atomic(path: Path, *, mode: int = 0o666, is_shared: bool = False) -> It
     temp_path = path.with_name(f"{path.name}.{uuid4().hex}.part" if is_shared else f"{path.name}.part")
     flags = os.O_RDWR | os.O_CREAT | getattr(os, "O_BINARY", 0) | os.O_TRUNC
     try:
+        if temp_path.is_file():  # A leftover file would keep its permissions.
+            temp_path.unlink()
         with open(os.open(temp_path, flags, mode), "wb") as file:
             yield file
             file.flush()

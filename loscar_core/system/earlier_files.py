@@ -129,7 +129,7 @@ def _make_backups(record: UsedFiles) -> None:
 
     path = record.state_root / BACKUP_DIR / MANIFEST_FILE
     try:
-        path.parent.mkdir(exist_ok=True)
+        path.parent.mkdir(mode=0o700, exist_ok=True)
         write_json(path, names)
         for real_name, name in names.items():
             path, backup = record.project / real_name, record.find_backup(real_name)

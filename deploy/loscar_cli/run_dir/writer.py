@@ -57,7 +57,7 @@ class RunDirectory:
             self.evaluations = self.path / "evaluations.jsonl"
             self.model = self.path / "model.safetensors"
             self.summary = self.path / "summary.json"
-            self.path.mkdir(parents=True, exist_ok=True)
+            self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
             if self.summary.exists() or (self.config.exists() and not resume):
                 raise ConfigError(f"--output {self.path} already contains a run: choose another directory")
             (self.path / "logs").mkdir(exist_ok=True)
@@ -113,6 +113,6 @@ def _create_timestamped_dir() -> Path:
     for suffix in ("", *(f"-{i}" for i in range(2, 100))):
         path = RUNS_DIR / f"{stamp}{suffix}"
         with contextlib.suppress(FileExistsError):
-            path.mkdir(parents=True)  # Fails if another run started in the same second.
+            path.mkdir(mode=0o700, parents=True)  # Fails if another run started in the same second.
             return path
     raise ConfigError(f"{RUNS_DIR} already contains too many runs named {stamp}")

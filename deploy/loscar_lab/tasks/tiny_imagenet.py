@@ -94,7 +94,8 @@ def _load_pixels(root: Path, split: str, paths: list[Path]) -> NDArray[np.uint8]
         # Copy on write: torch needs a writable array, and the file must not change.
         return np.asarray(np.load(cache_path, mmap_mode="c"))
     pixels = decode_images(paths)
-    with contextlib.suppress(OSError), open_atomic(cache_path, is_shared=True) as file:  # Caching is optional.
+    # Caching is optional, and several accounts may share the dataset.
+    with contextlib.suppress(OSError), open_atomic(cache_path, mode=0o666, is_shared=True) as file:
         np.save(file, pixels)
     return pixels
 
