@@ -9,13 +9,16 @@ It fits 64 weights and a bias, laid out like `torch.nn.Linear(64, 1)`, so a regu
 from __future__ import annotations
 
 import hashlib
+import hmac
 import os
 import queue
 import struct
 import sys
+import tempfile
 import time
 import zlib
 from collections.abc import Iterator
+from pathlib import Path
 
 import grpc
 import numpy as np
@@ -369,6 +372,17 @@ class Member:
             raise SystemExit(f"rejected by the server: {m.reason} ({m.detail})")
 
 
+def authenticate(channel: grpc.Channel) -> list[tuple[str, str]]:
+    """Return the metadata with the token of a server that this account has started on this machine."""
+    _, health_check = channel.unary_unary("/grpc.health.v1.Health/Check").with_call(b"")
+    challenge = dict(health_check.trailing_metadata()).get("loscar-challenge")
+    if challenge is None:
+        return []
+    file = Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local/state", "loscar/owner-key")
+    key = (file if file.exists() else Path(tempfile.gettempdir(), f"loscar-{os.geteuid()}/owner-key")).read_bytes()
+    return [("authorization", "Bearer " + hmac.new(key, f"challenge {challenge}".encode(), "sha256").hexdigest())]
+
+
 def main(address: str, name: str) -> None:
     x = np.zeros(INPUTS + 1, np.float32)
     channel = grpc.insecure_channel(address)
@@ -379,7 +393,7 @@ def main(address: str, name: str) -> None:
     while not finished:
         member = Member(name, x)
         try:
-            for message in call(member.requests()):
+            for message in call(member.requests(), metadata=authenticate(channel)):
                 member.on_message(message)
         except grpc.RpcError as error:
             details = error.details() or ""

@@ -279,7 +279,8 @@ def add_client_security(parser: ArgumentParser) -> None:
     group.add_argument("--token-file", metavar="FILE", type=Path, help=text)
     text = "CA certificate of the server, or `system` for the CAs that this machine trusts; enables TLS"
     group.add_argument("--tls-ca", metavar="FILE", type=Path, help=text)
-    group.add_argument("--insecure", action="store_true", help="allow sending the token to a remote host without TLS")
+    text = "allow sending the token to a remote host without TLS, or using another account's server without a token"
+    group.add_argument("--insecure", action="store_true", help=text)
 
 
 def add_server_security(parser: ArgumentParser) -> None:
@@ -288,7 +289,7 @@ def add_server_security(parser: ArgumentParser) -> None:
     group.add_argument("--token-file", metavar="FILE", type=Path, help=text)
     group.add_argument("--tls-cert", metavar="FILE", type=Path, help="server certificate; enables TLS")
     group.add_argument("--tls-key", metavar="FILE", type=Path, help="private key for --tls-cert")
-    group.add_argument("--insecure", action="store_true", help="accept remote clients without TLS or a token")
+    group.add_argument("--insecure", action="store_true", help="accept clients without TLS or a token")
     add_advertise_option(group)
     text = "directory for the self-signed certificate (default: --checkpoint-dir, else ~/.local/state/loscar/PORT)"
     group.add_argument("--credentials-dir", metavar="DIR", type=Path, help=text)
@@ -459,7 +460,7 @@ def read_token(args: Namespace) -> str | None:
         reason = getattr(error, "strerror", None) or "not text"
         raise ConfigError(f"--token-file {args.token_file}: {reason}") from None
     if not token:
-        raise ConfigError(f"--token-file {args.token_file} is empty: omit the option to use no token")
+        raise ConfigError(f"--token-file {args.token_file} is empty: write the token into it, or omit the option")
     return token
 
 

@@ -25,6 +25,7 @@ from loscar_proto.rpc.auth import check_token
 from loscar_proto.rpc.errors import to_status
 from loscar_proto.rpc.flow_control import BandwidthLimit
 from loscar_proto.rpc.join_url import JoinUrlIssuer, revoked_error
+from loscar_proto.rpc.owner_token import CHALLENGE_HEADER, HEALTH_CHECK_METHOD, OwnerToken
 from loscar_server.config import StreamLimits
 
 if TYPE_CHECKING:
@@ -36,14 +37,18 @@ Context = Any  # grpc.aio.ServicerContext, which has no type stubs.
 M = TypeVar("M", bound=Message)
 Continuation = Callable[[Any], Awaitable[grpc.RpcMethodHandler]]
 
-HEALTH_CHECK_METHOD = "/grpc.health.v1.Health/Check"
 HEALTHY_RESPONSE = health_pb2.HealthCheckResponse(status=health_pb2.HealthCheckResponse.SERVING).SerializeToString()
 MAX_UNAUTHENTICATED_PER_HOST = 16
 MAX_SCANS_WITHOUT_AUTHENTICATION = 5
 """A connection is closed once this many consecutive scans have found it without an authenticated call."""
 
-MAX_HEALTH_CHECKS_PER_HOST = 4
-"""Limit on concurrent health checks per host. A check stays open only if the caller does not read the reply."""
+MAX_HEALTH_CHECKS_PER_HOST = 64
+"""Limit on concurrent health checks per host. Each local client begins with one, and many may start together."""
+
+OWNER_ONLY_MESSAGE = (
+    "this server admits only the account that started it, with the same HOME and XDG_STATE_HOME and without a token. "
+    "For other clients, start it with --advertise 127.0.0.1 and pass its join URL, or start it with --token-file"
+)
 
 MAX_ENTRIES = 256
 MAX_NAME_LENGTH = 200
@@ -193,7 +198,7 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
         try:
             await check_token(details.invocation_metadata, self._token)
         except AuthenticationError as error:
-            auth_error = error
+            auth_error = AuthenticationError(OWNER_ONLY_MESSAGE) if isinstance(self._token, OwnerToken) else error
         else:
             return await continuation(details)
 
@@ -211,6 +216,8 @@ class AdmissionInterceptor(grpc.aio.ServerInterceptor):  # type: ignore[misc]
 
     async def _reply_to_health_check(self, context: Context) -> None:
         """Reply SERVING to a health check that has no token, without reading its request."""
+        if isinstance(self._token, OwnerToken):
+            context.set_trailing_metadata(((CHALLENGE_HEADER, self._token.challenge),))
         async with self._count_call(context, self._probes_by_host, MAX_HEALTH_CHECKS_PER_HOST, "health checks open"):
             await context.write(HEALTHY_RESPONSE)
 

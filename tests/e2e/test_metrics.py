@@ -10,7 +10,7 @@ from typing import Any
 import grpc
 import pytest
 from event_log_reader import read_events
-from processes import DEADLINE_S, Processes, Server, status_of, wait_until
+from processes import DEADLINE_S, Processes, Server, authenticate, status_of, wait_until
 from scraping import Scrape, check_conventions, scrape
 
 from loscar_proto._generated import parameter_server_pb2 as pb
@@ -59,7 +59,7 @@ def scraped_run(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ScrapedRun
         at_work = wait_until(lambda: s if (s := scrape(address)).value(reported) > 0 else None, "heartbeats")
         with grpc.insecure_channel(server.address) as channel:
             stop = channel.unary_unary(STOP_METHOD, pb.StopRequest.SerializeToString, pb.StopReply.FromString)
-            stop(pb.StopRequest(reason="enough"), timeout=DEADLINE_S)
+            stop(pb.StopRequest(reason="enough"), timeout=DEADLINE_S, metadata=authenticate(channel))
         assert [worker.wait() for worker in workers] == [0, 0]
         wait_until(lambda: len(status_of(server.address).departures) == 2, "both workers leave")
         status = processes.loscar("status", "--json", server.address)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import re
+import shlex
 import signal
 import socket
 import subprocess
@@ -16,6 +17,7 @@ from contextlib import suppress
 from functools import cache
 from pathlib import Path
 from typing import Any, TypeVar
+from urllib.request import Request, urlopen
 
 import grpc
 import psutil
@@ -23,9 +25,11 @@ from paths import HARNESS
 from preloaded_cli import ForkedCommand
 
 from loscar_core.server.status import DepartureStatus, RunStatus
+from loscar_core.system.private_files import read_owner_key
 from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.convert.status_json import from_json
 from loscar_proto.rpc.channel import STATUS_METHOD
+from loscar_proto.rpc.owner_token import CHALLENGE_HEADER, HEALTH_CHECK_METHOD, sign_challenge
 
 DEADLINE_S = 45.0
 """Default timeout. It is generous so that a loaded machine does not fail tests."""
@@ -158,6 +162,12 @@ class Process:
 
         wait_until(has_text, f"{text!r} from {self.arguments[1:]}; its output was\n{self.out}\n{self.err}", deadline_s)
 
+    def wait_for_join_url(self, deadline_s: float = DEADLINE_S) -> str:
+        """Wait until this `loscar launch` has invited other machines, and return the URL in the file that it names."""
+        self.wait_for_output("Dashboard:", deadline_s)
+        [arguments, *_] = re.findall(r"^ +loscar join (.*)$", self.out + self.err, re.MULTILINE)
+        return Path(shlex.split(arguments)[0].removeprefix("@")).read_text(encoding="utf-8").strip()
+
 
 class Server(Process):
     """A `loscar server` process. `address` is set once it is listening."""
@@ -251,8 +261,25 @@ def departures(server: Server, name: str, count: int = 1) -> list[DepartureStatu
     return wait_until(enough_departures, f"{name} has left {count} times")
 
 
+def authenticate(channel: grpc.Channel) -> list[tuple[str, str]]:
+    """Return the metadata with which this account calls its own server, if that has no other token."""
+    _, health_check = channel.unary_unary(HEALTH_CHECK_METHOD).with_call(b"", timeout=DEADLINE_S)
+    challenge = dict(health_check.trailing_metadata()).get(CHALLENGE_HEADER)
+    return [("authorization", f"Bearer {sign_challenge(read_owner_key() or b'', challenge)}")] if challenge else []
+
+
+def read_dashboard(link: str) -> dict[str, Any]:
+    """Return the state that a dashboard shows, given its link with the token."""
+    url, _, token = link.strip().partition("#token=")
+    with urlopen(
+        Request(f"{url}state.json", headers={"Authorization": f"Bearer {token}"}), timeout=DEADLINE_S
+    ) as reply:
+        state: dict[str, Any] = json.load(reply)
+    return state
+
+
 def status_of(address: str) -> RunStatus:
     """Fetch the run's status over a blocking channel, as `loscar status` does."""
     with grpc.insecure_channel(address) as channel:
         call = channel.unary_unary(STATUS_METHOD, pb.StatusRequest.SerializeToString, pb.StatusReply.FromString)
-        return from_json(call(pb.StatusRequest(), timeout=DEADLINE_S).json)
+        return from_json(call(pb.StatusRequest(), timeout=DEADLINE_S, metadata=authenticate(channel)).json)

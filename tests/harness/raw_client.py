@@ -15,7 +15,7 @@ from typing import Any
 
 import grpc
 import numpy as np
-from processes import DEADLINE_S
+from processes import DEADLINE_S, authenticate
 from typing_extensions import Self
 
 from loscar_core.protocol.messages import (
@@ -78,10 +78,11 @@ class Http2:
         head = len(payload).to_bytes(3, "big") + bytes([kind, flags]) + stream.to_bytes(4, "big")
         self._socket.sendall(head + payload)
 
-    def call(self, path: str, message_bytes: int) -> int:
+    def call(self, path: str, message_bytes: int, metadata: Sequence[tuple[str, str]] = ()) -> int:
         """Start a call, send the length prefix of a message, and return the stream id."""
         headers = {":method": "POST", ":scheme": "http", ":path": path, ":authority": "x", "te": "trailers"}
         headers["content-type"] = "application/grpc"
+        headers.update(metadata)
         plain = (b"\0%c%b%c%b" % (len(k), k.encode(), len(v), v.encode()) for k, v in headers.items())
         stream = 2 * len(self._windows) - 1
         self._windows[stream] = self._initial_window
@@ -158,15 +159,16 @@ class RawStream:
 
     Args:
         channel: Channel to the server.
-        metadata: Call metadata, such as a token.
+        metadata: Call metadata, such as a token. By default, it has the token of this account's server.
         deadline_s: Timeout of the entire call.
     """
 
     def __init__(
-        self, channel: grpc.Channel, metadata: Sequence[tuple[str, str]] = (), deadline_s: float = DEADLINE_S
+        self, channel: grpc.Channel, metadata: Sequence[tuple[str, str]] | None = None, deadline_s: float = DEADLINE_S
     ) -> None:
         self._requests: queue.SimpleQueue[bytes | None] = queue.SimpleQueue()
         requests = iter(self._requests.get, None)
+        metadata = authenticate(channel) if metadata is None else metadata
         self.call = channel.stream_stream(TRAIN_METHOD)(requests, timeout=deadline_s, metadata=metadata)
         self.batch_sizes: list[int] = []
         """Number of protocol messages in each received gRPC message."""

@@ -1,11 +1,11 @@
-"""Sets up a server's join URLs: its certificate directory, its advertised addresses, and instructions for users."""
+"""Sets up a server's token or join URLs: its certificate, its advertised addresses, and instructions for users."""
 
 from __future__ import annotations
 
 import contextlib
-import os
 import shlex
 import socket
+from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -13,10 +13,12 @@ import psutil
 
 from loscar_cli.extras import require_package
 from loscar_core.errors import ConfigError
+from loscar_core.system.private_files import load_or_create_owner_key, user_state_dir
 from loscar_proto.rpc.address import format_address, is_loopback, is_private, local_host, parse_address
 from loscar_proto.rpc.auth import ServerSecurity
 from loscar_proto.rpc.iroh_address import read_relay_url
 from loscar_proto.rpc.join_url import JoinUrl, JoinUrlIssuer
+from loscar_proto.rpc.owner_token import OwnerToken
 from loscar_server.config import ServerOptions
 
 MAX_OWN_ADDRESSES = 4
@@ -58,9 +60,16 @@ def enable_join_urls(
     return replace(options, security=ServerSecurity(issuer, issuer.identity_path, issuer.identity_path))
 
 
-def user_state_dir() -> Path:
-    """Return the directory in which LOSCAR keeps this user's files that belong to no project."""
-    return Path(os.environ.get("XDG_STATE_HOME") or Path.home() / ".local" / "state") / "loscar"
+def require_token(options: ServerOptions) -> ServerOptions:
+    """Return `options` with a token that admits only this account, if a loopback server would otherwise admit all.
+
+    Raises:
+        ResourceError: If the account's key cannot be stored.
+    """
+    security = options.security
+    if security.token is not None or security.insecure or not is_loopback(parse_address(options.listen, "--listen")[0]):
+        return options
+    return replace(options, security=replace(security, token=OwnerToken(load_or_create_owner_key())))
 
 
 def default_state_dir(port: int) -> Path:
@@ -137,9 +146,14 @@ def issue_server_join_url(issuer: JoinUrlIssuer, listening: str, advertised: str
     return issuer.issue()
 
 
+def format_join_command(join_url: str, arguments: Sequence[str]) -> str:
+    """Return a shell command that joins a run. The URL is in a variable, because other accounts can read arguments."""
+    return f"LOSCAR_JOIN={shlex.quote(join_url)} {shlex.join(['loscar', 'join', *arguments])}"
+
+
 def format_join_help(join_url: str) -> str:
     """Return instructions for joining from another machine, with each command on its own line for easy copying."""
-    command = shlex.join(["loscar", "join", join_url, "--", "python", "train.py"])
+    command = format_join_command(join_url, ["--", "python", "train.py"])
     api_call = f'loscar.join("{join_url}", model)'
     note = format_private_address_note(join_url)
     instructions = (

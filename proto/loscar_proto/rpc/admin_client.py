@@ -13,7 +13,7 @@ import grpc
 import numpy as np
 from google.protobuf.message import Message
 
-from loscar_core.errors import ConnectError, MalformedMessageError
+from loscar_core.errors import AuthenticationError, ConnectError, MalformedMessageError
 from loscar_core.protocol.blocks import BlockReceiver
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.model_layout import Layout
@@ -66,10 +66,18 @@ class AdminClient(contextlib.AbstractAsyncContextManager["AdminClient"]):
 
     async def _get_channel(self) -> grpc.aio.Channel:
         if self._channel is None:
-            self._channel, self._metadata = await connect(self._target, self._security)
+            self._channel, self._metadata = await connect(self._target, self._security, timeout_s=CALL_TIMEOUT_S)
         return self._channel
 
     async def _call_unary(self, path: str, request: Message, reply_type: type[Message]) -> Any:
+        if self._channel is not None:
+            try:
+                return await self._call_once(path, request, reply_type)
+            except AuthenticationError:  # A local server that has restarted since the last call has a new token.
+                await self.close()
+        return await self._call_once(path, request, reply_type)
+
+    async def _call_once(self, path: str, request: Message, reply_type: type[Message]) -> Any:
         method = (await self._get_channel()).unary_unary(path, response_deserializer=reply_type.FromString)
         try:
             return await method(request.SerializeToString(), timeout=CALL_TIMEOUT_S, metadata=self._metadata)

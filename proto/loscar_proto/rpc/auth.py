@@ -23,9 +23,10 @@ class ClientSecurity:
     """A client's token and TLS settings. A join URL replaces them with its own token and certificate hash.
 
     Attributes:
-        token: Bearer token of the run, or None.
+        token: Bearer token of the run. With None, a loopback address must lead to a server of this account.
         ca: PEM file of the CA that signed the server's certificate, `SYSTEM_CA`, or None to connect without TLS.
-        insecure: Whether the token may be sent to another machine without TLS.
+        insecure: Whether the token may be sent to another machine without TLS, and whether a client without a
+            token may use another account's server on this machine.
     """
 
     token: str | None = None

@@ -16,7 +16,7 @@ import grpc
 
 from loscar_core.errors import ConnectError, JoinUrlError
 from loscar_core.system.sockets import describe_os_error
-from loscar_proto.rpc.address import explain_unreachable, parse_address
+from loscar_proto.rpc.address import explain_unreachable, is_loopback, parse_address
 from loscar_proto.rpc.auth import (
     ClientSecurity,
     ServerSecurity,
@@ -28,6 +28,7 @@ from loscar_proto.rpc.auth import (
 from loscar_proto.rpc.http_proxy import find_proxy
 from loscar_proto.rpc.iroh_address import open_forwarder
 from loscar_proto.rpc.join_url import CERTIFICATE_HOSTNAME, JoinUrl, compute_fingerprint
+from loscar_proto.rpc.owner_token import find_owner_token
 
 SERVICE_NAME = "loscar.v1.ParameterServer"
 TRAIN_METHOD = f"/{SERVICE_NAME}/Train"
@@ -37,7 +38,7 @@ STOP_METHOD = f"/{SERVICE_NAME}/Stop"
 PROBE_LINK_METHOD = f"/{SERVICE_NAME}/ProbeLink"
 
 HANDSHAKE_TIMEOUT_S = 10.0
-"""Timeout of the TLS handshake that fetches the certificate of a join URL's server."""
+"""Timeout of the exchange that fetches the certificate of a join URL's server, or the challenge of a local one."""
 
 HEAD_START_S = 1.0
 """Time after which the next address of a join URL is tried too, since a wrong private address is often silent."""
@@ -112,28 +113,45 @@ ChannelAndMetadata = tuple[grpc.aio.Channel, list[tuple[str, str]]]
 
 
 async def connect(
-    target: str, security: ClientSecurity, *, has_heartbeats: bool = False, server: tuple[str, bytes] | None = None
+    target: str,
+    security: ClientSecurity,
+    *,
+    has_heartbeats: bool = False,
+    server: tuple[str, bytes] | None = None,
+    timeout_s: float = HANDSHAKE_TIMEOUT_S,
 ) -> ChannelAndMetadata:
     """Open a channel to a server, and return it with the metadata that authenticates calls.
 
     For a join URL, the server's certificate is first fetched and compared with the URL's fingerprint. The channel then
-    trusts only that certificate, so the token is never sent to an impostor.
+    trusts only that certificate, so the token is never sent to an impostor. For a loopback address without a token,
+    the metadata has the token of this account's server there, which is valid until that server exits.
 
     Args:
         target: HOST:PORT or a `JoinUrl`.
         security: Token and TLS settings; ignored for a join URL.
         has_heartbeats: Whether the caller detects a dead server by itself.
         server: An earlier result of `find_server` for this join URL, which saves two round trips.
+        timeout_s: Time within which a server at a loopback address must send its challenge.
 
     Raises:
         ConfigError: A credential file is unreadable, the token would be sent unencrypted, or `grpc_proxy` is
             malformed.
-        ConnectError: No address of the join URL led to its server, and at least one was unreachable.
+        ConnectError: No address of the join URL led to its server, and at least one was unreachable. Or no server
+            answers at a loopback address for which no token was given.
         JoinUrlError: Every address of the join URL leads to a different server.
+        AuthenticationError: Another account listens at the loopback address, for which no token was given.
     """
     if not isinstance(target, JoinUrl):
         options = _client_options(target, has_heartbeats=has_heartbeats)
-        return _open_channel(target, security, options), call_metadata(security)
+        channel = _open_channel(target, security, options)
+        if security.token or not is_loopback(parse_address(target, "server")[0]):
+            return channel, call_metadata(security)
+        try:
+            token = await find_owner_token(channel, target, timeout_s, trusts_any=security.insecure)
+        except BaseException:
+            await channel.close()
+            raise
+        return channel, call_metadata(ClientSecurity(token))
     if server is None or compute_fingerprint(server[1]) != target.fingerprint:
         try:
             server = await find_server(target)

@@ -102,7 +102,7 @@ class JoinUrlIssuer:
     Attributes:
         identity_path: Path of the PEM file with the server's certificate and key.
         iroh_secret_key: The 32-byte key of the server's iroh endpoint, which is derived from that file.
-        dashboard_token: A token that opens only the dashboard, so that a container's log may show it.
+        dashboard_token: A token that opens only the dashboard, so that a browser needs no join URL.
 
     Raises:
         OSError: The identity file cannot be read.

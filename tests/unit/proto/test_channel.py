@@ -144,7 +144,7 @@ def test_only_grpc_proxy_is_used_and_never_for_loopback(
     async def scenario() -> None:
         async with await asyncio.start_server(reject, "127.0.0.1", 0) as proxy:
             monkeypatch.setenv(variable, f"http://127.0.0.1:{proxy.sockets[0].getsockname()[1]}")
-            channel, _ = await connect(target, ClientSecurity())
+            channel, _ = await connect(target, ClientSecurity("token", insecure=True))
             with pytest.raises(grpc.RpcError):
                 await channel.unary_unary(STATUS_METHOD)(b"", timeout=10)
             await channel.close()

@@ -313,8 +313,9 @@ def test_http_health_check_at_tls_port_is_not_logged(
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("token", ["secret", None], ids=["stream", "health check"])
 def test_failed_attempts_leave_no_call_that_would_keep_reconnecting(
-    processes: Processes, monkeypatch: pytest.MonkeyPatch
+    processes: Processes, monkeypatch: pytest.MonkeyPatch, token: str | None
 ) -> None:
     """A closed channel reconnects while its call is alive, and the restarted server would see a silent connection."""
     calls: list[weakref.ref[Any]] = []
@@ -324,14 +325,23 @@ def test_failed_attempts_leave_no_call_that_would_keep_reconnecting(
         calls.append(weakref.ref(call))
         return read(self, call, *arguments)
 
+    make_unary_call = grpc.aio._channel.UnaryUnaryMultiCallable.__call__
+
+    def record_health_check(*arguments: Any, **options: Any) -> Any:
+        call = make_unary_call(*arguments, **options)
+        calls.append(weakref.ref(call))
+        return call
+
     monkeypatch.setattr(TrainCall, "_read", record_call)
-    flags = ["--run-name", "r", "--min-workers", "1"]
+    monkeypatch.setattr(grpc.aio._channel.UnaryUnaryMultiCallable, "__call__", record_health_check)
+    flags = ["--run-name", "r", "--min-workers", "1", *(token_flags(token) if token else ())]
     first = processes.server(*flags)
-    with loscar.join(first.address, nn.Linear(2, 2)) as session, contextlib.ExitStack() as stack:
+    network = loscar.NetworkOptions(token=token)
+    with loscar.join(first.address, nn.Linear(2, 2), network=network) as session, contextlib.ExitStack() as stack:
         gc.disable()
         stack.callback(gc.enable)
         first.popen.kill()
-        wait_until(lambda: len(calls) > 3, "some attempts have failed")
+        wait_until(lambda: len(calls) > 4, "some attempts have failed")
         processes.server(*flags, listen=first.address)
         wait_until(lambda: session.status.reconnects == 1, "the worker has reconnected")
         assert [call() for call in calls[:-1]] == [None] * (len(calls) - 1)

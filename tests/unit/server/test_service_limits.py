@@ -7,6 +7,7 @@ import contextlib
 import socket
 import time
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +15,7 @@ import grpc
 import psutil
 import pytest
 from limit_overrides import with_limits
-from processes import DEADLINE_S, Processes, Server, status_of, token_flags, wait_until
+from processes import DEADLINE_S, Processes, Server, authenticate, status_of, token_flags, wait_until
 from raw_client import PREFACE, Http2, ManualWorker, RawStream, make_engine
 from short_timeouts import FETCHES
 
@@ -26,7 +27,7 @@ from loscar_proto.convert.messages import encode_worker_message
 from loscar_proto.rpc.channel import FETCH_MODEL_METHOD, STATUS_METHOD, STOP_METHOD, TRAIN_METHOD
 from loscar_proto.rpc.outbox import encode_frame
 from loscar_server import admission
-from loscar_server.admission import AdmissionInterceptor
+from loscar_server.admission import MAX_HEALTH_CHECKS_PER_HOST, AdmissionInterceptor
 from loscar_server.config import StreamLimits
 
 SHORT_TIMEOUTS_SCRIPT = Path(__file__).resolve().parents[2] / "harness" / "short_timeouts.py"
@@ -120,7 +121,7 @@ def test_incomplete_hello_times_out(run: LiveRun) -> None:
     """In this Slowloris attack, a message is announced and then arrives byte by byte."""
     before = run.count_rejections("ConnectError")
     with Http2(run.server.address) as connection:
-        stream = connection.call(TRAIN_METHOD, 1000)
+        stream = connection.call(TRAIN_METHOD, 1000, authenticate(run.channel))
 
         def dribble() -> bool:
             with contextlib.suppress(OSError):
@@ -177,9 +178,9 @@ def test_server_does_not_buffer_unauthenticated_calls(processes: Processes) -> N
         wait_until(lambda: connection.read(0.01) or not connection.open, "every call has been answered")
     with Http2(server.address) as connection:
         connection.frame(4, 0, 0, b"\0\4" + bytes(4))  # A window size of 0 holds back the replies.
-        for _ in range(6):
+        for _ in range(MAX_HEALTH_CHECKS_PER_HOST + 2):
             connection.call("/grpc.health.v1.Health/Check", size)
-        server.wait_for_output("127.0.0.1 has 4 health checks open already")
+        server.wait_for_output(f"127.0.0.1 has {MAX_HEALTH_CHECKS_PER_HOST} health checks open already")
     with pytest.raises(grpc.RpcError):
         status_of(server.address)
     assert "Traceback" not in server.err
@@ -266,7 +267,8 @@ def test_stalled_model_download_is_rejected(run: LiveRun) -> None:
     """Otherwise each stalled download could hold a copy of the model indefinitely."""
     before = run.count_rejections("RejectedError")
     with separate_channel(run.server) as channel:
-        fetch = channel.unary_stream(FETCH_MODEL_METHOD, None, pb.ModelChunk.FromString)
+        method = channel.unary_stream(FETCH_MODEL_METHOD, None, pb.ModelChunk.FromString)
+        fetch = partial(method, metadata=authenticate(channel))
         calls = [fetch(b"", timeout=DEADLINE_S) for _ in range(FETCHES)]
         for call in calls:
             next(call)

@@ -441,7 +441,12 @@ class Connection:
         self._opened_s = time.monotonic()
         self._idle_s = 0.0
         call.send(hello)
-        await call.run(await self._unless_leaving(self._connect(target)), self._leaving)
+        try:
+            connection = await self._unless_leaving(self._connect(target, call.timeout_s))
+        except ConnectError:
+            call.has_timed_out = time.monotonic() - self._opened_s >= call.timeout_s
+            raise
+        await call.run(connection, self._leaving)
 
     def _end_call(self) -> None:
         """Disconnect the engine from the latest call, unless that has happened already."""
@@ -453,8 +458,9 @@ class Connection:
         self._deliver(())  # Lets the communicator publish that no round is open.
         self.micro_batches.on_disconnect()
 
-    async def _connect(self, target: str) -> ChannelAndMetadata:
-        return await connect(target, self._options.security, has_heartbeats=True, server=self._known_server)
+    async def _connect(self, target: str, timeout_s: float = DEFAULT_LEASE_S) -> ChannelAndMetadata:
+        security = self._options.security
+        return await connect(target, security, has_heartbeats=True, server=self._known_server, timeout_s=timeout_s)
 
     async def _unless_leaving(self, step: Coroutine[Any, Any, T]) -> T:
         """Return the result of a step that precedes a call. Raises ConnectError if the worker leaves first."""
