@@ -12,6 +12,7 @@ import json
 import operator
 import os
 import platform
+import re
 import statistics
 import subprocess
 import sys
@@ -25,6 +26,12 @@ from typing import Any, NamedTuple
 ROOT = Path(__file__).resolve().parents[1]
 RESULTS = ROOT / "benchmarks" / "results"
 PLOT_DIR = ROOT / "docs" / "pictures"
+
+
+def find_join_url(log: str) -> re.Match[str] | None:
+    """Return the join URL in the file that the log of `loscar launch` names, or None. Group 1 has its addresses."""
+    file = re.search(r"loscar join '?@(.+?/join-url)", log)
+    return None if file is None else re.match(r"loscar://([^/]+)/\S+", Path(file[1]).read_text(encoding="utf-8"))
 
 
 def parser(doc: str | None, seeds: str = "") -> argparse.ArgumentParser:

@@ -165,7 +165,7 @@ def train(
             alone_s = run_s * sum(fleet.speeds)
             options = ["--listen", "127.0.0.1:0", "--dashboard", "127.0.0.1:0", *fleet.options, *options]
             commands.start("0", _bench.loscar(["launch", *options, "--", *script, str(alone_s)]))
-            match = commands.wait_until(lambda: re.search(r"loscar://([^/]+)/[^\s']+", commands.read("0/log")))
+            match = commands.wait_until(lambda: _bench.find_join_url(commands.read("0/log")))
             url, server = match[0], match[1]
             for index, speed in enumerate(fleet.speeds[1:], start=1):
                 address = server

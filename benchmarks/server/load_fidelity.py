@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import re
 import subprocess
 import sys
 import tempfile
@@ -103,14 +102,14 @@ async def observe_launch(case: Case) -> list[RunStatus]:
 
         links = case.links.split(";")
         start("launch", "--listen", "127.0.0.1:0", "--min-workers", str(len(links)), *case.flags.split())
-        while not (match := re.search(r"(loscar://\S+) ", log.read_text())):
+        while not (match := _bench.find_join_url(log.read_text())):
             await pause()
-        url = JoinUrl.parse(match[1])
+        url = JoinUrl.parse(match[0])
         for index, link in enumerate(links[1:]):
             proxy = LinkProxy(*parse_address(url, "server"), LinkSpec.parse(link))
             await proxy.start()
             stack.push_async_callback(proxy.close)
-            start("join", match[1].replace(url, format_address(*proxy.address)), "--name", f"joined-{index}")
+            start("join", match[0].replace(url, format_address(*proxy.address)), "--name", f"joined-{index}")
         client = await stack.enter_async_context(AdminClient(url, ClientSecurity()))
         statuses: list[RunStatus] = []
         last_round = 0

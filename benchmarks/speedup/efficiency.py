@@ -93,7 +93,7 @@ def run_fleet(python: str, fleet: Fleet, steps: int, link: str, root: Path) -> l
         machines = [
             start("0", ["launch", "--listen", "127.0.0.1:0", "--dashboard", "127.0.0.1:0", *script], fleet.speeds[0])
         ]
-        url = wait_for(lambda: re.search(r"loscar://([^/]+)/[^\s']+", (root / "0/log").read_text()))
+        url = wait_for(lambda: _bench.find_join_url((root / "0/log").read_text()))
         start("link", ["link", link, "--to", url[1]])
         address = wait_for(lambda: re.search(r"listening on ([\d.]+:\d+)", (root / "link/log").read_text()))[1]
         for index, speed in enumerate(fleet.speeds[1:], 1):

@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import subprocess
 import sys
 import tempfile
@@ -72,7 +71,7 @@ class Machine:
 def train_on_two_machines(script: Sequence[str], cleanup: ExitStack) -> dict[str, Record]:
     options = "--listen", "127.0.0.1:0", "--advertise", "127.0.0.1", "--dashboard", "127.0.0.1:0"
     first = Machine(_bench.loscar(["launch", *options, "--", *script]), cleanup)
-    url = first.wait_for(lambda: re.search(r"(loscar://[^\s']+)'? --", first.read_log()))[1]
+    url = first.wait_for(lambda: _bench.find_join_url(first.read_log()))[0]
     other = Machine(_bench.loscar(["join", url, "--", *script]), cleanup).finish()
     return {"main": first.finish(), "other": other}
 

@@ -38,7 +38,6 @@ import contextlib
 import functools
 import json
 import os
-import re
 import statistics
 import subprocess
 import sys
@@ -184,11 +183,11 @@ class Machines:
         else:
             launch = self.start(0, _bench.loscar(["launch", "--advertise", address, "--", sys.executable, *script]))
             yield launch
-            while not (url := re.search(r"(loscar://\S+) --", self.log_path(0).read_text(encoding="utf-8"))):
+            while not (url := _bench.find_join_url(self.log_path(0).read_text(encoding="utf-8"))):
                 if launch.poll() is not None:
                     return
                 time.sleep(POLL_INTERVAL_S)
-            yield self.start(1, _bench.loscar(["join", url[1], "--", sys.executable, *script]))
+            yield self.start(1, _bench.loscar(["join", url[0], "--", sys.executable, *script]))
 
 
 def train(workload: Workload, setup: Setup, script: Sequence[str], directory: Path) -> Run:

@@ -56,7 +56,7 @@ def run(script: str, command: Sequence[str], cores: str, joining_core: str | Non
         ) as process:
             for line in process.stdout or ():
                 lines.append(line)
-                if joining_core and joined is None and (url := re.search(r"loscar://[^\s']+", line)):
+                if joining_core and joined is None and (url := _bench.find_join_url(line)):
                     join = _bench.loscar(["join", url[0], "--name", "second", "--", *TRAIN])
                     joined = pool.submit(run, script, join, joining_core)
         result = Result(time.perf_counter() - started_s, "".join(lines))

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import json
 import os
-import re
 import subprocess
 import sys
 import tempfile
@@ -55,7 +54,7 @@ def measure(python: str, model: str, num_machines: int) -> np.ndarray:
             measured = start("measured", ["launch", *options] if num_machines else [], STEPS // 2)
         else:
             launch = start("main", ["launch", *options], STEPS)
-            while not (url := re.search(r"loscar://[^\s']+", text := Path(scratch, "main/log").read_text())):
+            while not (url := _bench.find_join_url(text := Path(scratch, "main/log").read_text())):
                 if launch.poll() is not None:
                     sys.exit(text)
                 time.sleep(0.1)

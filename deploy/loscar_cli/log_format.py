@@ -143,6 +143,11 @@ def stdout_goes_to_log_collector() -> bool:
     return _json_formatter is not None and not sys.stdout.isatty()
 
 
+def announces_to_terminal() -> bool:
+    """Return whether `announce` writes to a terminal, which is the only place for a secret."""
+    return sys.stderr.isatty()
+
+
 class WarningLine(str):
     """Marks a line for `announce` as a warning, which is also shown with `--log-level warning`."""
 

@@ -18,6 +18,7 @@ from loscar_container.settings import CommandSettings, parse_container_arguments
 from loscar_container.supervisor import STOPPED_STATUS, Supervisor
 from loscar_container.worker import WorkerContainer
 from loscar_core.errors import ConfigError, LoscarError, ResourceError
+from loscar_core.system.private_files import make_private_dir
 
 log = logging.getLogger("loscar")
 
@@ -75,6 +76,7 @@ class EntryPoint:
                 settings.set_defaults(run_name=(root / CURRENT_RUN_FILE).read_text())
             project = Project(root, settings.args.run_name)
             project.enter()
+            make_private_dir(project.state_dir)
 
         if is_worker:
             return WorkerContainer(self._supervisor, settings, self._options).run(project)

@@ -16,6 +16,7 @@ from loscar_cli.commands.server import read_server_options
 from loscar_cli.launch.processes import module_command
 from loscar_cli.launch.run_history import Invocation, RunHistory
 from loscar_cli.log_format import FILE_ENV_VAR, announce
+from loscar_cli.monitor.dashboard.link import LINK_FILE, format_dashboard_line, write_link
 from loscar_cli.monitor.trackers import check_trackers
 from loscar_cli.tls.join_urls import issue_server_join_url, load_join_url_issuer
 from loscar_container import compose
@@ -48,6 +49,7 @@ def run_server(supervisor: Supervisor, settings: CommandSettings, project: Proje
     # The first shard names the dashboard and the report.
     is_announcer = args.output is not None
     if is_announcer:
+        (project.state_dir / LINK_FILE).unlink(missing_ok=True)  # A killed server has left it.
         Thread(target=_announce_dashboard, args=[project, args.dashboard], daemon=True).start()
     is_unneeded = Event()
     if container.with_workers:
@@ -58,7 +60,7 @@ def run_server(supervisor: Supervisor, settings: CommandSettings, project: Proje
         _await_all_workers(settings)
         Thread(target=compose.stop_after_workers, args=[project, supervisor, is_unneeded], daemon=True).start()
 
-    # The server prints its join URL, which is a secret, and logs everything else to standard error.
+    # The server prints addresses that apply only within the containers' network, and logs to standard error.
     status = supervisor.run(command, stdout=subprocess.DEVNULL)
     if is_announcer and status == 0:
         announce(f"Report: {args.output}/report.html")
@@ -68,10 +70,14 @@ def run_server(supervisor: Supervisor, settings: CommandSettings, project: Proje
 
 def _announce_dashboard(project: Project, listen: str) -> None:
     """Wait until the server listens, and print the address of its dashboard, whose option has the value `listen`."""
-    wait_for_file(project.listening_marker)
+    link_file = project.state_dir / LINK_FILE
+    wait_for_file(link_file)
     scheme = "http" if listen.startswith("http://") else "https"
     port = os.environ.get("LOSCAR_DASHBOARD_PORT") or 8080
-    announce(f"Dashboard: {scheme}://127.0.0.1:{port}/#token={load_join_url_issuer(project.state_dir).dashboard_token}")
+    # The server's own link has the container's address, so it is replaced by the address that the host publishes.
+    url = f"{scheme}://127.0.0.1:{port}/"
+    write_link(link_file, url, load_join_url_issuer(project.state_dir).dashboard_token)
+    announce(format_dashboard_line(url, link_file))
 
 
 def _await_all_workers(settings: CommandSettings) -> None:

@@ -7,11 +7,10 @@ import re
 import signal
 import sys
 from pathlib import Path
-from urllib.request import urlopen
 
 import pytest
 from paths import HARNESS
-from processes import DEADLINE_S, Process, Processes, free_address, status_of, wait_until
+from processes import Process, Processes, free_address, read_dashboard, status_of, wait_until
 
 from loscar_cli.run_dir.reader import read_statuses
 
@@ -31,6 +30,7 @@ def test_gain_matches_the_script_alone_and_survives_a_server_restart(processes: 
     flags = ["--split-work", "--min-workers", "2", "--checkpoint-dir", str(output / "checkpoints"), "--resume"]
     flags += ["--output", str(output), "--dashboard", dashboard, "--report-to", "tensorboard"]
     server = processes.server(*flags, listen=address)
+    link = Path(json.loads(server.out)["dashboard_file"]).read_text(encoding="utf-8")
     watcher = processes.loscar("status", address, "--watch")
     alone = processes.python(SCRIPT, PASS_S="0.1")
     workers = [join(processes, address, "fast", "0.1", tmp_path), join(processes, address, "slow", "0.2", tmp_path)]
@@ -43,8 +43,7 @@ def test_gain_matches_the_script_alone_and_survives_a_server_restart(processes: 
     assert "Reached step " in (output / "report.html").read_text(encoding="utf-8")
     watcher.wait_for_output("the server is not responding")
     server = processes.server(*flags, listen=address)
-    with urlopen(f"http://{dashboard}/state.json", timeout=DEADLINE_S) as reply:
-        assert json.load(reply)["validation_losses"][0][2] == before.validation_loss
+    assert read_dashboard(link)["validation_losses"][0][2] == before.validation_loss
 
     assert [process.wait(120) for process in (alone, *workers, watcher)] == [0] * 4
     server.signal(signal.SIGINT)

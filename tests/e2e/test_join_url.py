@@ -44,11 +44,13 @@ from loscar_proto.rpc.join_url import JoinUrl, JoinUrlIssuer
 FLAGS = ["--min-workers", "1", "--density", "1", "--local-steps", "1", "--worker-timeout", "10m"]
 
 
-def join_commands(server: Process) -> tuple[str, str]:
-    """Return the shell command and the Python call that the server prints for joining."""
-    server.wait_for_output("To create or revoke join URLs")
-    match = re.search(r"^(loscar join .*)\n.*\n(loscar\.join\(.*\))$", server.out, re.MULTILINE)
-    assert match is not None, server.out
+def join_commands(processes: Processes, server: Process) -> tuple[str, str]:
+    """Run the command that a redirected server names, and return the shell command and the Python call for joining."""
+    server.wait_for_output("To get the join URL")
+    invitation = processes.shell(re.findall(r"loscar invite .*", server.out)[0])
+    assert invitation.wait() == 0, invitation.err
+    match = re.search(r"^(LOSCAR_JOIN=.*)\n.*\n(loscar\.join\(.*\))$", invitation.out, re.MULTILINE)
+    assert match is not None, invitation.out
     return match[1], match[2]
 
 
@@ -70,7 +72,7 @@ def test_printed_join_commands_are_enough_to_train(processes: Processes, tmp_pat
     """The commands use the installed program, and the token appears in no log or output file."""
     flags = "--min-workers 3 --rounds 8 --log-level warning"
     server = processes.shell(f"loscar server --listen 0.0.0.0:0 {flags}", tmp_path, XDG_STATE_HOME=str(tmp_path))
-    script_command, call = join_commands(server)
+    script_command, call = join_commands(processes, server)
     assert script_command.endswith(" -- python train.py")
     command = script_command.removesuffix(" -- python train.py")
     models = [tmp_path / f"{i}.safetensors" for i in range(2)]
@@ -79,12 +81,12 @@ def test_printed_join_commands_are_enough_to_train(processes: Processes, tmp_pat
     model = load_task("digits").make_model(0)
     with eval(call, {"loscar": loscar, "model": model}) as session:
         session.finish()
-    token = JoinUrl.parse(shlex.split(command)[-1]).token
+    token = JoinUrl.parse(shlex.split(command)[0].removeprefix("LOSCAR_JOIN=")).token
     for worker in workers:
         assert worker.wait() == 0, worker.err
         assert " joined run " in worker.err
         assert token not in worker.err + worker.out
-    assert token not in server.err
+    assert token not in server.out + server.err
     written = [file.read_text() for file in (tmp_path / "out").rglob("*") if file.is_file()]
     assert written
     assert not any(token in text for text in written)
@@ -99,7 +101,7 @@ def test_invite_waits_for_the_server_to_start(processes: Processes, tmp_path: Pa
     invitation.wait_for_output("waiting for a server to start")
     processes.server("--advertise", "127.0.0.1", "--checkpoint-dir", str(tmp_path))
     assert invitation.wait() == 0, invitation.err
-    assert "loscar join loscar://127.0.0.1:" in invitation.out
+    assert "LOSCAR_JOIN=loscar://127.0.0.1:" in invitation.out
 
 
 @pytest.mark.slow
@@ -117,7 +119,7 @@ def test_join_urls_and_revocations_survive_a_server_restart(
     server = processes.server(*flags, listen=listen)
     assert main(["invite", checkpoint_dir, "--expires", "7d"]) == 3, "an expiring URL needs its own name"
     owner_url = json.loads(server.out)["join"]
-    assert f"\nloscar join {owner_url} -- python train.py\n" in invite()
+    assert f"\nLOSCAR_JOIN={owner_url} loscar join -- python train.py\n" in invite()
     anna = json.loads(invite("--name", "anna", "--expires", "7d", "--json"))["join"]
     revoked = loscar.join(anna, torch.nn.Linear(3, 2), name="a")
     session = loscar.join(owner_url, torch.nn.Linear(3, 2), name="b")

@@ -157,9 +157,10 @@ def test_run_that_a_limit_ends_early_says_how_many_steps_were_skipped(desktop: M
 def test_second_launch_starts_a_new_run_with_the_same_join_url(desktop: Machine) -> None:
     first = desktop.launch()
     expect_success(first)
+    first_url = first.wait_for_join_url()
     second = desktop.launch(LOSCAR_TOKEN="of another run")
     expect_success(second)
-    assert join_line(first) == join_line(second)
+    assert second.wait_for_join_url() == first_url
     assert "Starting run-2" in second.err
     assert len(desktop.result()["computed"]) == 2 * STEPS
 
@@ -187,13 +188,14 @@ def test_same_command_resumes_an_interrupted_run(how: str, desktop: Machine) -> 
     assert ("run the command with --run-name run-1" in launch.err) == (how == "exception")
     assert ("Traceback" in launch.err) == (how == "exception")
 
+    first_url = launch.wait_for_join_url()
     desktop.slow.unlink()
     (desktop.directory / "fail").unlink(missing_ok=True)
     resumed = desktop.launch()
     expect_success(resumed)
     assert "Resuming run-1" in resumed.err
     assert re.search(r"micro-batches: about \d+ trained$", resumed.err, re.MULTILINE)
-    assert join_line(launch) == join_line(resumed)
+    assert resumed.wait_for_join_url() == first_url
     assert how == "sigkill" or len(desktop.result()["computed"]) <= 2 * STEPS - 10
     assert_same_model(desktop.result())
 
@@ -430,7 +432,7 @@ def test_second_launch_in_a_busy_directory_or_on_a_busy_port_is_refused(desktop:
     assert second.wait() == ConfigError.exit_code
     assert "another `loscar launch` is running" in second.err
 
-    address = re.findall(r"loscar://([^/]+)/", join_line(launch))[0]
+    address = re.findall(r"loscar://([^/]+)/", launch.wait_for_join_url(WAIT_S))[0]
     third = old_pc.launch("--listen", address)
     assert third.wait() == PortInUseError.exit_code
     assert old_pc.runs == []

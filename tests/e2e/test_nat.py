@@ -279,18 +279,14 @@ def test_launch_and_join_finish_between_two_homes_and_the_next_run_keeps_the_url
     (tmp_path / "train.py").write_text(SCRIPT.replace("while True", "for epoch in range(4)"), encoding="utf-8")
     launch = ["launch", "--nat", "--min-workers", "2", "--", sys.executable, "train.py"]
 
-    def read_join_line(desktop: Process) -> str:
-        desktop.wait_for_output("Dashboard")
-        return re.findall(r"loscar join (loscar://.*)", desktop.out + desktop.err)[0]
-
     desktop = run.loscar("desktop", *launch, LOSCAR_RELAY=RELAY_URL)
-    line = read_join_line(desktop)
-    friend = run.start("friend", "sh", "-c", f"{sys.executable} -m loscar_cli join {line}")
+    url = desktop.wait_for_join_url()
+    friend = run.loscar("friend", "join", url, "--", sys.executable, "train.py")
     assert friend.wait(120) == 0, friend.err
     assert desktop.wait() == 0, desktop.err
     assert re.search(r"friend's connection is (direct|relayed)", desktop.out + desktop.err)
     wait_until(lambda: not run.homes.pids("friend") + run.homes.pids("desktop"), "no process is left")
-    assert read_join_line(run.loscar("desktop", *launch, LOSCAR_RELAY=RELAY_URL)) == line
+    assert run.loscar("desktop", *launch, LOSCAR_RELAY=RELAY_URL).wait_for_join_url() == url
 
 
 @needs_iroh
@@ -301,4 +297,4 @@ def test_launch_without_internet_trains_and_warns_about_the_public_relays(run: H
     )
     desktop.wait_for_output("warning: the server cannot reach the public relays of iroh")
     desktop.wait_for_output("loss")
-    assert re.search(r"loscar://192\.168\.1\.20:50051,iroh:[\w-]{43}/", desktop.out + desktop.err)
+    assert re.search(r"loscar://192\.168\.1\.20:50051,iroh:[\w-]{43}/", desktop.wait_for_join_url())

@@ -44,9 +44,10 @@ TIMED_GAIN_LINE = rf"{TIMED_LINE}|\w+ alone would need|The run does|The gain is 
 
 INVITATION = [
     r"(Starting|Resuming) run-1\. To add a machine that has the same script and data, run there:",
-    r"    loscar join \S+ -- \S+ train\.py",
+    r"    loscar join @\S+/join-url -- \S+ train\.py",
+    r"That file has the secret join URL\. .*",
     r"Note: 127\.0\.0\.1 is a loopback address.*",
-    r"Dashboard: \S+",
+    r"Dashboard: \S+ \(open the link in \S+\)",
 ]
 RESULTS = [rf"{CLOCK}the run's final model is in \S+", r"Report: \S+"]
 
@@ -119,7 +120,7 @@ def test_two_machines_add_only_the_arrival_the_shares_and_one_caveat(processes: 
 def test_demo_prints_only_key_facts(processes: Processes, tmp_path: Path) -> None:
     run = processes.loscar("run", "--workers", "2", "--duration", "2s", cwd=tmp_path)
     patterns = [
-        r"Dashboard: \S+",
+        r"Dashboard: \S+ \(open the link in \S+\)",
         rf"{CLOCK}w0 joined run demo with Sequential",
         r"Finished in .*",
         r"  w0 +\d+% of the batches.*",

@@ -31,7 +31,7 @@ class TwoMachines:
     """Runs the commands of a page in the directories `desktop` and `old-pc`.
 
     Attributes:
-        join_urls: The join URL that each launch has printed.
+        join_urls: The join URL that each launch has issued.
     """
 
     def __init__(self, processes: Processes, directory: Path) -> None:
@@ -51,8 +51,7 @@ class TwoMachines:
         options = "--listen 127.0.0.1:0 --advertise 127.0.0.1 --name desktop"
         command = command.replace(" --nat ", " ").replace(" -- ", f" {options} -- ")
         launch = self._processes.shell(command, self.directories[0])
-        launch.wait_for_output("Dashboard:", WAIT_S)
-        self.join_urls.append(re.findall(r"loscar://\S+", launch.err)[0])
+        self.join_urls.append(launch.wait_for_join_url(WAIT_S))
         return launch
 
     def join(self, command: str) -> Process:
@@ -64,8 +63,8 @@ class TwoMachines:
         """Run both commands, and return once both machines are training slowly."""
         self._slow.touch()
         launch = self.launch(launch_command)
-        join_command = join_command.replace("JOIN_URL", self.join_urls[-1])
-        assert join_command in launch.err, "the page shows another command than launch prints"
+        printed = join_command.replace("JOIN_URL", f"@{self.directories[0] / '.loscar/join-url'}")
+        assert printed in launch.err, "the page shows another command than launch prints"
         join = self.join(join_command)
         launch.wait_for_output("old-pc joined", WAIT_S)
         return launch, join

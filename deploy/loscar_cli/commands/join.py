@@ -6,6 +6,7 @@ import asyncio
 import math
 import signal
 from argparse import SUPPRESS, ArgumentParser, Namespace
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -101,6 +102,7 @@ def run(args: Namespace) -> int:
         from loscar_cli.launch.traffic_log import TrafficLog
         from loscar_core.protocol.config import run_id_from_name
         from loscar_core.system import event_loops
+        from loscar_core.system.private_files import make_private_dir
         from loscar_core.system.script_report import FailureRecord
         from loscar_proto.rpc.address import LAUNCH_DIR, find_default_server, parse_servers
 
@@ -142,6 +144,8 @@ def run(args: Namespace) -> int:
             monitor.is_muted = args.muted
             monitor.traffic_log = TrafficLog(len(shards))
             config = monitor.status.config
+            with suppress(OSError):  # A script can also train in a read-only directory.
+                make_private_dir(LAUNCH_DIR)
             with workers.started(int(config["seed"]) if config["split_work"] else None, monitor):
                 training = asyncio.create_task(workers.train(monitor))
                 while args.unattended and not (await asyncio.wait([training], timeout=1.0))[0]:

@@ -26,7 +26,8 @@ from loscar_cli.launch.run_history import (
     advise_restart,
     is_served_elsewhere,
 )
-from loscar_cli.log_format import announce
+from loscar_cli.log_format import announce, announces_to_terminal
+from loscar_cli.monitor.dashboard.link import format_dashboard_line, read_token
 from loscar_cli.run_dir.reader import HOSTS_DIR
 from loscar_cli.run_dir.writer import DISPLACED_PREFIX, RunDirectory
 from loscar_cli.worker_options import WorkerOptions
@@ -36,6 +37,7 @@ from loscar_core.protocol.config import RunConfig
 from loscar_core.redaction import PLACEHOLDER, redact_command
 from loscar_core.server.config import ServerLimits
 from loscar_core.system import event_loops
+from loscar_core.system.private_files import make_private_dir
 from loscar_core.system.script_report import SCRIPT_PENDING_FILE, STATE_DIR_ENV_VAR, FailureRecord
 from loscar_proto.rpc.address import (
     LAUNCH_DIR,
@@ -165,6 +167,9 @@ def run(args: Namespace) -> int:
         launch = partial(_launch, args, selected, _make_server_settings(args, run_dir, local_name, history), plan)
     history.uses_nat = args.nat
     history.record(selected.name, invocation)
+    make_private_dir(run_dir)
+    if args.output.name == LAUNCH_DIR.name:  # Any other directory may hold files that the user shares.
+        make_private_dir(args.output)
     shutil.rmtree(run_dir / HOSTS_DIR, ignore_errors=True)  # The status must not show the hosts of an earlier launch.
 
     # A new run that ends before it has produced anything is removed, so that mistakes leave no empty runs.
@@ -330,6 +335,7 @@ async def _launch(args: Namespace, selected: SelectedRun, settings: dict[str, An
         if args.unattended:
             local_address = (args.output / JoinUrlIssuer.LOCAL_URL_FILE).read_text().strip()
             published = {"join": addresses["join"], "local": local_address, "dashboard": settings["dashboard"]}
+            published["dashboard_token"] = read_token(Path(addresses["dashboard_file"]))
             write_json(args.failure_dir / ADDRESSES_FILE, published)
             return
         if selected.note is not None:
@@ -395,23 +401,31 @@ def _announce_end(args: Namespace, run: RunStatus, status: int, run_dir: Path, f
 
 
 def _announce_start(args: Namespace, selected: SelectedRun, addresses: dict[str, str]) -> None:
-    from loscar_cli.tls.join_urls import format_private_address_note
+    from loscar_cli.tls.join_urls import format_join_command, format_private_address_note
 
+    dashboard = format_dashboard_line(addresses["dashboard"], addresses["dashboard_file"])
     if args.hosts is not None:
-        announce(f"{selected.action} {selected.name}.", f"Dashboard: {addresses['dashboard']}")
+        announce(f"{selected.action} {selected.name}.", dashboard)
         return
 
-    join = ["loscar", "join"]
+    arguments = []
     if RunDirectory.is_complete(args.output / selected.name):
         announce(f"Resuming {selected.name}, which is trained. To give its model to another machine's script too, run:")
-        join += ["--run-name", selected.name]
+        arguments += ["--run-name", selected.name]
     else:
         announce(f"{selected.action} {selected.name}. To add a machine that has the same script and data, run there:")
-    shared = ["--extra-buffers", ",".join(args.extra_buffers)] if args.extra_buffers else []
+    if args.extra_buffers:
+        arguments += ["--extra-buffers", ",".join(args.extra_buffers)]
     command = redact_command(args.command)
-    announce(f"    {shlex.join([*join, addresses['join'], *shared, '--', *command])}")
+    arguments += ["--", *command]
+    if announces_to_terminal():
+        announce(f"    {format_join_command(addresses['join'], arguments)}")
+    else:  # Other accounts may read a log.
+        url_file = args.output.absolute() / JoinUrlIssuer.URL_FILE
+        announce(f"    {shlex.join(['loscar', 'join', f'@{url_file}', *arguments])}")
+        announce("That file has the secret join URL. Copy it to a machine that does not share this disk.")
     if command != args.command:
         announce(f"Replace {PLACEHOLDER} by the value from your command, which looks like a secret.")
     if (note := format_private_address_note(addresses["join"])) is not None:
         announce(note)
-    announce(f"Dashboard: {addresses['dashboard']}")
+    announce(dashboard)

@@ -6,19 +6,27 @@ import logging
 import signal
 import sys
 from argparse import ArgumentParser, Namespace
+from contextlib import ExitStack, suppress
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from loscar_cli import log_format, options
 from loscar_cli.commands import silence_grpc_log
 from loscar_cli.interrupts import exit_on_interrupt
+from loscar_cli.monitor.dashboard.link import LINK_FILE, describe_link, write_link
 from loscar_cli.stdio import best_effort_stream
 from loscar_cli.strict_json import print_json
 from loscar_cli.tls.clock_check import detect_wrong_clock
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.config import RunConfig, run_id_from_name
 from loscar_core.server.config import ServerLimits
+from loscar_core.system.private_files import find_writable_account_dir, remove_others_permissions
 from loscar_proto.rpc.auth import ServerSecurity
+from loscar_proto.rpc.join_url import JoinUrlIssuer
 from loscar_server.config import ServerOptions, StreamLimits
+
+if TYPE_CHECKING:
+    from loscar_cli.monitor.dashboard.app import Dashboard
 
 log = logging.getLogger("loscar")
 
@@ -64,10 +72,10 @@ def run(args: Namespace) -> int:
         from loscar_cli.tls.join_urls import (
             enable_join_urls,
             issue_server_join_url,
+            require_token,
         )
         from loscar_core.system import event_loops
         from loscar_core.system.memory import tune_malloc_for_server
-        from loscar_proto.rpc.join_url import JoinUrlIssuer
         from loscar_server.process import ServerProcess, serve
         from loscar_server.prometheus import open_metrics_endpoint
 
@@ -82,13 +90,14 @@ def run(args: Namespace) -> int:
     check_trackers(args.report_to or ())
     if (clock_problem := detect_wrong_clock()) is not None:
         log.warning("%s: join URLs will not expire, and certificates may be rejected", clock_problem)
-    server = enable_join_urls(server, args.advertise, args.credentials_dir)
+    server = require_token(enable_join_urls(server, args.advertise, args.credentials_dir))
     if server.run_name is not None:
         log_format.set_context(run=server.run_name, run_id=run_id_from_name(server.run_name).hex())
 
     with (
         open_metrics_endpoint(options.read_metrics_address(args)) as endpoint,
         open_dashboard(options.reject_empty("--dashboard", args.dashboard), server.security) as dashboard,
+        ExitStack() as cleanup,
     ):
         metrics = None
         if endpoint is not None:
@@ -117,6 +126,11 @@ def run(args: Namespace) -> int:
                 earlier = () if run_writer is None else run_writer.read_earlier_statuses(info["run_id"])
                 dashboard.watch(process.service, StatusHistory(earlier))
                 info["dashboard"] = dashboard.url
+                if dashboard.link_token is not None:
+                    link_file = _choose_link_file(dashboard, server.security)
+                    write_link(link_file, dashboard.url, dashboard.link_token)
+                    cleanup.callback(link_file.unlink, missing_ok=True)
+                    info["dashboard_file"] = str(link_file)
             log_format.set_context(run=process.service.machine.run_name, run_id=info["run_id"])
             issuer = server.security.token
             if isinstance(issuer, JoinUrlIssuer):
@@ -124,6 +138,9 @@ def run(args: Namespace) -> int:
                 iroh = "" if tunnels is None else tunnels.address
                 info["join"] = issue_server_join_url(issuer, process.address, args.advertise, iroh)
             if args.json:
+                if "join" in info:  # A program has asked for the secret, and may read it from a file.
+                    with suppress(OSError):
+                        remove_others_permissions(sys.stdout.fileno())
                 print_json(info)
             else:
                 _announce(info, process.service.machine.run_name, issuer)
@@ -157,24 +174,33 @@ def read_server_options(args: Namespace) -> ServerOptions:
     return server
 
 
+def _choose_link_file(dashboard: Dashboard, security: ServerSecurity) -> Path:
+    """Return the file for the dashboard's link, which is beside the join URLs if the server has any."""
+    if isinstance(security.token, JoinUrlIssuer):
+        return security.token.identity_path.with_name(LINK_FILE).absolute()
+    return find_writable_account_dir() / f"{LINK_FILE}-{dashboard.socket.getsockname()[1]}"
+
+
 def _announce(info: dict[str, str], run_name: str, issuer: object) -> None:
     """Tell the user where the server listens, and how to join it if `issuer` creates join URLs."""
     from loscar_cli.tls.join_urls import format_invite_help, format_join_help, format_private_address_note
-    from loscar_proto.rpc.join_url import JoinUrlIssuer
 
+    is_terminal = sys.stdout.isatty()
     message = f"listening on {info['listening']}, run {run_name}"
     if "metrics" in info:
         message += f", metrics at http://{info['metrics']}/metrics"
     if "dashboard" in info:
-        message += f", dashboard at {info['dashboard']}"
+        link = describe_link(info["dashboard"], info.get("dashboard_file"), is_terminal=is_terminal)
+        message += f", dashboard at {link}"
 
+    lines = [message]
+    if isinstance(issuer, JoinUrlIssuer):
+        if is_terminal:
+            lines += [format_join_help(info["join"]), format_invite_help(issuer)]
+        else:  # The join URL contains a secret, and other accounts may read a log.
+            lines += filter(None, [format_invite_help(issuer, first=True), format_private_address_note(info["join"])])
     if log_format.stdout_goes_to_log_collector():
-        log.info(message)
-        if isinstance(issuer, JoinUrlIssuer):  # The join URL contains a secret, so keep it out of the log.
-            log.info(format_invite_help(issuer, first=True))
-            if (note := format_private_address_note(info["join"])) is not None:
-                log.info(note)
+        for line in lines:
+            log.info(line)
     else:
-        print(message, flush=True)
-        if isinstance(issuer, JoinUrlIssuer):
-            print(format_join_help(info["join"]), format_invite_help(issuer), sep="\n", flush=True)
+        print(*lines, sep="\n", flush=True)

@@ -14,6 +14,7 @@ from loscar_cli.hosts.project_files import ProjectFiles
 from loscar_cli.hosts.remote.workspace import (
     TUNNEL_PLACEHOLDER,
 )
+from loscar_cli.monitor.dashboard.link import LINK_FILE, format_dashboard_line, write_link
 from loscar_core.system.atomic_files import open_atomic
 from loscar_core.system.used_files import UsedFiles
 from loscar_proto.rpc.address import is_loopback, parse_address
@@ -71,8 +72,15 @@ class SharedLaunch:
             with open_atomic(path, mode=0o600) as file:
                 file.write(f"{url}\n".encode())
 
+    def write_dashboard_link(self, token: str) -> str:
+        """Save the link to a main host's dashboard at its forwarded address, and return the line that announces it."""
+        url = f"http://{self.dashboard}/"
+        file = self.run_dir.with_name(LINK_FILE)
+        write_link(file, url, token)
+        return format_dashboard_line(url, file)
+
     def remove_server_addresses(self) -> None:
-        for path in self._url_files:
+        for path in (*self._url_files, self.run_dir.with_name(LINK_FILE)):
             path.unlink(missing_ok=True)
 
     def read_local_url(self) -> JoinUrl:

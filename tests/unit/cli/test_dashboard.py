@@ -62,7 +62,7 @@ def get(url: str, path: str, method: str = "GET", tls: ssl.SSLContext | None = N
 
 
 def get_state(url: str, since: int = 0) -> dict[str, Any]:
-    response = get(url, f"/state.json?since={since}")
+    response = get(url, f"/state.json?since={since}", Authorization=f"Bearer {url.partition('#token=')[2]}")
     assert response.status == 200, response
     state: dict[str, Any] = json.loads(response.body)
     return state
@@ -120,7 +120,7 @@ def idle_url() -> Iterator[str]:
 def test_dashboard_reports_worker_crash_and_closes_connections_on_shutdown(processes: Processes) -> None:
     flags = ["--min-workers", "2", "--local-steps", "3", "--density", "0.5", "--linger", "5m"]
     server = processes.server(*flags, "--dashboard", "127.0.0.1:0")
-    url = json.loads(server.out)["dashboard"]
+    url = Path(json.loads(server.out)["dashboard_file"]).read_text(encoding="utf-8").strip()
     assert get_state(url)["summary"]["workers"] == "none; training starts with 2"
     workers = [processes.loscar(*WORKER, server.address, "--name", f"w{i}", cwd=HARNESS) for i in (0, 1)]
 
@@ -185,13 +185,13 @@ def test_state_requires_run_token() -> None:
         assert json.loads(get(url, "/state.json", Authorization="Bearer s3cret").body)["run"]["name"] == "shown-run"
 
 
-def test_loopback_dashboard_needs_no_join_url_and_no_certificate(tmp_path: Path) -> None:
+def test_loopback_dashboard_needs_its_token_but_no_certificate(tmp_path: Path) -> None:
     create_self_signed_certificate(tmp_path / JoinUrlIssuer.IDENTITY_FILE)
     issuer = JoinUrlIssuer(tmp_path)
     with serve_dashboard(ServerSecurity(issuer, issuer.identity_path, issuer.identity_path)) as (url, _):
         assert url.startswith("http://127.0.0.1:")
-        assert get_state(url)["run"]["name"] == "shown-run"
-        assert get(url, "/state.json", Host="evil.example").status == 421
+        assert get_state(f"{url}#token={issuer.dashboard_token}")["run"]["name"] == "shown-run"
+        assert get(url, "/state.json").status == 401
 
 
 def test_join_url_grants_access_until_revoked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -119,7 +119,14 @@ def test_error_of_a_piped_server_is_text_for_a_person_and_json_for_a_supervisor(
 def test_join_help_points_out_a_private_address(addresses: str, note: str | None) -> None:
     join_url = f"loscar://{addresses}/{'f' * 43}.1.0.{'c' * 22}"
     text = format_join_help(join_url)
-    assert shlex.split(text.splitlines()[1]) == ["loscar", "join", join_url, "--", "python", "train.py"]
+    assert shlex.split(text.splitlines()[1]) == [
+        f"LOSCAR_JOIN={join_url}",
+        "loscar",
+        "join",
+        "--",
+        "python",
+        "train.py",
+    ]
     assert ("--advertise" in text) == (note is not None)
     assert note is None or note in text
 

@@ -16,6 +16,7 @@ from loscar_core.errors import ConfigError
 from loscar_proto.rpc.address import format_address, is_loopback, make_listen_error, parse_address
 from loscar_proto.rpc.auth import ServerSecurity, check_server_security
 from loscar_proto.rpc.join_url import JoinUrlIssuer
+from loscar_proto.rpc.owner_token import OwnerToken
 from loscar_server.service import ParameterService
 
 log = logging.getLogger("loscar")
@@ -30,12 +31,13 @@ class Dashboard:
     Args:
         listen: Address as HOST:PORT. Port 0 picks a free port. The prefix `http://` turns off TLS but not the token,
             for a container that publishes the port only to its host.
-        security: Security settings of the gRPC server. The dashboard uses the same token and certificate,
-            except that on a loopback address it needs neither a join URL nor the certificate that belongs to it.
+        security: Security settings of the gRPC server. The dashboard accepts the user's token or a join URL. It uses
+            the same certificate, except that a loopback address does without the self-signed one.
 
     Attributes:
         socket: The listening socket, which the creator must close.
-        url: Address to open in a browser.
+        url: Address of the page, without a token.
+        link_token: The token that opens only the dashboard, or None if the user has chosen a token or `--insecure`.
 
     Raises:
         ConfigError: If a public address lacks TLS or a token, or the TLS files cannot be read.
@@ -45,11 +47,14 @@ class Dashboard:
     def __init__(self, listen: str, security: ServerSecurity) -> None:
         host, port = parse_address(listen.removeprefix("http://"), OPTION_FLAG)
         if is_loopback(host) and isinstance(security.token, JoinUrlIssuer):
-            security = ServerSecurity()
+            security = ServerSecurity(security.token)
         warning = check_server_security(host, security)
         if warning is not None:
             log.warning("the dashboard on %s is served %s", host, warning)
-        self._token = security.token
+        self.link_token = (
+            security.token.dashboard_token if isinstance(security.token, JoinUrlIssuer | OwnerToken) else None
+        )
+        self._token = self.link_token if isinstance(security.token, OwnerToken) else security.token
         self._local_only = is_loopback(host) and security.token is None
         self._tls = None if listen.startswith("http://") else _make_tls_context(security)
         self._serving: asyncio.Task[None] | None = None

@@ -129,7 +129,7 @@
 
   $("login").addEventListener("submit", (event) => {
     event.preventDefault();
-    token = $("token").value.trim().replace(/^loscar:.*\/[^.]*\./, ""); // A join URL ends with its token.
+    token = $("token").value.trim().replace(/^loscar:.*\/[^.]*\.|^http.*#token=/, ""); // Both URLs end with a token.
     $("token").value = "";
     $("login").hidden = true;
     resetState("");
