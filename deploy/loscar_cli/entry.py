@@ -11,6 +11,9 @@ def main() -> int:
     has_default_handler = _signal.getsignal(_signal.SIGINT) is _signal.default_int_handler
     if has_default_handler:  # Under nohup, SIGINT is ignored and must stay ignored.
         _signal.signal(_signal.SIGINT, _signal.SIG_DFL)
+    from loscar_core.system.command_line import hide_join_url
+
+    hide_join_url()
     from loscar_cli.main import main as command
 
     if has_default_handler:

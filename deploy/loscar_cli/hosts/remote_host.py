@@ -346,9 +346,10 @@ class RemoteHost:
         all_addresses = ",".join(dict.fromkeys([*url.split(","), public]))
         launch.write_server_addresses(addresses["join"].replace(url, all_addresses, 1), local_url)
         await tunnels.enter_async_context(session.forwarding_to_host(launch.dashboard, addresses["dashboard"]))
+        dashboard_line = launch.write_dashboard_link(addresses.get("dashboard_token", ""))
         if not self._has_shown_dashboard:
             self._has_shown_dashboard = True
-            announce(f"Dashboard: http://{launch.dashboard}/")
+            announce(dashboard_line)
 
     async def _send_states(self, session: SshSession) -> None:
         """Pass the states of all hosts to a main host's server, unless it has them."""

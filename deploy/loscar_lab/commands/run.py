@@ -15,6 +15,7 @@ from loscar_cli.extras import require_torch
 from loscar_cli.interrupts import exit_on_interrupt
 from loscar_cli.launch.local_server import LocalServer, find_free_port
 from loscar_cli.log_format import announce
+from loscar_cli.monitor.dashboard.link import format_dashboard_line
 from loscar_cli.run_dir.writer import RunDirectory
 from loscar_cli.stdio import best_effort_stream
 from loscar_cli.strict_json import print_json
@@ -124,7 +125,7 @@ async def _launch(
             address=server["listen"],
             run_dir=run_dir.path,
             seed=None,
-            on_ready=lambda addresses, _: announce(f"Dashboard: {addresses['dashboard']}"),
+            on_ready=lambda info, _: announce(format_dashboard_line(info["dashboard"], info["dashboard_file"])),
             advise=lambda _: [],
         )
     finally:
