@@ -53,7 +53,7 @@ def main() -> None:
             start("join", f"--name={name}", f"--link={link}")
 
         page.wait_for_timeout(TRAINING_MS)
-        page.goto(f"http://{DASHBOARD}/")
+        page.goto((project / ".loscar/dashboard-url").read_text(encoding="utf-8").strip())
         page.wait_for_timeout(2000)
         page.screenshot(path=DOCS / "pictures" / "dashboard.png")
 

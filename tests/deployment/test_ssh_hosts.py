@@ -65,7 +65,9 @@ def read_summary_hosts(hosts: SshHosts) -> dict[str, str]:
 
 
 def read_dashboard_hosts(hosts: SshHosts) -> dict[str, str]:
-    request = "import urllib.request as r; print(r.urlopen('http://127.0.0.1:8080/state.json').read().decode())"
+    url, _, token = (hosts.project / ".loscar/dashboard-url").read_text().strip().partition("#token=")
+    arguments = f"{url + 'state.json'!r}, headers=dict(Authorization='Bearer {token}')"
+    request = f"import urllib.request as r; print(r.urlopen(r.Request({arguments})).read().decode())"
     state = subprocess.check_output(hosts.laptop.make_command(f'python -c "{request}"'))
     return describe_hosts(json.loads(state)["hosts"])
 

@@ -181,8 +181,7 @@ def test_machine_with_another_version_of_a_package_is_reported(
     other.edit("src/tagger/model.py", "ReLU", "Tanh")
     # The models differ and the samples are sorted by their losses, which the divergence guard may take for harm.
     launch = project.launch("--min-workers", "2", "--divergence-factor", "off")
-    launch.wait_for_output("Dashboard:", WAIT_S)
-    join = other.start("join", re.findall(r"loscar://[^\s']+", launch.err)[0])
+    join = other.start("join", launch.wait_for_join_url(WAIT_S))
     assert (launch.wait(WAIT_S), join.wait(WAIT_S)) == (0, 0), launch.err + join.err
     assert re.findall(r"differs from worker \S+: file (\S+)", launch.err) == ["src/tagger/model.py"]
     assert not (other.directory / ".loscar").exists()

@@ -42,9 +42,8 @@ def train_on_two_machines(
     processes: Processes, directory: Path, script: list[str], status: int = 0
 ) -> tuple[Process, Process]:
     main = launch(processes, directory, "--min-workers", "2", *script)
-    main.wait_for_output("Dashboard:")
     (directory / "b").mkdir()
-    url = re.findall(r"loscar://[^\s']+", main.err)[0]
+    url = main.wait_for_join_url()
     other = processes.loscar("join", url, "--name", "b", *script, cwd=directory / "b")
     assert main.wait(WAIT_S) == status, main.err + other.err
     assert other.wait(WAIT_S) in {0, status}, other.err  # A lagging trainer stops before it reaches the fault.
@@ -63,8 +62,7 @@ def assert_samples_are_shared(directory: Path, *, num_epochs: int, num_repeated:
 def test_machine_behind_a_proxy_that_ends_every_call_trains_its_share(processes: Processes, tmp_path: Path) -> None:
     script = command("plain", how="from the start", num_epochs=10)
     main = launch(processes, tmp_path, "--min-workers", "2", *script)
-    main.wait_for_output("Dashboard:")
-    [(port, secret)] = re.findall(r"loscar://[\d.]+:(\d+)([^\s']+)", main.err)
+    [(port, secret)] = re.findall(r"loscar://[\d.]+:(\d+)(\S+)", main.wait_for_join_url())
     (tmp_path / "b").mkdir()
 
     async def join() -> Process:

@@ -43,8 +43,7 @@ class Machine:
 
     def launch(self, *options: str) -> str:
         self.start("launch", "--listen", "127.0.0.1:0", "--dashboard", "127.0.0.1:0", *options)
-        self.process.wait_for_output("Dashboard:", WAIT_S)
-        return str(re.findall(r"loscar://[^\s']+", self.process.err)[0])
+        return self.process.wait_for_join_url(WAIT_S)
 
     def allow(self, step: int | str = STEPS) -> None:
         (self.directory / "new-limit").symlink_to(str(step))

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import re
 import sys
 from importlib.metadata import version
 from importlib.util import find_spec
@@ -63,8 +62,7 @@ def test_joined_machine_only_trains_and_exits_with_the_final_model(
     command = "--", sys.executable, SCRIPT, kind
     options = "--listen", "127.0.0.1:0", "--dashboard", "127.0.0.1:0", "--min-workers", "2"
     launch = processes.loscar("launch", *options, *command, "main", cwd=first)
-    launch.wait_for_output("Dashboard:", WAIT_S)
-    join = processes.loscar("join", re.findall(r"loscar://[^\s']+", launch.err)[0], *command, "other", cwd=second)
+    join = processes.loscar("join", launch.wait_for_join_url(WAIT_S), *command, "other", cwd=second)
     other, main = read_record(join, second / "other.json"), read_record(launch, first / "main.json")
 
     check_roles(kind, main, other)

@@ -18,7 +18,7 @@ from pathlib import Path
 
 import pytest
 from filelock import FileLock
-from processes import Processes, wait_until
+from processes import Processes
 
 DIRECTORY = Path(__file__).parent
 TESTS = DIRECTORY.parent
@@ -136,7 +136,7 @@ def test_gpu_beside_a_cpu_shuffles_alike_and_ends_with_the_same_model(
     command = "--", sys.executable, "mixed_script.py"
     on_gpu = {"PYTHONPATH": f"{build('CUDA')}{os.pathsep}{os.environ['PYTHONPATH']}", "CUDA_VISIBLE_DEVICES": "0"}
     launch = processes.loscar("launch", *options, *command, cwd=homes[0], DEVICE="cuda", **on_gpu)
-    url = wait_until(lambda: re.search(r"loscar://[^\s']+", launch.out + launch.err), "the join URL")[0]
+    url = launch.wait_for_join_url()
     joined = processes.loscar("join", url, "--name", "cpu", *command, cwd=homes[1], DEVICE="cpu")
     assert joined.wait(200) == 0, joined.err
     assert launch.wait() == 0, launch.err

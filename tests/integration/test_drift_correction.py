@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import signal
 import sys
 import time
@@ -13,7 +12,7 @@ import opposing_script
 import pytest
 import torch
 from opposing_script import OpposingLoop
-from processes import DEADLINE_S, Processes, free_address, wait_until
+from processes import DEADLINE_S, Processes, free_address
 
 import loscar
 from loscar_cli.main import main
@@ -68,7 +67,7 @@ def test_launch_corrects_unchanged_scripts(processes: Processes, tmp_path: Path)
     script = "--", sys.executable, opposing_script.__file__
     options = "--no-split-work", "--drift-correction", "--listen", "127.0.0.1:0", "--dashboard", "127.0.0.1:0"
     launch = processes.loscar("launch", *options, *script, "1", cwd=tmp_path)
-    url = wait_until(lambda: re.search(r"loscar://\S+", launch.out + launch.err), "the join URL")[0]
+    url = launch.wait_for_join_url()
     joiner = processes.loscar("join", url, "--name", "other", *script, "-1", cwd=tmp_path)
     for process in (launch, joiner):
         process.wait_for_output("corrected", deadline_s=120)

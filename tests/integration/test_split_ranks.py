@@ -155,7 +155,7 @@ def launch_two_sites(processes: Processes, directory: Path, commands: list[list[
             ROOT / "examples", directory / name, ignore=lambda _, names: [n for n in names if "fsdp" not in n]
         )
     main = processes.loscar(*LAUNCH, "--min-workers", "2", "--", *commands[0], cwd=directory / "main")
-    url = wait_until(lambda: re.search(r"loscar://\S+", main.out + main.err), "the join URL", WAIT_S)[0]
+    url = main.wait_for_join_url(WAIT_S)
     return [main, processes.loscar("join", url, "--name", "other", "--", *commands[1], cwd=directory / "other")]
 
 

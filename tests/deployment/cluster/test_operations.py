@@ -244,7 +244,7 @@ def test_guide_trains_a_script_once_the_image_has_its_project(installation: Inst
 
     installation.wait_for_worker(0, "joined run")
     server_log, status, script_output = map(installation.run_script, follow.splitlines())
-    assert "Dashboard: http://127.0.0.1:8080/#token=" in server_log
+    assert "Dashboard: http://127.0.0.1:8080/ (open the link in " in server_log
     assert status.startswith("run loscar")
     assert script_output.count("% of the batches") == 2, script_output
     with_token = "LOSCAR_TOKEN=$(cut -d/ -f4 .loscar/join-url | cut -d. -f2-) loscar status 127.0.0.1:50051"

@@ -224,7 +224,7 @@ def test_swarm_trains_across_outages_and_refuses_another_project(hosts: Hosts, p
     for directory in projects:
         (directory / "slow").unlink()
     following.wait_for_output("% of the batches", DEADLINE_S)
-    assert "Dashboard: https://127.0.0.1:8080/#token=" in following.out + following.err
+    assert "Dashboard: https://127.0.0.1:8080/ (open the link in " in following.out + following.err
     wait_until(lambda: not (hub.running("main") or gpu.running("worker")), "both workers end")
     wait_until((results / ".loscar/loscar/report.html").exists, "the server writes its report")
     assert_one_model(results / ".loscar/loscar", projects)

@@ -77,8 +77,10 @@ def test_plain_command_builds_the_images_and_trains_the_demo(host: Host, engine:
     call("docker", "rmi", "--force", *images.values(), check=False)
     assert "requirements.py worker" in up.out + up.err, "the build shows its steps"
 
-    # The printed address opens the dashboard, but does not reveal the run's token.
-    ((address, token),) = re.findall(r"Dashboard: (http://127.0.0.1:\d+/)#token=(\S+)", up.out + up.err)
+    # The link in the named file opens the dashboard, but does not reveal the run's token.
+    ((address, file),) = re.findall(r"Dashboard: (http://127.0.0.1:\d+/) \(open the link in (\S+)\)", up.out + up.err)
+    token = (host.clone / file).read_text().strip().removeprefix(f"{address}#token=")
+    assert token not in up.out + up.err
     request = urllib.request.Request(f"{address}state.json", headers={"Authorization": f"Bearer {token}"})
     with urllib.request.urlopen(request) as reply:
         assert json.load(reply)["warnings"] == []

@@ -11,7 +11,7 @@ import grpc
 import pytest
 import torch
 from paths import HARNESS
-from processes import Process, Processes, Server, status_of, token_flags, wait_until
+from processes import Process, Processes, Server, authenticate, status_of, token_flags, wait_until
 from safetensors import safe_open
 from safetensors.numpy import load_file
 
@@ -153,7 +153,9 @@ def test_server_exit_waits_for_model_download(processes: Processes) -> None:
     # The window stays small, so the server cannot send ahead.
     with grpc.insecure_channel(server.address, [NO_PROXY_OPTION, ("grpc.http2.bdp_probe", 0)]) as channel:
         with loscar.join(server.address, model) as session:
-            call = channel.unary_stream(FETCH_MODEL_METHOD, None, pb.ModelChunk.FromString)(b"")
+            call = channel.unary_stream(FETCH_MODEL_METHOD, None, pb.ModelChunk.FromString)(
+                b"", metadata=authenticate(channel)
+            )
             first = next(call)
             session.stop_run()
             session.finish()
