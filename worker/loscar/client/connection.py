@@ -442,7 +442,7 @@ class Connection:
         self._idle_s = 0.0
         call.send(hello)
         try:
-            connection = await self._unless_leaving(self._connect(target, call.timeout_s))
+            connection = await self._unless_leaving(self._connect(target))
         except ConnectError:
             call.has_timed_out = time.monotonic() - self._opened_s >= call.timeout_s
             raise
@@ -458,7 +458,8 @@ class Connection:
         self._deliver(())  # Lets the communicator publish that no round is open.
         self.micro_batches.on_disconnect()
 
-    async def _connect(self, target: str, timeout_s: float = DEFAULT_LEASE_S) -> ChannelAndMetadata:
+    async def _connect(self, target: str) -> ChannelAndMetadata:
+        timeout_s = DEFAULT_LEASE_S if self._call is None else self._call.timeout_s
         security = self._options.security
         return await connect(target, security, has_heartbeats=True, server=self._known_server, timeout_s=timeout_s)
 
