@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import signal
 import sys
@@ -192,14 +193,15 @@ def test_other_worker_runs_in_a_copy(containers: Containers) -> None:
 
 @pytest.mark.slow
 def test_machine_with_another_script_is_refused(tmp_path: Path, processes: Processes) -> None:
-    server = processes.server("--rounds", "1000000")
+    server = processes.server("--rounds", "1000000", "--advertise", "127.0.0.1", "--credentials-dir", str(tmp_path))
+    url = json.loads(server.out)["join"]
 
     def start(name: str, lr: float) -> Process:
         (tmp_path / name).mkdir()
         machine = Containers(tmp_path / name, processes)
         (machine.project / "train.py").write_text(ENDLESS_SCRIPT.format(lr=lr))
         (machine.project / "data").write_text(name)
-        return machine.start(name, "join", JOIN=server.address, MAIN_WORKER="", COMMAND=f"{sys.executable} train.py")
+        return machine.start(name, "join", JOIN=url, MAIN_WORKER="", COMMAND=f"{sys.executable} train.py")
 
     for worker in [start(name, lr=0.1) for name in ("first", "second")]:
         worker.wait_for_output("joined run")
