@@ -35,7 +35,7 @@ def find_port_owner(host: str, port: int) -> PortOwner:
     hosts = {"0.0.0.0", "::", *(("127.0.0.1", "::1") if host == "localhost" else [_format_ip(host)])}
     user_id = os.geteuid()
     if not _LINUX_TABLES[0].exists():
-        is_own = not hosts.isdisjoint(_iter_own_hosts(port, user_id))
+        is_own = not hosts.isdisjoint(_list_own_hosts(port, user_id))
         return PortOwner.THIS_ACCOUNT if is_own else PortOwner.OTHER_ACCOUNT
 
     owners = {owner for local_host, owner in _iter_linux_sockets(port) if local_host in hosts}
@@ -64,14 +64,16 @@ def _iter_linux_sockets(port: int) -> Iterator[tuple[str, int]]:
                 yield _format_ip(b"".join(struct.pack("=I", word) for (word,) in words)), int(owner)
 
 
-def _iter_own_hosts(port: int, user_id: int) -> Iterator[str]:
-    """Yield the local IP address of each socket that has a local port and belongs to a process of `user_id`."""
+def _list_own_hosts(port: int, user_id: int) -> list[str]:
+    """Return the local IP address of each socket that has a local port and belongs to a process of `user_id`."""
     import psutil
 
+    hosts: list[str] = []
     for process in psutil.process_iter():
         with suppress(psutil.Error):
-            if process.uids().effective == user_id:
+            if sys.platform != "win32" and process.uids().effective == user_id:
                 # psutil 6 has renamed the method.
                 list_sockets = getattr(process, "net_connections", None) or process.connections
                 addresses = (entry.laddr for entry in list_sockets("tcp") if entry.laddr)
-                yield from (_format_ip(host) for host, local_port in addresses if local_port == port)
+                hosts += [_format_ip(host) for host, local_port in addresses if local_port == port]
+    return hosts

@@ -177,8 +177,8 @@ def test_insecure_server_admits_a_client_without_the_key(processes: Processes, t
 
 def test_port_owner_is_found_without_the_tables_of_linux(processes: Processes) -> None:
     port = int(port_of(processes.server().address))
-    assert list(port_owner._iter_own_hosts(port, os.geteuid())) == ["127.0.0.1"]
-    assert list(port_owner._iter_own_hosts(port, os.geteuid() + 1)) == []
+    assert port_owner._list_own_hosts(port, os.geteuid()) == ["127.0.0.1"]
+    assert port_owner._list_own_hosts(port, os.geteuid() + 1) == []
 
 
 # --- The key ---
