@@ -132,7 +132,7 @@ def _make_backups(record: UsedFiles) -> None:
     if any(not entry.name.startswith(".loscar-") for entry in path.parent.glob("*")):
         raise ResourceError(f"{path.parent} is needed for backups, but has other files").with_hint("rename it")
     try:
-        path.parent.mkdir(exist_ok=True)
+        path.parent.mkdir(mode=0o700, exist_ok=True)
         write_json(path, names)
         for real_name, name in names.items():
             path, backup = record.project / real_name, record.find_backup(real_name)
