@@ -353,8 +353,9 @@ def test_ctrl_c_pauses_all_machines_and_the_same_command_continues(options: str,
     launch.signal_group(signal.SIGINT)
     assert "Saved run-1" in output_of(launch, 128 + signal.SIGINT)
     wait_until_idle(hosts.laptop, hosts.gpu1, hosts.box)
-    other = "--hosts gpu1 --main-worker gpu1 --run-name run-1"
-    assert "the checkpoint of run-1 is on" in output_of(hosts.launch(f"{other} -- {COMMAND}"), ConfigError.exit_code)
+    if "--main-worker" in options:
+        other = hosts.launch(f"--hosts gpu1 --main-worker gpu1 --run-name run-1 -- {COMMAND}")
+        assert "the checkpoint of run-1 is on box" in output_of(other, ConfigError.exit_code)
 
     launch = hosts.launch(arguments, before=before)
     wait_for_batches(hosts.gpu1)

@@ -7,7 +7,7 @@ from pathlib import Path
 import msgspec
 
 from loscar_cli.hosts.config import FleetConfig
-from loscar_core.system.atomic_files import open_atomic
+from loscar_core.system.atomic_files import write_atomic
 from loscar_proto.formats.stored_json import read_stored_json
 from loscar_proto.formats.version import record_format
 from loscar_proto.migration.directories import require_known_format
@@ -44,8 +44,7 @@ class FleetRecord(msgspec.Struct, forbid_unknown_fields=True):
             self.config.hosts = saved.config.hosts | self.config.hosts
         run_dir.mkdir(exist_ok=True)
         record_format(run_dir)
-        with open_atomic(run_dir / FLEET_FILE, mode=0o600) as file:  # A host's `env` may hold secrets.
-            file.write(msgspec.json.encode(self))
+        write_atomic(run_dir / FLEET_FILE, msgspec.json.encode(self))
 
     def find_workspace(self, name: str) -> str:
         """Return the project's directory on a host. Hosts may share their home, so it has the host's name too."""

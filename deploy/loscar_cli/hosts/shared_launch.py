@@ -15,7 +15,7 @@ from loscar_cli.hosts.remote.workspace import (
     TUNNEL_PLACEHOLDER,
 )
 from loscar_cli.monitor.dashboard.link import LINK_FILE, format_dashboard_line, write_link
-from loscar_core.system.atomic_files import open_atomic
+from loscar_core.system.atomic_files import write_atomic
 from loscar_core.system.used_files import UsedFiles
 from loscar_proto.rpc.address import is_loopback, parse_address
 from loscar_proto.rpc.join_url import JoinUrl, JoinUrlIssuer
@@ -69,8 +69,7 @@ class SharedLaunch:
 
     def write_server_addresses(self, join_url: str, local_url: str) -> None:
         for path, url in zip(self._url_files, (join_url, local_url), strict=True):
-            with open_atomic(path, mode=0o600) as file:
-                file.write(f"{url}\n".encode())
+            write_atomic(path, f"{url}\n")
 
     def write_dashboard_link(self, token: str) -> str:
         """Save the link to a main host's dashboard at its forwarded address, and return the line that announces it."""

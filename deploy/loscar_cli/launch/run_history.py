@@ -25,7 +25,7 @@ from loscar_cli.run_dir.ownership import has_only_working_files, is_users_direct
 from loscar_cli.run_dir.writer import RunDirectory
 from loscar_core.errors import ConfigError, ModelChangedError, UnreadableFileError
 from loscar_core.redaction import redact_command
-from loscar_core.system.atomic_files import explain_write_error, open_atomic, write_atomic
+from loscar_core.system.atomic_files import explain_write_error, write_atomic
 from loscar_core.system.claims import claiming, try_claim
 from loscar_core.system.script_report import SCRIPT_PENDING_FILE
 from loscar_core.system.used_files import UsedFiles, format_names
@@ -302,6 +302,4 @@ class RunHistory:
     def _save(self) -> None:
         record_format(self._directory)
         content = msgspec.json.encode(StoredHistory(self.port, self._runs, self.uses_nat))
-        # A command may contain an unrecognized secret.
-        with open_atomic(self._directory / HISTORY_FILE, mode=0o600) as file:
-            file.write(msgspec.json.format(content))
+        write_atomic(self._directory / HISTORY_FILE, msgspec.json.format(content))

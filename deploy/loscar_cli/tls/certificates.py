@@ -39,5 +39,5 @@ def create_self_signed_certificate(file: Path) -> None:
     pem = serialization.Encoding.PEM
     key_pem = key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
     file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    with open_atomic(file, mode=0o600) as out:  # A partial file would block the next start.
+    with open_atomic(file) as out:  # A partial file would block the next start.
         out.write(certificate.public_bytes(pem) + key_pem)

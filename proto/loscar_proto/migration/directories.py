@@ -17,7 +17,7 @@ import msgspec
 
 from loscar_core.backports import tomllib
 from loscar_core.errors import ConfigError, UnreadableFileError
-from loscar_core.system.atomic_files import explain_write_error, open_atomic, write_atomic
+from loscar_core.system.atomic_files import explain_write_error, write_atomic, write_json
 from loscar_core.system.claims import claiming
 from loscar_core.system.file_search import find_modification_times
 from loscar_core.system.used_files import read_version
@@ -108,8 +108,7 @@ def _migrate_history(directory: Path) -> None:
         if (history := _read_history_2(path)) is None:  # Another command has just migrated it.
             return
         runs = {name: _migrate_run(directory / name, run) for name, run in history.runs.items()}
-        with open_atomic(path, mode=0o600) as file:
-            file.write(json.dumps({"port": history.port, "uses_nat": False, "runs": runs}, indent=2).encode())
+        write_json(path, {"port": history.port, "uses_nat": False, "runs": runs})
 
 
 def _migrate_run(run_dir: Path, run: _Invocation2) -> dict[str, Any]:

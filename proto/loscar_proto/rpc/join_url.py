@@ -172,7 +172,7 @@ class JoinUrlIssuer:
         self._write_url(self.LOCAL_URL_FILE, f"{SCHEME}{local_address}/{self._fingerprint}.{token}")
 
     def _write_url(self, file_name: str, url: str) -> None:
-        with open_atomic(self._directory / file_name, mode=0o600) as file:
+        with open_atomic(self._directory / file_name) as file:
             file.write(f"{url}\n".encode())
 
     def _read_text(self, file_name: str) -> str:

@@ -20,7 +20,7 @@ REPLY_PREFIX = "loscar-reply:"
 
 FULL_DISK_HINT = "free disk space, or choose another `directory` for the host in a hosts file"
 
-PRIVATE_PREFIXES = ".loscar-", "join-url", "local-url"
+PRIVATE_PREFIXES = ".loscar-", "join-url", "local-url", "dashboard-url"
 """The names of LOSCAR's own files begin like this. A server's key and join URLs may be in any directory."""
 
 ADDRESSES_FILE = "addresses.json"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from loscar_cli.log_format import announces_to_terminal
-from loscar_core.system.atomic_files import open_atomic
+from loscar_core.system.atomic_files import write_atomic
 
 LINK_FILE = "dashboard-url"
 _TOKEN_PREFIX = "#token="
@@ -14,8 +14,7 @@ _TOKEN_PREFIX = "#token="
 
 def write_link(file: Path, url: str, token: str) -> None:
     """Save the link to the dashboard at `url` in a file that only this account can read. Raises OSError."""
-    with open_atomic(file, mode=0o600) as out:
-        out.write(f"{url}{_TOKEN_PREFIX}{token}\n".encode())
+    write_atomic(file, f"{url}{_TOKEN_PREFIX}{token}\n")
 
 
 def read_token(file: Path) -> str:
