@@ -38,7 +38,7 @@ def record_format(directory: Path) -> None:
 
 
 def replace_synced(path: Path, content: bytes) -> None:
-    """Replace a small private file atomically, even if the power fails or another process does so too. Raises OSError."""
+    """Replace a small private file atomically, even in a power failure or beside another writer. Raises OSError."""
     partial = path.with_name(f".loscar-{os.urandom(8).hex()}.part")
     try:
         with open(partial, "xb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:

@@ -36,7 +36,7 @@ from loscar_cli.hosts.remote.workspace import (
     read_stamp,
     write_json,
 )
-from loscar_proto.formats.version import find_format_problem
+from loscar_proto.formats.version import FORMAT_FILE, find_format_problem
 from loscar_proto.migration.workspaces import migrate_workspace
 
 assert sys.platform != "win32"
@@ -111,8 +111,8 @@ class Agent:
         for path in paths:
             (run_dir / path).unlink(missing_ok=True)
         for directory, _, _ in os.walk(run_dir, topdown=False):
-            with suppress(OSError):
-                os.rmdir(directory)
+            if set(os.listdir(directory)) <= {FORMAT_FILE}:
+                shutil.rmtree(directory, ignore_errors=True)
 
     def free_run_name(self, name: str) -> str | None:
         """Let a new run have `name`, and return the new path of an earlier run with that name, if there is one."""
