@@ -51,6 +51,5 @@ def check_absent(directory: Path, patterns: Iterable[str]) -> None:
     for pattern in patterns:
         # `glob` omits a dangling link unless the pattern has a wildcard.
         if taken := next(filter(os.path.lexists, (directory / pattern, *directory.glob(pattern))), None):
-            raise ConfigError(f"--output {directory} already contains {taken.relative_to(directory)}").with_hint(
-                "choose another directory, because the command would replace that file"
-            )
+            name = taken.relative_to(directory)
+            raise ConfigError(f"--output {directory} already contains {name}: choose another directory")
