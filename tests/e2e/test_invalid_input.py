@@ -322,7 +322,7 @@ def test_unusable_run_directory_is_rejected(
     )
     (tmp_path / "run").mkdir()
     (tmp_path / "run" / "config.toml").touch()
-    assert "run already contains a run: choose another directory" in run_failing(
+    assert "run already contains config.toml: choose another directory" in run_failing(
         3, "run", "--json", "--output", tmp_path / "run"
     )
     monkeypatch.chdir(tmp_path)
