@@ -82,7 +82,8 @@ def run(args: Namespace) -> int:
     with explain_write_error(f"--output {output}", ConfigError):
         output.parent.mkdir(parents=True, exist_ok=True)
     check_writable("--output", output, is_directory=True)
-    check_absent(output, ["loadtest.json", "report.html"])
+    if not (output / "loadtest.json").exists():  # A repeated test replaces its own results.
+        check_absent(output, ["report.html"])
 
     security = options.read_client_security(args)
     tune_malloc_for_training()
