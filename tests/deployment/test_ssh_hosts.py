@@ -306,7 +306,7 @@ def test_results_replace_old_files_and_no_key_leaves_an_output_directory_in_the_
     for run_name in ("run-1", "run-2"):
         output = output_of(hosts.launch(f"--hosts gpu1 --main-worker gpu1 --output . -- {COMMAND}"))
         assert_final_model(hosts, run_name, output_dir=".")
-        assert "every host gets a copy of .env.local" in output
+        assert "may hold secrets: .env.local" in output
     assert (hosts.project / "run-1/displaced-1/local/out/model.pt").read_text() == "trained on the laptop"
     copied = {path.name for path in (hosts.gpu1.workspace / "project").glob("[!.]*")}
     assert copied == {"out", "requirements.txt", "train.py", "widths-1-py3-none-any.whl"}

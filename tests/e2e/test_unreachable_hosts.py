@@ -39,4 +39,4 @@ def test_launch_without_any_reachable_host_fails_and_does_not_train(processes: P
     assert error.startswith("loscar: every host has failed before its first step. a: ")
     assert error.count("Connection refused") == 2
     assert not (project / "final.pt").exists()
-    assert "every host gets a copy of .env," in launch.err
+    assert "may hold secrets: .env." in launch.err

@@ -17,10 +17,11 @@ from pathlib import Path
 
 from loscar_cli.extras import require_package
 from loscar_cli.hosts.config import FleetConfig, read_fleet_config
+from loscar_cli.hosts.file_selection import MAX_LISTED_OMISSIONS
 from loscar_cli.hosts.fleet import Fleet
 from loscar_cli.hosts.fleet_record import FLEET_FILE, FleetRecord, has_checkpoint
 from loscar_cli.hosts.host_files import claim_host
-from loscar_cli.hosts.project_files import MAX_LISTED_OMISSIONS, ProjectFiles, list_launcher_files
+from loscar_cli.hosts.project_files import ProjectFiles, list_launcher_files
 from loscar_cli.hosts.remote.workspace import JobSpec
 from loscar_cli.hosts.remote_host import RemoteHost
 from loscar_cli.hosts.shared_launch import SharedLaunch
@@ -90,7 +91,6 @@ class FleetPlan:
         if running is None and (problem := config.find_unset_variable()):  # Only a new job needs the variables.
             raise ConfigError(problem[0]).with_hint(problem[1])
         self._variables = {name: config.list_variables(host) for name, host in config.hosts.items()}
-        _require_programs("git")
 
         # The hosts file may have one host's secrets, which the others must not get.
         hosts_files = [Path(args.hosts)] if str(args.hosts).endswith(".toml") else []
@@ -103,7 +103,8 @@ class FleetPlan:
         script = Path("".join(self._command[1:2]))
         if script.suffix == ".py" and not script.is_absolute() and script not in self._files.copied:
             raise ConfigError(f"{script} is not among the files that the hosts get").with_hint(
-                "check its spelling, launch in a directory that contains it, and add --include if Git ignores it"
+                "check its spelling, launch in a directory that contains it, and add --include if Git ignores it or it "
+                "holds a key"
             )
         _require_programs("ssh", "rsync")
         require_package("pip", "worker", "--hosts")
@@ -192,16 +193,12 @@ class FleetPlan:
         files = self._files
         num_bytes = sum(path.lstat().st_size for path in files.copied if path.is_file())
         announce(f"Preparing {', '.join(names)}. The project has {format_bytes(num_bytes)} to copy.")
-        if omissions := files.describe_omissions():
-            announce(f"Not copied, because Git ignores them: {', '.join(omissions)}. To copy one, add --include PATH.")
+        files.announce_omissions("add --include PATH")
         passed = {name for variables in self._variables.values() for name in variables}
         if variables := [name for name in files.list_used_variables() if name not in passed]:
             announce(
                 f"Not passed, although the project reads them: {', '.join(variables)}. To pass one, add --env NAME."
             )
-        if env_files := files.list_env_files():
-            text = "every host gets a copy of %s, which may hold secrets; to keep a file here, let Git ignore it"
-            log.warning(text, ", ".join(env_files))
         if links := files.list_outward_links():
             text = "these links lead out of the project, so the files behind them are copied in neither direction: %s"
             log.warning(text, ", ".join(links[:MAX_LISTED_OMISSIONS]))

@@ -24,7 +24,6 @@ from loscar_cli.launch.failure_cause import append_cause
 from loscar_cli.launch.requirements import read_requirements
 from loscar_cli.main import build_parser
 from loscar_cli.monitor.status_text import format_summary
-from loscar_cli.tls.join_urls import issue_server_join_url, load_join_url_issuer
 from loscar_core.errors import ConfigError
 from loscar_core.server.status import RunStatus, ShareStatus
 
@@ -39,11 +38,6 @@ def write(paths: str, text: str = "") -> None:
     for path in map(Path, paths.split()):
         path.parent.mkdir(parents=True, exist_ok=True)
         path.write_text(text)
-
-
-def list_copied(*included: str) -> set[str]:
-    files = ProjectFiles(included, [Path("runs")]).copied
-    return {str(path) for path in files if path.is_file() and path.name != ".gitignore"}
 
 
 @pytest.mark.parametrize(
@@ -82,46 +76,14 @@ def test_bad_input_is_rejected_before_any_file_is_written(options: str, file: st
     assert os.listdir() == ["hosts.toml"]
 
 
-@pytest.mark.parametrize("setup", ["", "git init", "git init ..", "git init ..; echo '*' > ../.gitignore"])
-def test_copy_follows_gitignore_with_and_without_a_repository(setup: str) -> None:
-    subprocess.run(["sh", "-ec", f"git init lib; {setup}"], check=True, capture_output=True)
-    write(".gitignore", "*.pt\n!keep.pt\n/data\n")
-    write("src/.gitignore lib/.gitignore", "secret\n")
-    copied = "train.py keep.pt src/data/a.py lib/b.py :odd[1]"
-    write(f"{copied} model.pt data/x src/secret lib/secret env/pyvenv.cfg runs/key .loscar/key __pycache__/a.pyc")
-    assert list_copied() == set(copied.split())
-    assert list_copied("data") == {*copied.split(), "data/x"}
-
-
-def test_home_directory_is_never_copied(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("HOME", str(Path.cwd()))
-    with pytest.raises(ConfigError, match="whole home directory"):
-        list_copied()
-
-
-@pytest.mark.parametrize("directory", [".", "other-runs", "a/b"])
-def test_key_and_join_urls_of_any_server_are_never_copied(directory: str) -> None:
-    write("train.py")
-    Path(directory).mkdir(parents=True, exist_ok=True)
-    issuer = load_join_url_issuer(Path(directory), make=True)
-    issue_server_join_url(issuer, "127.0.0.1:1", None)
-    assert list_copied() == list_copied(directory, str(issuer.identity_path)) == {"train.py"}
-
-
-def test_copied_files_with_variables_are_named() -> None:
-    write(".gitignore", ".env.ignored\n")
-    write(".env .env.local .envrc conf/prod.env .env.ignored env.py .environment.yaml")
-    assert ProjectFiles([], []).list_env_files() == [".env", ".env.local", ".envrc", "conf/prod.env"]
-
-
 def test_omitted_files_and_variables_are_named_before_and_after_a_failure(monkeypatch: pytest.MonkeyPatch) -> None:
     write(".gitignore", "data\n.env\n.mypy_cache\nlocal.py\n")
     write("data/my_train.csv .mypy_cache/x", "x" * 2000)
-    write(".env local.py", "x")
+    write(".env local.py kaggle.json", "x")
     write("train.py", "os.environ['HF_TOKEN'], os.getenv('HOME'), os.environ.get('NOT_SET')")
     monkeypatch.setenv("HF_TOKEN", "secret")
     files = ProjectFiles([], [])
-    assert files.describe_omissions() == ["data/ (2.0 kB)", ".env (1 B)", "local.py (1 B)"]
+    assert files.describe_ignored() == ["data/ (2.0 kB)", ".env (1 B)", "local.py (1 B)"]
     assert files.list_used_variables() == ["HF_TOKEN"]
 
     def advise(error: str, *passed: str) -> list[str]:
@@ -131,6 +93,7 @@ def test_omitted_files_and_variables_are_named_before_and_after_a_failure(monkey
     assert advise("FileNotFoundError: [Errno 2] No such file: './data/my_train.csv'") == ["--include data"]
     assert advise("OSError: /host/project/data/my_train.csv not found.") == ["--include data"]
     assert advise("ModuleNotFoundError: No module named 'local'") == ["--include local.py"]
+    assert advise("FileNotFoundError: 'kaggle.json'") == ["--include kaggle.json"]
     assert advise("KeyError: 'HF_TOKEN'") == advise("set HF_TOKEN first") == ["--env HF_TOKEN"]
     assert advise("KeyError: 'HF_TOKEN'", "HF_TOKEN") == advise("FileNotFoundError: 'data/other.csv'") == []
 
