@@ -240,7 +240,7 @@ def generate_pages() -> dict[Path, str]:
     for_server = "LOSCAR_PROJECT", "LOSCAR_COMMAND", "LOSCAR_TASK", "LOSCAR_WORKERS", "LOSCAR_DASHBOARD_PORT"
     pages[OPTION_LISTS / "server.env"] = option_list(parsers["server"], *for_server)
     for_scripts = "PIP_INDEX_URL", "PIP_EXTRA_INDEX_URL", "HF_TOKEN"
-    pages[OPTION_LISTS / "worker.env"] = option_list(parsers["join"], "LOSCAR_COMMAND", *for_scripts)
+    pages[OPTION_LISTS / "worker.env"] = option_list(parsers["join"], "LOSCAR_COMMAND", "LOSCAR_INCLUDE", *for_scripts)
     return pages
 
 

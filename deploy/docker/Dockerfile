@@ -34,7 +34,8 @@ ARG PIP_EXTRA_INDEX_URL
 ARG PIP_FIND_LINKS
 ARG PIP_TRUSTED_HOST
 COPY . /build
-RUN python -m pip install --no-deps --root /package . \
+RUN PYTHONPATH=deploy python deploy/docker/remove_secrets.py \
+    && python -m pip install --no-deps --root /package . \
     && install deploy/docker/entry.sh /package/opt/loscar/bin/loscar-entry
 
 # The server needs no PyTorch.
@@ -53,6 +54,10 @@ ARG PIP_INDEX_URL
 ARG PIP_EXTRA_INDEX_URL
 ARG PIP_FIND_LINKS
 ARG PIP_TRUSTED_HOST
+# Git decides which files of a project are copied. A mounted project may belong to another user than the container's.
+RUN (command -v git || (apt-get update && apt-get install --yes --no-install-recommends git)) \
+    && rm -rf /var/lib/apt/lists/* \
+    && git config --system safe.directory '*'
 # Package index for PyTorch. If empty, PyTorch comes from the same index as the other packages.
 ARG TORCH_INDEX_URL=https://download.pytorch.org/whl/cpu
 RUN python requirements.py worker > requirements.txt \

@@ -7,14 +7,16 @@ import subprocess
 import sysconfig
 import tempfile
 import time
+from collections.abc import Iterable
 from pathlib import Path
 
+from loscar_cli.hosts.file_selection import FileSelection
 from loscar_cli.launch.requirements import read_requirements
 from loscar_cli.launch.virtual_environment import VirtualEnvironment
 from loscar_cli.log_format import announce
 from loscar_container.supervisor import Supervisor
 from loscar_core.errors import ConfigError, ResourceError
-from loscar_core.system.atomic_files import open_atomic, write_atomic
+from loscar_core.system.atomic_files import write_atomic
 from loscar_proto.rpc.address import LAUNCH_DIR
 from loscar_proto.rpc.join_url import JoinUrlIssuer
 
@@ -22,7 +24,9 @@ DEFAULT_RUN_NAME = "loscar"
 CURRENT_RUN_FILE = LAUNCH_DIR / "current-run"
 """The file in a project that names the run which `prepare` has selected."""
 
-UNCOPIED_NAMES = frozenset({LAUNCH_DIR.name, ".git", ".venv", "venv"})
+INCLUDE_VARIABLE = "LOSCAR_INCLUDE"
+"""Lists the paths that `--include` would name, separated by commas."""
+
 POLL_INTERVAL_S = 0.2
 
 
@@ -35,6 +39,12 @@ def wait_for_file(path: Path) -> None:
 def is_empty(directory: Path) -> bool:
     """Return whether a directory has only LOSCAR's own subdirectory and lock files."""
     return all(name.startswith(LAUNCH_DIR.name) for name in os.listdir(directory))
+
+
+def select_files() -> FileSelection:
+    """Return the files of the working directory that a copy or an image gets. Raises ConfigError."""
+    included = filter(None, map(str.strip, os.environ.get(INCLUDE_VARIABLE, "").split(",")))
+    return FileSelection(list(included), [], INCLUDE_VARIABLE)
 
 
 class Project:
@@ -76,14 +86,10 @@ class Project:
         for path in (self.listening_marker, self.file_list, self.environment_file, self.done_marker):
             path.unlink(missing_ok=True)
 
-    def share(self, environment: Path | None) -> None:
-        """Let the other workers start, with `environment` and with copies of the files that exist now."""
+    def share(self, environment: Path | None, files: Iterable[Path]) -> None:
+        """Let the other workers start, with `environment` and with copies of `files`, which are relative to `root`."""
         write_atomic(self.environment_file, str(environment or ""))
-        with open_atomic(self.file_list) as listing:
-            for directory, subdirectories, files in os.walk(self.root):
-                subdirectories[:] = [name for name in subdirectories if name not in UNCOPIED_NAMES]
-                for name in (*subdirectories, *files):
-                    listing.write(b"./" + bytes(Path(directory, name).relative_to(self.root)) + b"\0")
+        write_atomic(self.file_list, b"".join(b"./" + bytes(path) + b"\0" for path in sorted(files)))
 
     def copy_to(self, directory: Path) -> None:
         """Copy the files of `file_list`, and keep the other files in `directory`. Raises ResourceError."""

@@ -18,7 +18,7 @@ from loscar_cli.launch.gpus import VISIBLE_DEVICES
 from loscar_cli.launch.virtual_environment import RUN_MODULE, activate
 from loscar_cli.run_dir.writer import RunDirectory
 from loscar_container.image_project import copy_project, hash_files
-from loscar_container.project import Project, is_empty, wait_for_file
+from loscar_container.project import INCLUDE_VARIABLE, Project, is_empty, select_files, wait_for_file
 from loscar_container.settings import CommandSettings, read_training_command
 from loscar_container.supervisor import STOPPED_STATUS, Supervisor
 from loscar_core.errors import ConfigError, SlowLinkError
@@ -158,7 +158,12 @@ class WorkerContainer:
 
         environment = project.install_requirements(self._supervisor)
         if self._placement is Placement.MAIN:
-            project.share(environment)
+            files: set[Path] = set()
+            if command:  # Otherwise the other workers need no copy.
+                selection = select_files()
+                selection.announce_omissions(f"list it in {INCLUDE_VARIABLE}; so far, only the main worker has it")
+                files = selection.copied
+            project.share(environment, files)
             return environment
 
         # The directory also has this machine's data and output, so only the scripts are compared between machines.

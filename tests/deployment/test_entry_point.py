@@ -177,15 +177,20 @@ def test_warning_of_the_run_appears_once_under_compose(containers: Containers, m
 
 
 @pytest.mark.slow
-def test_other_worker_runs_in_a_copy(containers: Containers) -> None:
-    (containers.project / "data").touch()
+def test_other_worker_runs_in_a_copy_without_secrets_and_ignored_files(containers: Containers) -> None:
+    for name in ("data", "ignored", "id_rsa"):
+        (containers.project / name).touch()
+    (containers.project / ".gitignore").write_text("data\nignored\n")
     command = "echo $PWD $(ls) $OMP_NUM_THREADS; touch output; echo started; exec sleep infinity"
-    settings = {"COMMAND": command, "CPUS": "2.5", "SYNC_INTERVAL": "auto", "LINK": "1ms"}
+    settings = {"COMMAND": command, "CPUS": "2.5", "SYNC_INTERVAL": "auto", "LINK": "1ms", "INCLUDE": "data"}
     containers.start("server", "server", **settings)
-    for name, directory in (("worker-1", ""), ("worker-2", ".loscar/loscar/copies/worker-2")):
+    for name, directory, files in (
+        ("worker-1", "", "data id_rsa ignored"),
+        ("worker-2", ".loscar/loscar/copies/worker-2", "data"),
+    ):
         worker = containers.start(name, "join", **settings)
         worker.wait_for_output("started")
-        assert worker.out.splitlines()[0] == f"{containers.project / directory} data 3"
+        assert worker.out.splitlines()[0] == f"{containers.project / directory} {files} 3"
     worker.signal(signal.SIGTERM)
     assert worker.wait() == 128 + signal.SIGTERM
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 import signal
+import tarfile
 from pathlib import Path
 
 import pytest
@@ -69,6 +70,60 @@ def test_images_have_a_non_root_user_and_the_server_has_a_health_check() -> None
     for image in (SERVER_IMAGE, WORKER_IMAGE):
         assert inspect(image)["Config"]["User"] == "10001:10001"
     assert inspect(SERVER_IMAGE)["Config"]["Healthcheck"]["Test"][0] == "CMD"
+
+
+# --- A project's image ---
+
+
+def build_project(context: Path, image: str, *options: str) -> tuple[int, str]:
+    command = "docker", "build", "--force-rm", "--file", "deploy/docker/project.Dockerfile", "--tag", image
+    result = call(*command, f"--build-arg=WORKER_IMAGE={WORKER_IMAGE}", *options, str(context), check=False)
+    return result.returncode, result.stdout + result.stderr
+
+
+def list_project_in_layers(image: str, archive: Path) -> set[str]:
+    """Return the files that any layer on top of the worker's image has, relative to the project's directory."""
+    call("docker", "save", "--output", str(archive), image)
+    names = set()
+    with tarfile.open(archive) as saved:
+        (manifest,) = json.load(saved.extractfile("manifest.json"))
+        for layer in manifest["Layers"][len(inspect(WORKER_IMAGE)["RootFS"]["Layers"]) :]:
+            with tarfile.open(fileobj=saved.extractfile(layer)) as files:
+                names |= {file.name.removeprefix("opt/loscar-project/") for file in files if not file.isdir()}
+    archive.unlink()
+    return names
+
+
+def test_no_layer_of_a_projects_image_has_a_secret_or_an_ignored_file_unless_it_is_included(tmp_path: Path) -> None:
+    project, image = tmp_path / "project", new_name()
+    for name in ("train.py", ".env", "conf/prod.env", ".aws/config", "data/train.csv", "data/id_rsa", "out/model.pt"):
+        (project / name).parent.mkdir(parents=True, exist_ok=True)
+        (project / name).write_text("x")
+    (project / ".gitignore").write_text("data\nout\n")
+    call("git", "init", str(project))
+    call("git", "-C", str(project), "add", ".")
+    try:
+        status, output = build_project(project, image, "--build-arg=LOSCAR_INCLUDE=data,conf/prod.env")
+        assert status == 0, output
+        assert "may hold secrets: .aws/, .env, data/id_rsa. To copy one, add --build-arg LOSCAR_INCLUDE=" in output
+        expected = {".gitignore", "train.py", "conf/prod.env", "data/train.csv"}
+        assert list_project_in_layers(image, tmp_path / "image.tar") == expected
+    finally:
+        call("docker", "rmi", image, check=False)
+
+
+@pytest.mark.parametrize(
+    ("file", "text", "message"),
+    [(".git/index", "damaged", "Git cannot apply"), (".dockerignore", "**/.git*", "hides .gitignore")],
+)
+def test_projects_image_is_not_built_without_the_ignore_rules(
+    file: str, text: str, message: str, tmp_path: Path
+) -> None:
+    call("git", "init", str(tmp_path))
+    (tmp_path / file).write_text(text)
+    status, output = build_project(tmp_path, new_name())
+    assert status != 0
+    assert message in output
 
 
 # --- Invalid input ---
