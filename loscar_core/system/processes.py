@@ -41,10 +41,12 @@ def start_command(
     command: Sequence[str],
     environment: Mapping[str, str],
     output: IO[bytes] | None = None,
+    directory: Path | None = None,
 ) -> subprocess.Popen[bytes]:
     """Start the program that a shell would find for a command line. Raises `OSError` if that fails.
 
-    With `output`, the program writes to that file instead of the terminal, and has no input.
+    With `output`, the program writes to that file instead of the terminal, and has no input. With `directory`, it runs
+    there.
     """
     program, *arguments = command
     if sys.platform == "win32":
@@ -55,6 +57,7 @@ def start_command(
     return subprocess.Popen(
         [program, *arguments],
         env=environment,
+        cwd=directory,
         stdin=stdin,
         stdout=output,
         stderr=output,

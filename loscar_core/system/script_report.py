@@ -39,6 +39,9 @@ FIRST_EXITED_FILE = "first-exited"
 INTERRUPT_RECEIPT_FILE = "interrupted"
 """A file with which the command tells that process that it has received SIGINT."""
 
+JOINING_FILE = "joining"
+"""A file with which the command tells that process that it has prepared its data, and is about to join the run."""
+
 JOINED_FILE = "joined"
 """A file with which the command tells that process that it has joined the run."""
 

@@ -63,13 +63,13 @@ def fork_workers(count: int) -> None:
     start_command = script.start_command
 
     def start_in_fork(
-        command: Sequence[str], environment: Mapping[str, str], output: IO[bytes] | None
+        command: Sequence[str], environment: Mapping[str, str], output: IO[bytes] | None, directory: Path | None
     ) -> subprocess.Popen[bytes]:
         if not waiting:
-            return start_command(command, environment, output)
+            return start_command(command, environment, output, directory)
         pid, write_end = waiting.pop(0)
         with open(write_end, "w", encoding="utf-8") as pipe:
-            json.dump([command, environment, output and output.name], pipe)
+            json.dump([command, environment, output and output.name, str(directory or Path.cwd())], pipe)
         return AdoptedChild(command, pid)
 
     script.start_command = start_in_fork
@@ -79,13 +79,14 @@ def await_script(read_end: int) -> NoReturn:
     """Wait until the command sends the script of this fork through a pipe, and run it."""
     try:
         with open(read_end, encoding="utf-8") as pipe:
-            command, environment, log_file = json.load(pipe)
+            command, environment, log_file, directory = json.load(pipe)
     except (ValueError, KeyboardInterrupt):  # The command has ended without starting this worker.
         os._exit(0)
     if log_file is not None:
         with open(log_file, "ab") as output:
             os.dup2(output.fileno(), 1)
             os.dup2(output.fileno(), 2)
+    os.chdir(directory)
     run_script(command, environment)
 
 

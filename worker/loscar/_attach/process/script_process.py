@@ -54,6 +54,7 @@ from loscar_core.system.script_report import (
     FIRST_EXITED_FILE,
     INTERRUPT_RECEIPT_FILE,
     JOINED_FILE,
+    JOINING_FILE,
     NOT_MAIN_FILE,
     PARENT_LOCK_FILE,
     SERVER_READY_FILE,
@@ -152,6 +153,7 @@ class ScriptProcess:
             )
         # An orphaned script would train on beside the one that the user starts next.
         terminate_when_unlocked(self._report_dir / PARENT_LOCK_FILE)
+        (self._report_dir / JOINING_FILE).touch()
         joining_blocks = (block for block in attached_blocks if block.life.phase is Phase.JOINING)
         self._block = next(joining_blocks, self._outer_block)
         self._script_owns_session = self._block.life.phase is not Phase.JOINING
@@ -169,7 +171,7 @@ class ScriptProcess:
         if self._script_owns_session:
             self._adopt(session, arguments["model"])
         if not session.status.is_main_worker:
-            # A copy on a slow GPU would keep the command running, and replace the first copy's files.
+            # A copy on a slow GPU would keep the command running.
             self._block.is_superfluous = (self._report_dir / FIRST_EXITED_FILE).exists
         if session._worker.ranks is not None:
             self._rank_patches.before_step(partial(self._stop_ranks_together, session._worker.ranks), is_guard=True)
