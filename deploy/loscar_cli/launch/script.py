@@ -1,7 +1,8 @@
 """Runs a training command as the workers of this machine, for `loscar launch`, `loscar join` and `loscar run`.
 
 The command's processes find their settings in an environment variable, and join at their first optimizer step or by
-calling `loscar.join`. This module must not import PyTorch, which would delay the command and take memory from it.
+calling `loscar.join`. Only the first worker runs in the project. The others start in copies of it once the first has
+prepared its data. This module must not import PyTorch, which would delay the command and take memory from it.
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from itertools import chain, count
 from pathlib import Path
 from typing import Any
@@ -28,6 +30,7 @@ from loscar_cli.launch.emulated_link import ADDRESS_FILE, start_link
 from loscar_cli.launch.failure_cause import append_cause, read_log_end
 from loscar_cli.launch.gpus import VISIBLE_DEVICES, plan_worker_environments
 from loscar_cli.launch.processes import module_command
+from loscar_cli.launch.project_copy import ProjectCopy, remove_abandoned_copies
 from loscar_cli.launch.run_monitor import RunMonitor
 from loscar_cli.launch.script_environment import MISSING_HOOK_HINT, startup_settings, warn_about_missing_hook
 from loscar_cli.launch.worker_names import name_worker
@@ -157,6 +160,8 @@ class ScriptWorkers:
         if options.starts_only_first:
             self._environments = self._environments[:1]
         self._workers: list[_Worker] = []
+        self._report_dirs: dict[str, Path] = {}  # By the worker's name, also for the workers that have yet to start.
+        self._postponed: list[tuple[ProjectCopy, Callable[[], None]]] = []
         state_root = {**os.environ, **options.environment}.get(script_report.STATE_DIR_ENV_VAR)
         self._state_root = Path(state_root or LAUNCH_DIR).absolute()
         self._pending_file = self._state_root / script_report.SCRIPT_PENDING_FILE
@@ -184,19 +189,14 @@ class ScriptWorkers:
     ) -> Iterator[None]:
         """Start the workers, which pause after importing PyTorch until `wait`. Raises ConfigError on failure.
 
+        The workers that wait for the first one's data start in `wait`.
+
         Args:
             seed: The seed of a run that splits the work. Other workers must read different batches, and get None.
             monitor: Shows which names are taken. It is needed unless the options give a name.
             on_signal: Receives the shutdown signals during the block, in place of `stop`.
         """
         is_first_command = try_claim(Path.cwd(), repr(self._options.command))
-        shares_directory = not is_first_command or len(self._environments) > 1
-        if shares_directory and TASK_SCRIPT not in self._options.command:
-            log.info(
-                "several workers run this command in the same directory. Let your own code write files only "
-                "`if loscar.is_main_worker()`, or give each worker its own path",
-                extra=KEY_FACT,
-            )
 
         # The run may have a machine with this host name already, so the first free one of `host`, `host-2`, … is used.
         base = machine = self._options.name or socket.gethostname().partition(".")[0]
@@ -205,17 +205,43 @@ class ScriptWorkers:
             candidates = chain([base], (f"{base}-{number}" for number in count(2)))
             machine = next(name for name in candidates if monitor.try_claim_name(name, was_main=was_main))
 
+        # Another command in this directory may have the main worker. A task writes no files.
+        writes_files = TASK_SCRIPT not in self._options.command
+        has_other_main = monitor is not None and monitor.status.main_worker not in ("", machine)
+        if writes_files and not is_first_command and not has_other_main:
+            log.info(
+                "several workers run this command in the same directory. Let your own code write files only "
+                "`if loscar.is_main_worker()`, or give each worker its own path",
+                extra=KEY_FACT,
+            )
+
         with ExitStack() as stack:
+            record = UsedFiles(Path.cwd(), self._state_root)
             stack.callback(self._remove_unused_record)
-            stack.enter_context(keep_earlier_files(UsedFiles(Path.cwd(), self._state_root)))
+            remove_abandoned_copies(record)
+            stack.enter_context(keep_earlier_files(record))
+            names = [name_worker(machine, number) for number in range(1, len(self._environments) + 1)]
+            needs_copy = names if has_other_main and not is_first_command else names[1:]
+            copies = {name: stack.enter_context(ProjectCopy(record, name)) for name in needs_copy if writes_files}
+            if machine in copies:
+                copies[machine].fill()
+
             # The copying may take long, so Ctrl+C keeps its usual effect until here.
             stack.enter_context(ShutdownSignalHandler(lambda number, _: (on_signal or self.stop)(number)))
-            for number, environment in enumerate(self._environments, start=1):
-                name = name_worker(machine, number)
-                self._workers.append(self._start(self._options, name, environment, seed and seed % 2**32, stack))
+            for name, variables in zip(names, self._environments, strict=True):
+                self._make_report_dir(name, stack)
+                copy = copies.get(name)
+                start = partial(self._start, self._options, name, variables, seed and seed % 2**32, stack, copy)
+                if copy is None or name == machine:
+                    start()
+                else:
+                    self._postponed.append((copy, start))
             for options in self._further:
-                self._workers.append(self._start(options, str(options.name), {}, seed, stack))
+                self._make_report_dir(str(options.name), stack)
+                self._start(options, str(options.name), {}, seed, stack, None)
             yield
+            for copy in copies.values():
+                copy.is_complete = self.stop_signal is None and self.failure is None
 
     async def train(self, monitor: RunMonitor) -> int:
         """Run the workers until they exit, summarize the run if it has finished, and return the exit status.
@@ -225,7 +251,7 @@ class ScriptWorkers:
             ResourceError: If the final model could not be saved.
         """
         first = self._workers[0]
-        monitor.own_names = [worker.name for worker in self._workers]
+        monitor.own_names = list(self._report_dirs)
         monitor.try_claim_name(first.name)
         may_be_main = monitor.status.config["split_work"] and self._assign_roles(monitor.status.main_worker)
         async with AsyncExitStack() as stack:
@@ -255,10 +281,10 @@ class ScriptWorkers:
         Args:
             main_worker: The name of the main worker, or an empty string if the run has none yet.
         """
-        others = [worker for worker in self._workers if main_worker not in ("", worker.name)]
-        for worker in others:
-            (worker.report_dir / script_report.NOT_MAIN_FILE).touch()
-        if self._workers[0] in others:
+        others = [name for name in self._report_dirs if main_worker not in ("", name)]
+        for name in others:
+            (self._report_dirs[name] / script_report.NOT_MAIN_FILE).touch()
+        if self._workers[0].name in others:
             return False
 
         # The marker outlives a failed main worker, so that the same command can take its name again.
@@ -269,7 +295,7 @@ class ScriptWorkers:
 
     async def _prepare_links(self, stack: AsyncExitStack, monitor: RunMonitor) -> None:
         """Start the emulated link of each worker, or else measure the real link while the scripts import."""
-        directories = [worker.report_dir for worker in self._workers]
+        directories = list(self._report_dirs.values())
         if not self._options.link:
             stack.callback(asyncio.create_task(monitor.prepare_link(directories)).cancel)
             return
@@ -291,14 +317,23 @@ class ScriptWorkers:
                 (self._state_root / RECORD_FILE).unlink()
                 self._state_root.rmdir()
 
-    def _start(
-        self, options: ScriptOptions, name: str, variables: Mapping[str, str], seed: int | None, stack: ExitStack
-    ) -> _Worker:
-        report_dir = Path(
-            stack.enter_context(tempfile.TemporaryDirectory(prefix="loscar-", ignore_cleanup_errors=True))
-        )
+    def _make_report_dir(self, name: str, stack: ExitStack) -> None:
+        directory = tempfile.TemporaryDirectory(prefix="loscar-", ignore_cleanup_errors=True)
+        report_dir = self._report_dirs[name] = Path(stack.enter_context(directory))
         with suppress(OSError):
             lock_exclusively(stack.enter_context((report_dir / script_report.PARENT_LOCK_FILE).open("wb")).fileno())
+
+    def _start(
+        self,
+        options: ScriptOptions,
+        name: str,
+        variables: Mapping[str, str],
+        seed: int | None,
+        stack: ExitStack,
+        copy: ProjectCopy | None,
+    ) -> None:
+        """Start one worker, in `copy` or else in the project."""
+        report_dir = self._report_dirs[name]
         has_terminal = not self._workers
         settings = {
             "exit_on_finish": options.exit_on_finish,
@@ -315,6 +350,7 @@ class ScriptWorkers:
                 "seed": seed,
                 "project": str(Path.cwd()),
                 "state_root": str(self._state_root),
+                "copy": copy and copy.describe(report_dir, options.log_dir, self._model_path),
             },
         }
         environment = {
@@ -326,6 +362,8 @@ class ScriptWorkers:
             "PYTHONPATH": os.pathsep.join([*startup.__path__, *filter(None, [os.environ.get("PYTHONPATH")])]),
             "GRPC_ENABLE_FORK_SUPPORT": "0",
         }
+        if copy is not None:
+            environment |= copy.list_variables(self._workers[0].process.pid if self._workers else None)
         if options.link:
             environment["LOSCAR_JOIN"] = f"@{report_dir / ADDRESS_FILE}"
         log_file = output = None
@@ -335,11 +373,24 @@ class ScriptWorkers:
             announce(DetailLine(f"The output of worker {name} goes to {log_file}."))
             output = stack.enter_context(log_file.open("ab"))
         try:
-            process = start_command(options.command, environment, output)
+            process = start_command(options.command, environment, output, copy.directory if copy else None)
         except OSError as error:
             raise ConfigError(f"{options.command[0]}: {error.strerror}") from None
         stack.callback(process.terminate)  # This does nothing once the process has exited.
-        return _Worker(name, process, report_dir, log_file)
+        self._workers.append(_Worker(name, process, report_dir, log_file))
+
+    async def _start_postponed(self) -> list[_Worker]:
+        """Start and return one waiting worker if the first is about to train, and so has downloaded its data."""
+        first = self._workers[0]
+        if not (self._postponed and (first.report_dir / script_report.JOINING_FILE).exists()):
+            return []
+        copy, start = self._postponed.pop(0)
+        await asyncio.to_thread(copy.fill)
+        if self.stop_signal is not None or first.process.poll() == 0:
+            self._postponed.clear()
+            return []
+        start()
+        return self._workers[-1:]
 
     def stop(self, number: signal.Signals) -> None:
         """Pass on a signal that asks the workers to leave the run."""
@@ -360,13 +411,14 @@ class ScriptWorkers:
 
     async def wait(self) -> int:
         """Let the workers join, wait for all of them, and return the exit status of the first that failed, or 0."""
-        for worker in self._workers:
-            (worker.report_dir / script_report.SERVER_READY_FILE).touch()
+        for report_dir in self._report_dirs.values():
+            (report_dir / script_report.SERVER_READY_FILE).touch()
         running = list(self._workers)
         first_failure = 0
         rotation_due_s = 0.0
         while running:
             await asyncio.sleep(POLL_INTERVAL_S)
+            running += await self._start_postponed()
             if time.monotonic() >= rotation_due_s:
                 rotation_due_s = time.monotonic() + LOG_ROTATION_INTERVAL_S
                 for log_file in filter(None, (worker.log_file for worker in running)):
