@@ -24,6 +24,7 @@ def test_environment_page_lists_exactly_the_variables_in_use() -> None:
     first_cells = re.findall(r"^\|[^|]*", (REFERENCE / "environment.md").read_text(encoding="utf-8"), re.MULTILINE)
     documented = set(VARIABLE.findall(" ".join(first_cells)))
     options = {to_variable(name) for role in ("server", "join") for name in vars(build_parser(role).parse_args([role]))}
+    options.add(to_variable("include"))  # A deployment takes this option from `launch`.
     assert documented == (used - options) | {"LOSCAR_COMMAND", "LOSCAR_BASE_IMAGE", "LOSCAR_LINK"}
     assert len(documented) <= 25, "make the new setting an option of a command"
 
