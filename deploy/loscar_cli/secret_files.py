@@ -40,8 +40,8 @@ SECRET_NAME = re.compile(
 )
 TEMPLATE_NAME = re.compile(r".*[._-](example|sample|template|dist)(\.\w+)?|(example|sample|template)\.env", re.I)
 
-# A program that only mentions the header has a quote after it. In JSON, the line break is an escape sequence.
-PRIVATE_KEY = re.compile(rb"-----BEGIN [A-Z0-9 ]*PRIVATE KEY( BLOCK)?-----(\r?\n|\\[rn])+\s*[\w+/]")
+# A program that only mentions the header has a quote after it. In a string, the line break may be escaped or missing.
+PRIVATE_KEY = re.compile(rb"-----BEGIN [A-Z0-9 ]*PRIVATE KEY( BLOCK)?-----(\r?\n|\Z|(\\[rn])+[\w+/]| ?[\w+/]{40})")
 PUBLIC_PEM = re.compile(rb"-----BEGIN [A-Z0-9 ]*(CERTIFICATE|PUBLIC KEY|PARAMETERS|CRL)")
 
 CREDENTIALS = [

@@ -19,6 +19,7 @@ from loscar_cli.log_format import announce
 from loscar_cli.secret_files import is_secret
 from loscar_core.errors import ConfigError
 from loscar_core.units import format_bytes
+from loscar_proto.rpc.address import LAUNCH_DIR
 
 MAX_LISTED_OMISSIONS = 10
 
@@ -48,7 +49,8 @@ class FileSelection:
     """
 
     def __init__(self, included: Collection[str], excluded: Collection[Path], option: str = "--include") -> None:
-        if Path.home().resolve().is_relative_to(Path.cwd()):
+        home = Path.home().resolve()
+        if home.is_relative_to(Path.cwd()) and not home.is_relative_to(LAUNCH_DIR.resolve()):  # A container's is there.
             raise ConfigError("the project is your whole home directory, including your keys").with_hint(
                 "put the script into a directory of its own, and launch there"
             )

@@ -105,6 +105,7 @@ def test_secrets_stay_unless_each_is_named(setup: str) -> None:
     [
         ("deploy", KEY, False),
         ("settings.py", f'KEY = """{KEY}"""', False),
+        ("config.yaml", f"key: {HEADER.format('RSA PRIVATE KEY')} {'x' * 64}", False),
         ("bundle.pem", CERTIFICATE + KEY, False),
         ("a.json", '{"key": "' + HEADER.format("PRIVATE KEY") + '\\nmadeup"}', False),
         ("project-1a2b.json", '{"type": "service_account"}', False),
