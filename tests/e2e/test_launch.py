@@ -60,8 +60,8 @@ class Machine:
 
         wait_until(has_computed, f"{count} micro-batches in {self.directory.name}", WAIT_S)
 
-    def result(self, gpu: str = "") -> dict[str, Any]:
-        result: dict[str, Any] = torch.load(self.directory / f"result-{gpu}.pt")
+    def result(self, gpu: str = "", subdirectory: str = "") -> dict[str, Any]:
+        result: dict[str, Any] = torch.load(self.directory / subdirectory / f"result-{gpu}.pt")
         return result
 
     @property
@@ -367,7 +367,8 @@ def test_each_gpu_gets_a_worker(desktop: Machine, tmp_path: Path) -> None:
     nvidia_smi.chmod(0o755)
     launch = desktop.launch("--min-workers", "2", PATH=f"{tmp_path}{os.pathsep}{os.environ['PATH']}")
     expect_success(launch)
-    results = desktop.result("GPU-a"), desktop.result("GPU-b")
+    (kept_dir,) = desktop.directory.glob(".loscar/files-of-*")
+    results = desktop.result("GPU-a"), desktop.result("GPU-b", f".loscar/{kept_dir.name}")
     assert_same_model(*results)
     assert sum(len(result["computed"]) for result in results) <= 2 * STEPS + 4
     assert "never trained" in (desktop.directory / ".loscar/run-1/logs/worker-2.log").read_text()
