@@ -92,7 +92,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("--main-worker", metavar="HOST", help=text)
     text = "return once the hosts train; the same command attaches again, or fetches the files"
     parser.add_argument("--detach", action="store_true", help=text)
-    text = "copy this path although Git ignores it or it holds secrets; repeatable"
+    text = "copy this ignored or secret path too; repeatable"
     parser.add_argument("--include", metavar="PATH", action="append", help=text)
     text = "pass this variable to the hosts; repeatable"
     parser.add_argument("--env", metavar="NAME", action="append", help=text)
