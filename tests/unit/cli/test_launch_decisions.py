@@ -194,9 +194,11 @@ def test_large_log_of_a_worker_is_rotated(tmp_path: Path) -> None:
 def run_two_copies(directory: Path, second: str) -> tuple[int, FailureRecord | None]:
     """Run a command of which only the second copy executes the code `second`, and return the status and the failure."""
     code = (
-        "import json, os, pathlib, sys; from loscar_core.system.script_report import FailureRecord\n"
+        "import json, os, pathlib, sys, time; from loscar_core.system.script_report import FailureRecord\n"
         "settings = json.loads(os.environ['LOSCAR_ATTACH']); report_dir = pathlib.Path(settings['report_dir'])\n"
-        f"(report_dir / 'joined').touch()\nif settings['options']['name'] != 'box': {second}"
+        "(report_dir / 'joining').touch(); (report_dir / 'joined').touch()\n"
+        f"while not os.path.exists({str(directory / 'worker-2.log')!r}): time.sleep(0.01)\n"
+        f"if settings['options']['name'] != 'box': {second}"
     )
     script = ScriptOptions(
         command=[sys.executable, "-c", code],
