@@ -7,10 +7,12 @@ it also has the secrets and the files that Git ignores.
 
 from __future__ import annotations
 
+import getpass
 import logging
 import os
 import shutil
 import socket
+import tempfile
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, suppress
 from itertools import count, islice
@@ -165,12 +167,17 @@ class ProjectCopy:
         return {"root": str(self._files.root), "shared": [*directories, model], "temporary_dir": str(temporary_dir)}
 
     def list_variables(self, first_pid: int | None) -> dict[str, str]:
-        """Return the variables that make the worker use the state and the packages of the first worker's process."""
+        """Return the variables that make the worker use the state, the packages and the caches of the first one."""
         # Poetry and uv would otherwise take the copy for another project, and install it.
         variables = {STATE_DIR_ENV_VAR: str(self._record.state_root), "PWD": str(self.directory), "UV_NO_SYNC": "1"}
         for pid in list_process_tree(first_pid) if first_pid else []:
             with suppress(psutil.Error, KeyError):
                 variables["VIRTUAL_ENV"] = psutil.Process(pid).environ()["VIRTUAL_ENV"]
+
+        # By default, `torch.compile` has its cache in the temporary directory, which is new for each further worker.
+        with suppress(KeyError, OSError):
+            default_cache = os.path.join(tempfile.gettempdir(), f"torchinductor_{getpass.getuser()}")
+            variables["TORCHINDUCTOR_CACHE_DIR"] = os.environ.get("TORCHINDUCTOR_CACHE_DIR") or default_cache
         return variables
 
 
