@@ -17,7 +17,7 @@ from contextlib import contextmanager, suppress
 from importlib.util import source_from_cache
 from typing import Any
 
-from loscar_core.system import private_files
+from loscar_core.system import redirected_files
 from loscar_core.system.used_files import REMOVED, TOOL_DIRECTORIES, UsedFiles
 
 _LOSCAR_SOURCE = re.compile(r"(^|/)(worker/loscar|loscar_(core|proto|cli|lab))/")
@@ -105,7 +105,7 @@ class FileWatcher:
     def detach_backup(self, path: _AnyPath, *, keeps_content: bool) -> None:
         """Give a file that is about to change a new inode if it is a hard link to its backup."""
         with suppress(OSError):
-            if private_files.current is not None or os.stat(path).st_nlink == 1:
+            if redirected_files.current is not None or os.stat(path).st_nlink == 1:
                 return
             real_path = os.path.realpath(os.fsdecode(path))
             backup = self.record.find_backup(self.record.to_name(real_path))

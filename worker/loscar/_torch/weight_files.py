@@ -11,7 +11,7 @@ import torch
 from safetensors import torch as safetensors_torch  # Its import may still be ending, before it becomes an attribute.
 
 from loscar._torch.patches import Patches
-from loscar_core.system import file_watcher, private_files
+from loscar_core.system import file_watcher, redirected_files
 
 MODEL_WRITERS = (torch, "save"), (safetensors_torch, "serialize_file")
 """The functions through which scripts write their weights. The second argument is the file."""
@@ -32,11 +32,11 @@ def _on_write(write: Callable[..., Any], obj: object, f: Any, *args: Any, **kwar
             if isinstance(f, str | os.PathLike):
                 watcher.detach_backup(f, keeps_content=False)
             watcher.on_write(f if isinstance(f, str | os.PathLike) else f.name, is_result=True)
-    return write(obj, private_files.locate(f, private_files.Access.OVERWRITE), *args, **kwargs)
+    return write(obj, redirected_files.locate(f, redirected_files.Access.OVERWRITE), *args, **kwargs)
 
 
 def _on_read(read: Callable[..., Any], filename: str | os.PathLike[str], *args: Any, **kwargs: Any) -> Any:
     if (watcher := file_watcher.watcher) is not None:
         with watcher.paused():
             watcher.on_read(filename)
-    return read(private_files.locate(filename, private_files.Access.READ), *args, **kwargs)
+    return read(redirected_files.locate(filename, redirected_files.Access.READ), *args, **kwargs)

@@ -137,16 +137,16 @@ def _watch_files() -> None:
     """Record the project's files that this process uses, and keep a further worker's writes private."""
     settings = json.loads(os.environ["LOSCAR_ATTACH"])["startup"]
     with suppress(ImportError, SyntaxError):  # A process without LOSCAR fails later, but only if it imports torch.
-        from loscar_core.system import private_files
+        from loscar_core.system import redirected_files
         from loscar_core.system.file_watcher import FileWatcher, start_watching
         from loscar_core.system.used_files import UsedFiles
 
         project, state_root = Path(settings["project"]), Path(settings["state_root"])
         record = UsedFiles(project, state_root)
         if (copy := settings.get("copy")) is not None:
-            files = private_files.PrivateFiles(project, Path(copy["root"]), copy["shared"])
-            private_files.enter(files, copy["temporary_dir"])
-            record = private_files.FurtherWorkerFiles(files, state_root)
+            files = redirected_files.PrivateFiles(project, Path(copy["root"]), copy["shared"])
+            redirected_files.enter(files, copy["temporary_dir"])
+            record = redirected_files.FurtherWorkerFiles(files, state_root)
         start_watching(FileWatcher(record))
 
 
