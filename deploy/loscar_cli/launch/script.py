@@ -50,6 +50,7 @@ from loscar_core.system.log_rotation import rotate_if_large
 from loscar_core.system.processes import forward_signal, start_command, to_exit_status
 from loscar_core.system.signals import ShutdownSignalHandler
 from loscar_core.system.used_files import RECORD_FILE, UsedFiles
+from loscar_proto.migration.directories import migrate_directory
 from loscar_proto.rpc.address import LAUNCH_DIR
 
 log = logging.getLogger("loscar")
@@ -217,6 +218,7 @@ class ScriptWorkers:
 
         with ExitStack() as stack:
             record = UsedFiles(Path.cwd(), self._state_root)
+            migrate_directory(self._state_root)
             stack.callback(self._remove_unused_record)
             remove_abandoned_copies(record)
             stack.enter_context(keep_earlier_files(record))
