@@ -74,7 +74,7 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Run]:
 def test_run_directory_is_complete(run: Run) -> None:
     names = {str(p.relative_to(run.directory)) for p in run.directory.rglob("*") if p.is_file()}
     expected = {"config.toml", "metrics.jsonl", "model.safetensors", "summary.json", "report.html", "used-files.jsonl"}
-    expected |= {f"logs/{name}" for name in ("server.log", "worker-2.log")}
+    expected |= {".loscar-format", "logs/server.log", "logs/worker-2.log"}
     expected |= {f"workers/w{i}{suffix}" for i in (0, 1) for suffix in (".json", ".rounds.jsonl")}
     assert names == expected
     config = tomllib.loads((run.directory / "config.toml").read_text())

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -107,5 +108,6 @@ def test_run_is_not_discarded_with_the_files_of_its_script(tmp_path: Path) -> No
 def test_server_removes_only_its_own_partial_checkpoints(tmp_path: Path) -> None:
     mine = write(tmp_path / "state-dict.pt.part")
     write(tmp_path / "state-000001-000000000007.safetensors.loscar.part")
-    CheckpointStore(tmp_path).close()
+    with closing(CheckpointStore(tmp_path)) as store:
+        store.load_newest()
     assert list(tmp_path.glob("*.part")) == [mine]

@@ -44,6 +44,7 @@ def test_output_is_a_run_directory(tmp_path: Path, capsys: pytest.CaptureFixture
     summary = simulate(capsys, "--output", str(out), "--eval-every", "4", "--slowdown", "1,2", "--duration", "20s")
     names = {str(p.relative_to(out)) for p in out.rglob("*") if p.is_file()}
     expected = {"config.toml", "metrics.jsonl", "evaluations.jsonl", "model.safetensors", "summary.json"}
+    expected.add(".loscar-format")
     assert names == expected | {f"workers/w{i}{suffix}" for i in (0, 1) for suffix in (".json", ".rounds.jsonl")}
     assert json.loads((out / "summary.json").read_text()) == summary
     assert tomllib.loads((out / "config.toml").read_text())["slowdown"] == "1,2"
