@@ -42,6 +42,9 @@ INTERRUPT_RECEIPT_FILE = "interrupted"
 JOINING_FILE = "joining"
 """A file with which the command tells that process that it has prepared its data, and is about to join the run."""
 
+HOLD_FILE = "hold"
+"""While that process keeps this file, the command does not join, because its further copies are still starting."""
+
 JOINED_FILE = "joined"
 """A file with which the command tells that process that it has joined the run."""
 

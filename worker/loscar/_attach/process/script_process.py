@@ -52,6 +52,7 @@ from loscar_core.system.processes import call_in_forked_children, terminate_when
 from loscar_core.system.script_report import (
     ATTACH_ENV_VAR,
     FIRST_EXITED_FILE,
+    HOLD_FILE,
     INTERRUPT_RECEIPT_FILE,
     JOINED_FILE,
     JOINING_FILE,
@@ -154,6 +155,8 @@ class ScriptProcess:
         # An orphaned script would train on beside the one that the user starts next.
         terminate_when_unlocked(self._report_dir / PARENT_LOCK_FILE)
         (self._report_dir / JOINING_FILE).touch()
+        while (self._report_dir / HOLD_FILE).exists():
+            time.sleep(0.01)
         joining_blocks = (block for block in attached_blocks if block.life.phase is Phase.JOINING)
         self._block = next(joining_blocks, self._outer_block)
         self._script_owns_session = self._block.life.phase is not Phase.JOINING
