@@ -13,7 +13,7 @@ from safetensors.torch import load_file
 pytestmark = pytest.mark.timeout(300)
 
 WAIT_S = 120
-LAUNCH = "launch", "--listen", "127.0.0.1:0", "--dashboard", "127.0.0.1:0", "--min-workers", "2"
+LAUNCH = "launch", "--listen", "127.0.0.1:0", "--dashboard", "127.0.0.1:0"
 
 SCRIPT = """
 import os, sys
@@ -49,8 +49,8 @@ def test_further_worker_uses_the_download_and_leaves_the_results_of_the_main_wor
     outside.mkdir()
     (project / "train.py").write_text(SCRIPT)
     command = "--", sys.executable, "train.py", str(outside)
-    gpus = "0,1" if second == "second GPU" else "0"
-    commands = [processes.loscar(*LAUNCH, *command, cwd=project, CUDA_VISIBLE_DEVICES=gpus)]
+    gpus, options = ("0,1", []) if second == "second GPU" else ("0", ["--min-workers", "2"])
+    commands = [processes.loscar(*LAUNCH, *options, *command, cwd=project, CUDA_VISIBLE_DEVICES=gpus)]
     if second == "second command":
         wait_until((project / "seen-0").exists, "the download", WAIT_S)
         commands.append(processes.loscar("join", "@.loscar/join-url", *command, cwd=project, CUDA_VISIBLE_DEVICES="1"))

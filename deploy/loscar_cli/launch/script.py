@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
+import math
 import os
 import shutil
 import signal
@@ -57,6 +58,9 @@ log = logging.getLogger("loscar")
 
 POLL_INTERVAL_S = 0.05
 LOG_ROTATION_INTERVAL_S = 1.0
+MAX_EXTRA_HOLD_S = 60.0
+"""The first worker waits for the further ones as long as its own start has taken, and this much longer."""
+
 DETAIL_FILE = "details.log"
 EARLY_FAILURE_STEPS = 10
 SIGNAL_STATUS_BASE = 128
@@ -161,6 +165,8 @@ class ScriptWorkers:
         if options.starts_only_first:
             self._environments = self._environments[:1]
         self._workers: list[_Worker] = []
+        self._hold_deadline_s = math.inf
+        self._created_s = time.monotonic()
         self._report_dirs: dict[str, Path] = {}  # By the worker's name, also for the workers that have yet to start.
         self._postponed: list[tuple[ProjectCopy, Callable[[], None]]] = []
         state_root = {**os.environ, **options.environment}.get(script_report.STATE_DIR_ENV_VAR)
@@ -238,6 +244,12 @@ class ScriptWorkers:
                     start()
                 else:
                     self._postponed.append((copy, start))
+            # A bare server makes the first to join its main worker, which must be the worker in the project.
+            is_main_open = (
+                monitor is not None and monitor.status.config["split_work"] and not monitor.status.main_worker
+            )
+            if self._postponed and not is_main_open:
+                (self._report_dirs[machine] / script_report.HOLD_FILE).touch()
             for options in self._further:
                 self._make_report_dir(str(options.name), stack)
                 self._start(options, str(options.name), {}, seed, stack, None)
@@ -392,7 +404,19 @@ class ScriptWorkers:
             self._postponed.clear()
             return []
         start()
+        now_s = time.monotonic()
+        self._hold_deadline_s = min(self._hold_deadline_s, now_s + (now_s - self._created_s) + MAX_EXTRA_HOLD_S)
         return self._workers[-1:]
+
+    def _release_first(self) -> None:
+        """Let the first worker join once the others do, so that the machine's workers begin their training together."""
+        first, *others = self._workers
+        are_ready = all(
+            worker.process.poll() is not None or (worker.report_dir / script_report.JOINING_FILE).exists()
+            for worker in others
+        )
+        if (are_ready and not self._postponed) or time.monotonic() >= self._hold_deadline_s:
+            (first.report_dir / script_report.HOLD_FILE).unlink(missing_ok=True)
 
     def stop(self, number: signal.Signals) -> None:
         """Pass on a signal that asks the workers to leave the run."""
@@ -421,6 +445,7 @@ class ScriptWorkers:
         while running:
             await asyncio.sleep(POLL_INTERVAL_S)
             running += await self._start_postponed()
+            self._release_first()
             if time.monotonic() >= rotation_due_s:
                 rotation_due_s = time.monotonic() + LOG_ROTATION_INTERVAL_S
                 for log_file in filter(None, (worker.log_file for worker in running)):
