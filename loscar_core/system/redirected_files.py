@@ -17,11 +17,14 @@ import re
 import shutil
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from contextvars import ContextVar
 from enum import Enum, auto
 from pathlib import Path
 from stat import S_IFDIR, S_IFMT, S_IFREG
 from typing import Any
 
+from loscar_core.system.links import link_or_copy
 from loscar_core.system.used_files import UsedFiles
 
 PARENT_LEVELS = 3
@@ -32,13 +35,18 @@ CACHE_VARIABLE = re.compile(r".*CACHE.*|(HF|TORCH|TRITON)_HOME|TORCH_EXTENSIONS_
 CACHE_SUFFIXES = ".lock", ".arrow"
 """Libraries share these caches between processes, and their native code needs the files in their place."""
 
-_stat = os.stat
+_stat, _mkdir, _listdir = os.stat, os.mkdir, os.listdir
+
+_call_depth = ContextVar("call_depth", default=0)
+"""Number of replaced functions that the thread is in."""
 
 
 class Access(Enum):
     """What a function does to the file at a path."""
 
     READ = auto()
+    LIST = auto()
+    """It reads the names in a directory."""
     OVERWRITE = auto()
     UPDATE = auto()
     """It changes the file, and needs its present content."""
@@ -55,6 +63,7 @@ class PrivateFiles:
         project: Real path of the first worker's directory.
         root: Real path of the directory that holds all files of this worker.
         shared: Beginnings of the real paths that the worker may change, because they belong to LOSCAR.
+        filled_ns: The time of the copy, by the clock of its file system. With None, it never shows later files.
 
     Attributes:
         copy: The worker's working directory.
@@ -62,7 +71,8 @@ class PrivateFiles:
         outside: The private versions of the files outside of `tree`, under their absolute paths.
     """
 
-    def __init__(self, project: Path, root: Path, shared: Sequence[str] = ()) -> None:
+    def __init__(self, project: Path, root: Path, shared: Sequence[str] = (), filled_ns: int | None = None) -> None:
+        self._filled_ns = filled_ns
         self.project = project
         self.root = root
         self.top = (project, *project.parents)[: PARENT_LEVELS + 1][-1]
@@ -93,16 +103,53 @@ class PrivateFiles:
         is_cache = real_path.endswith(CACHE_SUFFIXES) or any(map(CACHE_DIRECTORY.fullmatch, directories))
         return is_cache or (real_path + os.sep).startswith(self._shared)
 
+    def _show_later_file(self, path: str, *, with_entries: bool = False) -> None:
+        """Let an absolute path in the copy lead to what the first worker has written there since the copy was made.
+
+        A script may save only on the main worker, and then load that file on all. This worker's own version stays.
+        """
+        if self._filled_ns is None or not path.startswith(f"{self.tree}{os.sep}"):
+            return
+        # An audit hook may examine a file that `open` is about to write. A new link would lead that write astray.
+        if _call_depth.get() > 1:
+            return
+        original = self.to_original(path)
+        with suppress(OSError, ValueError):
+            status = _stat(original)
+            parent, name = os.path.split(path)
+            if status.st_ctime_ns < self._filled_ns or os.path.realpath(path) != path:  # A link is up to date.
+                return
+            if not _read_type(parent):
+                self._show_later_file(parent)
+            if S_IFMT(status.st_mode) == S_IFDIR:
+                if not _read_type(path):
+                    _mkdir(path)
+                for entry in _listdir(original) if with_entries else []:
+                    if not entry.startswith("."):  # The copy itself is in a hidden directory of the project.
+                        self._show_later_file(os.path.join(path, entry))
+            elif not _read_type(path) or _stat(path).st_mtime_ns < self._filled_ns:
+                link = Path(parent, f".loscar-{os.getpid()}-{name}")
+                link_or_copy(Path(original), link)
+                link.replace(path)
+
     def locate(self, path: Any, access: Access) -> Any:
         """Return the path that a function should get in place of `path`, and prepare the private version for it.
 
         Returns None in place of a file that the function would remove although it is not this worker's.
         """
-        if not isinstance(path, str | bytes | os.PathLike) or (access is Access.READ and not _read_type(self.outside)):
+        if not isinstance(path, str | bytes | os.PathLike):
             return path
         text = os.fsdecode(path)
         if not text or text.startswith(("/dev/", "/proc/", "/sys/", "\\\\.\\")):
             return path
+        if access in (Access.READ, Access.LIST):
+            self._show_later_file(os.path.abspath(text), with_entries=access is Access.LIST)
+            access = Access.READ
+            if not _read_type(self.outside):
+                return path
+        elif not _read_type(os.path.dirname(text) or "."):
+            self._show_later_file(os.path.dirname(os.path.abspath(text)))
+
         parent, name = os.path.split(text.rstrip(os.sep))
         follows_link = access in (Access.READ, Access.OVERWRITE, Access.UPDATE)
         real_path = os.path.realpath(text) if follows_link else os.path.join(os.path.realpath(parent), name)
@@ -136,7 +183,8 @@ class PrivateFiles:
         self._replace(os, "mkdir", self._make_directory)
         self._replace(shutil, "rmtree", self._remove_tree)
         for names, parameters in (
-            ("stat access listdir scandir chdir chmod utime listxattr getxattr setxattr", {"path": Access.READ}),
+            ("stat access chdir chmod utime listxattr getxattr setxattr", {"path": Access.READ}),
+            ("listdir scandir", {"path": Access.LIST}),
             ("truncate", {"path": Access.UPDATE}),
             ("remove unlink rmdir", {"path": Access.REMOVE}),
             ("rename replace", {"src": Access.MOVE, "dst": Access.CREATE}),
@@ -212,7 +260,11 @@ class _Replacement:
         self._call = functools.partial(handler, original)
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
-        return self._call(*args, **kwargs)
+        token = _call_depth.set(_call_depth.get() + 1)
+        try:
+            return self._call(*args, **kwargs)
+        finally:
+            _call_depth.reset(token)
 
     def __reduce__(self) -> tuple[Any, ...]:
         return pkgutil.resolve_name, (self._name,)

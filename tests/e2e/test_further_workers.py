@@ -65,3 +65,40 @@ def test_further_worker_uses_the_download_and_leaves_the_results_of_the_main_wor
     assert kept.read_text() == "0"
     assert "seen-1" in commands[-1].err
     assert (project / "loscar-model.safetensors").exists() == (second == "second command")
+
+
+LOADING_SCRIPT = """
+import glob, os, time
+import loscar, torch
+from safetensors import safe_open
+from safetensors.torch import save_file
+
+model = torch.nn.Linear(2, 1)
+optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+for inputs in torch.randn(30, 4, 2):
+    model(inputs).square().mean().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+if loscar.is_main_worker():
+    torch.save("this run", "best.pt")
+    os.makedirs("out/final")
+    save_file({"weight": torch.zeros(1)}, "out/final/model.safetensors")
+    open("out/final/done", "w").close()
+while "out/final/done" not in glob.glob("out/*/*"):
+    time.sleep(0.01)
+assert torch.load("best.pt") == "this run"
+assert safe_open("out/final/model.safetensors", "pt").keys() == ["weight"]
+with open("out/final/done", "a") as file:
+    file.write(os.environ["CUDA_VISIBLE_DEVICES"])
+"""
+
+
+def test_further_worker_loads_what_only_the_main_worker_has_saved(processes: Processes, tmp_path: Path) -> None:
+    (project := tmp_path / "project").mkdir()
+    (project / "train.py").write_text(LOADING_SCRIPT)
+    torch.save("an earlier run", project / "best.pt")
+    launch = processes.loscar(*LAUNCH, "--", sys.executable, "train.py", cwd=project, CUDA_VISIBLE_DEVICES="0,1")
+    assert launch.wait(WAIT_S) == 0, launch.err
+    assert "exited with status" not in launch.err
+    assert (project / "out/final/done").read_text() == "0"
+    assert not any(path.is_symlink() for path in project.rglob("*"))

@@ -164,7 +164,12 @@ class ProjectCopy:
         directories = (os.path.join(path.resolve(), "") for path in (report_dir, log_dir, self._state_root))
         model = os.path.realpath(model_path or self._files.project / "loscar-model")
         (temporary_dir := report_dir / "tmp").mkdir()
-        return {"root": str(self._files.root), "shared": [*directories, model], "temporary_dir": str(temporary_dir)}
+        return {
+            "root": str(self._files.root),
+            "shared": [*directories, model],
+            "filled_ns": (self._files.root / FILLED_MARKER).stat().st_mtime_ns,
+            "temporary_dir": str(temporary_dir),
+        }
 
     def list_variables(self, first_pid: int | None) -> dict[str, str]:
         """Return the variables that make the worker use the state, the packages and the caches of the first one."""

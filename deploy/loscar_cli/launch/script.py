@@ -215,9 +215,10 @@ class ScriptWorkers:
         # Another command in this directory may have the main worker. A task writes no files.
         writes_files = TASK_SCRIPT not in self._options.command
         has_other_main = monitor is not None and monitor.status.main_worker not in ("", machine)
-        if writes_files and not is_first_command and not has_other_main:
+        is_alone = try_claim(Path.cwd(), "commands")
+        if writes_files and not is_alone and (is_first_command or not has_other_main):
             log.info(
-                "several workers run this command in the same directory. Let your own code write files only "
+                "several workers run their commands in the same directory. Let your own code write files only "
                 "`if loscar.is_main_worker()`, or give each worker its own path",
                 extra=KEY_FACT,
             )

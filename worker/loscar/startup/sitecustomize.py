@@ -144,7 +144,7 @@ def _watch_files() -> None:
         project, state_root = Path(settings["project"]), Path(settings["state_root"])
         record = UsedFiles(project, state_root)
         if (copy := settings.get("copy")) is not None:
-            files = redirected_files.PrivateFiles(project, Path(copy["root"]), copy["shared"])
+            files = redirected_files.PrivateFiles(project, Path(copy["root"]), copy["shared"], copy["filled_ns"])
             redirected_files.enter(files, copy["temporary_dir"])
             record = redirected_files.FurtherWorkerFiles(files, state_root)
         start_watching(FileWatcher(record))
