@@ -23,18 +23,19 @@ SECRET_DIRECTORY_OR_PACKAGE = re.compile(r"secrets?|credentials|gcloud", re.IGNO
 
 SECRET_NAME = re.compile(
     r"""(
-        \.env(rc)?([._-].*)? | .+\.env(\.(local|dev|development|prod|production|staging|test))? | .*\.tfvars
+        \.(flask)?env(rc)?([._\ -].*)? | env\.list
+        | .+\.env(\.(local|dev|development|prod|production|staging|test))? | .*\.tfvars
         | [._]netrc | \.(git-credentials|pypirc|npmrc|pgpass|htpasswd|s3cfg|boto|dockercfg|databrickscfg)
-        | \.(my\.cnf|comet\.config|vault-token|\w+_history) | rclone\.conf | clearml\.conf | .*\.tfstate
+        | \.(my\.cnf|comet\.config|vault-token|\w+_history) | \.modal\.toml | rclone\.conf | clearml\.conf | .*\.tfstate
         | (.*[._-])?kubeconfig(\.\w+)? | kaggle\.json
         | (.*[._-])?id_(rsa|dsa|ecdsa|ed25519)([_-][\w-]*)? | ssh_host_\w+_key
-        | .*\.(key|p8|p12|pfx|pkcs12|ppk|jks|keystore|kdbx|keytab)
+        | .*\.(key|token|p8|p12|pfx|pkcs12|ppk|jks|keystore|kdbx|keytab)
         | (
             (.*[._-])?(credentials?|creds|secrets?|passwords?)(\.(local|dev|prod|production))?
-            | (.*[._-])?(api|access|private|secret|wandb)[_-]?keys?
-            | \.?((hf|huggingface|wandb|github|api|access|auth)[_-]?)?token | stored_tokens
+            | (.*[._-])?(api|access|private|secret|root|wandb|openai)[_-]?keys? | (.*[._-])?key(?=\.der)
+            | (.*[._-])?(hf|huggingface|wandb|github|api|access|auth)?token | stored_tokens
             | client_secrets?.* | (.*[._-])?service[_-]?account.*(?=\.json)
-        )(\.(json|ya?ml|toml|ini|cfg|conf|txt|sh|pickle))?
+        )(\.(json|ya?ml|toml|ini|cfg|conf|txt|csv|der|sh|pickle))?
     )(~|\.(bak|backup|old|orig|save))?""",
     re.IGNORECASE | re.VERBOSE,
 )
@@ -50,11 +51,15 @@ CREDENTIALS = [
         rb'"type"\s*:\s*"(service_account|authorized_user)"',  # Google Cloud.
         rb'"auths"\s*:\s*\{\s*"',  # Docker's registries.
         rb"client-key-data:\s*\w",  # Kubernetes.
-        rb"""aws_secret_access_key\s*=\s*[\w+/]{20}""",
+        rb"""(aws_secret_access_key|AWS_SECRET_ACCESS_KEY|secret_access_key)\s*[=:]\s*["']?[\w+/]{20}""",
+        rb"AKIA[A-Z2-7]{16}\b",  # The ID of an AWS key.
         rb"oauth_token:\s*gh\w_",  # GitHub's command line.
         rb"\A(PuTTY-User-Key-File-|---- BEGIN SSH2 ENCRYPTED PRIVATE KEY)",
         rb"AGE-SECRET-KEY-1\w{58}",
-        rb"\A\s*(hf_\w{30,}|gh[pousr]_\w{30,}|github_pat_\w{30,}|sk-[\w-]{30,}|loscar://\S+/\S+)\s*\Z",
+        rb"hf_[A-Za-z0-9]{30}",
+        rb"g(h[pousr]_[A-Za-z0-9]{30}|ithub_pat_\w{30})",
+        rb"sk-(?<!\wsk-)[\w-]{0,20}[A-Za-z0-9]{24}",
+        rb"loscar://[^\s/]+/[\w-]{16,}\.\w",  # A join URL, as in the log of an earlier launch.
         rb"\[hosts\.[^\n]*(env\]|(\n[^\[\n].*|\n)*\nenv\b)",  # A hosts file with variables.
     )
 ]
@@ -80,7 +85,8 @@ def is_secret(path: Path) -> bool:
         return False
     if suffix == ".pem":  # Certificates have this suffix too.
         return not PUBLIC_PEM.search(content)
-    if SECRET_NAME.fullmatch(path.name):
+    is_in_package = SECRET_DIRECTORY_OR_PACKAGE.fullmatch(path.parent.name)  # Only its modules are no secrets.
+    if is_in_package or SECRET_NAME.fullmatch(path.name) or path.parts[-2:] == (".dvc", "config.local"):
         return True
     is_text = b"\0" not in content
     return is_text and any(pattern.search(content) for pattern in CREDENTIALS)

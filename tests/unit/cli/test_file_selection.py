@@ -19,11 +19,14 @@ id_rsa keys/ID_ED25519 id_rsa_old id_rsa.bak server-key.pem tls/Server.KEY clien
 kaggle.json credentials.json Credentials.JSON gcp-credentials.json client_secret_123.json my-service-account.json
 .streamlit/secrets.toml secrets.yaml token token.json hf_token.txt openai_api_key.txt kubeconfig
 .ssh/config .aws/config deep/.kube/config .config/gcloud/access_tokens.db secrets/wandb
+credentials.csv alice_accessKeys.csv rootkey.csv env.list .flaskenv openai_key.txt neptune_token.txt run.token
+loscar-token .dvc/config.local .modal.toml keys/key.der lib/secrets/prod.json
 """
 ORDINARY = """
 train.py tokenizer.json tokens.txt special_tokens_map.json token.py credentials.py secrets.py lib/secrets/__init__.py
 .env.example .env.sample example.env secrets.example.yaml env.py .environment.yaml environment.yml conf/env.yaml
 id_rsa.pub keys.json keypoints.csv model.keras .docker/Dockerfile secret_garden.txt docs/credentials.md
+answer_key.csv cert.der
 """
 HEADER = "-----BEGIN {}-----"
 KEY = HEADER.format("OPENSSH PRIVATE KEY") + "\nmadeup\n"
@@ -180,3 +183,18 @@ def test_missing_or_broken_git_is_refused(
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(ConfigError, match=r"git, which cannot run|Git cannot apply"):
         list_copied()
+
+
+@pytest.mark.parametrize(
+    ("line", "is_copied"),
+    [
+        (f"export HF_TOKEN=hf_{'a' * 34}", False),
+        (f"export AWS_SECRET_ACCESS_KEY='{'a' * 40}'", False),
+        (f"OPENAI_API_KEY=sk-proj-{'a' * 48}", False),
+        (f"    loscar join loscar://10.0.0.1:50051/{'a' * 26}.1.0.{'b' * 26} -- python train.py", False),
+        (f"export HF_TOKEN=$1 OUT=task-{'a' * 48} loscar://HOST/…", True),
+    ],
+)
+def test_script_or_log_with_a_token_stays(line: str, is_copied: bool) -> None:
+    write("setup.sh", f"#!/bin/sh\n{line}\necho done\n")
+    assert bool(list_copied()) == is_copied
