@@ -46,8 +46,8 @@ def project(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return Path()
 
 
-def select(**options: str) -> SelectedRun:
-    return RunHistory(LAUNCH_DIR).select(Invocation.describe(COMMAND, options), None)
+def select() -> SelectedRun:
+    return RunHistory(LAUNCH_DIR).select(Invocation.describe(COMMAND, {}), None)
 
 
 def test_script_that_has_changed_before_the_upgrade_starts_a_new_run(project: Path) -> None:
@@ -55,13 +55,6 @@ def test_script_that_has_changed_before_the_upgrade_starts_a_new_run(project: Pa
     selected = select()
     assert selected.name == "run-3"
     assert "train.py has changed" in selected.note
-
-
-@pytest.mark.parametrize(("given", "name"), [({"init_from": "base.safetensors"}, "run-2"), ({}, "run-3")])
-def test_initial_model_of_format_2_selects_the_run(given: dict[str, str], name: str, project: Path) -> None:
-    config = project / ".loscar/run-2/config.toml"
-    config.write_text(f'init_from = "base.safetensors"\n{config.read_text()}')
-    assert select(**given).name == name
 
 
 @pytest.mark.parametrize("num_renames", range(5))

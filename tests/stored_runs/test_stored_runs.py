@@ -158,9 +158,11 @@ DAMAGES: dict[str, tuple[str, Callable[[Path], object], str]] = {
 }
 
 
-@pytest.mark.parametrize("damage", DAMAGES)
-def test_launch_refuses_an_unusable_file_and_changes_nothing(damage: str, processes: Processes, tmp_path: Path) -> None:
-    project = unpack(3, "laptop/local", tmp_path / "project")
+@pytest.mark.parametrize(("version", "damage"), [(2, "all checkpoints torn"), *((3, damage) for damage in DAMAGES)])
+def test_launch_refuses_an_unusable_file_and_changes_nothing(
+    version: int, damage: str, processes: Processes, tmp_path: Path
+) -> None:
+    project = unpack(version, "laptop/local", tmp_path / "project")
     pattern, apply, cause = DAMAGES[damage]
     paths = sorted(project.glob(pattern))
     for path in paths:
@@ -192,10 +194,11 @@ def test_server_refuses_an_unusable_file_and_changes_nothing(damage: str, proces
     assert read_tree(project) == before
 
 
-def test_earlier_checkpoint_replaces_a_torn_one(processes: Processes, tmp_path: Path) -> None:
+def test_run_continues_despite_a_torn_last_checkpoint_and_torn_options(processes: Processes, tmp_path: Path) -> None:
     project = unpack(2, "laptop/local", tmp_path / "project")
     last = list_checkpoints(project / ".loscar/run-2/checkpoints")[-1]
     last.with_name("state-000001-000000000099.safetensors").write_bytes(last.read_bytes()[:-1])
+    (project / ".loscar/run-2/config.toml").write_text("\0\0")  # The server writes this file at each start.
     continued = launch(processes, project)
     assert continued.wait(WAIT_S) == 0, continued.err
     assert "continuing at step 25 with the optimizer's state of step 25" in continued.err

@@ -90,9 +90,22 @@ class StoredHistory(msgspec.Struct, forbid_unknown_fields=True):
     uses_nat: bool = False
 
 
+def _is_unfinished(run_dir: Path) -> bool:
+    require_known_format(run_dir)
+    return (run_dir / SCRIPT_PENDING_FILE).exists() or (run_dir.is_dir() and not RunDirectory.is_complete(run_dir))
+
+
+def _check_if_unfinished(run_dir: Path) -> None:
+    """Raise UnreadableFileError if a run is unfinished, but cannot continue from its files."""
+    from loscar_cli.run_dir.integrity import require_usable_files
+
+    if _is_unfinished(run_dir):
+        require_usable_files(run_dir)
+
+
 def _read_history(directory: Path) -> StoredHistory:
     """Migrate a directory and return its history, which may be empty. Raises ConfigError."""
-    migrate_directory(directory)
+    migrate_directory(directory, _check_if_unfinished)
     try:
         return read_stored_json(directory / HISTORY_FILE, StoredHistory) or StoredHistory(port=None, runs={})
     except UnreadableFileError as error:
@@ -184,7 +197,7 @@ class RunHistory:
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
-        migrate_directory(directory)  # A migration takes the claim itself.
+        migrate_directory(directory, _check_if_unfinished)  # A migration takes the claim itself.
         self._is_claimed = try_claim(directory, "launch")
         history = _read_history(directory)
         self.port = history.port
@@ -207,7 +220,7 @@ class RunHistory:
             run_dir = self._directory / name
             if name not in self._runs and is_users_directory(run_dir):
                 raise ConfigError(f"{run_dir} has files that are not a run's").with_hint("choose another --run-name")
-            if not self._is_unused(name) and not self._is_unfinished(name):
+            if not self._is_unused(name) and not _is_unfinished(self._directory / name):
                 raise ConfigError(f"run {name} has finished or was deleted").with_hint(
                     "choose another --run-name, or omit the option"
                 )
@@ -215,7 +228,7 @@ class RunHistory:
             return SelectedRun(name, self._is_unused(name), change and f"Resuming {name} although {change}.")
         note = None
         latest = next(reversed(self._runs), None)
-        if latest is not None and self._is_unfinished(latest):
+        if latest is not None and _is_unfinished(self._directory / latest):
             change = self._find_change(latest, invocation)
             if change is None:
                 return SelectedRun(latest, is_new=False)
@@ -245,19 +258,12 @@ class RunHistory:
     def _is_unused(self, name: str) -> bool:
         return name not in self._runs and not (self._directory / name).exists()
 
-    def _is_unfinished(self, name: str) -> bool:
-        run_dir = self._directory / name
-        require_known_format(run_dir)
-        return (run_dir / SCRIPT_PENDING_FILE).exists() or (run_dir.is_dir() and not RunDirectory.is_complete(run_dir))
-
     def claim(self, selected: SelectedRun) -> SelectedRun:
         """Reserve the directory for a run and return that run. Take it over from a `launch` whose script has failed.
 
         Raises:
             ConfigError: If another process keeps using the directory, or the run cannot continue from its files.
         """
-        from loscar_cli.run_dir.integrity import open_unfinished_run
-
         deadline_s = time.monotonic()
         with suppress(FileNotFoundError):
             (self._directory / selected.name / VACANCY_FILE).unlink()
@@ -271,7 +277,8 @@ class RunHistory:
             time.sleep(TAKEOVER_POLL_INTERVAL_S)
             self._is_claimed = try_claim(self._directory, "launch")
         if not selected.is_new:
-            open_unfinished_run(self._directory / selected.name)
+            _check_if_unfinished(self._directory / selected.name)
+            migrate_directory(self._directory / selected.name)
         return selected
 
     def record(self, name: str, invocation: Invocation) -> None:

@@ -10,7 +10,7 @@ from argparse import Namespace
 from dataclasses import replace
 
 from loscar_cli.monitor.trackers import open_trackers
-from loscar_cli.run_dir.ownership import RESULT_FILES, has_run_config
+from loscar_cli.run_dir.ownership import RESULT_FILES, is_users_directory
 from loscar_cli.run_dir.reader import load_options, read_hosts, read_statuses
 from loscar_cli.run_dir.report import write_report
 from loscar_cli.run_dir.summary import summarize_directory
@@ -39,7 +39,7 @@ class ServerRunWriter:
     """
 
     def __init__(self, args: Namespace) -> None:
-        if not has_run_config(args.output):
+        if is_users_directory(args.output):
             check_absent(args.output, RESULT_FILES)
         self._run_dir = RunDirectory(args.output, resume=True)
         self._args = args

@@ -9,13 +9,13 @@ from __future__ import annotations
 import hashlib
 import json
 import re
+from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
-from loscar_core.backports import tomllib
 from loscar_core.errors import ConfigError, UnreadableFileError
 from loscar_core.system.atomic_files import explain_write_error, write_atomic, write_json
 from loscar_core.system.claims import claiming
@@ -34,8 +34,12 @@ def require_known_format(directory: Path) -> None:
             raise UnreadableFileError(problem).with_hint(FORMAT_HINT)
 
 
-def migrate_directory(directory: Path) -> None:
+def migrate_directory(directory: Path, check_run: Callable[[Path], None] = require_known_format) -> None:
     """Bring a directory up to date. Nothing is written unless it has files of an earlier format.
+
+    Args:
+        check_run: Gets the directory of the latest run before its history is converted. If it raises an error, the
+            earlier release can still use the directory.
 
     Raises:
         UnreadableFileError: If a newer release has written to the directory.
@@ -43,8 +47,8 @@ def migrate_directory(directory: Path) -> None:
     """
     require_known_format(directory)
     with explain_write_error(f"{directory} is from an earlier release and must be converted, but it", ConfigError):
+        _migrate_history(directory, check_run)
         _migrate_worker_states(directory)
-        _migrate_history(directory)
 
 
 # --- The workers' states of format 2 ------------------------------------------------------------------------
@@ -96,7 +100,7 @@ def _read_history_2(path: Path) -> _History2 | None:
     return None
 
 
-def _migrate_history(directory: Path) -> None:
+def _migrate_history(directory: Path, check_run: Callable[[Path], None]) -> None:
     path = directory / "launch.json"
     if _read_history_2(path) is None:
         return
@@ -107,6 +111,8 @@ def _migrate_history(directory: Path) -> None:
             )
         if (history := _read_history_2(path)) is None:  # Another command has just migrated it.
             return
+        if history.runs:
+            check_run(directory / next(reversed(history.runs)))
         runs = {name: _migrate_run(directory / name, run) for name, run in history.runs.items()}
         write_json(path, {"port": history.port, "uses_nat": False, "runs": runs})
 
@@ -120,13 +126,10 @@ def _migrate_run(run_dir: Path, run: _Invocation2) -> dict[str, Any]:
         entries = ([Path(name).as_posix(), _convert_checksum(Path(name), digest)] for name, digest in checksums.items())
         write_atomic(record, "".join(f"{json.dumps(entry)}\n" for entry in entries))
 
-    # The command line no longer has `--selection sweep`, which the run's checkpoint keeps.
-    options = set(run.options) - {"--selection=sweep"}
-    with suppress(OSError, ValueError, KeyError):  # Only the server has recorded this option.
-        options.add(f"--init-from={tomllib.loads((run_dir / 'config.toml').read_text('utf-8'))['init_from']}")
     return {
         "command": run.command,
-        "options": sorted(options),
+        # The command line no longer has this value, which the run's checkpoint keeps.
+        "options": [option for option in run.options if option != "--selection=sweep"],
         "command_checksum": command_checksum,
         "named_files": list(checksums),
         "unrecorded_options": ["--main-worker"],
