@@ -559,7 +559,7 @@ def test_backups_of_a_restarted_script_arrive_and_unknown_files_stay_on_the_host
     speed_up(hosts.gpu1)
     (backups,) = re.findall(r"copies are in (\S+)", output_of(hosts.launch(arguments)))
     assert (hosts.project / backups / "out/best").read_text() == best
-    assert [path.name for path in workspace.glob("runs/run-1/*")] == ["notes"]
+    assert {path.name for path in workspace.glob("runs/run-1/*")} == {"notes", ".loscar-format"}
 
 
 def test_killed_launcher_leaves_no_process_on_its_hosts(hosts: SshHosts) -> None:

@@ -803,10 +803,11 @@ def test_run_is_recovered_from_workers_if_no_checkpoint_is_intact(processes: Pro
 
     for path in checkpoints_in(directory):
         path.write_bytes(path.read_bytes()[:100])
-    nameless = processes.server(*FLAGS, *saving, "--resume", wait=False)
-    assert nameless.wait() == 3
-    assert "none of the 3 checkpoints" in nameless.err
-    assert "give --run-name to recover the run from its workers" in nameless.err
+    refused = processes.server(*FLAGS, *saving, "--resume", "--run-name", "mine", wait=False)
+    assert refused.wait() == 3
+    assert "no earlier one is intact" in refused.err
+    assert f"or rename {directory}" in refused.err
+    directory.rename(tmp_path / "damaged")
     again = processes.server(*FLAGS, *saving, "--resume", "--run-name", "mine", listen=listen)
     worker.train_until(lambda: worker.session.status.reconnects == 1, "the worker has reconnected")
     worker.train_until(lambda: status_of(again.address).round > worker_round, "the run resumes from the worker's round")
