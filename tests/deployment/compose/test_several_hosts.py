@@ -160,7 +160,7 @@ def test_compose_trains_on_three_engines_across_outages(hosts: Hosts, processes:
     cut_off_worker(hosts, hub, gpu)
     restart_server_engine(hub)
     dashboard = hub.run(f"docker port {hub.running('server')} 8080").strip()
-    assert f"http://{dashboard}/#token=" in server.out
+    assert f"Dashboard: http://{dashboard}/ (open the link in " in server.out
     for project in projects.values():
         (project / "slow").unlink()
     for output in [output_of(process) for process in workers]:
