@@ -29,10 +29,10 @@ WAIT_S = 120
 STRUCTURE_MESSAGE = "a stored structure has changed, so it needs a new format: see tests/stored_runs/README.md"
 
 
-def launch(processes: Processes, project: Path, *options: str) -> Process:
+def launch(processes: Processes, project: Path) -> Process:
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
     addresses = "--listen", free_address(), "--dashboard", "127.0.0.1:0"  # The stored port may be in use.
-    arguments = "launch", *addresses, *options, "--", "python", "train.py"
+    arguments = "launch", *addresses, "--name", "laptop", "--", "python", "train.py"
     return processes.loscar(*arguments, cwd=project, PATH=path, HOME=str(project))
 
 
@@ -223,7 +223,7 @@ def test_paused_run_has_the_files_of_the_fixture(processes: Processes, tmp_path:
     project.mkdir()
     (project / "train.py").write_bytes((FIXTURES / "train.py").read_bytes())
     (project / "pause").touch()
-    paused = launch(processes, project, "--name", "laptop")
+    paused = launch(processes, project)
     paused.wait_for_output("waiting\n", WAIT_S)
     paused.signal_group(signal.SIGINT)
     paused.wait(WAIT_S)
