@@ -72,7 +72,7 @@ UINT32_FIELDS = {
     "local_steps",
     "overlap_steps",
 }
-UINT32_FIELDS |= {"block", "num_edits", "order", "pending_workers", "pause_ms"}
+UINT32_FIELDS |= {"block", "num_edits", "num_ranks", "order", "pending_workers", "pause_ms"}
 FLOATS = st.floats(allow_nan=False)
 SKETCHES = st.just(b"") | st.binary(min_size=20, max_size=20)
 TIMES = st.floats(0, 1e10)
