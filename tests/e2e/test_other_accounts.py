@@ -137,7 +137,7 @@ def test_worker_that_starts_before_the_first_server_joins_through_a_link(process
 
 
 def test_token_expires_with_its_server_and_the_owners_client_renews_it(processes: Processes) -> None:
-    """Whoever takes the port over may receive the token, because gRPC reconnects by itself."""
+    """The next listener on the port may receive the token, because gRPC reconnects by itself."""
     first = processes.server()
     with grpc.insecure_channel(first.address) as channel:
         leaked = authenticate(channel)

@@ -15,7 +15,7 @@ class FoundJob(NamedTuple):
 
     Attributes:
         launched_ns: The `JobSpec.launched_ns` of the command that has started the job.
-        lease: The path of the job's lease on the host, or None if the job has been told to stop.
+        lease: The path of the job's lease on the host, or None if the job has been asked to stop.
     """
 
     run_name: str

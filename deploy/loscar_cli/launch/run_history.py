@@ -220,7 +220,7 @@ class RunHistory:
             run_dir = self._directory / name
             if name not in self._runs and is_users_directory(run_dir):
                 raise ConfigError(f"{run_dir} has files that are not a run's").with_hint("choose another --run-name")
-            if not self._is_unused(name) and not _is_unfinished(self._directory / name):
+            if not self._is_unused(name) and not _is_unfinished(run_dir):
                 raise ConfigError(f"run {name} has finished or was deleted").with_hint(
                     "choose another --run-name, or omit the option"
                 )

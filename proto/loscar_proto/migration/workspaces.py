@@ -15,7 +15,7 @@ def migrate_workspace(root: Path) -> None:
     Raises:
         OSError: If a file cannot be written.
     """
-    # Format 2 has recorded only the directory of the latest run, and has not told the copies from the other originals.
+    # Format 2 records only the directory of the latest run, and treats all originals as copies.
     last_run, last_launch = root / "last-run.json", root / "last-launch.json"
     if last_run.exists() and not last_launch.exists():
         if (root / "originals.json").exists():
