@@ -259,6 +259,12 @@ def add_run_config(parser: ArgumentParser, *exclude: str) -> None:
     add_dataclass_options(parser.add_argument_group("synchronization"), RunConfig, exclude=(*LENGTH_OPTIONS, *exclude))
 
 
+def add_script_seed_option(parser: ArgumentParser) -> None:
+    """Declare the option `seed` of `RunConfig` for a command that may split a script's work."""
+    text = "seed for selections, and for a split script that sets none (default: random with split work, else 0)"
+    parser.add_argument("--seed", metavar="N", help=text)
+
+
 def add_timeout_options(parser: ArgumentParser) -> None:
     from loscar_core.server.config import ServerLimits
 

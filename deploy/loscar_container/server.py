@@ -18,6 +18,7 @@ from loscar_cli.launch.run_history import Invocation, RunHistory
 from loscar_cli.log_format import FILE_ENV_VAR, announce
 from loscar_cli.monitor.dashboard.link import LINK_FILE, format_dashboard_line, write_link
 from loscar_cli.monitor.trackers import check_trackers
+from loscar_cli.run_dir.integrity import read_saved_config, require_applicable_options
 from loscar_cli.tls.join_urls import issue_server_join_url, load_join_url_issuer
 from loscar_container import compose
 from loscar_container.project import CURRENT_RUN_FILE, Project, is_empty, wait_for_file
@@ -177,6 +178,7 @@ def prepare_run(settings: CommandSettings, project: Project, container: Namespac
         compose.keep_current_run(project)
         return
 
+    require_applicable_options(args, read_saved_config(project.run_dir / "checkpoints"))
     write_join_url(settings, project)
     history.record(selected.name, invocation)
     project.run_dir.mkdir(exist_ok=True)  # Without it, a run that fails to start would count as deleted.

@@ -41,7 +41,7 @@ class ServerOptions:
 
     Attributes:
         explicit_options: Names of the run options that the user set. A resumed run keeps its own configuration, and the
-            server warns if these options differ from it.
+            server refuses options that differ from it.
         limits: Timeouts and size limits of the state machine.
     """
 

@@ -24,7 +24,6 @@ from loscar_core.server import effects as fx
 from loscar_core.server.membership.member_table import Departure
 from loscar_core.server.state import ServerPhase
 from loscar_core.server.state_machine import ServerStateMachine
-from loscar_core.server.status import config_to_dict
 from loscar_core.system.log_handler import KEY_FACT
 from loscar_core.system.memory import allocate_in_temp_file
 from loscar_core.system.signals import ShutdownSignalHandler
@@ -40,7 +39,7 @@ from loscar_server.checkpoint_saver import CheckpointSaver
 from loscar_server.config import ServerOptions
 from loscar_server.event_log import EventLog
 from loscar_server.initial_model import open_initial_model
-from loscar_server.resume import load_start_state
+from loscar_server.resume import describe_conflicts, load_start_state
 from loscar_server.service import ParameterService
 
 if TYPE_CHECKING:
@@ -140,8 +139,6 @@ class ServerProcess:
             save_final_state=save_final_state,
             allocate_copy=allocate_copy,
         )
-        if machine.phase is ServerPhase.FINISHED:
-            self._report_ignored_options()
 
     def _handle_effect(self, effect: fx.ServerEffect) -> None:
         line = format_effect(effect)
@@ -156,23 +153,12 @@ class ServerProcess:
             aggregator = self.service.machine.handler.aggregator
             assert aggregator is not None
             log.debug("memory policy: %s", aggregator.memory_policy.name)
-            self._report_ignored_options()
+            # A server that has recovered the run from its workers learns only now what they train with.
+            options = self._options
+            if conflicts := describe_conflicts(options.config, options.explicit_options, self.service.machine.config):
+                log.warning("ignored, since the run keeps its configuration: %s", conflicts)
         for listener in self.listeners:
             listener(effect)
-
-    def _report_ignored_options(self) -> None:
-        """Warn about command-line options that differ from the configuration of a resumed or recovered run."""
-        given = config_to_dict(self._options.config)
-        actual = config_to_dict(self.service.machine.config)
-        if given["split_work"]:  # The first worker may have ruled it out, which has a warning of its own.
-            del given["split_work"]
-        ignored = [
-            f"--{name.replace('_', '-')} {given[name]} (the run has {actual[name]})"
-            for name in given
-            if name in self._options.explicit_options and given[name] != actual[name]
-        ]
-        if ignored:
-            log.warning("ignored, since the run keeps its configuration: %s", ", ".join(ignored))
 
     async def start(self) -> str:
         """Start serving and return the address that the server listens on.

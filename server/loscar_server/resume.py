@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Collection
 from pathlib import Path
 
 from loscar_core.errors import ConfigError, RunMismatchError
 from loscar_core.methods import METHODS
 from loscar_core.protocol.checkpoint import SavedState
-from loscar_core.protocol.config import run_id_from_name
+from loscar_core.protocol.config import RunConfig, run_id_from_name
 from loscar_core.protocol.training_policy import TrainingPolicy
+from loscar_core.server.status import config_to_dict
 from loscar_server.checkpoint import CheckpointStore
 from loscar_server.config import ServerOptions
 from loscar_server.initial_model import open_initial_model
@@ -25,7 +27,7 @@ def load_start_state(store: CheckpointStore | None, options: ServerOptions) -> t
 
     Raises:
         ConfigError: The directory has checkpoints but `--resume` is missing, `--init-from` names a checkpoint of
-            the run that would be resumed, or that run's method is unknown.
+            the run that would be resumed, that run's method is unknown, or an option differs from its configuration.
         UnreadableFileError: The run cannot continue from its checkpoints.
         RunMismatchError: The checkpoint belongs to another run.
     """
@@ -57,6 +59,9 @@ def load_start_state(store: CheckpointStore | None, options: ServerOptions) -> t
         raise ConfigError(f"the run in {store.directory} uses the method {method}, which this release lacks").with_hint(
             f"start a new run from its model with --init-from {store.list_paths()[0]}"
         )
+    options.config.check_can_resume(saved.config)
+    continued = saved.config if saved.finish_reason else saved.config.with_server_overrides(options.config)
+    require_same_options(options.config, options.explicit_options, continued)
     if saved.finish_reason:
         log.log(
             logging.INFO if options.limits.main_worker else logging.WARNING,  # That worker returns for the model.
@@ -70,6 +75,25 @@ def load_start_state(store: CheckpointStore | None, options: ServerOptions) -> t
         )
     log.info("resuming run %s from its checkpoint at round %d", saved.run_name, saved.replica.position.round)
     return run_name or saved.config.name, saved
+
+
+def describe_conflicts(config: RunConfig, names: Collection[str], run_config: RunConfig) -> str:
+    """List the options `names` whose value in `config` differs from an existing run's. The list may be empty."""
+    given, actual = config_to_dict(config), config_to_dict(run_config)
+    del given["split_work"]  # The first worker may have ruled it out, which has a warning of its own.
+    return ", ".join(
+        f"--{name.replace('_', '-')} {value} (the run has {actual[name]})"
+        for name, value in given.items()
+        if name in names and value is not False and value != actual[name]  # An omitted flag asks for nothing.
+    )
+
+
+def require_same_options(config: RunConfig, names: Collection[str], run_config: RunConfig) -> None:
+    """Raise ConfigError if one of the options `names` would have no effect on the run that is continued."""
+    if conflicts := describe_conflicts(config, names, run_config):
+        raise ConfigError(f"a run keeps its configuration, so it cannot continue with {conflicts}").with_hint(
+            "give the run's values, or start a new run from its newest checkpoint with --init-from"
+        )
 
 
 def _is_checkpoint_of(path: Path, saved: SavedState) -> bool:

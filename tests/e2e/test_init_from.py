@@ -182,15 +182,21 @@ def test_run_that_starts_from_an_earlier_checkpoint_refuses_the_workers_of_the_o
     assert "choose another --checkpoint-dir" in capsys.readouterr().err
 
 
-def test_finished_run_is_extended_by_a_new_run_from_its_checkpoint(run: Checkpointed, tmp_path: Path) -> None:
+def test_finished_run_is_extended_by_a_new_run_from_its_checkpoint(
+    run: Checkpointed, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     run.restart("--rounds", "3")
     with loscar.join(run.address, filled(3)) as session:
         step_until(session, lambda: session.finished)
     last = run.newest
 
-    server = run.restart("--resume", "--rounds", "12", "--seed", "7")
+    server = run.restart("--resume")
     server.wait_for_output(f"To train it further, start a new run with --init-from {last}")
-    server.wait_for_output("--seed 7 (the run has 0)")
+    server.signal(signal.SIGTERM)
+    server.wait()
+    flags = ["--checkpoint-dir", str(run.directory), "--resume", "--rounds", "12", "--seed", "7"]
+    assert main(["server", "--listen", "127.0.0.1:0", *flags]) == ConfigError.exit_code
+    assert "--rounds 12 (the run has 3), --seed 7 (the run has 0)" in capsys.readouterr().err
 
     run.directory, model = tmp_path / "longer", filled(0)
     run.restart("--rounds", "12", "--init-from", str(last))

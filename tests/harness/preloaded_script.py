@@ -93,7 +93,7 @@ def await_script(read_end: int) -> NoReturn:
 def run_script(command: list[str], environment: dict[str, str]) -> NoReturn:
     """Turn this fork into `python FILE ...` or `python -c CODE ...`. Any other command is executed as usual."""
     _, first, *arguments = command
-    # The fork server's hash seed is 0, the default seed of a run, and cannot be changed.
+    # The fork server's hash seed is 0, as in a run without --seed, and cannot be changed.
     if not (first == "-c" or os.path.isfile(first)) or environment.get("PYTHONHASHSEED", "0") != "0":
         os.execve(command[0], command, environment)
     os.environ.clear()

@@ -29,6 +29,7 @@ from loscar_cli.launch.run_history import (
 from loscar_cli.log_format import announce, announces_to_terminal
 from loscar_cli.monitor.dashboard.link import format_dashboard_line, read_token
 from loscar_cli.run_dir.reader import HOSTS_DIR
+from loscar_cli.run_dir.seed import choose_seed
 from loscar_cli.run_dir.writer import RunDirectory
 from loscar_cli.worker_options import WorkerOptions
 from loscar_core.errors import ConfigError, IncompleteRunError, LoscarError, PortInUseError
@@ -104,6 +105,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     options.add_training_command(parser)
     options.add_dataclass_options(parser, WorkerOptions, "name", "link")
     options.add_extra_buffers_option(parser)
+    options.add_script_seed_option(parser)
     options.add_dataclass_options(parser, ServerLimits, "min_workers")
     text = "start or resume this run (default: resume the last run if it is unfinished, else start the next)"
     parser.add_argument("--run-name", metavar="NAME", help=text)
@@ -119,7 +121,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     text = f"address of the dashboard (default: 127.0.0.1, on port {DASHBOARD_PORT} if it is free)"
     network.add_argument("--dashboard", metavar="HOST:PORT", help=text)
     options.add_dataclass_options(network, StreamLimits, "max_bandwidth")
-    options.add_run_config(parser, "shard", "split_work")
+    options.add_run_config(parser, "shard", "split_work", "seed")
     options.add_timeout_options(parser)
     options.add_dataclass_options(parser.add_argument_group("limits"), ServerLimits, "divergence_factor")
 
@@ -161,10 +163,14 @@ def run(args: Namespace) -> int:
     run_dir = args.output / selected.name
     main_host = None if plan is None else plan.main_host
     _check_server_location(run_dir, main_host)
+    saved = None if selected.is_new else _read_kept_config(args, run_dir)
     if plan is not None and main_host:
         launch = partial(_watch, args, selected, plan, _choose_ports(args, history, host="127.0.0.1"))
     else:
-        launch = partial(_launch, args, selected, _make_server_settings(args, run_dir, local_name, history), plan)
+        settings = _make_server_settings(args, run_dir, local_name, history)
+        if not args.no_split_work:  # The scripts need the seed before the server is ready.
+            settings["seed"] = choose_seed(run_dir, saved) if args.seed is None else options.read_run_config(args).seed
+        launch = partial(_launch, args, selected, settings, plan)
     history.uses_nat = args.nat
     history.record(selected.name, invocation)
     make_private_dir(run_dir)
@@ -209,6 +215,19 @@ def _check_server_location(run_dir: Path, main_host: str | None) -> None:
         raise ConfigError(f"the checkpoint of {run_dir.name} is on {record.main_host}").with_hint(
             f"pass --main-worker {record.main_host}, or choose another --run-name"
         )
+
+
+def _read_kept_config(args: Namespace, run_dir: Path) -> RunConfig | None:
+    """Return the configuration in the run's checkpoint, if any. Raises ConfigError if an option contradicts it."""
+    from loscar_cli.run_dir.integrity import read_saved_config, require_applicable_options
+
+    saved = read_saved_config(run_dir / "checkpoints")
+    require_applicable_options(args, saved)
+    if saved is not None and saved.split_work and args.no_split_work:
+        raise ConfigError(f"{run_dir.name} splits its work, so it cannot continue with --no-split-work").with_hint(
+            "omit the option, or choose another --run-name"
+        )
+    return saved
 
 
 def _attach(args: Namespace, local_name: str, invocation: Invocation, *, is_only_adding: bool) -> int:
@@ -323,16 +342,13 @@ async def _launch(args: Namespace, selected: SelectedRun, settings: dict[str, An
         from loscar_cli.hosts import fleet
 
         workers = fleet.FleetWorkers(plan.make_fleet(selected, []), local)
-    seed = None if args.no_split_work else options.read_dataclass_options(RunConfig, args)["seed"]
     retry = (
         "To train on the main worker again after Ctrl+C"
         if args.unattended
         else "To train here again from another terminal"
     )
 
-    def on_ready(addresses: dict[str, str], status: RunStatus) -> None:
-        if (run_seed := int(status.config["seed"])) != seed and seed is not None:
-            raise ConfigError(f"--seed must be {run_seed} to continue {selected.name}, got {seed}")
+    def on_ready(addresses: dict[str, str]) -> None:
         if args.unattended:
             local_address = (args.output / JoinUrlIssuer.LOCAL_URL_FILE).read_text().strip()
             published = {"join": addresses["join"], "local": local_address, "dashboard": settings["dashboard"]}
@@ -349,7 +365,7 @@ async def _launch(args: Namespace, selected: SelectedRun, settings: dict[str, An
         workers,
         address=local_url,
         run_dir=run_dir,
-        seed=seed,
+        seed=None if args.no_split_work else settings["seed"],
         on_ready=on_ready,
         advise=lambda status: [_advise(args, run_dir, local.failure, status, retry)],
         reconnect_wait_s=RECONNECT_WAIT_S if selected.is_taken_over else 0.0,

@@ -7,6 +7,7 @@ import signal
 import sys
 from argparse import ArgumentParser, Namespace
 from contextlib import ExitStack, suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -45,7 +46,8 @@ def add_arguments(parser: ArgumentParser) -> None:
     )
     options.add_log_format_option(parser)
     options.add_muted_option(parser)
-    options.add_run_config(parser)
+    options.add_script_seed_option(parser)
+    options.add_run_config(parser, "seed")
     options.add_timeout_options(parser)
     options.add_dataclass_options(parser.add_argument_group("checkpoints"), ServerOptions, *_CHECKPOINT_OPTIONS)
     limits = parser.add_argument_group("limits")
@@ -67,6 +69,8 @@ def run(args: Namespace) -> int:
         from loscar_cli.monitor.dashboard.history import StatusHistory
         from loscar_cli.monitor.progress_log import log_progress
         from loscar_cli.monitor.trackers import check_trackers
+        from loscar_cli.run_dir.integrity import read_saved_config
+        from loscar_cli.run_dir.seed import choose_seed
         from loscar_cli.run_dir.server_writer import ServerRunWriter
         from loscar_cli.run_dir.writer import RunDirectory
         from loscar_cli.tls.join_urls import (
@@ -87,6 +91,10 @@ def run(args: Namespace) -> int:
     threadpool_limits(1, "blas")  # The outer step's matrices are small, so further threads would only spin.
 
     server = read_server_options(args)
+    if server.config.split_work and args.seed is None and server.config.shard.index == 0:
+        seed = choose_seed(args.output, read_saved_config(args.checkpoint_dir if args.resume else None))
+        server = replace(server, config=replace(server.config, seed=seed))
+        args.seed = str(seed)  # This stores it in config.toml.
     check_trackers(args.report_to or ())
     if (clock_problem := detect_wrong_clock()) is not None:
         log.warning("%s: join URLs will not expire, and certificates may be rejected", clock_problem)

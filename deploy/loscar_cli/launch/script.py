@@ -38,6 +38,7 @@ from loscar_cli.launch.worker_names import name_worker
 from loscar_cli.link_spec import LinkSpec
 from loscar_cli.log_format import DetailLine, announce, divert_details, json_context
 from loscar_cli.options import to_arguments, to_settings
+from loscar_cli.run_dir.seed import NUM_GENERATOR_SEEDS, derive_hash_seed
 from loscar_cli.worker_options import TASK_SCRIPT, TaskOptions
 from loscar_core.errors import ConfigError, ResourceError, WorkerFailedError
 from loscar_core.system import script_report
@@ -240,7 +241,7 @@ class ScriptWorkers:
             for name, variables in zip(names, self._environments, strict=True):
                 self._make_report_dir(name, stack)
                 copy = copies.get(name)
-                start = partial(self._start, self._options, name, variables, seed and seed % 2**32, stack, copy)
+                start = partial(self._start, self._options, name, variables, seed, stack, copy)
                 if copy is None or name == machine:
                     start()
                 else:
@@ -362,14 +363,14 @@ class ScriptWorkers:
             "log_context": json_context(),
             "startup": {
                 **startup_settings(),
-                "seed": seed,
+                "seed": seed and seed % NUM_GENERATOR_SEEDS,
                 "project": str(Path.cwd()),
                 "state_root": str(self._state_root),
                 "copy": copy and copy.describe(report_dir, options.log_dir, self._model_path),
             },
         }
         environment = {
-            **({} if seed is None else {"PYTHONHASHSEED": str(seed)}),  # The order of a set may order a vocabulary.
+            **({} if seed is None else {"PYTHONHASHSEED": str(derive_hash_seed(seed))}),
             **os.environ,
             **options.environment,
             **variables,

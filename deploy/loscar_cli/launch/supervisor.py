@@ -66,7 +66,7 @@ async def supervise(
     address: str,
     run_dir: Path,
     seed: int | None,
-    on_ready: Callable[[dict[str, str], RunStatus], None],
+    on_ready: Callable[[dict[str, str]], None],
     advise: Callable[[int], list[str]],
     reconnect_wait_s: float = 0.0,
 ) -> Outcome:
@@ -75,7 +75,7 @@ async def supervise(
     Args:
         address: The server's address for this machine, in the syntax of `parse_server`.
         seed: The seed of the scripts, or None if each must read different batches.
-        on_ready: Receives the addresses that the server announces and the run's status, before the workers join.
+        on_ready: Receives the addresses that the server announces, before the workers join.
         advise: Returns the lines to print if the first worker exits with the given status while others train on.
         reconnect_wait_s: Seconds for which the workers of an earlier server may still appear.
 
@@ -98,7 +98,7 @@ async def supervise(
         supervision.add_done_callback(lambda _: workers.stop(signal.SIGTERM))
         try:
             async with monitor_run(parse_server(address), ClientSecurity(), CONNECT_TIMEOUT_S) as monitor:
-                on_ready(addresses, monitor.status)
+                on_ready(addresses)
                 reconnected_s = time.monotonic() + reconnect_wait_s
 
                 # Train until the first worker has exited.

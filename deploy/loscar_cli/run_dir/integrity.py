@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+from argparse import Namespace
 from pathlib import Path
 
+from loscar_cli.options import explicit_options, read_run_config
 from loscar_cli.run_dir.reader import read_statuses, read_summary
+from loscar_core.protocol.config import RunConfig
 from loscar_proto.formats.worker_state import require_intact_states
 from loscar_server.checkpoint import load_newest_checkpoint
+from loscar_server.resume import require_same_options
 
 
 def require_usable_files(run_dir: Path) -> None:
@@ -16,3 +20,16 @@ def require_usable_files(run_dir: Path) -> None:
     for directory in filter(Path.is_dir, [run_dir / "checkpoints", *run_dir.glob("checkpoints-[0-9]*")]):
         load_newest_checkpoint(directory)
     require_intact_states(run_dir)
+
+
+def read_saved_config(directory: Path | None) -> RunConfig | None:
+    """Return the configuration in a directory's newest checkpoint, if it has any. Raises UnreadableFileError."""
+    newest = load_newest_checkpoint(directory) if directory is not None and directory.is_dir() else None
+    return None if newest is None else newest.state.config
+
+
+def require_applicable_options(args: Namespace, saved: RunConfig | None) -> None:
+    """Raise ConfigError if an option differs from a run's saved configuration, of which only the limits may change."""
+    if saved is not None:
+        config = read_run_config(args)
+        require_same_options(config, explicit_options(RunConfig, args), saved.with_server_overrides(config))

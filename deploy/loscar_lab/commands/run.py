@@ -125,7 +125,7 @@ async def _launch(
             address=server["listen"],
             run_dir=run_dir.path,
             seed=None,
-            on_ready=lambda info, _: announce(format_dashboard_line(info["dashboard"], info["dashboard_file"])),
+            on_ready=lambda info: announce(format_dashboard_line(info["dashboard"], info["dashboard_file"])),
             advise=lambda _: [],
         )
     finally:
