@@ -35,8 +35,11 @@ DEADLINE_S = 45.0
 """Default timeout. It is generous so that a loaded machine does not fail tests."""
 
 
-def wait_until(condition: Callable[[], Any], what: str, deadline_s: float = DEADLINE_S) -> Any:
-    """Poll `condition` until it returns a true value, and return that value."""
+def wait_until(condition: Callable[[], Any], what: str | Callable[[], str], deadline_s: float = DEADLINE_S) -> Any:
+    """Poll `condition` until it returns a true value, and return that value.
+
+    If `what` is a function, it describes the condition at the moment at which the wait expires.
+    """
     end = time.monotonic() + deadline_s
     pause_s = 0.002
     while True:
@@ -44,7 +47,7 @@ def wait_until(condition: Callable[[], Any], what: str, deadline_s: float = DEAD
         if value:
             return value
         if time.monotonic() > end:
-            raise AssertionError(f"not within {deadline_s:g} s: {what}")
+            raise AssertionError(f"not within {deadline_s:g} s: {what() if callable(what) else what}")
         time.sleep(pause_s)
         pause_s = min(1.2 * pause_s, 0.02)  # Most waits are short, and the long ones should not keep a core busy.
 
@@ -135,6 +138,11 @@ class Process:
     def err(self) -> str:
         return self._err.read_text(errors="replace")
 
+    @property
+    def plain_output(self) -> str:
+        """Both streams without color codes, which Compose 1 also writes to a file."""
+        return re.sub(r"\x1b\[[\d;]*m", "", self.out + self.err)
+
     def wait(self, deadline_s: float = DEADLINE_S) -> int:
         """Wait for the process and return its exit code. Fail the test on timeout."""
         try:
@@ -155,12 +163,12 @@ class Process:
         """Wait until `text` appears in the standard output or standard error of the process."""
 
         def has_text() -> bool:
-            if text in self.out or text in self.err:
+            if text in self.plain_output:
                 return True
             assert self.popen.poll() is None, f"exited without printing {text!r}:\n{self.out}\n{self.err}"
             return False
 
-        wait_until(has_text, f"{text!r} from {self.arguments[1:]}; its output was\n{self.out}\n{self.err}", deadline_s)
+        wait_until(has_text, lambda: f"{text!r} from {self.arguments[1:]}:\n{self.out}\n{self.err}", deadline_s)
 
     def wait_for_join_url(self, deadline_s: float = DEADLINE_S) -> str:
         """Wait until this `loscar launch` has invited other machines, and return the URL in the file that it names."""

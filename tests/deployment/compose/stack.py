@@ -55,7 +55,7 @@ def name_of(container: str) -> str:
 def output_of(process: Process, status: int = 0) -> str:
     """Wait until a process has exited with `status`, and return all of its output."""
     assert process.wait(DEADLINE_S) == status, process.out + process.err
-    return process.out + process.err
+    return process.plain_output
 
 
 class StatusStream:
