@@ -16,11 +16,12 @@ from loscar_cli import log_format
 from loscar_cli.hosts.file_selection import is_directory
 from loscar_container.project import INCLUDE_VARIABLE, select_files
 from loscar_core.errors import ConfigError, LoscarError
+from loscar_core.system.files import read_user_text
 
 
 def _hides_gitignore(dockerignore: Path) -> bool:
     """Return whether Docker leaves the project's .gitignore out of the context. The last matching line decides."""
-    lines = dockerignore.read_text(encoding="utf-8-sig", errors="replace").splitlines() if dockerignore.exists() else []
+    lines = read_user_text(dockerignore, "replace").splitlines() if dockerignore.exists() else []
     for line in map(str.strip, reversed(lines)):
         pattern = posixpath.normpath(line.removeprefix("!")).lstrip("/").removeprefix("**/")
         if fnmatchcase(".gitignore", pattern):

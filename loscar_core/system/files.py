@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import codecs
+import json
 import mmap
 import os
 import sys
@@ -10,22 +10,33 @@ import time
 from pathlib import Path
 from typing import IO
 
+from loscar_core.errors import ConfigError
+
 REPLACE_TIMEOUT_S = 5.0
 REPLACE_RETRY_INTERVAL_S = 0.05
 
 
-def read_user_text(path: Path) -> str:
-    """Read a text file that a user has written, in UTF-8 or with a byte order mark.
+def read_user_text(path: Path, errors: str = "strict") -> str:
+    """Read a text file that a user has written, in UTF-8, UTF-16 or UTF-32, with or without a byte order mark.
 
     Windows PowerShell writes UTF-16 for `>`, and some editors on Windows put a byte order mark before UTF-8.
 
+    Args:
+        errors: The error handler of `bytes.decode`.
+
     Raises:
         OSError: The file cannot be read.
-        UnicodeDecodeError: The file is not text.
+        ConfigError: The file has another encoding, or is not text.
     """
     content = path.read_bytes()
-    is_utf16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    return content.decode("utf-16" if is_utf16 else "utf-8-sig")
+    try:
+        return content.decode(json.detect_encoding(content), errors)
+    except UnicodeDecodeError as error:
+        line = error.object.count(b"\n", 0, error.start) + 1
+        cause = f"line {line} has the byte {error.object[error.start]:#04x}"
+        raise ConfigError(f"{path} is not text in {error.encoding.upper()}: {cause}").with_hint(
+            "save the file in UTF-8"
+        ) from None
 
 
 def replace_file(source: Path, target: Path) -> None:

@@ -12,11 +12,15 @@ import msgspec
 from loscar_cli.launch.gpus import VISIBLE_DEVICES
 from loscar_core.backports import tomllib
 from loscar_core.errors import ConfigError
+from loscar_core.system.files import read_user_text
 
 GUIDE_HINT = "see docs/reference/ssh-hosts.md"
 
 DESTINATION = re.compile(r"(ssh://)?(?:\w[\w.@-]*@)?(?P<host>\w[\w.-]*|\[[\w:%]+\])(?P<port>:\d+)?")
 """[USER@]HOST[:PORT]. It cannot begin with a dash, which ssh would read as an option."""
+
+FILE_NAME = re.compile(r"^(\./)?(hosts|hostfile|machinefile|nodes)$|\.(cfg|conf|csv|ini|json|list|lst|txt|ya?ml)$")
+"""The usual names of other programs' lists of hosts. None of these suffixes is a top-level domain."""
 
 Text = Annotated[str, msgspec.Meta(min_length=1)]
 
@@ -76,6 +80,10 @@ def read_fleet_config(text: str) -> FleetConfig:
         >>> {name: host.ssh for name, host in read_fleet_config("gpu1,me@box:2222").hosts.items()}
         {'gpu1': 'gpu1', 'box': 'ssh://me@box:2222'}
     """
+    if FILE_NAME.search(text) and (os.path.isfile(text) or "." in text) and "://" not in text:
+        raise ConfigError(f"--hosts {text} looks like a file, but only FILE.toml is read").with_hint(
+            f"separate the hosts by commas, write a host of this name as ssh://{text}, or {GUIDE_HINT}"
+        )
     config = _read_file(Path(text)) if text.endswith(".toml") else _read_list(text)
     for name, host in config.hosts.items():
         if not re.fullmatch(r"\w[\w.-]*", name):
@@ -110,7 +118,7 @@ def _read_list(text: str) -> FleetConfig:
 def _read_file(path: Path) -> FleetConfig:
     place = str(path)
     try:
-        content = tomllib.loads(path.read_text(encoding="utf-8"))
+        content = tomllib.loads(read_user_text(path))
         if not (isinstance(content.get("hosts"), dict) and content["hosts"]):
             raise ValueError("the file needs a table [hosts.NAME] for each host")
 

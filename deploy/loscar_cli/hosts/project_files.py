@@ -24,6 +24,7 @@ from loscar_cli.hosts.remote.workspace import (
     read_stamp,
 )
 from loscar_cli.launch.failure_cause import append_cause
+from loscar_core.system.files import read_user_text
 
 VARIABLE_USE = re.compile(r"""(?:environ\[|environ\.get\(|getenv\()\s*["'](\w+)""")
 OWN_VARIABLE = re.compile(
@@ -48,7 +49,7 @@ class ProjectFiles(FileSelection):
         for path in self.copied:
             with suppress(OSError):
                 if path.suffix == ".py" and path.stat().st_size < MAX_SEARCHED_SOURCE_BYTES:
-                    names.update(VARIABLE_USE.findall(path.read_text(encoding="utf-8", errors="replace")))
+                    names.update(VARIABLE_USE.findall(read_user_text(path, "replace")))
         return _select_passable(names)
 
     def advise_on_failure(self, output: str, remote_project: Path, passed: Collection[str]) -> list[str]:

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 
 from loscar_core.backports import tomllib
 from loscar_core.errors import ConfigError
+from loscar_core.system.files import read_user_text
 
 PACKAGE_FILES = ("pyproject.toml", "setup.py", "setup.cfg")
 LOCK_FILES = "uv.lock", "poetry.lock"
@@ -73,7 +74,7 @@ def _read_lines(file: Path, visited: set[Path]) -> list[str]:
     if file.resolve() in visited or not file.is_file():
         return []
     visited.add(file.resolve())
-    lines = [line.strip() for line in file.read_text(encoding="utf-8", errors="replace").splitlines()]
+    lines = [line.strip() for line in read_user_text(file).splitlines()]
     for match in filter(None, [INCLUDE.match(line) for line in lines]):
         lines += _read_lines(file.parent / match[1], visited)
     return [line for line in lines if not line.startswith("#")]
@@ -81,7 +82,7 @@ def _read_lines(file: Path, visited: set[Path]) -> list[str]:
 
 def _read_toml(path: Path) -> dict[str, Any]:
     try:
-        return tomllib.loads(path.read_text(encoding="utf-8"))
+        return tomllib.loads(read_user_text(path))
     except FileNotFoundError:
         return {}
     except ValueError as error:

@@ -16,6 +16,7 @@ import msgspec
 from loscar_core.backports import tomllib
 from loscar_core.errors import ConfigError, DataMissingError, MalformedMessageError, UnreadableFileError
 from loscar_core.server.status import HostStatus, RunStatus
+from loscar_core.system.files import read_user_text
 from loscar_proto.convert.status_json import from_json
 from loscar_proto.formats.stored_json import read_stored_json
 from loscar_proto.migration.directories import require_known_format
@@ -48,8 +49,8 @@ def load_options(run_dir: Path) -> dict[str, Any]:
     if not config.is_file():
         raise DataMissingError(f"{run_dir} is not a run directory: it has no config.toml").with_hint(RUN_DIR_HINT)
     try:
-        return tomllib.loads(config.read_text(encoding="utf-8"))
-    except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
+        return tomllib.loads(read_user_text(config))
+    except (tomllib.TOMLDecodeError, ConfigError) as error:
         raise UnreadableFileError(f"{config} cannot be read: {error}") from None
 
 

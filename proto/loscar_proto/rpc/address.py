@@ -87,8 +87,8 @@ def _read_join_url(path: Path) -> str:
     """
     try:
         parsed = re.search(rf"{SCHEME}[^\s'\"]+", read_user_text(path))
-    except (OSError, UnicodeDecodeError) as error:
-        raise ConfigError(f"{path}: {getattr(error, 'strerror', None) or 'not a text file'}") from None
+    except OSError as error:
+        raise ConfigError(f"{path}: {error.strerror}") from None
     if parsed is None:
         raise ConfigError(f"{path}: the file contains no join URL")
     return parsed[0]

@@ -15,6 +15,7 @@ from paths import ROOT
 from processes import wait_until
 
 from loscar_cli.hosts import ssh
+from loscar_cli.hosts.config import read_fleet_config
 from loscar_cli.hosts.plan import TESTED_TORCH_VERSION
 from loscar_cli.hosts.project_files import ProjectFiles, adopt_results
 from loscar_cli.hosts.remote.agent import Agent
@@ -51,6 +52,7 @@ def write(paths: str, text: str = "") -> None:
         ("--hosts=a,b --main-worker=c", "", "one of the hosts (a, b), got 'c'"),
         ("--hosts=a --main-worker=a --workers=2", "", "does not train with --main-worker"),
         ("--main-worker=a", "", "needs --hosts"),
+        ("--hosts=hosts.txt", "", "--hosts hosts.txt looks like a file"),
         ("--hosts=other.toml", "", "other.toml: No such file"),
         ("--hosts=hosts.toml", "[hosts", "Expected ']'"),
         ("--hosts=hosts.toml", "[gpu1]", "needs a table [hosts.NAME]"),
@@ -337,3 +339,26 @@ def test_summary_gives_an_uncertain_gain_as_a_range_that_is_rounded_outward() ->
     shares = ShareStatus(name="desktop", share_fraction=0.5), ShareStatus(name="laptop", share_fraction=0.5)
     status = RunStatus(shares=shares, fastest_worker="desktop", min_speedup=1.38, max_speedup=1.62)
     assert "The run does 1.3 to 1.7× as much work per second as desktop alone" in format_summary(status)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_users_files_may_have_a_byte_order_mark(encoding: str) -> None:
+    def save(name: str, text: str) -> None:
+        Path(name).write_text(text, encoding=encoding, newline="\r\n")
+
+    save("hosts.toml", "[hosts.gpu1]\n")
+    assert list(read_fleet_config("hosts.toml").hosts) == ["gpu1"]
+    save("pyproject.toml", '[project]\ndependencies = ["six"]\n')
+    assert read_requirements(Path()).arguments == ["six"]
+
+    save("requirements.txt", "-r base.txt\n")
+    save("base.txt", "six==1\n")
+    before = read_requirements(Path())
+    save("base.txt", "six==2\n")
+    assert read_requirements(Path()) != before
+
+
+def test_undecodable_file_is_refused_with_its_line() -> None:
+    Path("requirements.txt").write_text("six\n# for José\n", encoding="latin-1")
+    with pytest.raises(ConfigError, match=r"requirements\.txt is not text in UTF-8: line 2 has the byte 0xe9"):
+        read_requirements(Path())
