@@ -7,7 +7,6 @@ The variable of an option is `LOSCAR_` and the option's name in upper case: `LOS
 from __future__ import annotations
 
 import argparse
-import logging
 import os
 import re
 from argparse import Action, ArgumentParser
@@ -16,8 +15,6 @@ from difflib import get_close_matches
 from typing import Any
 
 from loscar_core.errors import ConfigError
-
-log = logging.getLogger("loscar")
 
 PREFIX = "LOSCAR_"
 BOOLEANS = dict.fromkeys(("true", "yes", "on", "1"), True) | dict.fromkeys(("false", "no", "off", "0"), False)
@@ -62,13 +59,15 @@ def read_environment(parser: ArgumentParser, arguments: Sequence[str]) -> dict[s
     return settings
 
 
-def warn_about_misspellings(names: Collection[str]) -> None:
-    """Log each variable that resembles one of the options `names` but sets none of them."""
+def reject_misspellings(names: Collection[str]) -> None:
+    """Raise ConfigError if a variable resembles one of the options `names` but sets none of them."""
     for variable, text in os.environ.items():
         name = variable.removeprefix(PREFIX).lower()
         if variable.startswith(PREFIX) and text and name not in names:
             for match in get_close_matches(name, names, 1, MIN_MISSPELLING_SIMILARITY):
-                log.warning("%s has no effect (did you mean %s?)", variable, to_variable(match))
+                raise ConfigError(f"{variable} sets no option (did you mean {to_variable(match)}?)").with_hint(
+                    "correct its name, or unset it"
+                )
 
 
 def name_variables(message: str, names: Collection[str]) -> str:

@@ -22,7 +22,7 @@ from typing import Any
 
 from loscar_cli import log_format
 from loscar_cli.commands import COMMAND_GROUPS, LAB_COMMANDS, UNIX_COMMANDS
-from loscar_cli.environment import name_variables, warn_about_misspellings
+from loscar_cli.environment import name_variables, reject_misspellings
 from loscar_cli.help import CommandParser, MainParser
 from loscar_cli.interrupts import exit_on_interrupt
 from loscar_cli.stdio import best_effort_stream, discard_stdout, prepare_streams
@@ -94,7 +94,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         default_format = log_format.default_format(runs_command=hasattr(args, "command"))
         log_format.configure(args.log_level, getattr(args, "log_format", "text") or default_format)
         if hasattr(args, "from_environment") and not args.exit_with_parent:
-            warn_about_misspellings(vars(args))
+            reject_misspellings(vars(args))
         if argv[0] in UNIX_COMMANDS:
             require_unix(f"`loscar {argv[0]}`")
         if args.exit_with_parent:
@@ -112,6 +112,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return _fail(error, args)
     except KeyboardInterrupt:
         return 130
+    except MemoryError as error:  # NumPy's message has the size.
+        failure = ResourceError(f"out of memory: {error}" if str(error) else "out of memory")
+        return _fail(failure.with_hint("choose a smaller model or fewer workers, or raise the memory limit"), args)
     except BrokenPipeError:
         discard_stdout()
         return 141

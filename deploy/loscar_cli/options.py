@@ -15,7 +15,7 @@ import os
 import shutil
 import typing
 from argparse import ArgumentParser, Namespace
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from enum import Enum
 from functools import cache
 from pathlib import Path
@@ -420,6 +420,7 @@ def read_run_config(args: Namespace) -> RunConfig:
     from loscar_core.methods import apply_method_config
     from loscar_core.protocol.config import RunConfig
     from loscar_core.protocol.training_policy import TrainingPolicy
+    from loscar_core.selection.selectors import SelectionKind
     from loscar_core.server.config import ServerLimits
     from loscar_core.system.plugins import load_method
 
@@ -436,6 +437,8 @@ def read_run_config(args: Namespace) -> RunConfig:
     placeholder = {"rounds": 1} if shard.index else {}
     adapted = apply_method_config(method, values | placeholder, explicit_fields)
     config = RunConfig(**{**adapted, "rounds": values["rounds"]})
+    if config.selection is SelectionKind.ALL and "density" in explicit and config.density != 1:
+        raise ConfigError("--density has no effect with --selection all, which sends every weight")
     asks_for_guard = explicit_options(ServerLimits, args).get("divergence_factor", "off") != "off"
     if asks_for_guard and not TrainingPolicy.for_run(config).guards_divergence:
         raise ConfigError(f"--divergence-factor is not for method {method.name}, which averages every update")
@@ -462,15 +465,28 @@ def read_token(args: Namespace) -> str | None:
         return os.environ.get("LOSCAR_TOKEN") or None
     try:
         token = read_user_text(args.token_file).strip()
-    except (OSError, UnicodeDecodeError) as error:
-        reason = getattr(error, "strerror", None) or "not text"
-        raise ConfigError(f"--token-file {args.token_file}: {reason}") from None
+    except OSError as error:
+        raise ConfigError(f"--token-file {args.token_file}: {error.strerror}") from None
     if not token:
         raise ConfigError(f"--token-file {args.token_file} is empty: write the token into it, or omit the option")
     return token
 
 
-def read_client_security(args: Namespace) -> ClientSecurity:
-    from loscar_proto.rpc.auth import ClientSecurity
+def reject_given(args: Namespace, names: Iterable[str], reason: str) -> None:
+    """Raise ConfigError if the user has given one of these options. `reason` follows its name in the message."""
+    for name in names:
+        value = getattr(args, name)
+        if value not in (None, False) and not isinstance(value, DefaultOptionValue):
+            raise ConfigError(f"{to_flag(name)} {reason}")
 
+
+def read_client_security(args: Namespace) -> ClientSecurity:
+    """Return a client's token and TLS settings. Raises ConfigError if a join URL would replace the user's options."""
+    from loscar_proto.rpc.address import find_default_server
+    from loscar_proto.rpc.auth import ClientSecurity
+    from loscar_proto.rpc.join_url import is_join_url
+
+    servers = (args.server or find_default_server() or "").split(";")
+    if all(server.startswith("@") or is_join_url(server) for server in servers):
+        reject_given(args, ("token_file", "tls_ca"), "has no effect with a join URL, which has its own credentials")
     return ClientSecurity(read_token(args), args.tls_ca, args.insecure)

@@ -34,7 +34,7 @@ class WorkerOptions:
         None, "local steps per round (default: the server's)", "N", minimum=0, allows_auto=True
     )
     sync_interval_s: float | None = option(
-        None, "training time between rounds (default: the server's)", "TIME", minimum=0
+        None, "training time between rounds, with fixed --overlap-steps (default: the server's)", "TIME", minimum=0
     )
     overlap_steps: int | str | None = option(
         None, "steps to take while a round is in flight (default: the server's)", "Q", minimum=0, allows_auto=True

@@ -14,7 +14,7 @@ from loscar_container.image_project import install_requirements
 from loscar_container.naming import find_worker_name
 from loscar_container.project import CURRENT_RUN_FILE, Project
 from loscar_container.server import prepare_run, run_server, write_join_url
-from loscar_container.settings import CommandSettings, parse_container_arguments
+from loscar_container.settings import CommandSettings, check_container_arguments, parse_container_arguments
 from loscar_container.supervisor import STOPPED_STATUS, Supervisor
 from loscar_container.worker import WorkerContainer
 from loscar_core.errors import ConfigError, LoscarError, ResourceError
@@ -70,6 +70,7 @@ class EntryPoint:
             settings.set_defaults(name=find_worker_name())
             log_format.set_context(worker=settings.args.name)
 
+        check_container_arguments(self._role, self._options)
         project = None
         if root is not None:
             if self._options.compose:

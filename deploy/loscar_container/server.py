@@ -36,6 +36,8 @@ DEMO_ROUNDS = 200
 
 def run_server(supervisor: Supervisor, settings: CommandSettings, project: Project | None, container: Namespace) -> int:
     """Run `loscar server`, and return its exit status. `parse_container_arguments` declares `container`."""
+    if os.environ.get("LOSCAR_COMMAND"):
+        settings.set_defaults(split_work=True)
     if project is not None:
         _set_project_defaults(settings, project)
 
@@ -92,8 +94,6 @@ def _await_all_workers(settings: CommandSettings) -> None:
 def _set_project_defaults(settings: CommandSettings, project: Project) -> None:
     run_dir = project.run_dir
     settings.set_defaults(listen=LISTEN, run_name=run_dir.name, resume=True, checkpoint_every="30s", linger="24h")
-    if os.environ.get("LOSCAR_COMMAND"):
-        settings.set_defaults(split_work=True)
     if not (settings.args.split_work or settings.args.steps):
         settings.withhold("main_worker")  # It only decides which worker runs in the project's directory.
 
@@ -159,7 +159,7 @@ def prepare_run(settings: CommandSettings, project: Project, container: Namespac
             command = os.environ["LOSCAR_COMMAND"].split()
     args = settings.args
     # A wrong setting should fail once here, and not at each restart of the server, while the workers wait for it.
-    read_server_options(Namespace(**{**vars(args), "output": project.run_dir}))
+    read_server_options(Namespace(**{**vars(args), "output": project.run_dir, "checkpoint_dir": project.run_dir}))
     check_trackers(args.report_to or ())
     run_options = options.explicit_options(RunConfig, args) | {"task": os.environ.get("LOSCAR_TASK") or False}
     run_options["init_from"] = args.init_from or False

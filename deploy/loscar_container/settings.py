@@ -12,17 +12,21 @@ from pathlib import Path
 
 from loscar_cli.environment import to_variable
 from loscar_cli.main import build_parser
-from loscar_cli.options import DefaultOptionValue
+from loscar_cli.options import DefaultOptionValue, reject_given
 from loscar_core.errors import ConfigError
 
 SHELL_SYNTAX = re.compile(r"[;&|<>*?$`~{(#\n]|^\s*\w+=")
+IMAGE_PROJECT = Path("/opt/loscar-project")
+
+ROLES_BY_ARGUMENT = {"compose": ("server", "join"), "with_workers": ("server", "prepare"), "link": ("join",)}
+"""The container's own arguments that only some roles use."""
 
 
 def parse_container_arguments(arguments: Sequence[str]) -> tuple[Namespace, list[str]]:
     """Return the arguments with which a deployment's files describe a container, and the others, for `loscar`."""
     parser = ArgumentParser(prog="loscar-entry", add_help=False, allow_abbrev=False)
     parser.add_argument("--project", type=Path, help="mount point of the project")
-    parser.add_argument("--image-project", type=Path, default="/opt/loscar-project", help="the image's project")
+    parser.add_argument("--image-project", type=Path, default=IMAGE_PROJECT, help="the image's project")
     parser.add_argument("--compose", action="store_true", help="use the run that the service `prepare` has selected")
     parser.add_argument("--with-workers", action="store_true", help="the same Compose project has the workers")
     parser.add_argument("--link", help="emulated link of this worker, in place of LOSCAR_LINK")
@@ -30,6 +34,17 @@ def parse_container_arguments(arguments: Sequence[str]) -> tuple[Namespace, list
     end = arguments.index("--") if "--" in arguments else len(arguments)
     container, others = parser.parse_known_args(arguments[:end])
     return container, [*others, *arguments[end:]]
+
+
+def check_container_arguments(role: str, container: Namespace) -> None:
+    """Raise ConfigError if one of the arguments of `parse_container_arguments` would have no effect on `role`."""
+    for name, roles in ROLES_BY_ARGUMENT.items():
+        if role not in roles:
+            reject_given(container, [name], f"is for {' and '.join(roles)}, and not for {role}")
+    if container.project is None:
+        reject_given(container, ("compose", "with_workers"), "needs --project")
+        if container.image_project != IMAGE_PROJECT and role != "install":
+            raise ConfigError("--image-project needs --project, the directory that receives its copy")
 
 
 class CommandSettings:

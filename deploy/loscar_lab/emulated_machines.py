@@ -11,6 +11,8 @@ from loscar_cli.options import parse_float, parse_int, split_per_worker, to_flag
 from loscar_cli.worker_options import TaskOptions
 from loscar_core.errors import ConfigError
 
+MAX_SIMULATED_WORKERS = 100_000
+
 
 @dataclass(frozen=True, slots=True)
 class EmulatedMachines:
@@ -43,7 +45,7 @@ def has_run_length(args: Namespace) -> bool:
     return any(getattr(args, limit, None) is not None for limit in ("rounds", "duration", "max_steps", "steps"))
 
 
-def read_machines(args: Namespace) -> EmulatedMachines:
+def read_machines(args: Namespace, max_workers: int = MAX_SIMULATED_WORKERS) -> EmulatedMachines:
     """Parse `--batch-size` and the options declared by `options.add_emulated_worker_options`.
 
     This also sets the defaults in `args` that depend on other options: `duration` and `slowdown`.
@@ -55,7 +57,7 @@ def read_machines(args: Namespace) -> EmulatedMachines:
         args.duration = "30s"
 
     # Each of these options has either one value for all workers, or one value for each.
-    count = parse_int("--workers", args.workers, 1)
+    count = parse_int("--workers", args.workers, 1, max_workers)
     args.slowdown = args.slowdown or ("1,1,1,2" if count == 4 else "1")
     batch_sizes = None
     if args.batch_size is not None:

@@ -1,4 +1,4 @@
-"""Reduces resident memory with file-backed arrays and by tuning glibc's allocator."""
+"""Checks the free memory, and reduces resident memory with file-backed arrays and by tuning glibc's allocator."""
 
 from __future__ import annotations
 
@@ -14,14 +14,34 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
+import psutil
 from numpy.typing import NDArray
 
+from loscar_core.errors import ResourceError
 from loscar_core.system.files import reserve_space
+from loscar_core.units import format_bytes
 
 # Parameters of `mallopt`, from glibc's malloc.h.
 M_TRIM_THRESHOLD = -1
 M_MMAP_THRESHOLD = -3
 M_ARENA_MAX = -8
+
+CONTAINER_LIMIT_FILE = Path("/sys/fs/cgroup/memory.max")
+
+
+def require_memory(num_bytes: int, purpose: str, hint: str) -> None:
+    """Raise ResourceError with `hint` if `purpose` cannot get `num_bytes` of memory.
+
+    The system would grant a large allocation, and kill the process only when that is used.
+    """
+    available = psutil.virtual_memory().available
+    with contextlib.suppress(OSError, ValueError):
+        available = min(available, int(CONTAINER_LIMIT_FILE.read_bytes()))
+    available += psutil.swap_memory().free
+    if num_bytes > available:
+        raise ResourceError(
+            f"{purpose} needs at least {format_bytes(num_bytes)} of memory, but {format_bytes(available)} are available"
+        ).with_hint(hint)
 
 
 def allocate_file_backed(size: int, directory: Path | str) -> NDArray[np.float32] | None:

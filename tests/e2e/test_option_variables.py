@@ -10,7 +10,7 @@ import pytest
 from paths import ROOT
 from processes import Processes, status_of
 
-from loscar_cli.environment import warn_about_misspellings
+from loscar_cli.environment import reject_misspellings
 from loscar_cli.main import build_parser
 
 
@@ -35,7 +35,7 @@ def test_command_line_overrides_variables(monkeypatch: pytest.MonkeyPatch) -> No
     for name, value in (variables | {"REPORT_TO": "wandb,tensorboard", "RESUME": "1"}).items():
         monkeypatch.setenv(f"LOSCAR_{name}", value)
     args = parse("server", "--linger", "3")
-    assert [args[name] for name in ("seed", "rounds", "linger", "split_work")] == ["0", "2", "3", False]
+    assert [args[name] for name in ("seed", "rounds", "linger", "split_work")] == [None, "2", "3", False]
     assert args["resume"] is True
     assert args["report_to"] == ["wandb", "tensorboard"]
     assert parse("server", "--report-to=wandb")["report_to"] == ["wandb"]
@@ -49,7 +49,7 @@ def test_launch_and_its_server_ignore_the_variables(monkeypatch: pytest.MonkeyPa
 @pytest.mark.smoke
 def test_server_and_worker_train_with_variables_alone(processes: Processes) -> None:
     settings = {"LISTEN": "127.0.0.1:0", "JSON": "yes", "ROUNDS": "3", "MIN_WORKERS": "1", "SELECTION": "topk"}
-    settings |= {"RUN_NAME": "mine", "NAME": "box", "TASK": "tiny_task:Tiny", "DENSTY": "0.5"}
+    settings |= {"RUN_NAME": "mine", "NAME": "box", "TASK": "tiny_task:Tiny"}
     variables = {f"LOSCAR_{name}": value for name, value in settings.items()}
     server = processes.loscar("server", **variables)
     server.wait_for_output('"listening"')
@@ -59,13 +59,13 @@ def test_server_and_worker_train_with_variables_alone(processes: Processes) -> N
     status = status_of(address)
     assert (status.run_name, status.phase, status.config["selection"]) == ("mine", "finished", "topk")
     assert "box joined" in server.err
-    assert "LOSCAR_DENSTY has no effect (did you mean LOSCAR_DENSITY?)" in server.err
 
 
 @pytest.mark.parametrize(
     ("command", "variable", "value", "status", "message"),
     [
         ("server", "LOSCAR_SPLIT_WORK", "maybe", 3, "LOSCAR_SPLIT_WORK must be true or false, got 'maybe'"),
+        ("server", "LOSCAR_DENSTY", "0.5", 3, "LOSCAR_DENSTY sets no option (did you mean LOSCAR_DENSITY?)"),
         ("server", "LOSCAR_MIN_WORKERS", "two", 3, "'two' (set by LOSCAR_MIN_WORKERS)"),
         ("server", "LOSCAR_REPORT_TO", "mlflow", 2, "'mlflow' (set by LOSCAR_REPORT_TO)"),
         ("join -- true", "LOSCAR_LR", "0.1", 3, "--lr is for tasks, not for a training command (set by LOSCAR_LR)"),
@@ -80,13 +80,10 @@ def test_error_names_the_variable_that_caused_it(
     assert message in process.err
 
 
-def test_no_valid_variable_counts_as_misspelled(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_no_valid_variable_counts_as_misspelled(monkeypatch: pytest.MonkeyPatch) -> None:
     commands = [parse(command) for command in ("server", "join")]
     others = re.findall(r"LOSCAR_(\w+)", (ROOT / "docs/reference/environment.md").read_text(encoding="utf-8"))
     for name in (*commands[0], *commands[1], *others):
         monkeypatch.setenv(f"LOSCAR_{name.upper()}", "1")
     for names in commands:
-        warn_about_misspellings(names)
-    assert not caplog.messages
+        reject_misspellings(names)

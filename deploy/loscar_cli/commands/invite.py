@@ -45,6 +45,9 @@ def run(args: Namespace) -> int:
             raise ConfigError(f"{problem}: the join URL would already be expired").with_hint("set the clock first")
         expires = int(time.time() + options.parse_seconds("--expires", args.expires, positive=True))
 
+    if args.revoke is not None:
+        options.reject_given(args, ("name", "expires", "allow_stop"), "is for a new join URL, and not for --revoke")
+
     # The server keeps its key on disk, so join URLs are issued and revoked without a connection to it.
     directory = args.directory or (LAUNCH_DIR if LAUNCH_DIR.is_dir() else default_state_dir(DEFAULT_PORT))
     if (remote := find_remote_run(directory)) is not None:

@@ -6,6 +6,7 @@ import asyncio
 import math
 import signal
 from argparse import SUPPRESS, ArgumentParser, Namespace
+from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
@@ -83,6 +84,16 @@ def _read_network_options(args: Namespace) -> dict[str, Any]:
     return network
 
 
+def _check_against_run(args: Namespace, worker: WorkerOptions, config: Mapping[str, Any]) -> None:
+    """Raise ConfigError if the run's settings `config` would leave one of this machine's options without effect."""
+    if args.command and config["split_work"] and options.parse_int("--seed", args.seed) != config["seed"]:
+        options.reject_given(args, ["seed"], f"must be the seed of the run, {config['seed']}, or be left out")
+    local_steps, overlap_steps = (getattr(args, name) or config[name] for name in ("local_steps", "overlap_steps"))
+    if (local_steps != "auto" or overlap_steps == "auto") and worker.sync_interval_s != config["sync_interval"]:
+        reason = "is the server's, unless --overlap-steps is a number and --local-steps is auto"
+        options.reject_given(args, ["sync_interval"], reason)
+
+
 def _find_max_silence_s(status: RunStatus, server_timeout_s: float) -> float:
     """Return how long an unattended script may outlive its server. Without split work, its own results matter."""
     if status.phase != "finished":
@@ -108,6 +119,8 @@ def run(args: Namespace) -> int:
 
     command = _read_command(args)
     worker = WorkerOptions(**options.read_dataclass_options(WorkerOptions, args))
+    if (options.read_workers(args) or 1) > 1:
+        options.reject_given(args, ["slot"], "is one worker's index, so it cannot be combined with several --workers")
     if options.reject_empty("--run-name", args.run_name):
         log_format.set_context(run=args.run_name, run_id=run_id_from_name(args.run_name).hex())
     join = options.read_dataclass_options(WorkerOptions, args, *SESSION_OPTIONS)
@@ -144,6 +157,7 @@ def run(args: Namespace) -> int:
             monitor.is_muted = args.muted
             monitor.traffic_log = TrafficLog(len(shards))
             config = monitor.status.config
+            _check_against_run(args, worker, config)
             with suppress(OSError):  # A script can also train in a read-only directory.
                 make_private_dir(LAUNCH_DIR)
             with workers.started(int(config["seed"]) if config["split_work"] else None, monitor):

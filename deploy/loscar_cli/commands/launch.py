@@ -28,7 +28,8 @@ from loscar_cli.launch.run_history import (
 )
 from loscar_cli.log_format import announce, announces_to_terminal
 from loscar_cli.monitor.dashboard.link import format_dashboard_line, read_token
-from loscar_cli.run_dir.reader import HOSTS_DIR
+from loscar_cli.run_dir.ownership import has_run_config
+from loscar_cli.run_dir.reader import HOSTS_DIR, load_options
 from loscar_cli.run_dir.seed import choose_seed
 from loscar_cli.run_dir.writer import RunDirectory
 from loscar_cli.worker_options import WorkerOptions
@@ -84,6 +85,9 @@ _OWN_OPTIONS = frozenset(
     }
 )
 """All other options are passed to the server."""
+
+_PER_COMMAND_OPTIONS = ("listen", "dashboard", "log_level", "seed")
+"""The server gets these options in another form, or they also concern the command itself."""
 
 
 def add_arguments(parser: ArgumentParser) -> None:
@@ -242,10 +246,25 @@ def _attach(args: Namespace, local_name: str, invocation: Invocation, *, is_only
         raise ConfigError(f"{selected.name} is still going on or unfetched, and was started without --nat").with_hint(
             "omit --nat. To change that, pause the run with Ctrl+C in its first command or after attaching"
         )
+    if is_only_adding:
+        _check_server_options(args, args.output / selected.name)
     args.nat = history.uses_nat  # The run's join URL then has no tunnel, so a new host needs the extra `nat` too.
     plan = FleetPlan(args, local_name, FleetRecord.read(args.output / selected.name))
     ports = (0, "") if is_only_adding else _choose_ports(args, history, host="127.0.0.1")
     return event_loops.run(_watch(args, selected, plan, ports))
+
+
+def _check_server_options(args: Namespace, run_dir: Path) -> None:
+    """Raise ConfigError if a command that only adds hosts would change the server that runs on this machine."""
+    record = FleetRecord.read(run_dir)
+    if record is not None and record.main_host is not None:
+        return
+    options.reject_given(args, ["main_worker"], f"cannot move {run_dir.name} while it is going on")
+    if has_run_config(run_dir):
+        running = load_options(run_dir)
+        for name, value in _list_server_options(args).items():
+            if name not in _PER_COMMAND_OPTIONS and str(value) != str(running.get(name)):
+                options.reject_given(args, [name], f"cannot change {run_dir.name} while it is going on")
 
 
 def _choose_ports(args: Namespace, history: RunHistory, host: str, port: int = 0) -> tuple[int, str]:
@@ -394,6 +413,7 @@ def _announce_end(args: Namespace, run: RunStatus, status: int, run_dir: Path, f
     Raises:
         IncompleteRunError: If the script has succeeded, but the final model lacks too many micro-batches.
     """
+    from loscar_cli.run_dir.integrity import read_saved_step
     from loscar_core.split_work.ledger import MicroBatchCounts
 
     advise = partial(_advise, args, run_dir, failure)
@@ -413,6 +433,9 @@ def _announce_end(args: Namespace, run: RunStatus, status: int, run_dir: Path, f
         record = FleetRecord.read(run_dir)
         place = f"on {record.main_host}" if record and record.main_host else f"in {run_dir}"
         announce(f"Saved {run_dir.name} {place}. {advise(status, 'To continue it')}")
+        saved_step = None if record and record.main_host else read_saved_step(run_dir / "checkpoints")
+        if saved_step is not None and saved_step < run.step:
+            announce(f"The saved model has only {saved_step:,} of {run.step:,} steps, so the others may be repeated.")
         if record is None:
             announce("Other machines wait ten minutes for this run. Later, run their command again too.")
 

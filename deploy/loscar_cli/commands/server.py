@@ -175,8 +175,8 @@ def read_server_options(args: Namespace) -> ServerOptions:
         security=ServerSecurity(options.read_token(args), args.tls_cert, args.tls_key, args.insecure),
         stream_limits=StreamLimits(**options.read_dataclass_options(StreamLimits, args)),
     )
-    if server.resume and server.checkpoint_dir is None:
-        raise ConfigError("--resume needs --checkpoint-dir: the directory to resume from")
+    if server.checkpoint_dir is None:
+        options.reject_given(args, _CHECKPOINT_OPTIONS, "needs --checkpoint-dir: the directory of the checkpoints")
     if args.report_to and args.output is None:
         raise ConfigError("--report-to needs --output: the directory for its files")
     return server

@@ -73,7 +73,11 @@ class FleetPlan:
             config.include = sorted({*config.include, *filter(os.path.exists, running.config.include)})
             config.pass_env = sorted({*config.pass_env, *running.config.pass_env})
         self.main_host = None if args.main_worker is None else config.find_host("--main-worker", args.main_worker)
-        if running is not None and running.main_host is not None:
+        if running is not None and self.main_host not in (None, running.main_host):
+            raise ConfigError(f"the run that is going on cannot move to --main-worker {args.main_worker}").with_hint(
+                "omit the option, or pause the run first"
+            )
+        if running is not None:
             self.main_host = running.main_host
 
         if self.main_host is None:

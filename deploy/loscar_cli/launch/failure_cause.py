@@ -4,12 +4,22 @@ from __future__ import annotations
 
 import os
 import re
+import signal
 import textwrap
 from contextlib import suppress
 from pathlib import Path
 
 MAX_SEARCHED_BYTES = 8000
 MAX_CAUSE_LENGTH = 300
+
+SIGNAL_CAUSES = {
+    "SIGKILL": "which the system usually sends when memory runs out",
+    "SIGXCPU": "because it exceeded its limit of CPU time",
+    "SIGBUS": "which often means that shared memory or a disk is full",
+    "SIGILL": "which usually means that a library was built for another CPU",
+    **dict.fromkeys(("SIGSEGV", "SIGABRT", "SIGFPE"), "a crash in native code that PYTHONFAULTHANDLER=1 can locate"),
+}
+"""The signals that end a process without a Python traceback, and their usual causes."""
 
 _ERROR_LINE = re.compile(r"(\[rank\d+\]: )?[\w.]*(Error|Exception|ERROR|error)(:|$)")
 """The end of a Python traceback, or an error of pip."""
@@ -31,6 +41,14 @@ def append_cause(event: str, output: str) -> str:
     errors = list(filter(_ERROR_LINE.match, lines))
     cause = textwrap.shorten((errors or lines)[-1], MAX_CAUSE_LENGTH)
     return f"{event}: {cause}" if errors else f"{event} after printing: {cause}"
+
+
+def explain_signal(number: int) -> str | None:
+    """Return a clause with the name and the usual cause of a fatal signal, or None for any other number."""
+    for name, cause in SIGNAL_CAUSES.items():
+        if getattr(signal, name, None) == number:
+            return f"it was killed by {name}, {cause}"
+    return None
 
 
 def read_log_end(log_file: Path) -> str:

@@ -243,12 +243,17 @@ class RunHistory:
             self._save()
 
     def select_running(self, invocation: Invocation, name: str | None) -> SelectedRun:
-        """Return the latest run, which is going on. Raises ConfigError if it has another name or command."""
+        """Return the latest run, which is going on. Raises ConfigError if it has another name, command or option."""
         latest, earlier = next(reversed(self._runs.items()))
         if name not in (None, latest) or invocation.command_checksum != earlier.command_checksum:
             raise ConfigError(
                 f"{latest} is still going on or unfetched, and runs `{shlex.join(earlier.command)}`"
             ).with_hint("give that command to attach to it or to add hosts; `loscar stop` ends it")
+        for option in sorted({*invocation.options} - {*earlier.options}):
+            if option.partition("=")[0] not in (*earlier.unrecorded_options, "--main-worker"):  # A host has two names.
+                raise ConfigError(
+                    f"{latest} is still going on or unfetched, and was started without {redact_command([option])[0]}"
+                ).with_hint("omit the option to attach to it or to add hosts; `loscar stop` ends it")
         return SelectedRun(latest, is_new=False, is_running=True)
 
     def _find_change(self, name: str, invocation: Invocation) -> str | None:

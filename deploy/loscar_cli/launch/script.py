@@ -28,7 +28,7 @@ from typing import Any
 
 from loscar import startup
 from loscar_cli.launch.emulated_link import ADDRESS_FILE, start_link
-from loscar_cli.launch.failure_cause import append_cause, read_log_end
+from loscar_cli.launch.failure_cause import append_cause, explain_signal, read_log_end
 from loscar_cli.launch.gpus import VISIBLE_DEVICES, plan_worker_environments
 from loscar_cli.launch.processes import module_command
 from loscar_cli.launch.project_copy import ProjectCopy, remove_abandoned_copies
@@ -132,7 +132,8 @@ class _Worker:
         if (error := self._read_error()) is not None:
             return replace(error, message=f"{event}: {error.message}")
         if status - SIGNAL_STATUS_BASE in signal.valid_signals():
-            return script_report.FailureRecord(status, event)
+            cause = explain_signal(status - SIGNAL_STATUS_BASE)
+            return script_report.FailureRecord(status, f"{event}: {cause}" if cause else event)
         if self.log_file is None:
             return script_report.FailureRecord(WorkerFailedError.exit_code, event, lacks_cause=True)
         message = append_cause(event, read_log_end(self.log_file))
@@ -470,6 +471,8 @@ class ScriptWorkers:
                 return 0
             if not is_first and self.stop_signal is None:
                 log.error("%s; see %s", failure.message, worker.log_file)
+            elif is_first and self.stop_signal is None and explain_signal(status - SIGNAL_STATUS_BASE):
+                log.error("%s", failure.message)  # The script has had no chance to print an error.
             self.record_failure(failure)
 
         # If the run cannot start without this worker, the others would wait for it forever.

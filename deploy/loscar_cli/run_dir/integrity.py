@@ -28,6 +28,12 @@ def read_saved_config(directory: Path | None) -> RunConfig | None:
     return None if newest is None else newest.state.config
 
 
+def read_saved_step(directory: Path) -> int | None:
+    """Return the run's step in a directory's newest checkpoint, if it has any. Raises UnreadableFileError."""
+    newest = load_newest_checkpoint(directory)
+    return None if newest is None else newest.state.replica.steps
+
+
 def require_applicable_options(args: Namespace, saved: RunConfig | None) -> None:
     """Raise ConfigError if an option differs from a run's saved configuration, of which only the limits may change."""
     if saved is not None:

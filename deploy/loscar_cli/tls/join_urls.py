@@ -41,7 +41,7 @@ def enable_join_urls(
 
     Raises:
         ConfigError: If the certificate cannot be read or written, an address is malformed, iroh is missing, or
-            an option for join URLs is combined with other security options.
+            an option for join URLs is combined with other security options or a plain loopback address.
     """
     host, port = parse_address(options.listen, "--listen")
     if options.security != ServerSecurity():
@@ -54,6 +54,8 @@ def enable_join_urls(
         require_package("iroh", "nat", "--nat")
         read_relay_url()  # Reject a malformed URL before creating any files.
     elif advertised is None and is_loopback(host):
+        if credentials_dir is not None:
+            raise ConfigError("--credentials-dir is for join URLs, which on a loopback address need --advertise")
         return options
     advertised_addresses(options.listen, advertised)  # Validate the addresses before creating any files.
     issuer = load_join_url_issuer(credentials_dir or options.checkpoint_dir or default_state_dir(port), make=True)

@@ -109,6 +109,9 @@ def run(args: Namespace) -> int:
         args.method = DEFAULT_METHODS if args.partition == "iid" else f"{DEFAULT_METHODS},drift-correction"
     names = re.split(r",(?!\s*[\w-]+=)", args.method.replace(" ", ""))  # Commas also separate a method's options.
     plans = {name: _method_options(name, args) for name in names}
+    for option in options.explicit_options(RunConfig, args):
+        if all(getattr(plan, option) is None for plan in plans.values()):
+            raise ConfigError(f"{options.to_flag(option)} applies to none of the compared methods")
     first_seed = options.parse_int("--seed", args.seed)
     seeds = range(first_seed, first_seed + options.parse_int("--seeds", args.seeds, 1, MAX_SEEDS))
     grid = _read_grid(args)

@@ -51,6 +51,8 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 def run(args: Namespace) -> int:
     silence_grpc_log()
+    if args.task is None:
+        options.reject_given(args, ["data_dir"], "needs --task")
     findings = []
     exit_code = 0
     for name, check in select_checks(args):

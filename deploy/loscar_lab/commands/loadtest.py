@@ -54,7 +54,7 @@ def add_arguments(parser: ArgumentParser) -> None:
 
 def run(args: Namespace) -> int:
     silence_grpc_log()
-    from loscar_core.system.memory import tune_malloc_for_training
+    from loscar_core.system.memory import require_memory, tune_malloc_for_training
     from loscar_core.system.plugins import load_method
     from loscar_core.system.sockets import raise_connection_limit
     from loscar_lab.loadtest.runner import check_private_address
@@ -75,9 +75,14 @@ def run(args: Namespace) -> int:
     if servers and (settings or args.no_split_work or plan.shards > 1):
         flag = options.to_flag(min(settings, default="no_split_work" if args.no_split_work else "shards"))
         raise ConfigError(f"{flag} cannot change a running server: start that server with the setting instead")
+    if not servers:
+        options.reject_given(args, ("token_file", "tls_ca", "insecure"), "needs the address of a running server")
     for server in servers:
         if not isinstance(server, JoinUrl):
             check_private_address(server)
+    num_copies = 1 if servers else 2  # The synthetic workers share one float32 model, and a local server has another.
+    purpose = f"a load test with {plan.num_parameters:,} parameters"
+    require_memory(4 * num_copies * plan.num_parameters, purpose, "lower --params, or use a machine with more memory")
     output = args.output or RUNS_DIR / time.strftime("%Y%m%d-%H%M%S-loadtest")
     with explain_write_error(f"--output {output}", ConfigError):
         output.parent.mkdir(parents=True, exist_ok=True)
@@ -89,7 +94,7 @@ def run(args: Namespace) -> int:
     tune_malloc_for_training()
     raise_connection_limit()
     os.environ.pop("LOSCAR_TOKEN", None)  # A server that this test starts issues a join URL with its own token.
-    settings["split_work"] = not args.no_split_work
+    settings |= {"split_work": not args.no_split_work, "seed": args.seed}  # Otherwise the server would draw a seed.
     return _measure(plan, security, servers, settings, output, as_json=args.json)
 
 

@@ -22,6 +22,7 @@ from loscar_cli.strict_json import print_json
 from loscar_cli.worker_options import TaskOptions
 from loscar_core.errors import WorkerFailedError
 from loscar_core.protocol.config import RunConfig
+from loscar_core.server.config import ServerLimits
 from loscar_core.system import event_loops
 from loscar_core.system.script_report import STATE_DIR_ENV_VAR
 from loscar_lab.emulated_machines import EmulatedMachines, read_machines
@@ -31,6 +32,8 @@ if TYPE_CHECKING:
     from loscar_cli.netem.proxy import LinkProxyGroup
 
 HOST = "127.0.0.1"
+MIN_WORKER_BYTES = 100_000_000
+"""A process that has imported PyTorch has more private memory than this."""
 
 
 def add_arguments(parser: ArgumentParser) -> None:
@@ -51,9 +54,12 @@ def run(args: Namespace) -> int:
         silence_grpc_log()
         from loscar_cli.monitor.trackers import check_trackers
         from loscar_cli.netem.proxy import LinkProxyGroup
+        from loscar_core.system.memory import require_memory
         from loscar_lab.tasks import load_task, task_names
 
-        machines = read_machines(args)
+        machines = read_machines(args, ServerLimits().max_workers)
+        hint = "lower --workers, or use `loscar simulate`, which needs only one process"
+        require_memory(machines.count * MIN_WORKER_BYTES, f"a run with {machines.count} worker processes", hint)
         config = options.read_run_config(machines.server_args)
         limits = options.read_server_limits(args)
         task = options.read_dataclass_options(TaskOptions, args, *options.TASK_OPTIONS, "step_time")

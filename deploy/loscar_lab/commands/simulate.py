@@ -17,6 +17,9 @@ from loscar_lab.emulated_machines import read_machines
 if TYPE_CHECKING:
     from loscar_lab.simulator.result import SimulationPlan
 
+MIN_MODEL_COPIES = 3
+"""A simulated worker holds at least its parameters, their gradients and a replica of the global model."""
+
 
 def add_arguments(parser: ArgumentParser) -> None:
     text = "probability that a worker crashes in each 10 s; a new worker replaces it after 5 s"
@@ -67,6 +70,7 @@ def simulation_plan(args: Namespace) -> SimulationPlan:
 
     import torch
 
+    from loscar_core.system.memory import require_memory
     from loscar_lab.simulator.result import SimulationPlan, WorkerChurn
     from loscar_lab.tasks import load_task
 
@@ -74,6 +78,9 @@ def simulation_plan(args: Namespace) -> SimulationPlan:
     batch_sizes = machines.batch_sizes
     batch_size = None if batch_sizes is None else batch_sizes[0]
     task = load_task(args.task, args.data_dir, args.download, batch_size=batch_size, lr=task_options["lr"])
+    model_bytes = sum(parameter.nbytes for parameter in task.make_model(config.seed).parameters())
+    purpose = f"a simulation of {machines.count:,} workers"
+    require_memory(MIN_MODEL_COPIES * model_bytes * machines.count, purpose, "lower --workers")
     return SimulationPlan(
         task,
         config,
