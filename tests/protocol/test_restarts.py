@@ -162,12 +162,23 @@ def test_stale_server_refuses_a_worker_with_rounds_of_a_later_term() -> None:
     assert "from a newer server" in server.machine.accountant.warnings[-1]
 
 
-@pytest.mark.parametrize(("reason", "waits"), [(LeaveReason.RESTARTING, True), (LeaveReason.LEFT, False)])
+@pytest.mark.parametrize(
+    ("reason", "drains", "waits"),
+    [
+        (LeaveReason.RESTARTING, False, True),
+        (LeaveReason.LEFT, True, True),
+        (LeaveReason.FAILED, False, True),
+        (LeaveReason.LEFT, False, False),
+    ],
+)
 @pytest.mark.parametrize("returns", [True, False])
-def test_run_waits_for_a_worker_that_has_left_for_a_restart(reason: LeaveReason, waits: bool, returns: bool) -> None:
+def test_run_waits_for_a_worker_that_has_left_for_a_restart(
+    reason: LeaveReason, drains: bool, waits: bool, returns: bool
+) -> None:
     """The other worker has taken its last step, so that nothing else keeps the run from ending."""
     server = server_after_rounds(3, 1, 2, value=1.0)
     done = Heartbeat(0, 3, WorkerReport(steps=3, done=True))
+    server.send(2, server.contribution(is_leaving=drains))
     server.send(2, Leave(reason))
     server.send(1, done)
     assert (server.machine.ending.stop_reason is None) is waits

@@ -67,7 +67,11 @@ class RunEnding:
         scheduler = self._server.split_run.scheduler
         is_cut_short = any(map(scheduler.end.has_given_up, scheduler.workers.values()))
         members, since_s = self._server.members, self._server.now - self._server.limits.recovery_timeout_s
-        is_restarting = bool(members.departures.restarting_names(since_s) - members.names.by_name.keys())
+        # Without split work, no other worker takes over the steps that a site has left undone.
+        restarting = members.departures.restarting_names(
+            since_s, includes_unfinished=not self._server.config.split_work
+        )
+        is_restarting = bool(restarting - members.names.by_name.keys())
         if all(member.stats.report.done for member in members.workers()) and not (is_cut_short or is_restarting):
             return ALL_WORKERS_DONE
         if self.split_deadlines.are_last_batches_trained():

@@ -292,6 +292,7 @@ class Member:
             other members (R9).
         stop_acked: Whether it has requested the end of the run, or repeated such a request.
         is_sending_final_update: Whether it has begun to contribute to a round that ends its training.
+        is_draining: Whether it has stopped training, and sends its last steps before it leaves.
     """
 
     peer: int
@@ -306,6 +307,7 @@ class Member:
     is_contributing: bool = False
     stop_acked: bool = False
     is_sending_final_update: bool = False
+    is_draining: bool = False
     name: str = field(init=False)
     incarnation: bytes = field(init=False)
     _logged: set[OneTimeWarning] = field(default_factory=set)

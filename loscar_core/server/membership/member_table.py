@@ -24,13 +24,18 @@ SPARE_WORKER_SLOTS = 16
 
 @dataclass(frozen=True, slots=True)
 class Departure:
-    """The record of a member that has left, for the status and the logs."""
+    """The record of a member that has left, for the status and the logs.
+
+    Attributes:
+        is_unfinished: Whether the worker has drained or failed before its last step, so that it may be started again.
+    """
 
     name: str
     slot: int
     reason: LeaveReason
     detail: str
     left_at_s: float
+    is_unfinished: bool
 
 
 class DepartureLog:
@@ -49,10 +54,14 @@ class DepartureLog:
         self.stats: dict[bytes, MemberStats] = {}  # By incarnation, oldest departure first.
         self.superseded: deque[bytes] = deque(maxlen=MAX_REMEMBERED_REPLACED_WORKERS)
 
-    def restarting_names(self, since_s: float) -> set[str]:
+    def restarting_names(self, since_s: float, *, includes_unfinished: bool) -> set[str]:
         """Return the names of the workers whose last departure was for a restart, and after the time `since_s`."""
-        latest = {departure.name: departure.reason for departure in self.recent if departure.left_at_s > since_s}
-        return {name for name, reason in latest.items() if reason is LeaveReason.RESTARTING}
+        latest = {departure.name: departure for departure in self.recent if departure.left_at_s > since_s}
+        return {
+            name
+            for name, departure in latest.items()
+            if departure.reason is LeaveReason.RESTARTING or (includes_unfinished and departure.is_unfinished)
+        }
 
     def add(self, member: Member, reason: LeaveReason, detail: str, now: float, capacity: int) -> Departure:
         """Record a departure, and keep the statistics of up to `capacity` workers in case they return."""
@@ -62,7 +71,9 @@ class DepartureLog:
         self.stats[member.incarnation] = member.stats
         while len(self.stats) > capacity:
             del self.stats[next(iter(self.stats))]
-        departure = Departure(member.name, member.slot, reason, detail, now)
+        has_stopped = reason is LeaveReason.FAILED or (reason is LeaveReason.LEFT and member.is_draining)
+        is_unfinished = has_stopped and not member.stats.report.done
+        departure = Departure(member.name, member.slot, reason, detail, now, is_unfinished)
         self.recent.append(departure)
         self.counts[reason] = self.counts.get(reason, 0) + 1
         return departure

@@ -248,6 +248,7 @@ class Training(PhaseHandler):
         """Handle one contribution message, and return whether it made its sender available for a round."""
         starts_contributing = not member.is_contributing
         member.on_contribution(self.now)
+        member.is_draining |= message.is_leaving
         if not self.aggregator.add_contribution(member, message, self.now):
             return starts_contributing  # The member is now available for a round.
         if isinstance(straggler := member.straggler_aggregator, StragglerAggregator):
