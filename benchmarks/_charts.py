@@ -150,20 +150,22 @@ def quality(result: Result) -> Figure:
 
 
 def drift(result: Result) -> Figure:
-    """Draw Adam's test losses with data split by label, by default and with both remedies, and with shuffled data."""
+    """Draw Adam's test losses with data split by label, by default and with the other settings."""
     cases = [case for case in result["cases"] if (case["optimizer"], case["partition"]) == ("Adam", "By label")]
     tasks = dict.fromkeys(case["task"] for case in cases)
     bars = {
-        "plain": ("Different data", _plots.ORANGE),
-        "equal": ("With equal weights", _plots.SKY),
-        "corrected": ("With drift correction", _plots.BLUE),
-        "shuffled": ("Shuffled data", GRAY),
+        "adaptive": ("Weights by speed", _plots.ORANGE),
+        "equal": ("Equal weights", _plots.SKY),
+        "corrected": ("Correction from the start", GRAY),
+        "default": ("Default", _plots.BLUE),
     }
     figure = _plots.new_figure(3.2)
     for axes, task in zip(figure.subplots(1, len(tasks)), tasks, strict=True):
         fleets = [case for case in cases if case["task"] == task]
         for offset, (key, (label, color)) in enumerate(bars.items()):
-            losses = [statistics.fmean(run["loss"] for run in case[key]) for case in fleets]
+            # At equal speeds, weights by speed are equal weights.
+            results = (case["runs"].get(key, case["runs"]["adaptive"]) for case in fleets)
+            losses = [statistics.fmean(run["loss"] for run in runs) for runs in results]
             positions = [index + 0.23 * (offset - 1.5) for index in range(len(fleets))]
             axes.bar_label(axes.bar(positions, losses, 0.21, color=color, label=label), fmt="%.2f", fontsize=6)
         axes.set_xticks(range(len(fleets)), [case["fleet"].replace(", ", ",\n") for case in fleets], fontsize=8)

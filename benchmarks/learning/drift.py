@@ -1,10 +1,10 @@
-"""Measure how much of the harm of different data `--aggregation equal` and `--drift-correction` remove.
+"""Measure how close the default comes to the best setting for workers with different data.
 
 Four workers train with the default method, its outer step and int4 values, for 600 steps of the fastest worker and
 with a cosine schedule. A step takes 40 ms, so a weight is averaged about every 10 steps at a round trip of 100 ms, and
 every 60 steps at 600 ms. The runs use the server's and the workers' own code under the simulator's virtual clock.
 
-The gap is the test loss with different data minus that of the same run with shuffled data, both without correction.
+The other settings weight the workers by their speeds, weight them equally, or correct the drift from the start.
 The language model reads plays, Python code, reference prose and C headers. Never choose a constant by its results.
 
     python benchmarks/learning/drift.py --data-dir DIR      20 minutes on two cores, and twice that with all --fleets
@@ -17,7 +17,7 @@ import sys
 from collections.abc import Callable
 from dataclasses import asdict, dataclass
 from functools import cache, partial
-from itertools import product, starmap
+from itertools import product
 from pathlib import Path
 from pydoc_data.topics import topics
 from statistics import fmean
@@ -52,6 +52,7 @@ SPEEDS = {"equal": (1, 1, 1, 1), "unequal": (1, 0.5, 0.25, 0.25)}
 PARTITIONS = {"iid": "Shuffled", "by-label": "By label", "dirichlet:0.1": "Dirichlet 0.1"}
 SETTINGS: dict[str, dict[str, Any]] = {
     "default": {},
+    "adaptive": {"aggregation": Aggregation.ADAPTIVE},
     "equal": {"aggregation": Aggregation.EQUAL},
     "corrected": {"drift_correction": True},
 }
@@ -151,79 +152,67 @@ def train(
 
 @dataclass(frozen=True)
 class Case:
-    """Each seed's results: by default, with equal weights, with the correction, and by default on shuffled data."""
+    """Each seed's results with each of the `SETTINGS`."""
 
     task: str
     optimizer: str
     fleet: str
     partition: str
-    plain: list[dict[str, float]]
-    equal: list[dict[str, float]]
-    corrected: list[dict[str, float]]
-    shuffled: list[dict[str, float]]
+    runs: dict[str, list[dict[str, float]]]
+
+    def mean(self, setting: str, result: str) -> float:
+        return fmean(run[result] for run in self.runs[setting])
 
     @property
-    def gain(self) -> float:
-        return fmean(losses(self.plain)) - fmean(losses(self.corrected))
-
-    @property
-    def gap(self) -> float:
-        return fmean(losses(self.plain)) - fmean(losses(self.shuffled))
-
-    @property
-    def is_worse(self) -> bool:
-        """Whether the correction raises the loss by more than the range of the seeds without it."""
-        return not -self.gain <= np.ptp(losses(self.plain))
-
-    @property
-    def traffic_ratio(self) -> float:
-        return sum(run["bytes"] for run in self.corrected) / sum(run["bytes"] for run in self.plain)
+    def shortfall(self) -> float:
+        """Points of accuracy by which the default is below the best other setting. It is negative if it is better."""
+        best = max(self.mean(setting, "accuracy") for setting in self.runs if setting != "default")
+        return 100 * (best - self.mean("default", "accuracy"))
 
     def make_row(self) -> list[str]:
-        results = [_bench.spread(losses(runs)) for runs in (self.plain, self.equal, self.corrected)]
-        closed = f"{self.gain / self.gap:.0%}" if self.gap > 0 else ""
-        return [
-            f"{self.task}, {self.optimizer}",
-            self.fleet,
-            self.partition,
-            *results,
-            closed + " (worse)" * self.is_worse,
+        results = [
+            f"{self.mean(setting, 'accuracy'):.1%} ({self.mean(setting, 'loss'):.3f})" if setting in self.runs else ""
+            for setting in SETTINGS
         ]
+        return [f"{self.task}, {self.optimizer}", self.fleet, self.partition, *results, f"{self.shortfall:+.1f}"]
 
 
-def losses(runs: list[dict[str, float]]) -> list[float]:
-    return [run["loss"] for run in runs]
+def list_settings(speeds: str, partition: str) -> list[str]:
+    """Return the settings to compare. At equal speeds, weights by speed are equal weights."""
+    if partition == "iid":
+        return ["default", "adaptive"]
+    return [setting for setting in SETTINGS if setting != speeds]
 
 
 def main() -> int:
     parser = _simulated.parser(__doc__, seeds="0,1,2")
     parser.add_argument("--fleets", nargs="+", choices=FLEETS, default=["slow", "unequal"])
+    parser.add_argument("--tasks", nargs="+", choices=RATES, default=list(RATES))
     arguments = parser.parse_args()
     arguments.data_dir = prepare_data(arguments.data_dir)
     seeds = _bench.parse_seeds(arguments)
-    settings = [(t, o, *FLEETS[f]) for o, t, f in product(("Adam", "SGD"), RATES, arguments.fleets)]
+    settings = [(t, o, *FLEETS[f]) for o, t, f in product(("Adam", "SGD"), arguments.tasks, arguments.fleets)]
 
-    def make_key(setting: tuple[Any, ...], partition: str, variant: str, seed: int) -> tuple[Any, ...]:
-        has_equal_weights = setting[-1] == variant == "equal"  # At equal speeds, the default has them too.
-        return *setting, partition, "default" if has_equal_weights else variant, seed
-
-    keys = list(dict.fromkeys(starmap(make_key, product(settings, PARTITIONS, SETTINGS, seeds))))
+    keys = [
+        (*setting, partition, variant, seed)
+        for seed, setting, partition in product(seeds, settings, PARTITIONS)
+        for variant in list_settings(setting[-1], partition)
+    ]
     results = dict(zip(keys, _simulated.run_cases(train, keys, arguments), strict=True))
 
     cases = []
     for setting, partition in product(settings, PARTITIONS):
         task, optimizer, rtt_ms, speeds = setting
-        variants = *((partition, variant) for variant in SETTINGS), ("iid", "default")
-        runs = ([results[make_key(setting, *variant, seed)] for seed in seeds] for variant in variants)
-        cases.append(Case(task, optimizer, f"{rtt_ms} ms, {speeds} speeds", PARTITIONS[partition], *runs))
-    closed = {o: fmean(c.gain / c.gap for c in cases if c.optimizer == o and c.gap > 0) for o in ("Adam", "SGD")}
+        variants = list_settings(speeds, partition)
+        runs = {variant: [results[(*setting, partition, variant, seed)] for seed in seeds] for variant in variants}
+        cases.append(Case(task, optimizer, f"{rtt_ms} ms, {speeds} speeds", PARTITIONS[partition], runs))
+    traffic_ratio = max(case.mean("default", "bytes") / case.mean("adaptive", "bytes") for case in cases)
     targets = [
-        _bench.Target("gap_closed_with_adam", closed["Adam"], "at least", 0.5),
-        _bench.Target("worse_cases", sum(case.is_worse for case in cases), "exactly", 0),
-        _bench.Target("traffic_ratio", max(case.traffic_ratio for case in cases), "at most", 1.3),
+        _bench.Target("points_below_best", max(case.shortfall for case in cases), "at most", 2),
+        _bench.Target("traffic_ratio", traffic_ratio, "at most", 1.35),
     ]
-    record = {"seeds": seeds, "gap_closed_with_sgd": closed["SGD"], "cases": [asdict(case) for case in cases]}
-    headings = ["Task", "Fleet", "Data", "Test loss", "With equal weights", "With the correction", "Gap closed"]
+    record = {"seeds": seeds, "cases": [asdict(case) for case in cases]}
+    headings = ["Task", "Fleet", "Data", "Default", "Weights by speed", "Equal weights", "Correction", "Below the best"]
     return _bench.finish("drift", arguments, record, headings, [case.make_row() for case in cases], targets)
 
 

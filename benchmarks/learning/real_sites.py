@@ -18,7 +18,7 @@ from benchmarks.learning.quality import prepare_data
 
 VARIANTS = {
     "Shuffled": ("iid",),
-    "By label": ("by-label",),
+    "By label": ("by-label", "--aggregation", "adaptive"),
     "With equal weights": ("by-label", "--aggregation", "equal"),
     "With the correction": ("by-label", "--drift-correction"),
 }

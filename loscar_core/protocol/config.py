@@ -101,7 +101,7 @@ class RunConfig:
     outer_step: OuterStepMode = option(
         OuterStepMode.AUTO, "whiten the averaged updates and add momentum: auto or off", "MODE"
     )
-    drift_correction: bool = option(False, "correct the gradients of workers whose data differ (without split work)")
+    drift_correction: bool = option(False, "exchange gradients from the start, not only once the data seem to differ")
     method: str = option(
         "loscar",
         "loscar, paper (LOSCAR-SGD as published), another built-in method or package.module:Class; "

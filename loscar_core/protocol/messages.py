@@ -602,6 +602,7 @@ class Commit:
         pause_ms: Milliseconds until workers without fixed local steps contribute to the next round.
         sync_round: For a straggler, the last committed synchronous round; otherwise 0.
         steps: The run's step count in the global model after the round.
+        wants_gradients: Whether workers should send `GradientBlock` messages, because their data may differ.
     """
 
     round: int
@@ -612,6 +613,7 @@ class Commit:
     pause_ms: int = 0
     sync_round: int = 0
     steps: int = 0
+    wants_gradients: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -626,6 +628,7 @@ class HeartbeatReply:
         round: For a straggler, the last committed synchronous round; otherwise 0.
         micro_batches: The receipt for the heartbeat's `micro_batches`, if it had them.
         is_discarded: Whether the divergence guard discards the worker's updates, so that its steps do not count.
+        min_step_s: Seconds that each step should take at least, so that the worker's loop lasts as long as the run.
     """
 
     timestamp_ns: int
@@ -634,6 +637,7 @@ class HeartbeatReply:
     round: int = 0
     micro_batches: MicroBatchReceipt | None = None
     is_discarded: bool = False
+    min_step_s: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)

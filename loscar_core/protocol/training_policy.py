@@ -31,7 +31,9 @@ class TrainingPolicy:
         method: Name of the training method, without its options.
         merge: The value of `--merge`, or the method's name if that has a merge of its own.
         aggregation: The aggregation rule, with `auto` resolved.
-        corrected_aggregation: The rule while drift correction is active, which needs the slow workers' data too.
+        aggregation_for_different_data: The rule while the workers' data differ, so that slow workers count too.
+        detects_different_data: Whether the server looks for different data, and then asks for drift correction.
+        paces_sites: Whether the server slows down the workers whose loops would end before the run.
         weighs_by_batch_size: Whether a worker's work is measured in samples, and not in assigned micro-batches.
         needs_every_update: Whether no other worker trains the same micro-batches, so that even the last update of an
             idle worker must reach the model.
@@ -58,7 +60,9 @@ class TrainingPolicy:
     method: str
     merge: str
     aggregation: Aggregation
-    corrected_aggregation: Aggregation
+    aggregation_for_different_data: Aggregation
+    detects_different_data: bool
+    paces_sites: bool
     weighs_by_batch_size: bool
     needs_every_update: bool
     counts_unchanged_buffers: bool
@@ -86,6 +90,9 @@ class TrainingPolicy:
         splits_work = config.split_work
         merge = config.merge.value if is_default or is_paper else method
 
+        # A fixed schedule asks for reproducible runs, in which nothing depends on the time of a message.
+        paces_sites = is_default and not splits_work and not config.has_fixed_sync_schedule
+
         leaves_encoding_open = (config.selection, config.density, config.wire_dtype) == (None, None, None)
         asks_for_top_k = config.selection is SelectionKind.TOPK and not config.has_fixed_sync_schedule
         allows_top_k = leaves_encoding_open or asks_for_top_k
@@ -102,7 +109,10 @@ class TrainingPolicy:
             method=method,
             merge=merge,
             aggregation=config.aggregation or (Aggregation.ADAPTIVE if is_default else Aggregation.MEAN),
-            corrected_aggregation=config.aggregation or (Aggregation.EQUAL if is_default else Aggregation.MEAN),
+            aggregation_for_different_data=config.aggregation
+            or (Aggregation.EQUAL if is_default else Aggregation.MEAN),
+            detects_different_data=paces_sites and config.aggregation is None and not config.drift_correction,
+            paces_sites=paces_sites,
             weighs_by_batch_size=not splits_work,
             needs_every_update=splits_work,
             counts_unchanged_buffers=not splits_work,

@@ -65,6 +65,8 @@ class RunProgress:
         global_round: Last known round of the run while this worker is a straggler, whose asynchronous rounds are
             numbered separately; otherwise 0.
         is_discarded: Whether the divergence guard discards this worker's updates.
+        wants_gradients: Whether the last commit has asked for the worker's mean gradients.
+        min_step_s: Seconds that each of the worker's steps should take at least.
     """
 
     term: int = 0
@@ -75,6 +77,8 @@ class RunProgress:
     global_steps: int = 0
     global_round: int = 0
     is_discarded: bool = False
+    wants_gradients: bool = False
+    min_step_s: float = 0.0
 
     def on_welcome(self, welcome: Welcome, *, use_run_time: bool) -> None:
         self.pending_workers = welcome.pending_workers
@@ -89,6 +93,7 @@ class RunProgress:
         self.global_steps = max(self.global_steps, reply.steps)
         self.global_round = reply.round or self.global_round
         self.is_discarded = reply.is_discarded
+        self.min_step_s = reply.min_step_s
 
     def on_round_opened(self, elapsed_s: float, sync_interval_s: float) -> None:
         self.elapsed_s = elapsed_s

@@ -468,6 +468,7 @@ class WorkerStateMachine:
 
     def _on_commit(self, commit: Commit) -> list[WorkerEffect]:
         open_round = self._require_open_round(commit.round, "a commit of")
+        self.progress.wants_gradients = commit.wants_gradients
         snapshot = self.snapshot
         if not open_round.is_complete:
             raise MalformedMessageError(f"round {commit.round} was committed before its aggregate was complete")

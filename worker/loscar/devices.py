@@ -1,7 +1,8 @@
-"""Copies tensors to the devices that LOSCAR supports, without making the host wait."""
+"""Copies tensors to the devices that LOSCAR supports without making the host wait, and finds their free memory."""
 
 from __future__ import annotations
 
+import psutil
 import torch
 from torch import Tensor
 
@@ -18,3 +19,10 @@ def copy_to_device(values: Tensor, device: torch.device) -> Tensor:
     if values.device == device:
         return values  # Much faster than `to`, which may release the GIL to another thread.
     return values.pin_memory().to(device, non_blocking=True) if device.type in GPU_DEVICE_TYPES else values.to(device)
+
+
+def estimate_free_bytes(device: torch.device) -> int:
+    """Return the memory that new tensors can take on `device`, without what PyTorch has cached for the training."""
+    read_memory = getattr(getattr(torch, device.type, None), "mem_get_info", None)
+    # A device that cannot tell, such as Apple's, usually shares the host's memory.
+    return int(psutil.virtual_memory().available if read_memory is None else read_memory(device)[0])

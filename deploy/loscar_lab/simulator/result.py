@@ -50,6 +50,7 @@ class SimulationPlan:
         limits: The server's limits. None selects defaults that wait for all workers.
         max_virtual_s: Virtual time after which the simulation fails.
         batch_sizes: Batch size of each worker. None uses the task's batch size.
+        site_steps: Length of each worker's loop in a run without split work. None lets all train until the run ends.
         schedules: Arguments of `SyncScheduleOverrides` for each worker. None uses the run's schedule.
         devices: Device of each worker. None uses the CPU.
         payload_scale: Factor on the bytes and the CPU time of the model's values. Above 1, a small model stands in for
@@ -76,6 +77,7 @@ class SimulationPlan:
     cpu_costs: CpuCosts = DEFAULT_CPU_COSTS
     eval_every: int = 0
     keep_models: bool = False
+    site_steps: tuple[int, ...] | None = None
 
     @property
     def server_limits(self) -> ServerLimits:

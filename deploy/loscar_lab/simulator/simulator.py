@@ -17,6 +17,7 @@ from functools import partial
 from typing import Any
 
 import numpy as np
+from torch.optim import Optimizer
 
 from loscar.client.retry_policy import may_retry
 from loscar.round_record import RoundRecord
@@ -48,6 +49,9 @@ from loscar_lab.tasks.partition import BatchIterator, split_indices
 from loscar_lab.trainer import Trainer, choose_device
 
 RUN_ID = b"simulated run..."
+
+MIN_PACE_DELAY_S = 1e-6
+"""Shorter delays are rounding errors of the virtual clock."""
 
 GC_THRESHOLD = 1_000_000
 """Allocations between two garbage collections during a simulation. A collection visits the objects of thousands of
@@ -146,6 +150,7 @@ class Simulation:
         loop = None
         if plan.config.steps is None:
             session.stats.samples_per_step = trainer.batches.batch_size
+            session.stats.work.total_steps = plan.site_steps[index] if plan.site_steps else 0
         else:
             loop = SimulatedLoop(session, [trainer.optimizer], plan.config.steps)
         model.train()
@@ -212,14 +217,23 @@ class Simulation:
     def _end_step(self, worker: SimulatedWorker) -> None:
         if not worker.is_running:
             return
-        if self._plan.config.drift_correction and worker.drift_correction is None:
-            worker.drift_correction = DriftCorrection(worker.session.flat_model, worker.session)
-            worker.trainer.optimizer.register_step_pre_hook(worker.drift_correction.before_step)
+        session, is_required = worker.session, self._plan.config.drift_correction
+        if worker.drift_correction is None and (is_required or session.communicator.status.wants_gradients):
+            worker.drift_correction = DriftCorrection(session.flat_model, session, is_required=is_required)
+            if isinstance(optimizer := worker.trainer.optimizer, Optimizer):  # A task may update its weights by hand.
+                optimizer.register_step_pre_hook(worker.drift_correction.before_step)
         loss = worker.trainer.step() if worker.loop is None else worker.loop.train(worker.trainer.step)
         worker.session.stats.losses.add(loss)
+        if session.stats.work.total_steps:
+            session.stats.work.on_step(session.stats.samples_per_step)
         worker.session.record_step()
         if worker.drift_correction is not None:
             worker.drift_correction.apply(worker.drift_correction.exchange(worker.session.stats.steps))
+        if session.stats.steps == session.stats.work.total_steps:
+            session.start_drain(leave_when_drained=False)
+            session.stats.draining = True
+        if session.is_pace_report_due or session.stats.draining:
+            self._send_heartbeat(worker)
         self._on_step_boundary(worker)
 
     def _on_step_boundary(self, worker: SimulatedWorker) -> None:
@@ -234,7 +248,11 @@ class Simulation:
         while session.advance_until_trainable():
             if worker.loop is not None and not self._try_begin_assigned_step(worker, worker.loop):
                 break
+            if (delay_s := session.pace_delay_s()) > MIN_PACE_DELAY_S:
+                self._events.call_later(delay_s, partial(self._on_delivery, worker))
+                break
             if mixvr is None or not mixvr.prepare_round(session.status):
+                session.begin_paced_step()
                 self._start_step(worker)
                 return
             session.request_round()

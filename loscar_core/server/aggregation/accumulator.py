@@ -211,6 +211,10 @@ class RoundAccumulator:
     def has_received_bucket(self, slot: int, bucket: int) -> bool:
         return slot in self._sums[bucket].received
 
+    def update_of(self, slot: int, bucket: int) -> EncodedVector:
+        """Return the contribution of `slot` to a bucket that is still open."""
+        return self._sums[bucket].updates[slot]
+
     def contributors(self, bucket: int) -> set[int]:
         """Return the slots that have completed `bucket`."""
         return set(self._sums[bucket].received)

@@ -30,6 +30,7 @@ class Aggregator:
         opened_s: Time on the server's clock when that round opened.
         pause_end_s: Time on the server's clock from which workers contribute to that round.
         ended: Whether the last round is over.
+        wants_gradients: Whether the commits ask the workers for their mean gradients.
     """
 
     def __init__(self, replica: GlobalModelReplica, config: RunConfig, limits: ServerLimits) -> None:
@@ -41,6 +42,7 @@ class Aggregator:
         self.open_round: RoundAccumulator | None = None
         self.opened_s = self.pause_end_s = 0.0
         self.ended = False
+        self.wants_gradients = False
         self.planner = RoundPlanner(replica, config, limits.sizes)
 
     @property
@@ -73,6 +75,7 @@ class Aggregator:
             elapsed_ms,
             self.pause_ms,
             steps=replica.steps,
+            wants_gradients=self.wants_gradients,
         )
 
     def messages_announcing_open_round(self, incarnation: bytes, elapsed_s: float) -> list[ServerMessage]:

@@ -28,6 +28,7 @@ START_DRIFT, STOP_DRIFT = 0.5, 0.25
 FIRST_WINDOW_DISCOUNT = 0.6
 """A single window cannot tell noise from drift, so its result is multiplied by this factor."""
 
+MIN_ALIKE_WINDOWS = 2
 
 MAX_USES = 4
 """A slow worker's gradient counts in at most this many averages."""
@@ -42,10 +43,12 @@ class DriftMeter:
     Attributes:
         drift: Mean cosine between a worker's last two vectors, minus that between different workers' vectors from these
             two windows. It is near 0 for noise, and at least 1 for steady opposition. None until it is measured.
+        is_repeated: Whether `drift` comes from two windows.
     """
 
     def __init__(self) -> None:
         self.drift: float | None = None
+        self.is_repeated = False
         self._previous: dict[int, np.ndarray] = {}
 
     def add_window(self, vectors: Mapping[int, Floats]) -> None:
@@ -54,7 +57,8 @@ class DriftMeter:
         if len(directions) < 2:
             return
         previous, self._previous = self._previous, directions
-        if len(directions.keys() & previous.keys()) < 2:
+        self.is_repeated = len(directions.keys() & previous.keys()) > 1
+        if not self.is_repeated:
             previous = {key: FIRST_WINDOW_DISCOUNT * direction for key, direction in directions.items()}
         old, new = np.stack([(previous[key], directions[key]) for key in directions if key in previous], axis=1)
         self.drift = float(((old - old.mean(axis=0)) * new).sum()) / (len(new) - 1)
@@ -72,6 +76,7 @@ class _Block:
     size: int
     gradients: dict[int, _Gradient] = field(default_factory=dict)  # The latest of each worker, by peer.
     max_norm: float = 0.0
+    num_alike_windows: int = 0
     meter: DriftMeter = field(default_factory=DriftMeter)
 
     @property
@@ -92,12 +97,26 @@ class GradientAverager:
     """Averages the workers' mean gradients block by block.
 
     Attributes:
-        is_correcting: Whether the gradients differ persistently. Otherwise a correction would only add noise.
+        differ: Whether the gradients differ persistently. Otherwise a correction would only add noise.
+        trusts_first_window: Whether a single window may show that they differ. The owner sets it.
+        may_become_alike: Whether a low drift may end `differ`. The owner sets it.
     """
 
     def __init__(self, num_parameters: int) -> None:
-        self.is_correcting = False
+        self.differ = False
+        self.trusts_first_window = True
+        self.may_become_alike = True
         self._blocks = [_Block(block.size) for block in make_gradient_blocks(num_parameters)]
+
+    @property
+    def is_measured(self) -> bool:
+        """Whether the gradients of two workers have been compared."""
+        return any(block.meter.drift is not None for block in self._blocks)
+
+    @property
+    def are_alike(self) -> bool:
+        """Whether all blocks have been compared repeatedly since the gradients last differed."""
+        return all(block.num_alike_windows >= MIN_ALIKE_WINDOWS for block in self._blocks)
 
     def add(self, peer: int, message: GradientBlock, awaited_peers: set[int]) -> bool:
         """Store a gradient. Return whether its block is due, because all peers have sent it or one has done so twice.
@@ -114,7 +133,9 @@ class GradientAverager:
         block.gradients[peer] = _Gradient(message.values, math.hypot(*norms.tolist()))
         return is_overdue or block.waiting_peers >= awaited_peers
 
-    def average(self, index: int, trusted_peers: Collection[int]) -> list[tuple[tuple[int, ...], GradientBlock]]:
+    def average(
+        self, index: int, trusted_peers: Collection[int], *, may_correct: bool
+    ) -> list[tuple[tuple[int, ...], GradientBlock]]:
         """Average a block over the trusted peers, and return the peers that have sent it anew, with their replies."""
         block = self._blocks[index]
         waiting_peers = block.waiting_peers
@@ -133,11 +154,16 @@ class GradientAverager:
 
         # Separate thresholds for starting and stopping keep the correction from switching back and forth.
         block.meter.add_window(samples)
-        drift = fmean([other.meter.drift for other in self._blocks if other.meter.drift is not None] or [0.0])
-        self.is_correcting = len(trusted_peers) > 1 and drift > (STOP_DRIFT if self.is_correcting else START_DRIFT)
+        meters = (
+            other.meter for other in self._blocks if other.meter.is_repeated or self.trusts_first_window or self.differ
+        )
+        drift = fmean([meter.drift for meter in meters if meter.drift is not None] or [0.0])
+        still_differ = self.differ and (drift > STOP_DRIFT or not self.may_become_alike)
+        self.differ = len(trusted_peers) > 1 and (still_differ or drift > START_DRIFT)
+        block.num_alike_windows = 0 if self.differ else block.num_alike_windows + (len(samples) > 1)
 
         # An empty reply tells a worker not to correct this block.
-        corrected_peers = set(samples) if self.is_correcting and len(block.gradients) > 1 else set()
+        corrected_peers = set(samples) if self.differ and may_correct and len(block.gradients) > 1 else set()
         encoded_mean = encode(mean, GRADIENT_DTYPE) if corrected_peers else b""
         replies = (corrected_peers, encoded_mean), (waiting_peers - corrected_peers, b"")
         return [(tuple(peers), GradientBlock(index, payload)) for peers, payload in replies if peers]

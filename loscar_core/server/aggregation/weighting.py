@@ -50,12 +50,14 @@ class ContributionWeighting:
         divergence_factor: How many times larger than usual an update must be to need a trial.
 
     Attributes:
+        data_differ: Whether the workers' data currently differ. The owner keeps it current.
         corrects_drift: Whether the workers currently correct their gradients. The owner keeps it current.
         gain_controller: Limits the outer step. The rounds show it their updates.
     """
 
     def __init__(self, config: RunConfig, divergence_factor: float, layout: Layout) -> None:
         self._policy = TrainingPolicy.for_run(config)
+        self.data_differ = False
         self.corrects_drift = False
         self.work = WorkerStepTracker()
         self.guard = DivergenceGuard(
@@ -69,7 +71,7 @@ class ContributionWeighting:
 
     @property
     def _aggregation(self) -> Aggregation:
-        return self._policy.corrected_aggregation if self.corrects_drift else self._policy.aggregation
+        return self._policy.aggregation_for_different_data if self.data_differ else self._policy.aggregation
 
     @property
     def rate_backoff(self) -> float:

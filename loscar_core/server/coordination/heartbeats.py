@@ -10,6 +10,7 @@ from loscar_core.protocol.messages import (
     WorkerReport,
 )
 from loscar_core.server.coordination.loop_reports import on_micro_batch_report
+from loscar_core.server.coordination.site_pacing import choose_min_step_s
 from loscar_core.server.coordination.worker_warnings import warn_about_batches
 from loscar_core.server.membership.member import Member
 from loscar_core.server.state import ServerPhase, ServerState
@@ -53,7 +54,8 @@ def reply_to_heartbeat(server: ServerState, member: Member, heartbeat: Heartbeat
         server.accountant.progress_rate.add(elapsed_s, server.progress(server.now) or 0.0)
 
     steps = server.run_steps
-    reply = HeartbeatReply(heartbeat.timestamp_ns, num_pending, steps, run_round, receipt, is_discarded)
+    min_step_s = choose_min_step_s(server, member)
+    reply = HeartbeatReply(heartbeat.timestamp_ns, num_pending, steps, run_round, receipt, is_discarded, min_step_s)
     server.send(member, reply)
 
 

@@ -29,11 +29,10 @@ from loscar_core.protocol.position import Position
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.server import effects as fx
 from loscar_core.server.aggregation.accumulator import RoundAccumulator
-from loscar_core.server.aggregation.drift import GradientAverager
 from loscar_core.server.aggregation.round_planner import Pace
 from loscar_core.server.coordination import link_verdict
+from loscar_core.server.coordination.different_data import DifferentData
 from loscar_core.server.coordination.discarded_updates import handle_faulty_workers, report_dropped_steps
-from loscar_core.server.coordination.gradient_exchange import on_gradient_block
 from loscar_core.server.coordination.run_start import RunStart
 from loscar_core.server.coordination.stopped_workers import StoppedWorkers
 from loscar_core.server.coordination.straggler_table import StragglerTable
@@ -98,7 +97,7 @@ class Training(PhaseHandler):
         self.stragglers = StragglerTable(server, self.aggregator, self._catch_up, self.clock)
         self._start = RunStart(server, self.aggregator, self._catch_up)
         self._ending = RunEnding(server, self.aggregator, self.stragglers.completed)
-        self._gradients = GradientAverager(replica.vector.size) if run_config.drift_correction else None
+        self._different_data = DifferentData(server, self.aggregator)
         self._has_postponed_buckets = False
         self._stopped_workers = StoppedWorkers(server)
 
@@ -185,9 +184,7 @@ class Training(PhaseHandler):
                 self.server.emit(*self._catch_up.on_resync_request(member, message.round, self.now))
                 return True
             case GradientBlock():
-                if self._gradients is None:
-                    raise MalformedMessageError("received a gradient, but the run has no drift correction")
-                on_gradient_block(self.server, self._gradients, self.aggregator.weighting, member, message)
+                self._different_data.on_gradient_block(member, message)
         return False  # A snapshot may no longer be needed.
 
     def _on_ready(self, member: Member, position: Position) -> bool:
@@ -251,6 +248,7 @@ class Training(PhaseHandler):
         member.is_draining |= message.is_leaving
         if not self.aggregator.add_contribution(member, message, self.now):
             return starts_contributing  # The member is now available for a round.
+        self._different_data.on_contribution(member, message)
         if isinstance(straggler := member.straggler_aggregator, StragglerAggregator):
             self.stragglers.serve(straggler)
             if straggler.ended:
@@ -334,6 +332,7 @@ class Training(PhaseHandler):
         slow_members = self.stragglers.find_slow_members()
         self._ending.on_commit(accumulator)
         report_dropped_steps(server, aggregator)
+        self._different_data.on_commit(plan)
         if not server.config.split_work:
             self._stopped_workers.on_commit(replica.steps, aggregator.weighting.work.is_idle)
         if (change := aggregator.autotune(self.now)) is not None:

@@ -178,7 +178,8 @@ class StragglerAggregator(Aggregator):
         )
 
     def make_commit_message(self, plan: RoundPlan, elapsed_s: float) -> Commit:
-        return replace(super().make_commit_message(plan, elapsed_s), sync_round=self._sync.replica.position.round)
+        commit = super().make_commit_message(plan, elapsed_s)
+        return replace(commit, sync_round=self._sync.replica.position.round, wants_gradients=self._sync.wants_gradients)
 
     def make_end_messages(self, elapsed_s: float) -> list[ServerMessage]:
         """Return the messages that announce the end of the run to a worker that keeps its own model."""

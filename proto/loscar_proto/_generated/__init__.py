@@ -1,3 +1,3 @@
 """Generated from proto/loscar/v1/parameter_server.proto: `make proto`."""
 
-SHA256 = "3344d855bdfe561ab6c904a866e27c2b59ce14f399864deab7ef04f70cab09bd"
+SHA256 = "927ef2f716a32037921ee86508b4be45687a1cdde97172ef98480f9921e5f2bd"

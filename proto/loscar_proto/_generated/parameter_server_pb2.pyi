@@ -752,7 +752,7 @@ class AggregateChunk(_message.Message):
     def __init__(self, round: _Optional[int] = ..., bucket: _Optional[int] = ..., values: _Optional[bytes] = ..., included: _Optional[bytes] = ...) -> None: ...
 
 class Commit(_message.Message):
-    __slots__ = ("round", "members", "digest", "plan", "elapsed_ms", "pause_ms", "sync_round", "steps")
+    __slots__ = ("round", "members", "digest", "plan", "elapsed_ms", "pause_ms", "sync_round", "steps", "wants_gradients")
     ROUND_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
     DIGEST_FIELD_NUMBER: _ClassVar[int]
@@ -761,6 +761,7 @@ class Commit(_message.Message):
     PAUSE_MS_FIELD_NUMBER: _ClassVar[int]
     SYNC_ROUND_FIELD_NUMBER: _ClassVar[int]
     STEPS_FIELD_NUMBER: _ClassVar[int]
+    WANTS_GRADIENTS_FIELD_NUMBER: _ClassVar[int]
     round: int
     members: int
     digest: int
@@ -769,23 +770,26 @@ class Commit(_message.Message):
     pause_ms: int
     sync_round: int
     steps: int
-    def __init__(self, round: _Optional[int] = ..., members: _Optional[int] = ..., digest: _Optional[int] = ..., plan: _Optional[_Union[Plan, _Mapping]] = ..., elapsed_ms: _Optional[int] = ..., pause_ms: _Optional[int] = ..., sync_round: _Optional[int] = ..., steps: _Optional[int] = ...) -> None: ...
+    wants_gradients: bool
+    def __init__(self, round: _Optional[int] = ..., members: _Optional[int] = ..., digest: _Optional[int] = ..., plan: _Optional[_Union[Plan, _Mapping]] = ..., elapsed_ms: _Optional[int] = ..., pause_ms: _Optional[int] = ..., sync_round: _Optional[int] = ..., steps: _Optional[int] = ..., wants_gradients: bool = ...) -> None: ...
 
 class HeartbeatReply(_message.Message):
-    __slots__ = ("timestamp_ns", "pending_workers", "steps", "round", "micro_batches", "is_discarded")
+    __slots__ = ("timestamp_ns", "pending_workers", "steps", "round", "micro_batches", "is_discarded", "min_step_s")
     TIMESTAMP_NS_FIELD_NUMBER: _ClassVar[int]
     PENDING_WORKERS_FIELD_NUMBER: _ClassVar[int]
     STEPS_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     MICRO_BATCHES_FIELD_NUMBER: _ClassVar[int]
     IS_DISCARDED_FIELD_NUMBER: _ClassVar[int]
+    MIN_STEP_S_FIELD_NUMBER: _ClassVar[int]
     timestamp_ns: int
     pending_workers: int
     steps: int
     round: int
     micro_batches: MicroBatchReceipt
     is_discarded: bool
-    def __init__(self, timestamp_ns: _Optional[int] = ..., pending_workers: _Optional[int] = ..., steps: _Optional[int] = ..., round: _Optional[int] = ..., micro_batches: _Optional[_Union[MicroBatchReceipt, _Mapping]] = ..., is_discarded: bool = ...) -> None: ...
+    min_step_s: float
+    def __init__(self, timestamp_ns: _Optional[int] = ..., pending_workers: _Optional[int] = ..., steps: _Optional[int] = ..., round: _Optional[int] = ..., micro_batches: _Optional[_Union[MicroBatchReceipt, _Mapping]] = ..., is_discarded: bool = ..., min_step_s: _Optional[float] = ...) -> None: ...
 
 class GradientBlock(_message.Message):
     __slots__ = ("block", "values")

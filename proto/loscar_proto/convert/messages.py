@@ -132,6 +132,7 @@ def encode_server_message(message: m.ServerMessage) -> bytes:
                 pause_ms=message.pause_ms,
                 sync_round=message.sync_round,
                 steps=message.steps,
+                wants_gradients=message.wants_gradients,
             )
             commit.plan.round = 0  # The receiver knows that it is the next round.
             return pb.ServerMessage(commit=commit).SerializeToString()
@@ -181,6 +182,7 @@ def _commit_from_pb(message: pb.Commit) -> m.Commit:
         sync_interval_from_pb(message.pause_ms),
         check_at_most(message.sync_round, "round"),
         check_at_most(message.steps, "step count"),
+        message.wants_gradients,
     )
 
 

@@ -171,6 +171,8 @@ def message(cls: type) -> st.SearchStrategy[Any]:
     special: dict[str, st.SearchStrategy[Any]] = {}
     if cls is RoundPlan:
         special = {"count": st.integers(9, 1 << 40), "top_k": st.integers(0, 9)}
+    if cls is m.HeartbeatReply:
+        special = {"min_step_s": TIMES}
     if cls is m.WorkerReport:
         special = {"idle_s": TIMES, "elapsed_s": TIMES, "rtt_s": st.none() | TIMES, "overhead_s": TIMES}
         special["device"] = LINES

@@ -29,7 +29,7 @@ class CorrectedModel(nn.Linear):
         super().__init__(3, 2)
         self.flat = FlatModel(self)
         self.flat.load_parameters(np.zeros(SIZE, np.float32))
-        self.correction = DriftCorrection(self.flat, None)
+        self.correction = DriftCorrection(self.flat, None, is_required=True)
         self.correction.watch(patches, is_finished=lambda: False)
         own, mean = (bytes(encode(np.full(SIZE, value, np.float32), GRADIENT_DTYPE)) for value in (7, 14))
         self.correction.apply([CorrectionChange(0, SIZE, own, mean)])

@@ -588,6 +588,8 @@ def make_status(engine: WorkerStateMachine) -> EngineStatus:
         global_steps=engine.progress.global_steps,
         step_offset=engine.builder.run_steps.offset,
         pending_workers=engine.progress.pending_workers,
+        wants_gradients=engine.progress.wants_gradients,
+        min_step_s=engine.progress.min_step_s,
         traffic=TrafficCounters(
             engine.builder.bytes_up, engine.bytes_down, counts.sent, counts.included, counts.deferred
         ),

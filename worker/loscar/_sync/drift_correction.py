@@ -9,14 +9,18 @@ al., arXiv 1910.06378), placed before Adam's moments as in FAdamGC (arXiv 2502.0
 optimizer sees them, after accumulation, unscaling and clipping. Both uses of cᵢ see its quantized value, so the
 corrections of all workers cancel. The moving average restores that property after a worker joins or leaves.
 
+Unless the run has `--drift-correction`, all of this happens only while a server asks for it.
+
 The model's buffers cannot carry the gradients: they travel in float32, and a worker keeps several copies of them.
 The training thread owns the objects of this module, and never waits for a GPU or the network in them.
 """
 
 from __future__ import annotations
 
+import logging
 import math
 from bisect import bisect_left, bisect_right
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple
 from weakref import WeakSet
@@ -32,14 +36,16 @@ from loscar._torch.host_copy import HostCopy
 from loscar._torch.optimizer_hooks import find_enclosing_optimizers, parameters_of
 from loscar._torch.patches import Patches
 from loscar._torch.private_api import disable_dynamo
-from loscar.devices import copy_to_device
+from loscar.devices import copy_to_device, estimate_free_bytes
 from loscar_core.array_pool import ArrayPool
 from loscar_core.compression.dtypes import decode
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.gradient_blocks import GRADIENT_DTYPE, find_due_blocks, make_gradient_blocks
 from loscar_core.protocol.model_layout import tensor_offsets
-from loscar_core.protocol.round_plan import MAX_COPY_FRACTION_PER_STEP
+from loscar_core.protocol.round_plan import MAX_COPY_FRACTION_PER_STEP, RoundPlan
 from loscar_core.worker.run_steps import to_run_steps
+
+log = logging.getLogger("loscar.worker")
 
 DRIFT_RATE, DRIFT_STRENGTH = 0.5, 0.8
 """The constants r and s. With s = 1, a correction would stay once a worker's own gradient had come to cancel it."""
@@ -51,6 +57,9 @@ MAX_AGE_WINDOWS = 4
 """A correction ends after this many of its windows without a reply, because it would push the model on forever."""
 
 MAX_STEPS_WITHOUT_GRADIENT = 100
+
+MEMORY_MARGIN = 1.5
+"""An automatic correction needs this multiple of its tensors' size in free memory."""
 
 
 class CorrectionChange(NamedTuple):
@@ -65,26 +74,55 @@ class CorrectionChange(NamedTuple):
 class DriftCorrection:
     """Sums the gradients of a model's optimizers, and adds the corrections to them.
 
-    It keeps two tensors for each trainable parameter, on its device: a float32 sum and a correction of its dtype.
-    A sparse or missing gradient counts as zero, and is left alone.
+    While it is active, it keeps two tensors for each trainable parameter, on its device: a float32 sum and a correction
+    of its dtype. A sparse or missing gradient counts as zero, and is left alone.
 
     Args:
         servers: The worker's servers, or None on a rank that receives the results of rank 0's `exchange`.
+        is_required: Whether the run has `--drift-correction`. The correction is then always active, and a loop that it
+            cannot correct is refused.
     """
 
-    def __init__(self, model: FlatModel, servers: ServerGroup | None) -> None:
-        parameters = model.parameters
+    def __init__(self, model: FlatModel, servers: ServerGroup | None, *, is_required: bool) -> None:
+        self._model = model
+        self._is_required = is_required
         self._trains_model = model.shadow_weights.trains_model
-        self._index_by_id = {id(p): index for index, p in enumerate(parameters)}
+        self._index_by_id = {id(p): index for index, p in enumerate(model.parameters)}
         self._offsets = tensor_offsets(model.layout.parameters)
+        self._communicators = [] if servers is None else [sync.communicator for sync in servers.model_syncs]
+        self._optimizers: WeakSet[Optimizer] = WeakSet()
+        self._lacks_memory = False
+        self._deactivate()
+        if is_required:
+            self._activate()
+
+    def _activate(self) -> None:
+        parameters = self._model.parameters
         self._sums = [p.new_zeros(p.shape, dtype=torch.float32) for p in parameters]
         self._corrections = [p.new_zeros(p.shape) for p in parameters]
-        self._counts = [0] * len(parameters)  # Of the steps of each parameter's optimizer.
+        self._counts = [0] * len(parameters)
+
+    def _deactivate(self) -> None:
+        self._sums = []
+        self._corrections = []
+        self._counts = []  # Of the steps of each parameter's optimizer.
         self._has_seen_gradient = False
         self._sent_counts: dict[tuple[int, int], int] = {}  # By the index of a parameter and the start of its part.
-        self._optimizers: WeakSet[Optimizer] = WeakSet()
-        syncs = () if servers is None else servers.model_syncs
-        self._exchanges = [_Exchange(sync.communicator, self._offsets[-1]) for sync in syncs]
+        self._exchanges: list[_Exchange] = []
+
+    def _check_memory(self) -> bool:
+        """Return whether the tensors fit beside the training. Otherwise say so, and do not try again."""
+        needed: Counter[torch.device] = Counter()
+        for parameter in self._model.parameters:
+            needed[parameter.device] += parameter.numel() * (torch.float32.itemsize + parameter.itemsize)
+        self._lacks_memory = any(MEMORY_MARGIN * size > estimate_free_bytes(device) for device, size in needed.items())
+        if self._lacks_memory:
+            log.info(
+                "this worker has no drift correction, which needs %.1f GB more memory. If the workers' data differ, "
+                "they still count equally",
+                needed.total() / 1e9,
+            )
+        return not self._lacks_memory
 
     def watch(self, patches: Patches, is_finished: Callable[[], bool]) -> None:
         """Correct the steps of every optimizer that trains the model, until the run ends or `patches` is closed."""
@@ -94,9 +132,11 @@ class DriftCorrection:
             return None if is_finished() else self.before_step(*arguments)
 
         def register(optimizer: Optimizer) -> None:
-            if optimizer in self._optimizers or not self._trains_model(optimizer):
+            if not self._sums or optimizer in self._optimizers or not self._trains_model(optimizer):
                 return
             if isinstance(optimizer, LBFGS):
+                if not self._is_required:
+                    return
                 raise ConfigError("--drift-correction does not work with LBFGS, which needs the loss's own gradient")
             self._optimizers.add(optimizer)
             # Unlike a listener of `patches`, this hook can replace the closure. It runs in the current step already.
@@ -106,6 +146,8 @@ class DriftCorrection:
 
     def before_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> tuple[Any, Any] | None:
         """Correct the gradients now, or return arguments for the step that do so after its closure."""
+        if not self._sums:
+            return None
         if any(map(self._trains_model, find_enclosing_optimizers())):
             return None  # A wrapper's or a subclass's step has done it.
         closure = args[1] if len(args) > 1 else kwargs.get("closure")
@@ -147,20 +189,47 @@ class DriftCorrection:
             torch._foreach_add_(sums, gradients)
             torch._foreach_add_(gradients, corrections)
 
-    def exchange(self, steps: int) -> list[CorrectionChange]:
-        """Send the mean gradients that are due after `steps` steps, and return the replies for `apply`.
+    def exchange(self, steps: int) -> list[CorrectionChange] | None:
+        """Send the mean gradients that are due after `steps` steps.
+
+        Returns:
+            The replies for `apply`, or None if no correction is wanted or possible.
 
         Raises:
-            ConfigError: If the loop has no PyTorch optimizer with dense gradients, so that nothing can be corrected.
+            ConfigError: If the correction is required, but the loop has no PyTorch optimizer with dense gradients.
         """
-        if steps == MAX_STEPS_WITHOUT_GRADIENT and not self._has_seen_gradient:
-            raise ConfigError(f"--drift-correction has seen no gradient in {steps} steps").with_hint(
-                "train with a torch.optim.Optimizer and dense gradients, or start the run without this option"
-            )
+        if self._is_required:
+            if steps == MAX_STEPS_WITHOUT_GRADIENT and not self._has_seen_gradient:
+                raise ConfigError(f"--drift-correction has seen no gradient in {steps} steps").with_hint(
+                    "train with a torch.optim.Optimizer and dense gradients, or start the run without this option"
+                )
+        elif (
+            self._lacks_memory
+            or not any(communicator.status.wants_gradients for communicator in self._communicators)
+            or (not self._sums and not self._check_memory())
+        ):
+            return None
+
+        if not self._exchanges:
+            self._exchanges = [
+                _Exchange(communicator, self._offsets[-1], steps) for communicator in self._communicators
+            ]
+        if not self._has_seen_gradient:
+            return []
         return [change for exchange in self._exchanges for change in exchange.advance(steps, self._pop_mean)]
 
-    def apply(self, changes: Iterable[CorrectionChange]) -> None:
-        """Update the corrections. Raises MalformedMessageError or NonFiniteError if the server's values are invalid."""
+    def apply(self, changes: Iterable[CorrectionChange] | None) -> None:
+        """Update the corrections with a result of `exchange`, and allocate or free them as necessary.
+
+        Raises:
+            MalformedMessageError, NonFiniteError: If the server's values are invalid.
+        """
+        if changes is None:
+            if self._sums:
+                self._deactivate()
+            return
+        if not self._sums:
+            self._activate()
         for start, stop, own, mean in changes:
             target = np.zeros(stop - start, np.float32)
             rate = 1.0
@@ -194,27 +263,33 @@ class DriftCorrection:
 
 
 class _Exchange:
-    """Exchanges the mean gradients of one server's coordinates."""
+    """Exchanges the mean gradients of one server's coordinates, from the worker's step `first_step` on."""
 
-    def __init__(self, communicator: Communicator, total_parameters: int) -> None:
-        start, stop = communicator.status.config.shard.coordinate_range(total_parameters)
+    def __init__(self, communicator: Communicator, total_parameters: int, first_step: int) -> None:
+        status = communicator.status
+        start, stop = status.config.shard.coordinate_range(total_parameters)
+        communicator.gradient_replies.clear()  # They belong to an earlier exchange.
         self._communicator = communicator
         self._size = stop - start
         self._ranges = [(start + block.start, start + block.stop) for block in make_gradient_blocks(self._size)]
-        self._round = communicator.status.position.round
+        self._round = status.position.round
         self._due_blocks: dict[int, None] = {}  # After a pause, copying all at once would take a model's memory.
         self._sent_periods = [-1] * len(self._ranges)
-        self._sent_steps = [0] * len(self._ranges)
+        self._sent_steps = [first_step] * len(self._ranges)
         self._window_steps = MIN_WINDOW_STEPS  # Of the latest block.
         self._expiry_step = 0
+        self._first_round = 0 if status.config.drift_correction else status.position.round
+        self._first_due_step = to_run_steps(first_step, status.step_offset) + MIN_WINDOW_STEPS // 2
+        self._awaits_first_window = not status.config.drift_correction
 
     def advance(self, steps: int, pop_mean: Callable[[int, int], HostCopy]) -> Iterator[CorrectionChange]:
         """Send the blocks that are due, and yield the changes for the replies that have arrived or are overdue."""
         communicator = self._communicator
         status = communicator.status
         if status.plan is not None and status.plan.kind.is_regular and status.plan.round != self._round:
-            period = to_run_steps(steps, status.step_offset) // MIN_WINDOW_STEPS
-            for block in find_due_blocks(status.plan, self._round, self._size, len(self._ranges)):
+            run_steps = to_run_steps(steps, status.step_offset)
+            period = run_steps // MIN_WINDOW_STEPS
+            for block in self._find_due_blocks(status.plan, run_steps):
                 if period != self._sent_periods[block]:
                     self._sent_periods[block] = period
                     self._due_blocks[block] = None
@@ -230,3 +305,15 @@ class _Exchange:
             yield CorrectionChange(*self._ranges[reply.block], own, bytes(reply.values))
         if steps == self._expiry_step:
             yield from (CorrectionChange(start, stop) for start, stop in self._ranges)
+
+    def _find_due_blocks(self, plan: RoundPlan, run_steps: int) -> Iterable[int]:
+        """Return the blocks of the run's schedule, except in the first sweeps after a server's request."""
+        # A mean must span a sweep, because a worker's gradients are much larger after a merge than before the next one.
+        has_swept = (plan.round - self._first_round) * plan.count > self._size
+        if self._awaits_first_window:
+            if not has_swept or run_steps < self._first_due_step:
+                return ()
+            self._awaits_first_window = False
+            self._first_round = plan.round
+            return range(len(self._ranges))
+        return find_due_blocks(plan, self._round, self._size, len(self._ranges)) if has_swept else ()

@@ -8,6 +8,7 @@ is the *primary*: it assigns the worker's slot, splits the data, and decides whe
 from __future__ import annotations
 
 import contextlib
+import math
 import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -35,6 +36,7 @@ from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.messages import LeaveReason, WorkerReport
 from loscar_core.protocol.shard import Shard
+from loscar_core.protocol.training_policy import TrainingPolicy
 from loscar_core.system.critical_section import critical_section
 from loscar_core.system.memory import allocate_in_temp_file_or_warn, release_freed_memory
 from loscar_core.system.processes import read_core_wait_s
@@ -45,6 +47,9 @@ from loscar_core.worker.sync_schedule import TrainingAction
 
 JOIN_POLL_INTERVAL_S = 0.1
 WELCOME_POLL_INTERVAL_S = 0.02
+
+MAX_PACE_CREDIT_S = 0.05
+"""Seconds that a paced loop may make up, because a wait can last longer than it was asked to."""
 
 PER_SHARD_SETTINGS = frozenset(("seed", "shard", "rounds", "duration_s", "max_steps", "start_id", "main_worker"))
 """Settings that may differ between the servers of a run. Each server makes its own selections, and only the primary
@@ -81,6 +86,7 @@ class ServerGroup:
         self.finished = False
         self.stop_requested = False
         self._joined_at_start = True
+        self._step_began_s = -math.inf  # When the latest step would have begun at exactly the server's pace.
         for sync in self._secondaries:  # Only the primary knows the run's limits.
             sync.communicator.progress_source = self.primary.communicator
 
@@ -229,6 +235,25 @@ class ServerGroup:
         if has_reached_limit and not self.stop_requested:
             communicator.stop_run(f"the run has reached {run_steps} steps")
         self.stop_requested = has_reached_limit  # A restarted server may raise the limit.
+
+    @property
+    def is_pace_report_due(self) -> bool:
+        """Whether the server needs a heartbeat now to pace the sites: often near the start and the end of the loop."""
+        steps, total_steps = self.stats.steps, self.stats.work.total_steps
+        is_due = steps < total_steps and 1 in (steps.bit_count(), (total_steps - steps).bit_count())
+        return is_due and TrainingPolicy.for_run(self.primary.communicator.status.config).paces_sites
+
+    def pace_delay_s(self) -> float:
+        """Return the seconds until the server's pace allows the next step, or 0."""
+        min_step_s = self.primary.communicator.status.min_step_s
+        if not min_step_s or self.finished or self.stats.steps == self.stats.work.total_steps:
+            return 0.0
+        return max(0.0, self._step_began_s + min_step_s - self.stats.clock())
+
+    def begin_paced_step(self) -> None:
+        now_s = self.stats.clock()
+        due_s = self._step_began_s + self.primary.communicator.status.min_step_s
+        self._step_began_s = min(now_s, max(due_s, now_s - MAX_PACE_CREDIT_S))
 
     def request_round(self) -> None:
         """Make `advance` contribute to the open rounds, and return WAIT until the next ones have opened."""

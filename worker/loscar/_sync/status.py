@@ -48,6 +48,8 @@ class EngineStatus(NamedTuple):
         global_steps: The run's step count, as last reported by the server.
         step_offset: The run's step count in the local model, minus the worker's own; None if it is unknown.
         pending_workers: Number of workers that the start or the end of the run still waits for.
+        wants_gradients: Whether the server asks for mean gradients, because the workers' data may differ.
+        min_step_s: Seconds that each step should take at least, so that the loop does not end before the others.
     """
 
     name: str
@@ -64,6 +66,8 @@ class EngineStatus(NamedTuple):
     global_steps: int
     step_offset: int | None
     pending_workers: int
+    wants_gradients: bool
+    min_step_s: float
     traffic: TrafficCounters
 
     @property

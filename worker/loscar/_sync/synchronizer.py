@@ -47,6 +47,19 @@ class Synchronizer:
                 return
             self._wait(versions)
 
+    def keep_pace(self) -> None:
+        """Take part in rounds until the next step is due, so that the loop does not end before the other sites'."""
+        servers = self._servers
+        if servers.is_pace_report_due:
+            servers.primary_connection.request_heartbeat()
+        while servers.pace_delay_s() > 0 and not self._should_stop_waiting:
+            action, versions = self._advance()
+            if action is TrainingAction.WAIT:
+                self.synchronize()
+            else:
+                self._wait(versions, servers.pace_delay_s())
+        servers.begin_paced_step()
+
     def run_round(self) -> bool:
         """Contribute to the open round now and wait for its average. Return whether training can go on."""
         self.require_local_model()
@@ -124,10 +137,10 @@ class Synchronizer:
             self._on_finished()
         return result
 
-    def _wait(self, versions: MailboxVersions) -> None:
+    def _wait(self, versions: MailboxVersions, timeout_s: float = WAIT_POLL_INTERVAL_S) -> None:
         """Block until the I/O thread has queued work newer than `versions`, for at most `WAIT_POLL_INTERVAL_S`."""
         servers = self._servers
-        timeout_s = min(WAIT_POLL_INTERVAL_S, max(0.0, self._deadline_s - time.perf_counter()))
+        timeout_s = min(timeout_s, WAIT_POLL_INTERVAL_S, max(0.0, self._deadline_s - time.perf_counter()))
         servers.stats.record_wait(wait_for_change(versions, timeout_s))
         if servers.primary.drain_started or servers.in_final_round:  # Without steps, nothing else logs the progress.
             self._wait_log = self._wait_log or WaitLogger(servers)

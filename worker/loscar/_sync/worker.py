@@ -44,6 +44,7 @@ from loscar_core.errors import (
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.messages import LeaveReason
+from loscar_core.protocol.training_policy import TrainingPolicy
 from loscar_core.redaction import redact_message
 
 T = TypeVar("T")
@@ -123,10 +124,11 @@ class Worker:
                 self._patches.callback(log.removeFilter, _is_error)
         try:
             config = self.call("join", join)
-            if config.drift_correction:
-                if flat_model.is_sharded:
-                    raise ConfigError("--drift-correction does not work with a model that FSDP2 has sharded")
-                self._drift_correction = DriftCorrection(flat_model, self.servers)
+            if config.drift_correction and flat_model.is_sharded:
+                raise ConfigError("--drift-correction does not work with a model that FSDP2 has sharded")
+            may_correct = config.drift_correction or TrainingPolicy.for_run(config).detects_different_data
+            if may_correct and not flat_model.is_sharded:
+                self._drift_correction = DriftCorrection(flat_model, self.servers, is_required=config.drift_correction)
         except BaseException as error:
             self._close_after(error)
             raise
@@ -265,7 +267,7 @@ class Worker:
             self.synchronizer.require_local_model(visits_all=False)
             self._synchronize_after_step()
 
-    def _record_step(self) -> list[CorrectionChange]:
+    def _record_step(self) -> list[CorrectionChange] | None:
         """Count a step and synchronize. Return the changes of the drift correction, which all ranks need."""
         if self.closed:
             raise SessionFailedError("step() after the session was closed")
@@ -283,7 +285,8 @@ class Worker:
             if stats.steps.bit_count() == 1:  # Only at powers of two, because it may wait for a GPU.
                 self.flat_model.shadow_weights.reject_trained_copies()
             self._synchronize_after_step()
-            return [] if self._drift_correction is None else self._drift_correction.exchange(stats.steps)
+            self.synchronizer.keep_pace()
+            return None if self._drift_correction is None else self._drift_correction.exchange(stats.steps)
 
     def _synchronize_after_step(self) -> None:
         """Synchronize, and check that training does not change frozen tensors."""
