@@ -14,7 +14,6 @@ from loscar_core.server.membership.member import Member, OneTimeWarning
 from loscar_core.server.membership.participation import Participation
 from loscar_core.server.rounds.straggler_aggregator import StragglerAggregator
 from loscar_core.server.state import ServerPhase, ServerState
-from loscar_core.split_work.micro_batch_schedule import MicroBatchScheduler
 from loscar_core.split_work.micro_batches import (
     TICKS_PER_STEP,
     MicroBatchAssignment,
@@ -68,10 +67,10 @@ def on_micro_batch_report(server: ServerState, member: Member, report: MicroBatc
         straggler = member.straggler_aggregator
         is_in_rounds = not straggler.is_catching_up if isinstance(straggler, StragglerAggregator) else member.is_ready
         is_too_slow = link_verdict.participation_of(server, member) is Participation.NONE
-        worker.is_excluded = is_too_slow or not is_in_rounds
-        # Its first steps show its speed. The check visits all workers, so it runs only when these steps have doubled.
-        if num_trained.bit_length() < min(worker.num_trained, MIN_UPDATES_PER_WORKER).bit_length():
-            _warn_if_surplus(server, member, worker)
+        is_surplus = _is_surplus(server, worker)
+        worker.is_excluded = is_too_slow or not is_in_rounds or is_surplus
+        if is_surplus and member.should_warn_once(OneTimeWarning.SURPLUS):
+            _explain_surplus(server, member, worker)
 
     plan_if_due(server)
     return MicroBatchReceipt(worker.num_trained, tuple(sorted(worker.data.different_tensors)), server.checkpoint_step)
@@ -126,36 +125,35 @@ def _compare_waiting_loops(server: ServerState) -> None:
                 server.reject_peer(member.peer, error)
 
 
-def _count_useful_workers(scheduler: MicroBatchScheduler) -> int:
-    """Return how many equal machines reach the script's loss sooner than fewer machines would."""
+def _count_useful_workers(server: ServerState) -> int:
+    """Return how many equal machines do not raise the script's loss, or `--min-workers` if the user wants more."""
+    scheduler = server.split_run.scheduler
     # Machines that share a step's micro-batches omit no step, and even a short script gains from a second machine.
     stride = max(2.0, (scheduler.end.expected_steps or math.inf) / MIN_UPDATES_PER_WORKER)
-    return int(min(stride, MAX_SCALED_WORKERS) * scheduler.shape.cells_per_step)
+    return max(int(min(stride, MAX_SCALED_WORKERS) * scheduler.shape.cells_per_step), server.limits.min_workers or 0)
 
 
-def _is_surplus(scheduler: MicroBatchScheduler, worker: ScheduledWorker) -> bool:
+def _is_surplus(server: ServerState, worker: ScheduledWorker) -> bool:
     """Return whether a worker, the earlier ones and the main worker do the work of more machines than are useful."""
-    workers = [*takewhile(lambda other: other is not worker, scheduler.workers.values()), worker]
-    if scheduler.main is not None and scheduler.main not in workers:
-        workers.append(scheduler.main)
-    working = (other for other in workers if other.disconnected_s is None and not other.is_excluded)
+    scheduler, num_useful = server.split_run.scheduler, _count_useful_workers(server)
+    if len(scheduler.workers) <= num_useful or not worker.report.compute_s:  # Its first steps show its speed.
+        return False
+    others = {*takewhile(lambda other: other is not worker, scheduler.workers.values()), scheduler.main or worker}
+    working = {other for other in others if other.disconnected_s is None and not other.is_excluded} | {worker}
     speeds = [1 / step_s for other in working if (step_s := other.compute_s_for(TICKS_PER_STEP))]
-    return round(sum(speeds) / max(speeds, default=1.0)) > _count_useful_workers(scheduler)
+    return round(math.fsum(speeds) / max(speeds, default=1.0)) > num_useful
 
 
-def _warn_if_surplus(server: ServerState, member: Member, worker: ScheduledWorker) -> None:
-    """Tell a new worker once if the script has enough machines without it. The status names only the latest."""
-    scheduler = server.split_run.scheduler
-    if not (_is_surplus(scheduler, worker) and member.should_warn_once(OneTimeWarning.SURPLUS)):
-        return
+def _explain_surplus(server: ServerState, member: Member, worker: ScheduledWorker) -> None:
+    """Tell a worker that the script has enough machines without it. The status names only the latest such worker."""
     text = (
-        f"worker {worker.name} will shorten the run, but probably raise its loss: this script can use about "
-        f"{_count_useful_workers(scheduler)} machines like its fastest, because each should take at least "
-        f"{MIN_UPDATES_PER_WORKER} of its steps and one in {MAX_SCALED_WORKERS:.0f}. To use more, choose a smaller "
-        "micro-batch with more gradient accumulation (docs/speedup.md)"
+        f"worker {worker.name} gets no work while the others train, because it would probably raise the loss: this "
+        f"script can use about {_count_useful_workers(server)} machines like its fastest, each of which should take at "
+        f"least {MIN_UPDATES_PER_WORKER} of its steps and one in {MAX_SCALED_WORKERS:.0f}. To use more, choose a "
+        "smaller micro-batch with more gradient accumulation, or ask for them with --min-workers (docs/speedup.md)"
     )
     server.warn_while(
-        lambda: server.takes_part(member) and _is_surplus(scheduler, worker), text, member, topic=OneTimeWarning.SURPLUS
+        lambda: server.takes_part(member) and _is_surplus(server, worker), text, member, topic=OneTimeWarning.SURPLUS
     )
 
 
