@@ -18,6 +18,7 @@ from loscar_core.protocol.config import Aggregation
 from loscar_core.protocol.gradient_blocks import GRADIENT_DTYPE
 from loscar_core.protocol.messages import GradientBlock
 from loscar_core.server import effects as fx
+from loscar_core.server.aggregation.weighting import MIN_MOMENTUM_GAIN
 from loscar_core.server.coordination.different_data import CORRECTION_STARTED, DATA_DIFFER
 from loscar_lab.commands.simulate import simulation_plan
 from loscar_lab.simulator.result import summarize
@@ -111,6 +112,24 @@ def test_sites_end_together_without_prolonging_the_run(slowdowns: tuple[int, int
     assert run.last_step_s[0] == pytest.approx(run.last_step_s[1], abs=0.03 * longest_s)
     assert max(run.last_step_s.values()) < 1.05 * longest_s + 0.5  # The start takes a few round trips.
     assert run.accuracy > 0.85
+
+
+def test_outer_step_counts_workers_with_identical_batches_as_one() -> None:
+    gains: list[float] = []
+
+    class RepeatingRun(Run):
+        def _end_step(self, worker: SimulatedWorker) -> None:
+            worker.session.stats.batch_fingerprint = 1
+            super()._end_step(worker)
+
+        def _on_server_effects(self, effects: Sequence[fx.ServerEffect]) -> None:
+            commits = (effect for effect in effects if isinstance(effect, fx.RoundCommitted))
+            steps = (weights.outer_step for commit in commits for weights in commit.weights)
+            gains.extend(step.momentum_gain for step in steps if step is not None)
+
+    RepeatingRun("--slowdown 1,1,1,1 --step-time 100ms --duration 5s")
+    assert max(gains) > 3  # Until the first heartbeats.
+    assert gains[-1] == MIN_MOMENTUM_GAIN
 
 
 def gradient(value: float, block: int = 0, size: int = 8) -> GradientBlock:

@@ -52,6 +52,7 @@ class ContributionWeighting:
     Attributes:
         data_differ: Whether the workers' data currently differ. The owner keeps it current.
         corrects_drift: Whether the workers currently correct their gradients. The owner keeps it current.
+        repeating_workers: Names of the workers that train the same batches as another. The owner keeps it current.
         gain_controller: Limits the outer step. The rounds show it their updates.
     """
 
@@ -59,6 +60,7 @@ class ContributionWeighting:
         self._policy = TrainingPolicy.for_run(config)
         self.data_differ = False
         self.corrects_drift = False
+        self.repeating_workers: Collection[str] = ()
         self.work = WorkerStepTracker()
         self.guard = DivergenceGuard(
             divergence_factor if self._policy.guards_divergence else math.inf, self.work.is_idle
@@ -173,7 +175,8 @@ class ContributionWeighting:
             plan,
             bucket,
             rms_by_worker.keys() - suspects,
-            total_speed=sum(speeds.values()),
+            # Workers with the same batches agree on their noise too, which the outer step would amplify.
+            total_speed=sum(speed for name, speed in speeds.items() if name not in self.repeating_workers),
             straggler_speed=sum(speeds.get(name, 0.0) for name in sorted(stragglers)),
         )
         return BucketWeights(

@@ -141,6 +141,7 @@ class SyncAggregator(Aggregator):
         if plan.kind is RoundKind.FINAL:
             accumulator.straggler_buffers = self.straggler_buffers
         if not reopened:
+            self.weighting.repeating_workers = _find_repeating_workers(self.members.workers())
             connected = [member.name for member in self.members.workers()]
             self.weighting.on_round_opened(plan, [*connected, *self.disconnected.names_by_worker().values()])
         self.set_open_round(accumulator, now)
@@ -388,3 +389,9 @@ class SyncAggregator(Aggregator):
         assert self.open_round is not None
         self.store.add_to_residual(indexer, update)
         self.open_round.residual = self.store.residual  # The residual may not have existed when this round opened.
+
+
+def _find_repeating_workers(members: Collection[Member]) -> set[str]:
+    """Return the names of all but one worker of each group whose first batches were identical."""
+    fingerprints = {m.name: m.stats.report.batch_fingerprint for m in members if m.stats.report.batch_fingerprint}
+    return fingerprints.keys() - {fingerprint: name for name, fingerprint in fingerprints.items()}.values()
