@@ -393,14 +393,9 @@ class WorkerStateMachine:
 
     def _end_run(self) -> list[WorkerEffect]:
         self.array_pool.clear()
-        if self.run.require_config().final_round is not FinalRound.DENSE:
+        has_final_round = self.run.require_config().final_round is FinalRound.DENSE
+        if not has_final_round or ends_with_async_round(self.replica.history.last(1)):
             return [RunEnded(None, None)]
-        if ends_with_async_round(self.replica.history.last(1)):
-            text = (
-                f"worker {self.membership.name} keeps its own model, because its connection is too slow for the run's "
-                f"final model. Take that model from the main worker, {self.run.require_config().main_worker}"
-            )
-            return [LogWarning(text), RunEnded(None, None)]
         return [RunEnded(self.replica.vector, self.replica.buffers)]
 
     def make_contribution(

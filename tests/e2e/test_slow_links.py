@@ -62,4 +62,5 @@ def test_late_machine_on_a_slow_link_trains_with_top_k(tmp_path: Path) -> None:
     assert result["share"] < 0.8
     assert result["loss"] < 1.05 * alone["loss"]
     assert "top-k index/value deltas" in (tmp_path / "fleet/0/log").read_text()
-    assert "keeps its own model" in (tmp_path / "fleet/1/log").read_text()
+    assert "too slow to receive that model" in (tmp_path / "fleet/1/log").read_text()
+    assert not [*(tmp_path / "fleet/1").glob("*.safetensors"), *(tmp_path / "fleet/1").glob("result.json")]

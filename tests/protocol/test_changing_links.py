@@ -87,9 +87,8 @@ def test_checkpoints_go_on_while_a_slow_link_returns_to_a_restarted_server(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("splits_work", [True, False])
-def test_link_that_is_too_slow_for_top_k_gets_no_work_until_it_recovers(splits_work: bool) -> None:
-    run = ChangingLinks([1000 * HOPELESS_KBIT], splits_work=splits_work)
+def test_link_that_is_too_slow_for_top_k_gets_no_work_until_it_recovers() -> None:
+    run = ChangingLinks([1000 * HOPELESS_KBIT], splits_work=True)
     run.change_link(1, 20, link(HOPELESS_KBIT))
     run.change_link(1, 170, link(1000 * HOPELESS_KBIT))
     run.run()
@@ -98,11 +97,14 @@ def test_link_that_is_too_slow_for_top_k_gets_no_work_until_it_recovers(splits_w
 
 
 @pytest.mark.slow
-def test_machine_that_trains_at_its_own_pace_stays_out_if_its_link_is_too_slow() -> None:
-    run = ChangingLinks([HOPELESS_KBIT], splits_work=False)
-    run.run()
-    assert (run.history(1), run.steps[1]) == ([NONE], 0)
-    assert run.logged("worker w1 gets no work, because it could make the model worse")
+@pytest.mark.parametrize("first_kbit", [HOPELESS_KBIT, 1000 * HOPELESS_KBIT], ids=["from the start", "later"])
+def test_site_stays_in_the_run_however_slow_its_link_is(first_kbit: float) -> None:
+    run = ChangingLinks([first_kbit], splits_work=False)
+    run.change_link(1, 20, link(HOPELESS_KBIT))
+    result = run.run()
+    assert run.steps[1] > run.steps[0] / 2
+    assert result.status.lost_progress == {}
+    assert len({vector.tobytes() for vector in result.vectors}) == 1
 
 
 @pytest.mark.slow

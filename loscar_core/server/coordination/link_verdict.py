@@ -199,8 +199,6 @@ def review(server: ServerState, sync: SyncAggregator, member: Member) -> Partici
         latency=_measure_latency(server, sync, member),
         has_fallen_behind=stats.has_fallen_behind,
         is_needed=straggler is None and not any(peer.is_ready for peer in _find_peers(server, member.name)),
-        may_exclude=server.config.split_work
-        or (member.hello.measures_link and measured.outlook is not None and measured.outlook.is_length_known),
     )
     choice = choose_participation(record.participation, measured)
 
@@ -339,16 +337,20 @@ def _measure_link(server: ServerState, record: LinkRecord, own: LinkSpeed, downl
     else:
         is_bottleneck = CHANGE_FACTOR * member.stats.link_rate < peer_rate
 
+    splits_work = server.config.split_work
+    measured = Measurements(
+        dense=dense, top_k=None, outlook=outlook, is_bottleneck=is_bottleneck, may_exclude=splits_work
+    )
+
     # A split run gains nothing if top-k messages have to pass the main worker's link.
-    if not _allows_top_k(server) or (server.config.split_work and main_rate < own.rate):
-        return Measurements(dense=dense, top_k=None, outlook=outlook, is_bottleneck=is_bottleneck)
+    if not _allows_top_k(server) or (splits_work and main_rate < own.rate):
+        return measured
     sweep_s = _estimate_top_k_transfer_s(server, size, speed) + round_trips_s
     download_s = dense.download_s
     if can_start_from_initial_model(server, record):
         dtype = choose_catch_up_dtype(server, record.name, speed)
         download_s = 0.0 if dtype is None else payload_size(dtype, size) / speed.download_rate
-    top_k = TransferTimes(sweep_s, download_s, final_s=sweep_s)
-    return Measurements(dense=dense, top_k=top_k, outlook=outlook, is_bottleneck=is_bottleneck)
+    return replace(measured, top_k=TransferTimes(sweep_s, download_s, final_s=sweep_s))
 
 
 def can_start_from_initial_model(server: ServerState, record: LinkRecord) -> bool:
@@ -364,6 +366,14 @@ def choose_catch_up_dtype(server: ServerState, name: str, speed: LinkSpeed | Non
     # The more the run has learned, the more precision is worth the wait. The top-k replies deliver the rest.
     max_bytes = speed.download_rate * outlook.done_s / 2 if outlook and speed else 0.0
     return next((dtype for dtype in (WireDtype.INT4, WireDtype.INT2) if payload_size(dtype, size) < max_bytes), None)
+
+
+def estimate_download_s(server: ServerState, member: Member) -> float:
+    """Return the seconds that a straggler needs for the global model, judged by its probe or else by its rounds."""
+    record = ensure_record(server, member.hello)
+    rate = member.stats.min_link_rate if record.speed is None else record.speed.download_rate
+    assert server.replica is not None
+    return payload_size(WireDtype.FLOAT32, server.replica.vector.size + server.replica.buffers.size) / rate
 
 
 def _allows_top_k(server: ServerState) -> bool:

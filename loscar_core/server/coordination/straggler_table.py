@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable, Set
 from dataclasses import replace
 
 import numpy as np
@@ -230,11 +231,16 @@ class StragglerTable:
             for aggregator in self.unfinished:
                 aggregator.end()
 
-    def end(self, *, delivers_model: bool) -> None:
-        """End the rounds of stragglers. With `delivers_model`, those that keep no own model get the final one."""
+    def find_quick_downloads(self, timeout_s: Callable[[Member], float]) -> set[bytes]:
+        """Return the incarnations of the stragglers that could download the global model within their `timeout_s`."""
+        members = (straggler.member for straggler in self.connected)
+        return {m.incarnation for m in members if link_verdict.estimate_download_s(self._server, m) < timeout_s(m)}
+
+    def end(self, *, delivers_model: bool, quick_downloads: Set[bytes]) -> None:
+        """End the rounds of stragglers. With `delivers_model`, send them the final model, unless it takes too long."""
         if delivers_model:
             for straggler in self.connected:
-                if not straggler.keeps_own_model:
+                if not straggler.keeps_own_model or straggler.member.incarnation in quick_downloads:
                     self._promote(straggler)
             # The stragglers that return later get the model too.
             self._aggregators = {worker: each for worker, each in self._aggregators.items() if each.keeps_own_model}

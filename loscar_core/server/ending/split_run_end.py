@@ -116,6 +116,10 @@ class EndDeadlines:
             return MIN_DELIVERY_S
         return MIN_DELIVERY_S + max(0.0, MAX_SPENT_SAVINGS * scheduler.end.estimate_saved_s(worker) - self._delay_s)
 
+    def download_budget_s(self, member: Member) -> float:
+        """Return the seconds that a worker with top-k messages may spend on the final model, or 0 after a stop."""
+        return self.delivery_timeout_s(member) if self._server.split_run.scheduler.end.tick else 0.0
+
     def are_last_batches_trained(self) -> bool:
         """Return whether the script's loop has ended, and no worker within its deadline has a micro-batch left."""
         scheduler = self._server.split_run.scheduler

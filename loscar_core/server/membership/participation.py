@@ -133,7 +133,8 @@ class Measurements:
         has_fallen_behind: Whether it has missed the last round while its link was busy.
         has_trained: Whether it has been a member before. The others must then not pause for its download.
         is_needed: Whether no other worker could run the synchronous rounds.
-        may_exclude: Whether the run may do without a member that has top-k messages.
+        may_exclude: Whether the run may do without a worker that can have top-k messages. A site may have data that
+            no other worker has.
     """
 
     dense: TransferTimes
@@ -190,7 +191,8 @@ def choose_participation(current: Participation, measured: Measurements) -> Part
         suits_top_k = find_top_k_harm(measured, is_in_use=False) is None
         if find_harm(dense, outlook, is_in_use=False) is None and not (suits_top_k and _is_download_long(measured)):
             return Participation.SYNCHRONOUS
-        if not suits_top_k:
+        has_top_k = measured.top_k is not None and outlook is not None
+        if not suits_top_k and (measured.may_exclude or not has_top_k):
             return Participation.NONE
         # If all links are slow, the auto-tuner gives the synchronous rounds top-k messages.
         return Participation.ASYNCHRONOUS_TOP_K if measured.is_bottleneck else Participation.SYNCHRONOUS

@@ -402,11 +402,12 @@ class Training(PhaseHandler):
     def _end(self, reason: str) -> None:
         if self.server.phase is ServerPhase.RUNNING:
             self._ending.report_outcome()
+        quick_downloads = self.stragglers.find_quick_downloads(self._ending.split_deadlines.download_budget_s)
         self.server.enter_phase(ServerPhase.FINISHED)
         self.aggregator.end()
         self.clock.stop(self.now)
         self.server.emit(fx.RunFinished(reason))
-        self.stragglers.end(delivers_model=self._ending.has_final_round)
+        self.stragglers.end(delivers_model=self._ending.has_final_round, quick_downloads=quick_downloads)
 
     def tick(self) -> None:
         self.stragglers.remove_expired(self.now)

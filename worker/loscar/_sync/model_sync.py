@@ -107,6 +107,7 @@ class ModelSync:
         round: Number of the last round that was merged into the model, or 0 before the first.
         finished: Whether the server has ended the run and all updates are merged.
         final_model: The final global parameters and buffers once the run has ended, unless each worker keeps its own.
+        keeps_own_model: Whether the run has ended without sending a final model.
         spreads_merges: Whether a merge or prefetch may be spread over several steps.
         copies_sweeps: Whether `advance` calls `copy_sweep`. A caller that knows when all of a step's optimizers have
             finished does that itself.
@@ -129,6 +130,7 @@ class ModelSync:
         self._merge_deadline_s = math.inf  # At which the current merge must pause.
         self.round = 0
         self.finished = False
+        self.keeps_own_model = False
         self.final_model: tuple[Floats, Floats] | None = None
         self._flat_model = flat_model
         self.stats = stats
@@ -205,6 +207,7 @@ class ModelSync:
         if run_end.vector is not None:
             assert run_end.buffers is not None
             self.final_model = run_end.vector, run_end.buffers
+        self.keeps_own_model = run_end.vector is None
         self.finished = True
 
     # --- Between two steps ----------------------------------------------------------------------------------

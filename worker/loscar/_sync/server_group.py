@@ -32,7 +32,7 @@ from loscar.client.event_loop import call_on_io_thread
 from loscar.round_record import RoundRecord
 from loscar_core.array_pool import ArrayPool
 from loscar_core.errors import ConfigError, RunFinishedError
-from loscar_core.protocol.config import RunConfig
+from loscar_core.protocol.config import FinalRound, RunConfig
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.messages import LeaveReason, WorkerReport
 from loscar_core.protocol.shard import Shard
@@ -315,6 +315,12 @@ class ServerGroup:
             return None
         parameters, buffers = zip(*parts, strict=True)
         return _concatenate(parameters), buffers[0]  # Only the primary has buffers.
+
+    @property
+    def has_missed_final_model(self) -> bool:
+        """Whether the run has ended with a final model that this worker's connection is too slow for."""
+        has_final_round = self.primary.communicator.status.config.final_round is FinalRound.DENSE
+        return self.finished and has_final_round and self.primary.keeps_own_model
 
     def free_final_model(self) -> None:
         """Free the host copy of the final global model. Call this only after `disconnect`."""

@@ -40,6 +40,7 @@ from loscar_core.errors import (
     NO_SPLIT_REMEDY,
     ConfigError,
     SessionFailedError,
+    SlowLinkError,
 )
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.global_model_replica import Floats
@@ -73,6 +74,8 @@ class Worker:
         reporter: Tells the server about the loop's losses and samples.
         on_step: Called after each computed step.
         on_final_model: Called when the model has received its final values, and again before `close` frees their copy.
+        needs_final_model: Whether the script goes on after the run, so that it must fail without the final model.
+        total_steps: An estimate of the steps that this process takes in a run without split work, or 0.
         is_in_block: Whether a `with` block will close the worker.
     """
 
@@ -96,6 +99,8 @@ class Worker:
         self.samples = SampleCounter(flat_model.parameters)
         self.on_step: Callable[[], None] = lambda: None
         self.on_final_model: Callable[[], None] = lambda: None
+        self.needs_final_model = True
+        self.total_steps = 0
         self.is_in_block = False
         self._merge_check = MergeCheck(flat_model, has_replicas=ranks is not None)
         self._batches = BatchFingerprinter(lambda: self.steps)
@@ -221,6 +226,13 @@ class Worker:
 
     # --- Training -------------------------------------------------------------------------------------------
 
+    def expect_steps(self, total_steps: int) -> None:
+        """Set `total_steps`, by which the server paces the sites. In a run that splits work, this has no effect."""
+        if not self.status.splits_work:
+            self.total_steps = total_steps
+            if self.servers is not None:
+                self.servers.stats.work.total_steps = total_steps
+
     def sync(self) -> bool:
         def sync() -> bool:
             if not self.status.method.syncs_explicitly:
@@ -305,6 +317,11 @@ class Worker:
         self.samples.stop_observing()
         self._batches.stop_observing()
         self.on_final_model()
+        if self.needs_final_model and self._servers.has_missed_final_model:
+            raise SlowLinkError(
+                "this machine's training is in the run's final model, but its connection is too slow to receive that "
+                "model, so its script ends before it evaluates or saves another one"
+            ).with_hint("take the model and the script's files from the main worker")
 
     def _restore_final_model(self, *, keep_parameters: bool) -> None:
         """Undo changes to the model since the end of the run, because some libraries take a few more steps.
@@ -409,8 +426,8 @@ class Worker:
         self.flat_model.release()
 
     def _close_after(self, error: BaseException | None) -> None:
-        """Close the session, and report `error` to the server as the reason unless it is None or Ctrl+C."""
-        if error is None or isinstance(error, KeyboardInterrupt):
+        """Close the session, and report `error` to the server as the reason unless it is no fault of the script."""
+        if error is None or isinstance(error, KeyboardInterrupt | SlowLinkError):
             self.close()
         else:
             detail = redact_message(f"{type(error).__name__}: {error}", sys.argv, os.environ)

@@ -37,6 +37,8 @@ class FinalModelWriter:
 
     def write(self) -> None:
         """Write the model, unless an earlier call has done so and the script has left that file alone."""
+        if self._servers.has_missed_final_model:
+            return
         if self._written is not None and self._written == self._file_version():
             return
         final = self._servers.final_model()

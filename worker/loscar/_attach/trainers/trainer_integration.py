@@ -135,6 +135,7 @@ class TrainerIntegration:
             self._role = Role.MAIN
         else:
             self._role = Role.TRAINS_ONLY
+            self.session._worker.needs_final_model = False
             log.info(
                 "this worker only trains, and its script exits when the training ends. The main worker evaluates, "
                 "saves checkpoints, reports to trackers and runs the rest of the script"
