@@ -5,7 +5,6 @@ The learning rate is 0, so each batch has the same loss and gradient as in the s
 
 from __future__ import annotations
 
-import logging
 import math
 from collections import defaultdict
 from collections.abc import Callable
@@ -17,6 +16,7 @@ import pytest
 import torch
 from processes import Processes
 from torch import Tensor, nn
+from torch.nn.utils import clip_grad_norm_
 from torch.utils.data import DataLoader
 
 import loscar
@@ -246,8 +246,7 @@ def test_early_stopping_on_a_total_is_refused_in_the_first_step(run: Any) -> Non
     assert run.session.steps == 0
 
 
-def test_plain_loop_is_told_once_what_it_sees_in_skipped_steps(run: Any, caplog: pytest.LogCaptureFixture) -> None:
-    caplog.set_level(logging.INFO, "loscar")
+def test_plain_loop_sees_its_last_loss_and_norms_in_skipped_steps(run: Any) -> None:
     model = nn.Linear(2, 1)
     optimizer, seen = torch.optim.SGD(model.parameters(), 0.0), []
     with run:
@@ -255,7 +254,8 @@ def test_plain_loop_is_told_once_what_it_sees_in_skipped_steps(run: Any, caplog:
             optimizer.zero_grad()
             loss = model(inputs).mean()
             loss.backward()
-            seen.append((loss.item(), nn.utils.clip_grad_norm_(model.parameters(), 1.0).item()))
+            norms = clip_grad_norm_(model.weight, 9.0), nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+            seen.append((loss.item(), *map(float, norms)))
             optimizer.step()
-    assert seen[7] == (seen[6][0], 0.0)
-    assert caplog.text.count("clip_grad_norm_ may return 0") == 1
+    assert seen[7] == seen[6]
+    assert 0 < seen[7][1] < seen[7][2]

@@ -66,7 +66,7 @@ def test_unequal_sites_train_each_sample_once_and_end_their_loops_with_one_model
     ranks = [rank for site in sites for rank in start_ranks(processes, server, tmp_path, *site)]
     for rank in ranks:
         assert rank.wait(WAIT_S) == 0, "\n".join(other.err for other in ranks)
-        assert "not visible" not in rank.err
+        assert "before the end of its training was visible" not in rank.err
     assert "other batches" not in server.err
     assert count_repeated_samples(tmp_path) == SAMPLES_PER_STEP  # Each site computes the first step before it joins.
 

@@ -12,7 +12,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from loscar._attach.loops.loop_end import TrainingLoops, current_stack
+from loscar._attach.loops.loop_end import TrainingLoops
+from loscar._attach.loops.script_source import current_stack
 
 
 def run(source: str, directory: Path, started_at: float = math.inf) -> str:
@@ -108,6 +109,88 @@ SCRIPTS = {
         "def count():\n    save()\n    return 1\nfor n in range(count()):\n    optimizer.step()\n    save()\nsave()",
         "wsw|w",
     ),
+    "bound that a called method lowers": (
+        """
+        class Trainer:
+            step = 0
+            def train_step(self):
+                optimizer.step()
+                self.step += 1
+            def fit(self):
+                for _ in range(5 - self.step):
+                    self.train_step()
+                    save()
+        Trainer().fit()
+        save()
+        """,
+        "swswswswsw|w",
+    ),
+    "save before the condition of a while": (
+        "n = 0\nwhile n < 2:\n    optimizer.step()\n    save()\n    n += 1",
+        "sws|w",
+    ),
+    "counter in an attribute": (
+        """
+        class Trainer:
+            step = 0
+            def fit(self):
+                while self.step < 2:
+                    optimizer.step()
+                    self.step += 1
+                    self.save()
+            def save(self):
+                save()
+        Trainer().fit()
+        """,
+        "sws|w",
+    ),
+    "save before a break": (
+        "n = 0\nwhile True:\n    optimizer.step()\n    n += 1\n    if n == 2:\n        save()\n        break",
+        "ss|w",
+    ),
+    "break before the step": (
+        """
+        for n in range(9):
+            is_last = n == 2
+            save()
+            if is_last and not n < 0:
+                break
+            optimizer.step()
+        """,
+        "wsws|w",
+    ),
+    "patience that a later call resets": (
+        """
+        class Stopper:
+            count = 9
+            def update(self):
+                self.count = 0
+        stopper = Stopper()
+        for n in range(2):
+            optimizer.step()
+            save()
+            stopper.update()
+            if stopper.count > 3:
+                break
+        """,
+        "sws|w",
+    ),
+    "continue that bypasses the counter": (
+        """
+        n, rolls = 0, [True, False]
+        while n < 1:
+            optimizer.step()
+            save()
+            if rolls.pop(0):
+                continue
+            n += 1
+        """,
+        "swsw",
+    ),
+    "break of an inner loop": (
+        "for e in range(2):\n    for _ in 'ab':\n        optimizer.step()\n        save()\n        break",
+        "sws|w",
+    ),
     "exception": (
         "try:\n    for _ in 'ab':\n        optimizer.step()\n        1 / 0\nexcept ZeroDivisionError:\n    save()",
         "sw",
@@ -122,8 +205,19 @@ def test_end_is_found_after_the_last_step_and_before_the_script_uses_the_model(
     assert run(source, tmp_path) == events
 
 
-def test_source_that_has_changed_since_the_start_is_not_trusted(tmp_path: Path) -> None:
-    assert run(SCRIPTS["loop over data"][0], tmp_path, started_at=0.0) == "ssw"
+@pytest.mark.parametrize(("source", "events"), SCRIPTS.values(), ids=SCRIPTS)
+def test_file_from_a_machine_with_a_later_clock_has_the_same_end(source: str, events: str, tmp_path: Path) -> None:
+    assert run(source, tmp_path, started_at=0.0) == events
+
+
+@pytest.mark.parametrize(
+    "name", ["loop over data", "while with break", "early stopping", "two phases", "generator", "save before a break"]
+)
+@pytest.mark.parametrize("new_source", ["", "for _ in 'ab':\n    pass"], ids=["deleted", "edited"])
+def test_end_is_found_without_the_source(name: str, new_source: str, tmp_path: Path) -> None:
+    source, events = SCRIPTS[name]
+    edit = f"import pathlib; pathlib.Path(__file__).write_text({new_source!r})\n"
+    assert run(edit + textwrap.dedent(source), tmp_path, started_at=0.0) == events
 
 
 def test_reading_the_position_of_a_loop_keeps_none_of_its_variables_alive() -> None:

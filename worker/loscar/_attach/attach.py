@@ -28,8 +28,10 @@ from typing_extensions import Self
 from loscar._attach.found_training import FoundTraining
 from loscar._attach.life_cycle import LifeCycle, Phase
 from loscar._attach.loop_gate import LoopFactory, LoopGate
+from loscar._attach.loops.endless_loop import EndlessLoopCheck, expects_interrupt
 from loscar._attach.loops.interception import is_called_from, is_tuning
 from loscar._attach.loops.loop import Loop
+from loscar._attach.loops.loop_end import TrainingLoops
 from loscar._attach.main_worker import record_role
 from loscar._attach.model_discovery import (
     live_instances,
@@ -79,6 +81,10 @@ class RunFinishedExit(SystemExit):
     """Exits the `attach` block or the process when the run finishes. Libraries do not catch a `SystemExit`."""
 
 
+class RunFinishedInterrupt(RunFinishedExit, KeyboardInterrupt):
+    """Leaves the endless loop of a script that saves its results after Ctrl+C."""
+
+
 class AttachContext:
     """The context manager of `loscar.attach`, which joins a run just before the first optimizer step in its block.
 
@@ -92,7 +98,8 @@ class AttachContext:
         session: The session, or None before the first optimizer step.
     """
 
-    _roles: OptimizerRoles  # It exists from the join on.
+    _roles: OptimizerRoles  # These two exist from the join on.
+    _endless_loop: EndlessLoopCheck
 
     def __init__(
         self,
@@ -194,7 +201,7 @@ class AttachContext:
         """Leave the run as the end of a `with` block does: after an error at once, and otherwise after its end."""
         try:
             if error is None and self.loop is not None:
-                self.loop.on_script_end()
+                self.loop.finish()
         except BaseException as late_error:
             error = late_error
             raise
@@ -241,7 +248,7 @@ class AttachContext:
             if worker.ranks.stops_together or sys.exc_info()[1] is not None:
                 self.send_remaining_progress()
             elif self.loop is not None and not worker.closed:
-                self.loop.on_script_end()
+                self.loop.finish()
             else:
                 worker.finish_before_teardown()
         destroy(group)
@@ -346,9 +353,16 @@ class AttachContext:
                 self.gate = LoopGate(self.life)
                 self.gate.start(worker, optimizer)
 
-        should_exit = worker.finished and (self.exit_on_finish or self.is_superfluous())
-        if should_exit and optimizer not in self._roles.unrelated:
-            raise RunFinishedExit
+        if worker.finished and optimizer not in self._roles.unrelated:
+            if self.exit_on_finish or self.is_superfluous():
+                raise RunFinishedExit
+            self._leave_endless_loop(worker)
+
+    def _leave_endless_loop(self, worker: Worker) -> None:
+        """Interrupt a script that would skip its steps forever, as its user would have had to."""
+        if self._endless_loop.is_endless(worker.gather):
+            log.info("the run has finished, and the script's loop has no end, so it is interrupted", extra=KEY_FACT)
+            raise RunFinishedInterrupt if expects_interrupt() else RunFinishedExit
 
     def _join_after_step(self, optimizer: Optimizer) -> None:
         """Join at the end of the first backward pass in which optimizers have stepped, and count it as one step."""
@@ -377,6 +391,7 @@ class AttachContext:
             worker.step_counter.began_within_step = make_loop is None
             self._roles = OptimizerRoles(worker, training.frozen, gate.early_leaves)
             self._roles.warn_about_untrained_inputs(training.optimizers)
+            self._endless_loop = EndlessLoopCheck(TrainingLoops(gate.history.setup_stacks, gate.history.started_at))
             FrozenWriteCheck(worker, self._patches)
             if worker.status.splits_work:
                 gate.history.on_training_end = self._release_model
@@ -450,8 +465,8 @@ def attach(
     server assigns to it (docs/guides/split-work.md).
 
     After the run has finished, the model keeps the final global values. The loop takes its remaining steps without
-    computing them, so it soon reaches its own evaluation and saving code. If the loop ends
-    first, the block waits for the end of the run on exit, as `with loscar.join(...)` does.
+    computing them, so it soon reaches its own evaluation and saving code. A loop without an end is interrupted. If the
+    loop ends first, the block waits for the end of the run on exit, as `with loscar.join(...)` does.
 
     Args:
         servers: The server address, in any form that `loscar.join` accepts. None uses the environment variable

@@ -25,8 +25,8 @@ from loscar._attach.loading.batch_loading import BatchLoading
 from loscar._attach.loops.asking_loop import AskingLoop
 from loscar._attach.loops.interception import call_site, module_depth
 from loscar._attach.loops.loop import BackwardCall, Loop, LoopAdapter, scale_losses
-from loscar._attach.loops.loop_end import current_stack, is_library_code
 from loscar._attach.loops.script_history import ScriptHistory
+from loscar._attach.loops.script_source import current_stack, is_library_code
 from loscar._attach.model_discovery import live_instances, trainable_parameters
 from loscar._attach.random_numbers import OwnRandomNumbers, unless_checkpointed
 from loscar._attach.replay.replayed_loop import ReplayedLoop

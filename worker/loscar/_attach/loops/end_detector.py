@@ -1,7 +1,8 @@
 """Finds the end of a plain loop, so that the script evaluates and saves the run's final model.
 
 Such a loop does not say when it has taken its last step. But the script uses its model afterward, so each use of a
-module between two passes asks `TrainingLoops` whether another optimizer step can still follow.
+module between two passes asks `TrainingLoops` whether another optimizer step can still follow. A script may also use
+its parameters directly, which autograd allows only through `data`, `detach` or a block without gradients.
 
 If several ranks form the worker, one of them may save the model while the others wait at a barrier. They therefore end
 the run at the last step, where all of them are, if the script's loops show which one that is.
@@ -9,13 +10,14 @@ the run at the last step, where all of them are, if the script's loops show whic
 
 from __future__ import annotations
 
-import functools
 import logging
 import os
 import sys
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import replace
+from functools import partial, wraps
 from itertools import islice
 from types import FrameType
 from typing import Any
@@ -24,6 +26,8 @@ import torch
 from torch import nn
 from torch.optim.lr_scheduler import LRScheduler
 
+from loscar._attach.loops.interception import is_called_from
+from loscar._attach.loops.last_saves import LastSaves
 from loscar._attach.loops.loop_end import TrainingLoops
 from loscar._attach.loops.script_history import ScriptHistory
 from loscar._attach.loops.step_position import StepPosition
@@ -32,8 +36,9 @@ from loscar._attach.splitting.script_settings import scheduled_steps
 from loscar._sync.worker import Worker
 from loscar._torch.frames import iter_frames
 from loscar._torch.patches import Patches
-from loscar._torch.private_api import NormBase
+from loscar._torch.private_api import NormBase, disable_dynamo
 from loscar._torch.weight_files import MODEL_WRITERS
+from loscar_core.errors import ConfigError
 
 log = logging.getLogger("loscar.worker")
 
@@ -42,12 +47,16 @@ NUM_RECURSIVE_ARGUMENTS = 4
 MODEL_READERS = "state_dict", "__getstate__", "load_state_dict", "eval", "named_modules", "named_children"
 """The methods of `nn.Module` through which scripts save, replace, search, evaluate, cast or move their model."""
 
+OWN_USERS = "loscar._sync.", "loscar._torch.flat_model", "loscar._attach.attach", "loscar._attach.process."
+"""The modules that read a model without the script, as they do when it has failed."""
+
 
 class EndDetector:
     """Calls `on_end` when the script uses its model at a line that no optimizer step can follow.
 
     Attributes:
         loops: The loops of the script's source that enclose its optimizer steps.
+        last_saves: The files that the script has saved with a local model since its latest pass.
         is_between_passes: Whether the latest pass is complete, so that the loop may have ended. The owner sets it.
         is_own_use: Returns whether LOSCAR and not the script is using the model.
     """
@@ -65,6 +74,7 @@ class EndDetector:
         self._has_ranks = worker.ranks is not None
         self._is_last_pass = False
         self.loops = loops
+        self.last_saves = LastSaves()
         self.is_between_passes = False
         self.is_own_use: Callable[[], bool] = lambda: False
         self._splitter = splitter
@@ -72,7 +82,7 @@ class EndDetector:
         self._history = history
         self._on_end = on_end
         self._owner = os.getpid(), threading.get_ident()
-        self._saved_at_step: int | None = None  # When the script has last saved its unfinished model.
+        self._has_saved = False
 
     def watch(self, patches: Patches) -> None:
         """Observe the uses of all modules until `patches` is closed."""
@@ -80,13 +90,28 @@ class EndDetector:
             self._watch_reads(nn.Module, name, patches)
         self._watch_reads(NormBase, "reset_running_stats", patches)  # Or the final model would undo the reset.
         for owner, name in MODEL_WRITERS:
-            patches.replace(owner, name, self._on_write)
+            patches.replace(owner, name, partial(self._on_write, owner is torch))
+
+        patches.replace(nn.Parameter, "detach", self._on_direct_use)
+        patches.replace(torch.set_grad_enabled, "__init__", self._on_direct_use)  # `no_grad` calls it.
+        patches.replace(torch.inference_mode, "__enter__", self._on_direct_use)
+        data: Any = torch.Tensor.data
+        accessors = (partial(self._on_direct_use, accessor) for accessor in (data.__get__, data.__set__))
+        nn.Parameter.data = property(*map(disable_dynamo, accessors))  # type: ignore[assignment]
+        patches.callback(delattr, nn.Parameter, "data")
+
+    def _on_direct_use(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Look for the end only outside of the script's loop, because a step may make thousands of these calls."""
+        may_have_ended = self.is_between_passes and not self.loops.is_in_outermost_loop()
+        if may_have_ended and not is_called_from(*OWN_USERS):
+            self.on_read()
+        return function(*args, **kwargs)
 
     def _watch_reads(self, owner: type, name: str, patches: Patches) -> None:
         """Call `on_read` before a method of any module. A function of `Patches` would break a compiled graph."""
         method = getattr(owner, name)
 
-        @functools.wraps(method)
+        @wraps(method)
         def read(*args: Any, **kwargs: Any) -> Any:
             # `named_modules` calls itself for each submodule, and only these calls have so many arguments.
             if len(args) < NUM_RECURSIVE_ARGUMENTS and not torch.compiler.is_compiling() and self.is_between_passes:
@@ -116,13 +141,15 @@ class EndDetector:
                 self._on_end()
             self._history.on_training_end()
 
-    def _on_write(self, write: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+    def _on_write(self, is_pickle: bool, write: Callable[..., Any], obj: Any, f: Any, *args: Any, **kwargs: Any) -> Any:
         self.on_read(is_save=True)
+        result = write(obj, f, *args, **kwargs)
         if self._shares_training and os.getpid() == self._owner[0]:
-            if self._saved_at_step is None:
+            if not self._has_saved:
                 log.info("checkpoints before the last step hold this machine's local model, which is near the run's")
-            self._saved_at_step = self._position.step
-        return write(*args, **kwargs)
+            self._has_saved = True
+            self.last_saves.record(f, is_pickle=is_pickle)
+        return result
 
     @property
     def _expects_further_steps(self) -> bool:
@@ -138,6 +165,7 @@ class EndDetector:
     def on_pass(self) -> None:
         """Record that the loop goes on, possibly beyond the length that the user has given."""
         self.is_between_passes = False
+        self.last_saves.files.clear()
         if self._has_ranks and self._splitter.is_active:
             self._is_last_pass = self._worker.call("a pass", self._find_if_last_pass)
         settings = self._splitter.settings
@@ -174,24 +202,24 @@ class EndDetector:
         per_step = (scheduler for scheduler in schedulers if 2 * getattr(scheduler, "last_epoch", 0) >= step)
         return max((length for length in map(scheduled_steps, per_step) if length and length >= step), default=0)
 
-    def warn_about_missed_end(self) -> None:
-        """Tell the user that the script is exiting, and has not used the run's final model."""
-        splitter, step = self._splitter, self._position.step
-        if self._expects_further_steps:
-            log.warning(
-                "the script took %d steps, not %d, so it used its model before the run's final round; use the run's "
-                "final model, and next time omit --steps (`loscar server` then needs --split-work)",
-                step,
-                splitter.expected_steps,
-            )
-        elif splitter.is_main and self._shares_training:
-            is_recent = self._saved_at_step is not None and step - self._saved_at_step <= 1
-            remedy = f"--steps {step}" if self._has_ranks else "call model.eval() after the loop"
-            log.warning(
-                "the end of the script's training was not visible before its exit, so its own results lack the other "
-                "workers' last updates. Use the run's final model, and next time %s",
-                f"--steps {self._saved_at_step}" if is_recent else remedy,
-            )
+    @contextmanager
+    def ending(self) -> Iterator[None]:
+        """Give the files that the script has saved since its last pass the final model, which the block awaits.
+
+        Raises:
+            ConfigError: If there are such files, and only all ranks together could write them again.
+        """
+        self.is_between_passes = False
+        model = self._worker.flat_model
+        if not (model.is_sharded and self.last_saves.files):
+            with self.last_saves.updating(model.module):
+                yield
+            return
+        yield
+        raise ConfigError(
+            "the script has saved its model before the end of its training was visible, so these files lack the other "
+            "workers' last updates"
+        ).with_hint(f"use the run's final model, and next time add --steps {self._position.step}")
 
 
 def _is_in_recursive_conversion(frame: FrameType) -> bool:

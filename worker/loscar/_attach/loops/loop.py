@@ -276,7 +276,10 @@ class Loop:
     def _begin_update(self) -> bool:
         splitter, position = self.splitter, self.position
         if splitter is None:
-            self._num_steps_after_end += self._splitter is not None and not self.is_behind
+            if self._splitter is not None and not self.is_behind:
+                self._num_steps_after_end += 1
+                if self._num_steps_after_end == 1 and self.worker.status.is_main_worker:
+                    log.info("the run has finished, so the script skips its remaining steps", extra=KEY_FACT)
             return False
         applies = position.num_pending_computed > 0
         if position.is_first_step:
@@ -292,10 +295,6 @@ class Loop:
         """Prepare for the end of the script's training, which may follow any step."""
 
     # --- The end --------------------------------------------------------------------------------------------
-
-    def on_script_end(self) -> None:
-        """End the training of a script that is about to exit normally."""
-        self.finish()
 
     def _check_end(self) -> None:
         """Raise ConfigError if the loop must not end the run here. A trainer's own end needs no check."""

@@ -84,10 +84,9 @@ class PlainLoop(Loop):
         self.set_between_passes(True)
         self.end_detector.after_step()
 
-    def on_script_end(self) -> None:
-        if self.splitter is not None:
-            self.end_detector.warn_about_missed_end()
-        super().on_script_end()
+    def finish(self) -> None:
+        with self.end_detector.ending():
+            super().finish()
 
     def _check_end(self) -> None:
         if not self._history.asks_if_catching_up:

@@ -22,9 +22,9 @@ from loscar._attach.deferred.deferred_batch import count_samples
 from loscar._attach.loops.end_detector import EndDetector
 from loscar._attach.loops.interception import CallSite, ModuleInterceptor, call_site
 from loscar._attach.loops.loop import MIN_SKIPPED_PASSES, MIN_TURN_STEPS, BackwardCall, Loop, LoopAdapter
-from loscar._attach.loops.loop_end import find_loop_library
 from loscar._attach.loops.plain_loop import PlainLoop
 from loscar._attach.loops.script_history import ScriptHistory
+from loscar._attach.loops.script_source import find_loop_library
 from loscar._attach.loops.skipping_cost import Obstacle
 from loscar._attach.loops.step_position import StepPosition
 from loscar._attach.model_discovery import all_parameters, live_instances

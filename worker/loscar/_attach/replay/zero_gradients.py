@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 import inspect
-import logging
 import weakref
 from collections.abc import Iterable, Sequence
 from operator import itemgetter
@@ -13,10 +12,11 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from loscar._attach.loops.script_source import script_frames
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.patches import Patches
 
-log = logging.getLogger("loscar.worker")
+MAX_KEPT_NORMS = 4096
 
 MAX_KEPT_VALUES = 1 << 20
 """Size of the largest shared tensor that keeps its memory during computed passes."""
@@ -45,6 +45,7 @@ class ZeroGradients:
         self._shared: list[Tensor] = []  # One tensor for each device and dtype.
         self._filled: list[tuple[Tensor, Tensor]] = []  # The parameters that may hold zeros, with these zeros.
         self._is_step_filled = False
+        self._norms: dict[object, Tensor] = {}  # The last norm of each set of parameters, and under None of any set.
 
     def watch(self, patches: Patches, model: FlatModel) -> None:
         """Hide the zeros from `clip_grad_norm_`. A function of `Patches` would break a compiled graph."""
@@ -52,31 +53,43 @@ class ZeroGradients:
         # The compiler's tables may keep the function, which must not keep the model alive.
         model_id, change_detector = id(model.module), weakref.proxy(model.change_detector)
 
-        explain_once = functools.cache(lambda: log.info("in a skipped step, clip_grad_norm_ may return 0"))
-
         @functools.wraps(clip)
         def clip_true_gradients(parameters: Tensor | Iterable[Tensor], *args: Any, **kwargs: Any) -> Tensor:
-            if torch.compiler.is_compiling() or isinstance(parameters, Tensor):
+            if torch.compiler.is_compiling():
                 return clip(parameters, *args, **kwargs)
 
             # A script may keep this function after the run. `_dense` is empty then, and the detector may be gone.
             is_whole_model = bool(self._dense) and id(_find_traversed_module(parameters)) == model_id
-            if self._filled:
-                explain_once()
-                # A skipped step has only zero gradients. Their norm is zero, so the work of computing it is saved.
-                if self._is_step_filled and is_whole_model:
-                    return self._filled[0][0].new_zeros(())
-                pointers = {zeros.data_ptr() for zeros in self._shared}
-                parameters = list(parameters)
-                gradients = [gradient for p in parameters if (gradient := p.grad) is not None]
-                if gradients and all(not g.is_sparse and g.data_ptr() in pointers for g in gradients):
-                    return gradients[0].new_zeros(())
+            if is_whole_model:
+                key: object = model_id
+                parameters, is_skipped = change_detector.iter_parameters(), self._is_step_filled and bool(self._filled)
+            else:
+                parameters = [parameters] if isinstance(parameters, Tensor) else list(parameters)
+                key, is_skipped = (len(parameters), *map(id, parameters[:1])), self._are_zeros(parameters)
 
-            return clip(change_detector.iter_parameters() if is_whole_model else parameters, *args, **kwargs)
+            # A skipped step has only zero gradients. Like its loss, its norm is that of the last computed step.
+            if is_skipped:
+                return self._norms.get(key, self._norms.get(None, self._filled[0][0].new_zeros(()))).clone()
+            norm = clip(parameters, *args, **kwargs)
+            if len(self._norms) < MAX_KEPT_NORMS or key in self._norms:
+                # A gradient scaler's overflow belongs to one step.
+                self._norms[key] = self._norms[None] = norm.where(norm.isfinite(), self._norms.get(key, 0.0))
+            return norm
 
         nn.utils.clip_grad_norm_ = clip_true_gradients
         patches.callback(setattr, nn.utils, "clip_grad_norm_", clip)
+        for variables in (frame.f_globals for frame in script_frames()):  # Many scripts import the function by name.
+            for name in [name for name, value in variables.items() if value is clip]:
+                variables[name] = clip_true_gradients
+                patches.callback(variables.__setitem__, name, clip)
         patches.callback(self._close)
+
+    def _are_zeros(self, parameters: Iterable[Tensor]) -> bool:
+        if not self._filled:
+            return False
+        pointers = {zeros.data_ptr() for zeros in self._shared}
+        gradients = [gradient for p in parameters if (gradient := p.grad) is not None]
+        return bool(gradients) and all(not g.is_sparse and g.data_ptr() in pointers for g in gradients)
 
     def on_step(self, *, was_computed: bool) -> None:
         """Remember which parameters have a gradient in a computed step. Only they get zeros."""

@@ -1,0 +1,101 @@
+"""Gives the final model to the files that a script has saved after a step that turns out to be its last.
+
+A loop that stops early, for example, saves its checkpoint first and then decides to stop. The file then has the local
+weights, which lack the other workers' last updates. The training thread owns these objects.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any, NamedTuple
+
+import torch
+from safetensors import safe_open
+from safetensors.torch import save_file
+from torch import Tensor, nn
+
+from loscar._torch.private_api import pytree
+from loscar_core.system.log_handler import KEY_FACT
+
+log = logging.getLogger("loscar.worker")
+
+
+class _SavedFile(NamedTuple):
+    """A file that may have been renamed within its directory since it was written."""
+
+    directory: Path
+    inode: int
+    is_pickle: bool
+
+    def locate(self) -> Path | None:
+        with suppress(OSError), os.scandir(self.directory) as entries:
+            return next((Path(entry) for entry in entries if entry.inode() == self.inode), None)
+        return None
+
+
+class LastSaves:
+    """The files that `torch.save` and safetensors have written since the script's latest pass."""
+
+    def __init__(self) -> None:
+        self.files: set[_SavedFile] = set()
+
+    def record(self, file: Any, *, is_pickle: bool) -> None:
+        """Remember a path or an open file that has just been written."""
+        with suppress(TypeError, AttributeError, OSError):  # A buffer in memory has no name.
+            path = Path(file if isinstance(file, str | os.PathLike) else file.name).resolve()
+            self.files.add(_SavedFile(path.parent, path.stat().st_ino, is_pickle))
+
+    @contextmanager
+    def updating(self, model: nn.Module) -> Iterator[None]:
+        """Find the model's current tensors in the files, and give them the values that they have after the block."""
+        files, self.files = self.files, set()
+        live_tensors = defaultdict(list)
+        for tensor in (*model.parameters(), *model.buffers()) if files else ():
+            live_tensors[tensor.shape].append(tensor)
+
+        updates = []
+        for file in files:
+            with suppress(Exception):  # Not everything that can be pickled can be loaded.
+                if (path := file.locate()) is not None:
+                    content, save = _load(path, is_pickle=file.is_pickle)
+                    saved = _list_tensors(content)
+                    pairs = [(old, live) for old in saved for live in live_tensors[old.shape] if _is_copy(old, live)]
+                    updates += [(path, save, pairs)] if pairs else []
+        yield
+
+        for path, save, pairs in updates:
+            if not all(_is_copy(old, live) for old, live in pairs):
+                for old, live in pairs:
+                    old.data.copy_(live.data)
+                temporary = path.with_name(f".{path.name}.final")
+                save(temporary)
+                temporary.chmod(path.stat().st_mode)
+                temporary.replace(path)
+                log.info("%s was saved after the last step, and now has the final model", path.name, extra=KEY_FACT)
+
+
+def _load(path: Path, *, is_pickle: bool) -> tuple[object, Callable[[Path], None]]:
+    """Return the content of a file that this process has written, and a function that saves it in the same format."""
+    if is_pickle:
+        content = torch.load(path, weights_only=False)
+        return content, lambda target: torch.save(content, target)
+    with safe_open(path, "pt") as file:
+        tensors, metadata = {name: file.get_tensor(name).clone() for name in file.keys()}, file.metadata()  # noqa: SIM118
+    return tensors, lambda target: save_file(tensors, target, metadata)
+
+
+def _list_tensors(content: object) -> list[Tensor]:
+    tensors: list[Tensor] = []
+    for leaf in pytree.tree_leaves(content):
+        tensors += [*leaf.parameters(), *leaf.buffers()] if isinstance(leaf, nn.Module) else [leaf]
+    return [tensor for tensor in tensors if isinstance(tensor, Tensor)]
+
+
+def _is_copy(saved: Tensor, live: Tensor) -> bool:
+    """Return whether a saved tensor has the values of a live one. Equal zeros or counters would prove nothing."""
+    return saved.is_floating_point() and torch.equal(saved.data, live.data.to(saved)) and bool(saved.any())

@@ -1,0 +1,193 @@
+"""Reads a running script: its frames, their variables, and the syntax tree of their source. It changes none of them."""
+
+from __future__ import annotations
+
+import ast
+import functools
+import inspect
+import linecache
+import math
+import operator
+import os
+import sys
+import sysconfig
+import time
+from collections import ChainMap
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from itertools import takewhile
+from pathlib import Path
+from types import CodeType, FrameType, NoneType
+from typing import Any
+
+import torch
+
+from loscar._torch.frames import iter_frames
+
+Line = tuple[CodeType, int]
+LoopNode = ast.For | ast.While | ast.ListComp | ast.GeneratorExp
+
+_IGNORED_DIRECTORIES = f"{Path(torch.__file__).parent}{os.sep}", f"{Path(__file__).parents[2]}{os.sep}"
+_SCOPES = ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda, ast.ClassDef
+OPERATORS: dict[type, Any] = {ast.Add: operator.add, ast.Sub: operator.sub, ast.Mult: operator.mul, ast.Pow: pow}
+OPERATORS |= {ast.Div: operator.truediv, ast.FloorDiv: operator.floordiv, ast.Mod: operator.mod}
+OPERATORS |= {ast.Lt: operator.lt, ast.LtE: operator.le, ast.Gt: operator.gt, ast.GtE: operator.ge}
+OPERATORS |= {ast.Eq: operator.eq, ast.NotEq: operator.ne, ast.Is: operator.is_, ast.IsNot: operator.is_not}
+_FUNCTIONS: dict[str, Any] = {f.__name__: f for f in (range, int, len, round, math.ceil, math.floor)}
+_FUNCTIONS |= {f.__name__: f for f in (time.time, time.monotonic, time.perf_counter)}
+_FUNCTIONS |= {"trange": range, "tqdm": lambda values, *_: values}
+_FUNCTIONS |= {"min": lambda *values: min(values), "max": lambda *values: max(values)}  # These consume no iterator.
+
+
+# --- Frames -------------------------------------------------------------------------------------------------
+
+
+def script_frames() -> list[FrameType]:
+    """Return the running frames, innermost first, without the frames of PyTorch and LOSCAR."""
+    stack = iter_frames(sys._getframe(1))
+    return [frame for frame in stack if not frame.f_code.co_filename.startswith(_IGNORED_DIRECTORIES)]
+
+
+def read_variables(frame: FrameType) -> ChainMap[str, Any]:
+    """Return a frame's variables. Before Python 3.13, that leaves a snapshot which would keep their tensors alive."""
+    snapshot = frame.f_locals
+    variables = dict(snapshot)
+    is_snapshot = sys.version_info < (3, 13) and frame.f_code.co_flags & inspect.CO_OPTIMIZED
+    if is_snapshot and sys.getrefcount(snapshot) <= 3:  # Otherwise the script holds the result of `locals()`.
+        snapshot.clear()
+    return ChainMap(variables, frame.f_globals)
+
+
+def current_stack() -> list[Line]:
+    """Return the lines that the script is running, outermost first."""
+    return list_lines(script_frames())
+
+
+def list_lines(frames: list[FrameType]) -> list[Line]:
+    return [(frame.f_code, frame.f_lineno) for frame in reversed(frames)]
+
+
+def is_library_code(code: CodeType) -> bool:
+    """Return whether `code` belongs to an installed package or to Python itself, so that the user cannot edit it."""
+    return "-packages" in code.co_filename or code.co_filename.startswith(sysconfig.get_path("stdlib"))
+
+
+def find_loop_library() -> str | None:
+    """Return the name of the library that runs the loop around the caller, or None if the user has written its body."""
+    for frame in takewhile(lambda frame: is_library_code(frame.f_code), script_frames()):
+        if enclosing_nodes(frame.f_code.co_filename, frame.f_lineno, LoopNode):
+            return str(frame.f_globals.get("__package__") or frame.f_globals["__name__"]).partition(".")[0]
+    return None
+
+
+# --- Syntax trees -------------------------------------------------------------------------------------------
+
+
+@functools.cache  # The user may edit the file while it runs.
+def parse(filename: str) -> ast.Module:
+    """Return the syntax tree of a file, which is empty if its source is unknown."""
+    linecache.checkcache(filename)
+    try:
+        return ast.parse("".join(linecache.getlines(filename)))
+    except SyntaxError:  # A notebook's cell may contain commands.
+        return ast.Module([], [])
+
+
+def forget_sources() -> None:
+    """Read each file again at its next use, because a notebook may run it again after a change."""
+    for function in (parse, find_scope, nodes_around):
+        function.cache_clear()
+
+
+def has_true_source(code: CodeType, started_at: float) -> bool:
+    """Return whether `parse` shows the source of `code`, in a script that has started at this `time.time()`."""
+    tree = parse(code.co_filename)
+    if not tree.body:
+        return False
+    with suppress(OSError):  # A notebook's cell has no file.
+        if Path(code.co_filename).stat().st_mtime > started_at:
+            # The user may have edited the file, or its time may come from another machine's clock.
+            candidates = _iter_code(compile(tree, code.co_filename, "exec", dont_inherit=True))
+            return _describe_code(code) in map(_describe_code, candidates)
+    return True
+
+
+def _iter_code(code: CodeType) -> Iterator[CodeType]:
+    yield code
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            yield from _iter_code(constant)
+
+
+def _describe_code(code: CodeType) -> tuple[object, ...]:
+    numbers = [constant for constant in code.co_consts if isinstance(constant, int | float)]
+    return code.co_code, code.co_names, numbers, list(code.co_lines())
+
+
+def contains(node: Any, line: int) -> bool:
+    return bool(node.lineno <= line <= node.end_lineno)
+
+
+def walk_scope(node: ast.AST) -> Iterator[ast.AST]:
+    """Yield the nodes below `node` from the outside in, without those in nested functions and classes."""
+    for child in ast.iter_child_nodes(node):
+        if not isinstance(child, _SCOPES):
+            yield child
+            yield from walk_scope(child)
+
+
+@functools.lru_cache(maxsize=256)
+def find_scope(filename: str, line: int) -> ast.Module | ast.FunctionDef | ast.AsyncFunctionDef:
+    """Return the innermost function that contains `line`, or else the module."""
+    tree = parse(filename)
+    scopes = [n for n in ast.walk(tree) if isinstance(n, ast.FunctionDef | ast.AsyncFunctionDef) and contains(n, line)]
+    return scopes[-1] if scopes else tree
+
+
+@functools.lru_cache(maxsize=256)
+def nodes_around(filename: str, line: int) -> list[ast.AST]:
+    """Return the nodes of the function or module that contains `line`."""
+    return list(walk_scope(find_scope(filename, line)))
+
+
+def enclosing_nodes(filename: str, line: int, kind: Any) -> list[Any]:
+    """Return the nodes of this `kind` that contain `line` in its function or module, outermost first."""
+    return [node for node in nodes_around(filename, line) if isinstance(node, kind) and contains(node, line)]
+
+
+def callee_name(call: ast.Call) -> str:
+    return getattr(call.func, "id", None) or getattr(call.func, "attr", "")
+
+
+def find_assigned(nodes: list[Any]) -> set[str]:
+    """Return the texts of the variables, attributes and items to which these nodes assign."""
+    inner_nodes = (inner for node in nodes for inner in ast.walk(node))
+    return {ast.unparse(inner) for inner in inner_nodes if isinstance(getattr(inner, "ctx", None), ast.Store)}
+
+
+# --- Values -------------------------------------------------------------------------------------------------
+
+
+def read_value(node: ast.AST, variables: Mapping[str, Any]) -> Any:
+    """Return the value of an expression. Raises an exception unless it consists of variables and arithmetic."""
+    read = functools.partial(read_value, variables=variables)
+    match node:
+        case ast.Name(name):
+            return variables[name]
+        case ast.Attribute(owner, name):
+            return getattr(read(owner), name)
+        case ast.Subscript(container, key):
+            return read(container)[read(key)]
+        case ast.BinOp(left, operation, right) | ast.Compare(left, [operation], [right]):
+            return OPERATORS[type(operation)](read_scalar(left, variables), read_scalar(right, variables))
+        case ast.Call(_, arguments):
+            return _FUNCTIONS[callee_name(node)](*map(read, arguments))
+    return ast.literal_eval(node)
+
+
+def read_scalar(node: ast.AST, variables: Mapping[str, Any]) -> Any:
+    """Like `read_value`, but raise an exception for a tensor or another object whose operators could have effects."""
+    value = read_value(node, variables)
+    if not isinstance(value, int | float | str | NoneType) and type(value).__module__ != "numpy":
+        raise TypeError(type(value))
+    return value
