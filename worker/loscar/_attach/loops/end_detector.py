@@ -137,6 +137,7 @@ class EndDetector:
         step, expected_steps = self._position.step, self._splitter.expected_steps
         is_expected_end = is_save and step == expected_steps and not self._position.num_pending_computed
         if is_expected_end or not self.loops.may_step_again():
+            self.is_between_passes = False
             with torch.inference_mode(mode=False):
                 self._on_end()
             self._history.on_training_end()
