@@ -25,6 +25,8 @@ from loscar_core.protocol.position import Position
 from loscar_core.protocol.round_plan import HistoryEntry, RoundPlan
 from loscar_core.protocol.shard import Shard
 from loscar_core.split_work.micro_batches import MicroBatchAssignment, MicroBatchReceipt, MicroBatchReport
+from loscar_core.split_work.ranges import Range
+from loscar_core.split_work.rate_decisions import RateDecisions
 
 INCARNATION_ID_BYTES = 16
 """Length of an incarnation, which is the ID of one worker process. A restarted worker has a new one."""
@@ -293,6 +295,7 @@ class WorkerReport:
         compute_s: Seconds that the training thread has spent on its own batches and the rest of the script.
         skip_s: Seconds that the training thread has spent on passing the batches of other workers.
         timeline: The spans recorded since the previous heartbeat, encoded by `loscar_core.protocol.timeline`.
+        constrained: The ranges of the server's coordinates that the training loop keeps editing between its steps.
     """
 
     steps: int = 0
@@ -314,6 +317,7 @@ class WorkerReport:
     compute_s: float = 0.0
     skip_s: float = 0.0
     timeline: bytes = b""
+    constrained: tuple[Range, ...] = ()
 
     @property
     def run_steps(self) -> int:
@@ -330,12 +334,14 @@ class Heartbeat:
         round: Last round that the worker has merged into its model.
         report: The worker's metrics.
         micro_batches: The state of the worker's loop, if the run splits a script's work.
+        rate_decisions: The learning rates that the main worker of such a run has chosen after its evaluations.
     """
 
     timestamp_ns: int
     round: int
     report: WorkerReport = field(default_factory=WorkerReport)
     micro_batches: MicroBatchReport | None = None
+    rate_decisions: RateDecisions | None = None
 
 
 @dataclass(frozen=True, slots=True)

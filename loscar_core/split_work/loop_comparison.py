@@ -1,12 +1,13 @@
 """Compares the training loop of a worker with the run's reference loop, which is usually the main worker's.
 
 Machines can share a script's work only if step k means the same samples and settings on all of them. Each check in
-this module looks for one way in which that is false, and raises ConfigError or returns a warning.
+this module looks for one way in which that is false, and raises ConfigError or describes it.
 """
 
 from __future__ import annotations
 
 import math
+import shlex
 from collections.abc import Iterator
 from itertools import islice
 from statistics import mode
@@ -14,11 +15,11 @@ from statistics import mode
 from loscar_core.errors import ConfigError
 from loscar_core.split_work.micro_batches import (
     MicroBatchReport,
-    ScriptSetting,
     StepFingerprint,
     behind_run_error,
 )
 from loscar_core.split_work.scheduled_worker import ScheduledWorker
+from loscar_core.split_work.script_comparison import DATA_KEY, SettingDifference, iter_differences, list_allowed_keys
 from loscar_core.split_work.sketches import find_different_tensors
 from loscar_core.units import ceil_div
 
@@ -45,30 +46,27 @@ def _refusal(reference: ScheduledWorker, difference: str, remedy: str = "Use the
     return ConfigError(f"cannot continue this run: {difference}. {remedy} as before, or give a new --run-name")
 
 
-def compare_settings(worker: ScheduledWorker, reference: ScheduledWorker) -> list[str]:
-    """Raise ConfigError if a joining script trains in another way, and return warnings about other differences."""
-    ours, theirs = worker.settings, reference.settings
-    if not (ours and theirs):
-        return []
+def require_same_settings(worker: ScheduledWorker, reference: ScheduledWorker) -> None:
+    """Raise ConfigError if a joining script certainly trains in another way."""
+    differences = sorted(iter_differences(worker.settings, reference.settings), key=lambda d: not d.must_match)
+    if differences and differences[0].must_match:
+        raise _refusal(reference, _list_differences(differences), "Use the same command and settings")
 
-    # A missing argument is a difference, whereas a resumed script may be unable to tell its other settings.
-    refused: list[str] = []
-    tolerated: list[str] = []
-    for name, setting in (ours | theirs).items():
-        missing = ScriptSetting(name, "not given")
-        our_value = ours.get(name, missing).value
-        their_value = theirs.get(name, missing).value
-        is_comparable = setting.is_argument or (name in ours and name in theirs)
-        if is_comparable and our_value != their_value:
-            (refused if setting.must_match else tolerated).append(f"{name} is {our_value} instead of {their_value}")
 
-    differences = refused + tolerated
-    if refused:
-        raise _refusal(
-            reference, "; ".join(differences[:MAX_REPORTED_DIFFERENCES]), "Use the same command and settings"
-        )
-    other = f"worker {reference.name}" if reference.disconnected_s is None else "the run so far"
-    return [f"worker {worker.name} differs from {other}: {text}" for text in differences[:MAX_REPORTED_DIFFERENCES]]
+def compare_scripts(worker: ScheduledWorker, other: ScheduledWorker) -> str | None:
+    """Find files and arguments that differ, and return them with the remedy."""
+    differences = list(iter_differences(worker.settings, other.settings))
+    if not differences:
+        return None
+    keys = ",".join(f"{difference.key}=" for difference in differences if not difference.must_match)
+    return (
+        f"{_list_differences(differences)}. Use the same files and arguments on all machines. If this difference does "
+        f"not change the training, allow it with --metadata {shlex.quote(keys)}"
+    )
+
+
+def _list_differences(differences: list[SettingDifference]) -> str:
+    return "; ".join(difference.text for difference in differences[:MAX_REPORTED_DIFFERENCES])
 
 
 def compare_probes(worker: ScheduledWorker, reference: ScheduledWorker) -> bool | None:
@@ -206,7 +204,35 @@ def _check_epoch_boundaries(steps: CommonSteps) -> None:
     raise _refusal(steps.reference, difference, remedy)
 
 
-# --- Differences that cause a warning -----------------------------------------------------------------------
+# --- Differences for which a worker gets no work ------------------------------------------------------------
+
+
+def compare_inputs(steps: CommonSteps) -> str | None:
+    """Find a loop that reads other data than the run or has another learning rate, and return that with the remedy."""
+    if DATA_KEY in list_allowed_keys(steps.worker.settings, steps.reference.settings):
+        return None
+    is_concurrent = steps.reference.disconnected_s is None  # Otherwise no two workers can miss the same samples.
+    if (step := steps.worker.data.different_step) is not None:
+        difference = f"its inputs have other values in step {step + 1}. Use the same data, and seed all generators"
+    elif is_concurrent and _has_other_order(steps):
+        difference = (
+            f"it reads other batches from step {steps.latest[-1][0].step + 1} on or earlier. Seed the shuffle with the "
+            "epoch's number, and let a parallel loader keep the order"
+        )
+    elif is_concurrent and steps.latest and all(_has_other_rate(own, steps.reference) for own, _ in steps.latest):
+        difference = "its script has set another learning rate. Derive the rate from the step, or use ReduceLROnPlateau"
+    else:
+        return None
+    return f"{difference}. If this difference is intended, allow it with --metadata {DATA_KEY}="
+
+
+def _has_other_order(steps: CommonSteps) -> bool:
+    """Return whether a data loader draws other indices. Ranks divide a step in their own way."""
+    has_same_starts = all(0 != own == other for own, other in steps.values("first_sample"))
+    return steps.always_differ("order") and steps.always_equal("num_micro_batches") and not has_same_starts
+
+
+# --- Inputs that are only known to come from the same script and files --------------------------------------
 
 
 def check_comparability(steps: CommonSteps) -> str | None:
@@ -219,8 +245,10 @@ def check_comparability(steps: CommonSteps) -> str | None:
             "its epochs have the same order and number of steps, samples are repeated and missed"
         )
 
-    if data.unexplained_step is not None:
-        reason = f"they have other values in step {data.unexplained_step + 1}, which may be due to random augmentation"
+    if data.different_step is not None:
+        reason = f"they have other values in step {data.different_step + 1}"
+    elif data.augmented_step is not None and not data.has_equal_probes:
+        reason = f"they have other values in step {data.augmented_step + 1}, which may be due to random augmentation"
     elif data.has_equal_probes is False:
         reason = "its dataset has other samples, which may be due to starting at another step"
     elif not (data.has_equal_probes or data.has_compared_values) and any(islice(steps, MAX_UNCOMPARED_STEPS, None)):
@@ -230,22 +258,6 @@ def check_comparability(steps: CommonSteps) -> str | None:
     return (
         f"the inputs of worker {name} cannot be compared with the run's: {reason}. Check that it has the same data, "
         "and reads them in the same order (docs/reference/scripts.md#differences-between-machines)"
-    )
-
-
-def check_order(steps: CommonSteps) -> str | None:
-    """Find a loop whose data loader draws other indices."""
-    if not (steps.always_differ("order") and steps.always_equal("num_micro_batches")):
-        return None
-    if all(0 != own == other for own, other in steps.values("first_sample")):  # Ranks divide a step in their own way.
-        return None
-
-    # With independent orders and equal shares, a sample is in both halves, or in neither, with probability 1/4.
-    size, oldest = steps.latest[0][0].dataset_size, steps.latest[-1][0]
-    return (
-        f"worker {steps.worker.name} reads other batches than the run from step {oldest.step + 1} on or earlier. "
-        f"In that order, about {size // 4} of the {size} samples of each shared epoch are repeated, and as many are "
-        "missed. To avoid that, seed the shuffle with the epoch's number, and let a parallel loader keep the order"
     )
 
 

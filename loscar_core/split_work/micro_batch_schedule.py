@@ -13,6 +13,7 @@ from __future__ import annotations
 import math
 from collections import Counter
 from collections.abc import Collection, Sequence
+from dataclasses import replace
 from itertools import chain
 
 from loscar_core.split_work.ledger import Ledger, MicroBatchCounts
@@ -39,6 +40,7 @@ from loscar_core.split_work.ranges import (
     subtract_ranges,
     total_length,
 )
+from loscar_core.split_work.rate_decisions import RateDecisions
 from loscar_core.split_work.scheduled_worker import ScheduledWorker
 from loscar_core.split_work.window_planner import SLOW_PASS_FACTOR, LoopForecast, ScriptShape, plan_window
 
@@ -116,6 +118,7 @@ class MicroBatchScheduler:
             self.reference.record_script(script)
             self.ledger.per_step = script.per_step
         self.total_steps = 0
+        self._rate_decisions: RateDecisions | None = None
         self._heartbeat_s = heartbeat_s
         self._may_hold_done_ticks = False
         self._started_s = math.inf
@@ -206,6 +209,12 @@ class MicroBatchScheduler:
         self._schedule_plan(is_early=report.is_early or is_awaited or worker.status != status_before)
         return worker
 
+    def record_rates(self, decisions: RateDecisions) -> None:
+        """Record the main worker's learning rates, for which other loops may be waiting."""
+        if decisions != self._rate_decisions:
+            self._rate_decisions = decisions
+            self._schedule_plan(is_early=True)
+
     def _adopt_assignments(self, worker: ScheduledWorker, report: MicroBatchReport, now: float) -> None:
         """Let a worker keep the ticks that it got before an interruption, unless another worker has them by now."""
         self._may_hold_done_ticks = True
@@ -236,7 +245,7 @@ class MicroBatchScheduler:
         # A tick that nobody has claimed from a previous server may belong to a worker that is about to return.
         is_restarting = now < self._inherited_s + 2 * self._heartbeat_s
         self._awaits_returns = is_restarting and bool(self._find_free(self.ledger.position, self._frontier))
-        able = [w for w in connected if w.report.wants_work and not (w.is_on_hold or self._is_silent(w, now))]
+        able = [w for w in connected if w.report.wants_work and not (w.is_kept_idle or self._is_silent(w, now))]
         if able and not self._awaits_returns:
             self._assign(able, now)
 
@@ -267,7 +276,16 @@ class MicroBatchScheduler:
             run_position=run_position,
             loop_end=self.end.tick,
             rate_backoff=rate_backoff,
+            rate_decisions=self._describe_rates(),
         )
+
+    def _describe_rates(self) -> RateDecisions | None:
+        """Return the main worker's decisions, which also cover the steps that its loop has passed since."""
+        decisions, main = self._rate_decisions, self.main
+        if decisions is None or main is None or not (main.report.has_ended or main.is_running(self._planned_s)):
+            return None
+        passed_step = MAX_TICK if main.report.has_ended else (main.report.position - 1) // TICKS_PER_STEP
+        return replace(decisions, decided_step=max(decisions.decided_step, passed_step))
 
     def _follow_positions(self, connected: Sequence[ScheduledWorker], now: float) -> None:
         """Update the run's position, and settle the ticks that all loops have passed."""
@@ -390,12 +408,12 @@ class MicroBatchScheduler:
         return self.main if self.main is not None and self.main.is_running(now) else None
 
     def _is_delayed(self, worker: ScheduledWorker, horizon_s: float, now: float) -> bool:
-        """Return whether a loop will be late for its queue, because it is silent, stalled, throttled or far behind."""
+        """Return whether a loop will be late for its queue, as when it is silent, stalled, throttled or far behind."""
         backlog_s = worker.compute_s_for(total_length(worker.queue))
         cell_s = worker.compute_s_for(self.shape.cell_ticks)
         is_throttled = backlog_s > MAX_LAG_S + SLOW_PASS_FACTOR * (horizon_s + cell_s)
         is_late = worker.is_stalled or is_throttled or self._is_lagging(worker)
-        return self._is_silent(worker, now) or (is_late and worker is not self.main)
+        return worker.is_kept_idle or self._is_silent(worker, now) or (is_late and worker is not self.main)
 
     def _is_lagging(self, worker: ScheduledWorker) -> bool:
         return worker.lag_s > MAX_LAG_S + SLOW_PASS_FACTOR * self.estimate_pass_s(worker)

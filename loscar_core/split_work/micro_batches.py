@@ -16,6 +16,7 @@ from itertools import islice, takewhile
 
 from loscar_core.errors import ConfigError, MalformedMessageError
 from loscar_core.split_work.ranges import MAX_REPORTED_RANGES, merge_ranges, split_ranges, subtract_ranges, total_length
+from loscar_core.split_work.rate_decisions import RateDecisions
 from loscar_core.split_work.sketches import check_sketches
 from loscar_core.units import ceil_div
 
@@ -171,7 +172,7 @@ class ScriptSetting:
     """A value that should be equal on all machines, such as an argument of the script or the learning rate.
 
     Attributes:
-        must_match: Whether another value certainly changes the training. An argument, for example, may only be a path.
+        must_match: Whether another value certainly changes the training, so that no user can allow it.
         is_argument: Whether it is a command-line argument, whose absence on another machine is a difference too. Other
             settings are absent where a worker cannot determine them.
     """
@@ -289,6 +290,7 @@ class MicroBatchAssignment:
         run_position: The position of the main worker's loop, or in its absence that of the furthest loop.
         loop_end: The tick at which the run's training ends, or 0 while the script's loop goes on.
         rate_backoff: How much of their scaled learning rate SGD and RMSprop give up, from 0 for none to 1 for all.
+        rate_decisions: The main worker's, or None if its script makes none or it is not there to make them.
     """
 
     frontier: int
@@ -302,6 +304,7 @@ class MicroBatchAssignment:
     run_position: int = 0
     loop_end: int = 0
     rate_backoff: float = 0.0
+    rate_decisions: RateDecisions | None = None
 
     def __post_init__(self) -> None:
         are_shares_valid = 0 < self.largest_share <= 1 <= self.cells_per_step and 0 <= self.rate_backoff <= 1
@@ -481,6 +484,11 @@ class MicroBatchCursor:
         if applies:
             self._trained += self._begun
         self._begun = []
+
+    def abandon(self) -> None:
+        """Record that the script has left out the micro-batch that this worker has begun last."""
+        if self._begun:
+            self._empty.append(self._begun.pop())
 
     def pass_empty_ticks(self, stop: int) -> None:
         """Move to the tick `stop`, because no micro-batch lies before it. The last step of an epoch may be short."""

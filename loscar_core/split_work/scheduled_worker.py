@@ -21,6 +21,7 @@ from loscar_core.split_work.micro_batches import (
     TickRange,
 )
 from loscar_core.split_work.ranges import find_offset, subtract_merged_ranges, total_length
+from loscar_core.split_work.script_comparison import AUGMENTATION_SETTING, NO_AUGMENTATION
 from loscar_core.split_work.sketches import find_different_tensors
 from loscar_core.split_work.window_planner import SLOW_PASS_FACTOR, LoopForecast
 
@@ -59,16 +60,17 @@ class DataEvidence:
         has_equal_probes: Whether the probes of its datasets were the run's, or None if they could not be compared.
         has_compared_values: Whether both loops have had a sketch of the same batch.
         different_tensors: The positions in a batch of the tensors that have differed for the same sample indices.
-        unexplained_step: The first step whose values have differed, although nothing shows whether the cause was
-            other data or random augmentation. None if there was no such step.
+        different_step: The first step whose values have differed without a known cause, or None.
+        augmented_step: The first step whose values have differed where the worker augments them at random, or None.
     """
 
     has_equal_probes: bool | None = None
     has_compared_values: bool = False
     different_tensors: set[int] = field(default_factory=set)
-    unexplained_step: int | None = None
+    different_step: int | None = None
+    augmented_step: int | None = None
 
-    def compare_values(self, own: StepFingerprint, other: StepFingerprint) -> bool:
+    def compare_values(self, own: StepFingerprint, other: StepFingerprint, *, is_augmented: bool) -> bool:
         """Compare the sketches of a step in which both loops should have read the same batch. Return if they match."""
         self.has_compared_values = True
         different = find_different_tensors(own.sketch, other.sketch)
@@ -76,13 +78,11 @@ class DataEvidence:
         if has_indices:
             self.different_tensors |= different
 
-        if different:
-            # If the datasets are equal, the worker either finds random augmentation in these tensors or leaves.
-            is_unexplained = not (has_indices and self.has_equal_probes)
-        else:
-            is_unexplained = bool(find_different_tensors(own.input_sketch, other.input_sketch))
-        if is_unexplained and self.unexplained_step is None:
-            self.unexplained_step = own.step
+        if different and has_indices and is_augmented:
+            # The worker either finds random augmentation in these very tensors, or leaves.
+            self.augmented_step = own.step if self.augmented_step is None else self.augmented_step
+        elif different or find_different_tensors(own.input_sketch, other.input_sketch):
+            self.different_step = own.step if self.different_step is None else self.different_step
         return not different
 
 
@@ -99,10 +99,12 @@ class ScheduledWorker:
         has_received_work: Whether the worker has ever held ticks.
         is_excluded: Whether it gets only the ticks that no other worker can take, as behind a very slow link.
         is_on_hold: Whether it gets nothing, because the main worker has yet to report the loop to compare it with.
+        difference: Why it gets nothing although it has been compared, or an empty string.
         steps: The loop's recent steps, by their number.
         settings: The script's settings, by name.
         probes: Samples of the script's datasets.
         are_settings_checked: Whether the settings and the probes have been compared with the run's.
+        compared_script: The settings of the script with which this one was last compared, and their difference.
         has_equal_batches: Whether all of its compared batches were the run's, or None if none could be compared.
         num_trained: Number of micro-batches that the worker has reported as trained.
         num_unsent: Estimated number of those that no round had collected when it lost its connection.
@@ -123,11 +125,13 @@ class ScheduledWorker:
     has_received_work: bool = False
     is_excluded: bool = False
     is_on_hold: bool = False
+    difference: str = ""
     steps: dict[int, StepFingerprint] = field(default_factory=dict)
     settings: dict[str, ScriptSetting] = field(default_factory=dict)
     probes: tuple[DatasetProbe, ...] = ()
     data: DataEvidence = field(default_factory=DataEvidence)
     are_settings_checked: bool = False
+    compared_script: tuple[dict[str, ScriptSetting], str | None] | None = None
     has_equal_batches: bool | None = None
     num_trained: int = 0
     num_unsent: int = 0
@@ -140,6 +144,17 @@ class ScheduledWorker:
     def has_trained(self) -> bool:
         """Whether the worker has trained a micro-batch, so that it no longer skips forward to the others."""
         return self.num_trained + self.own_steps > 0
+
+    @property
+    def is_kept_idle(self) -> bool:
+        """Whether the worker gets no work, because it is not known to do the run's training."""
+        return self.is_on_hold or bool(self.difference)
+
+    @property
+    def is_augmented(self) -> bool:
+        """Whether the same sample of its dataset may have other values each time."""
+        setting = self.settings.get(AUGMENTATION_SETTING)
+        return setting is None or setting.value != NO_AUGMENTATION
 
     @property
     def status(self) -> tuple[bool, ...]:
@@ -243,7 +258,7 @@ class ScheduledWorker:
                 self.has_equal_batches = has_ranks and is_same_step and self.has_equal_batches is not False
                 continue
             has_values = own.sketch and other.sketch
-            has_equal_values = has_values and self.data.compare_values(own, other)
+            has_equal_values = has_values and self.data.compare_values(own, other, is_augmented=self.is_augmented)
             if (has_indices or has_values) and self.has_equal_batches is not False:
                 self.has_equal_batches = bool(has_indices or has_equal_values)
 

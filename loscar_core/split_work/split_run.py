@@ -5,14 +5,14 @@ The main worker's loop is the reference for all others. Checkpoints describe it,
 
 from __future__ import annotations
 
-from typing import NamedTuple
-
+from loscar_core.errors import ConfigError
 from loscar_core.split_work.loop_comparison import (
     CommonSteps,
     check_comparability,
-    check_order,
+    compare_inputs,
     compare_probes,
-    compare_settings,
+    compare_scripts,
+    require_same_settings,
     require_same_training,
 )
 from loscar_core.split_work.micro_batch_schedule import MicroBatchScheduler
@@ -22,20 +22,6 @@ from loscar_core.split_work.micro_batches import (
     behind_run_error,
 )
 from loscar_core.split_work.scheduled_worker import ScheduledWorker
-
-
-class LoopDifferences(NamedTuple):
-    """The differences between a loop and the reference that do not keep it from training.
-
-    Attributes:
-        settings: A warning for each setting that differs. Only a loop's first comparison has them.
-        order: A warning that the loop reads its samples in another order, or None.
-        comparability: A warning that the loop's data cannot be compared with the run's, or None.
-    """
-
-    settings: list[str]
-    order: str | None = None
-    comparability: str | None = None
 
 
 class SplitRun:
@@ -67,20 +53,40 @@ class SplitRun:
             self.scheduler.reference = worker
         return self.scheduler.reference
 
-    def compare(self, worker: ScheduledWorker, reference: ScheduledWorker, *, has_trained: bool) -> LoopDifferences:
-        """Compare a loop's latest report with the reference. Raises ConfigError if the two cannot share the work."""
-        settings = []
+    def compare(self, worker: ScheduledWorker, reference: ScheduledWorker, *, has_trained: bool) -> str | None:
+        """Compare a loop's latest report with the reference, and update `worker.difference`.
+
+        Returns:
+            A warning that the loop's data cannot be compared with the run's, or None.
+
+        Raises:
+            ConfigError: If the two loops cannot share the work.
+        """
         if not worker.are_settings_checked:
-            settings = compare_settings(worker, reference)
+            require_same_settings(worker, reference)
             worker.data.has_equal_probes = compare_probes(worker, reference)
             worker.are_settings_checked = True
         self._compare_batches(worker, reference)
-        if worker is reference:
-            return LoopDifferences(settings)
-
         steps = CommonSteps(worker, reference, has_trained=has_trained)
-        require_same_training(steps)
-        return LoopDifferences(settings, check_order(steps), check_comparability(steps))
+        if worker is not reference:
+            require_same_training(steps)
+
+        # The main worker's script and data are the run's by definition, also if its user has edited them in a pause.
+        main = self.scheduler.main
+        if worker is not main:
+            worker.difference = self._compare_scripts(worker, main or reference) or compare_inputs(steps) or ""
+        return None if worker.difference or worker is reference else check_comparability(steps)
+
+    @staticmethod
+    def _compare_scripts(worker: ScheduledWorker, main: ScheduledWorker) -> str | None:
+        """Return how a script differs from the main worker's. Raises ConfigError if it differs from the start."""
+        if worker.compared_script is None or worker.compared_script[0] is not main.settings:
+            worker.compared_script = main.settings, compare_scripts(worker, main)
+        difference = worker.compared_script[1]
+        # An absent main worker may return with this very script, and a worker that has trained has updates to send.
+        if difference and main.disconnected_s is None and not worker.has_trained:
+            raise ConfigError(f"cannot split the work with worker {main.name}: {difference}")
+        return difference
 
     def replace_reference(self, main: ScheduledWorker, old: ScheduledWorker) -> None:
         """Make the loop of a restarted main worker the reference, once it has passed the comparison and trained."""

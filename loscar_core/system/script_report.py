@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import sys
 from contextlib import suppress
 from dataclasses import asdict, dataclass
 from pathlib import Path
@@ -93,6 +94,35 @@ class FailureRecord(_Record):
     def is_unneeded(self) -> bool:
         """Whether the worker was only too late or too slow to take part in the run."""
         return self.exit_code in (RunFinishedError.exit_code, SlowLinkError.exit_code)
+
+
+@dataclass(frozen=True)
+class TrainingRecord(_Record):
+    """The process of a command that has joined the run last. A command such as `bash sweep.sh` may have several.
+
+    Attributes:
+        arguments: The result of `list_arguments` in that process.
+        has_succeeded: Whether it has exited without an error.
+    """
+
+    pid: int
+    arguments: list[str]
+    has_succeeded: bool = False
+
+    @classmethod
+    def precedes_this_process(cls, directory: Path) -> bool:
+        """Return whether the run belongs to an earlier training, which this process does not repeat after a failure."""
+        record = cls.read(directory)
+        if record is None or (not record.has_succeeded and record.arguments == list_arguments()):
+            return False
+        import psutil  # Most processes never get here, and all of them import this module.
+
+        return not psutil.pid_exists(record.pid)  # Otherwise this is a further rank or a child of that process.
+
+
+def list_arguments() -> list[str]:
+    """Return this process's arguments, without those that differ between the ranks of a worker."""
+    return [argument for argument in sys.orig_argv[1:] if not argument.startswith(("--local-rank", "--local_rank"))]
 
 
 @dataclass(frozen=True)

@@ -174,14 +174,12 @@ def test_killed_starts_leave_true_files_and_never_copy_the_prepared_data(project
     assert {path.name for path in project.directory.glob(".loscar/run-1/earlier*/**/*")} == {"last.pt"}
 
 
-def test_machine_with_another_version_of_a_package_is_reported(
+def test_machine_with_another_version_of_a_package_is_refused(
     project: Project, processes: Processes, tmp_path: Path
 ) -> None:
     other = Project(processes, tmp_path / "other")
     other.edit("src/tagger/model.py", "ReLU", "Tanh")
-    # The models differ and the samples are sorted by their losses, which the divergence guard may take for harm.
-    launch = project.launch("--min-workers", "2", "--divergence-factor", "off")
+    launch = project.launch("--min-workers", "2")
     join = other.start("join", launch.wait_for_join_url(WAIT_S))
-    assert (launch.wait(WAIT_S), join.wait(WAIT_S)) == (0, 0), launch.err + join.err
-    assert re.findall(r"differs from worker \S+: file (\S+)", launch.err) == ["src/tagger/model.py"]
-    assert not (other.directory / ".loscar").exists()
+    assert (launch.wait(WAIT_S), join.wait(WAIT_S)) == (0, 3), launch.err + join.err
+    assert re.findall(r"--metadata (\S+)=", join.err) == ["src/tagger/model.py"]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import sys
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -121,9 +122,10 @@ def mask(variance: Tensor) -> None:
 
 
 @pytest.mark.parametrize("edit", [mask, clamp, assign_data, deepcopy])
-def test_loop_that_edits_its_weights_after_each_step_is_warned_once(
+def test_loop_that_edits_its_weights_after_each_step_is_noticed_once(
     edit: Edit, processes: Processes, caplog: pytest.LogCaptureFixture
 ) -> None:
+    caplog.set_level(logging.INFO, "loscar")
     fit = Variances(edit, 0)
     with loscar.join(processes.server("--min-workers", "1").address, fit.model) as session:
         for _ in range(200):
@@ -131,17 +133,18 @@ def test_loop_that_edits_its_weights_after_each_step_is_warned_once(
             fit.optimizer.step()
             edit(fit.variance)
             session.step()
-    assert caplog.text.count("keeps editing its weights") == (edit is not deepcopy)
+    assert caplog.text.count("keeps editing variance") == (edit is not deepcopy)
 
 
 @pytest.mark.parametrize(
-    ("num_optimizers", "edited_steps", "warns"),
+    ("num_optimizers", "edited_steps", "is_noticed"),
     [(2, range(5), True), (3, range(100, 130), True), (1, range(0, 200, 4), True), (1, range(25, 200, 26), False)],
     ids=["short run", "late pruning", "clamp that rarely binds", "once per epoch"],
 )
 def test_constraint_on_one_weight_of_many_is_noticed(
-    num_optimizers: int, edited_steps: range, warns: bool, processes: Processes, caplog: pytest.LogCaptureFixture
+    num_optimizers: int, edited_steps: range, is_noticed: bool, processes: Processes, caplog: pytest.LogCaptureFixture
 ) -> None:
+    caplog.set_level(logging.INFO, "loscar")
     model = nn.ParameterList(torch.zeros(1 << 17) for _ in range(num_optimizers))
     optimizers = [torch.optim.SGD([weight], 0.01) for weight in model]
     with loscar.join(processes.server("--min-workers", "1").address, model) as session:
@@ -152,7 +155,7 @@ def test_constraint_on_one_weight_of_many_is_noticed(
             if step in edited_steps:
                 model[0].data[1] = 1
             session.step()
-    assert caplog.text.count("keeps editing its weights") == warns
+    assert caplog.text.count("keeps editing 0, so") == is_noticed
 
 
 DECAYING_SCRIPT = """
@@ -171,8 +174,6 @@ for step in range(600):
         optimizer.step()
         optimizer.zero_grad()
     head.weight.data.clamp_(-0.1, 0.1)
-model.eval()
-head.weight.data.clamp_(-0.1, 0.1)
 torch.save((model.state_dict(), embedding.weight[64:].norm().item() / unused), sys.argv[1])
 """
 
@@ -180,19 +181,21 @@ torch.save((model.state_dict(), embedding.weight[64:].norm().item() / unused), s
 @pytest.mark.slow
 @pytest.mark.parametrize("accumulation", [1, 2])
 @pytest.mark.parametrize("options", [(), ("--wire-dtype", "int2")], ids=["default", "int2"])
-def test_two_machines_decay_unused_rows_like_one_and_warn_of_a_clamp(
+def test_two_machines_decay_unused_rows_like_one_and_keep_a_clamp(
     options: tuple[str, ...], accumulation: int, processes: Processes, tmp_path: Path
 ) -> None:
     (script := tmp_path / "train.py").write_text(DECAYING_SCRIPT)
     server = processes.server("--min-workers", "2", "--split-work", *options)
     command = "join", server.address, "--name"
     workers = {
-        name: processes.loscar(*command, name, "--", sys.executable, str(script), name, str(accumulation), cwd=tmp_path)
+        name: processes.loscar(
+            *command, name, "--", sys.executable, str(script), f"./{name}", str(accumulation), cwd=tmp_path
+        )
         for name in "ab"
     }
     for name, worker in workers.items():
         assert worker.wait(90) == 0, worker.err
         weights, remaining = torch.load(tmp_path / name)
         assert remaining == pytest.approx((1 - 0.01 * 0.15) ** 600, abs=0.08)
-        assert worker.err.count("keeps editing its weights") == 1
-        assert weights["1.weight"].abs().max() <= 0.1  # The script follows the warning's advice.
+        # Only the main worker's own model is free of the final round's rounding with a fixed dtype.
+        assert weights["1.weight"].abs().max() <= (0.11 if options else 0.10001)

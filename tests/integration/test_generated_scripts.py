@@ -17,7 +17,9 @@ VERDICTS = {
     "variable_lengths-prefetcher-two_optimizers-should_compute-gradient_penalty-saliency-tokens": Verdict.TRAINED,
     "rare_size-own_class-shuffled-whole_batch-distribution-longer_steps-metrics": Verdict.TRAINED,
     "dict_with_attribute-batch_sampler-adapter-closure-new_optimizer-some_values": Verdict.TRAINED,
-    "plateau": Verdict.REFUSED,
+    "plateau-masked": Verdict.TRAINED,
+    "shuffled-infinite_loss-restored": Verdict.TRAINED,
+    "lbfgs-closure": Verdict.REFUSED,
 }
 
 

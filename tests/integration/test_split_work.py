@@ -284,45 +284,6 @@ def test_machines_with_unequal_micro_batches_train_every_sample_once(
     assert records[0]["test_loss"] < 1.0
 
 
-SMALL_SCRIPT = """
-import sys, time, torch
-name, rate, corrupt = sys.argv[1], float(sys.argv[2]), int(sys.argv[3])
-torch.manual_seed(0)
-model = torch.nn.Linear(8, 1, bias=False)
-model.register_forward_hook(lambda *_: time.sleep(0.03))
-optimizer = torch.optim.SGD(model.parameters(), rate)
-for index, inputs in enumerate(torch.rand(150, 16, 8)):
-    loss = model(inputs * (float("inf") if index == corrupt else 1)).mean()
-    if not loss.isfinite():
-        continue
-    optimizer.zero_grad()
-    loss.backward()
-    optimizer.step()
-model.eval()
-"""
-
-
-def start_small_script(processes: Processes, server: Server, directory: Path, name: str, *arguments: str) -> Process:
-    script = directory / "train.py"
-    if not script.exists():
-        script.write_text(SMALL_SCRIPT)
-    command = sys.executable, str(script), name, *arguments
-    return processes.loscar("join", server.address, "--name", name, "--", *command, cwd=directory)
-
-
-@pytest.mark.slow
-def test_batches_that_drift_apart_and_other_settings_are_reported(processes: Processes, tmp_path: Path) -> None:
-    server = processes.server("--min-workers", "2", "--split-work")
-    workers = [
-        start_small_script(processes, server, tmp_path, *words) for words in (("a", "0.01", "60"), ("b", "0.01", "60"))
-    ]
-    assert [worker.wait(WORKER_DEADLINE_S) for worker in workers] == [0, 0]
-    assert len(re.findall(r"cannot be compared with the run's: they have other values in step \d+", server.err)) == 1
-    assert "micro-batches: about " in server.err
-    for process in (server, *workers):
-        assert re.search(r"argument 1 is [ab] instead of [ab]", process.err)
-
-
 # --- Scripts that are refused -------------------------------------------------------------------------------
 
 
@@ -396,14 +357,6 @@ def without_backward(model: nn.Sequential, _: Any) -> None:
     model[0].weight.grad = torch.ones(2, 2)
 
 
-def plateau(model: nn.Sequential) -> None:
-    optimizer = SGD(model.parameters(), 0.1)
-    scheduler = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer)
-    loss_of(model).backward()
-    optimizer.step()
-    scheduler.step(0.0)
-
-
 def resumed_from_elsewhere(model: nn.Sequential) -> None:
     optimizer = Adam(model.parameters())
     moments = {"step": 7, "exp_avg": torch.rand_like(model[0].weight), "exp_avg_sq": torch.rand_like(model[0].weight)}
@@ -428,7 +381,6 @@ REFUSALS = {
     loading_after_asking: "loads a batch only if",
     short_first_step: "later steps have more micro-batches",
     without_backward: "without a call of backward",
-    plateau: "ReduceLROnPlateau",
     resumed_from_elsewhere: "checkpoint that this run did not write",
     step_in_backward: "inside the backward pass",
 }

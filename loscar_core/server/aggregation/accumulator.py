@@ -13,6 +13,7 @@ import math
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
+from itertools import starmap
 
 import numpy as np
 
@@ -37,7 +38,7 @@ from loscar_core.protocol.model_buffers import (
     validate_buffer_changes,
 )
 from loscar_core.protocol.round_plan import RoundPlan
-from loscar_core.selection.selectors import Indexer, indexer_size
+from loscar_core.selection.selectors import Indexer, Indices, indexer_size
 from loscar_core.server.aggregation.gain_control import GainController
 from loscar_core.server.aggregation.rare_rows import Progress, RowIndex, find_rare_rows
 from loscar_core.server.aggregation.update_rule import BucketWeights, aggregate
@@ -346,7 +347,22 @@ class RoundAccumulator:
     def _aggregate(self, state: BucketSum, out: Floats) -> None:
         """Write the update of the global model for the bucket of `state` into `out`."""
         state.aggregate(out)
+        constrained = self._find_constrained(state)
+        plain_update = out[constrained]
+        out[constrained] = 0
         self._apply_outer_step(state, out, slice_indexer(self.indexer, slice(state.bucket.start, state.bucket.stop)))
+        out[constrained] = plain_update
+
+    def _find_constrained(self, state: BucketSum) -> Indices:
+        """Return the positions in a bucket of the coordinates that the loops keep editing."""
+        ends = np.array(state.weights.constrained, np.int64)
+        if ends.size:
+            selected = slice_indexer(self.indexer, slice(state.bucket.start, state.bucket.stop))
+            if isinstance(selected, slice):
+                ends = (ends - selected.start).clip(0, state.bucket.size)
+            else:
+                ends = np.searchsorted(selected, ends)
+        return np.concatenate([ends[:0], *starmap(np.arange, ends.reshape(-1, 2))])
 
     def _apply_outer_step(self, state: BucketSum, update: Floats, selected: Indexer) -> None:
         """Apply the bucket's outer step, if it has one, to its `update` of the coordinates `selected`, in place."""
@@ -400,6 +416,9 @@ class RoundAccumulator:
         top_k = self._count_aggregate_entries(state, update) if self.plan.top_k else None
         if self.residual is not None:
             update += self.residual[slice_indexer(self.indexer, positions)]
+        if (slot := state.weights.constraining_slot) in state.included:
+            constrained = self._find_constrained(state)
+            update[constrained] = state.updates[slot].decode()[constrained]
 
         payload = encode_payload(update, wire_dtype, top_k)
         self._aggregate_values.insert(bucket.start, bucket.size, payload)

@@ -28,6 +28,8 @@ LONE_WORKER_PAUSE_S = 5.0
 NUM_SMALL_LONE_ROUNDS, MAX_SMALL_LONE_STEPS = 3, 32
 """The first rounds leave most weights alone, so that a machine which starts a little later need not download them."""
 
+MAX_SMALL_FINAL_ROUND_VALUES = 1 << 18
+
 
 class Pace(Enum):
     """How large and how frequent the rounds are."""
@@ -76,12 +78,15 @@ class RoundPlanner:
         elif previous is not Pace.TUNED:
             self.reset_tuner()
 
-    def plan_next(self, pace: Pace, *, stopping: bool, has_deferred_update: bool) -> RoundPlan:
+    def plan_next(
+        self, pace: Pace, *, stopping: bool, has_deferred_update: bool, has_constraints: bool = False
+    ) -> RoundPlan:
         """Return the plan of the round after the last committed one.
 
         Args:
             stopping: Whether the run is ending.
             has_deferred_update: Whether a worker holds back an update that the server has found too large.
+            has_constraints: Whether the final model should keep the exact values that a loop has given its weights.
         """
         round_ = self._replica.position.round + 1
         size = self._replica.vector.size
@@ -98,6 +103,9 @@ class RoundPlanner:
         if stopping and self._policy.needs_every_update and has_deferred_update:
             # A deferred update holds many steps, and four bits would round its smaller values to zero for good.
             wire_dtype = max(wire_dtype, WireDtype.INT8, key=lambda dtype: dtype.itemsize)
+        has_spare_bandwidth = wire_dtype is self._policy.widest_tuned_dtype or size <= MAX_SMALL_FINAL_ROUND_VALUES
+        if stopping and has_constraints and has_spare_bandwidth and config.wire_dtype is None:
+            wire_dtype = WireDtype.FLOAT32  # Rounding would make a pruned weight nonzero.
 
         if pace is Pace.LONE_WORKER:
             config = replace(config, selection=SelectionKind.RANGE)  # Nothing is averaged, and ranges cover the model.

@@ -54,6 +54,9 @@ class BucketWeights:
             start and so on. Empty if the bucket has no rare rows.
         num_stragglers: Number of workers whose updates come from the residual, and need room in a top-k aggregate.
         counts_unchanged_buffers: Whether a buffer's old value enters its mean for each worker that has not changed it.
+        constrained: The coordinates that the loops keep editing, as ranges: start, stop, start and so on. They get no
+            outer step.
+        constraining_slot: The worker whose update replaces the aggregate at these coordinates, or None.
     """
 
     scales: tuple[float, ...]
@@ -65,6 +68,8 @@ class BucketWeights:
     rare_rows: tuple[tuple[int, ...], ...] = ()
     num_stragglers: int = 0
     counts_unchanged_buffers: bool = True
+    constrained: tuple[int, ...] = ()
+    constraining_slot: int | None = None
 
     @property
     def buffer_weights(self) -> tuple[float, ...]:

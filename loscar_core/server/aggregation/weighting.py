@@ -32,6 +32,7 @@ from loscar_core.server.aggregation.outer_step import (
 )
 from loscar_core.server.aggregation.step_tracker import WorkerStepTracker
 from loscar_core.server.aggregation.update_rule import UPDATE_NORM_EXPONENT, BucketWeights
+from loscar_core.split_work.ranges import MAX_REPORTED_RANGES, Range, merge_ranges
 
 MIN_RELATIVE_WORKER_SPEED = 0.01
 """Lowest relative speed of a worker that sends an update. It bounds the effect of another worker's false step count."""
@@ -53,6 +54,7 @@ class ContributionWeighting:
         data_differ: Whether the workers' data currently differ. The owner keeps it current.
         corrects_drift: Whether the workers currently correct their gradients. The owner keeps it current.
         repeating_workers: Names of the workers that train the same batches as another. The owner keeps it current.
+        constrained: The ranges of coordinates that any worker's loop keeps editing.
         gain_controller: Limits the outer step. The rounds show it their updates.
     """
 
@@ -61,6 +63,7 @@ class ContributionWeighting:
         self.data_differ = False
         self.corrects_drift = False
         self.repeating_workers: Collection[str] = ()
+        self.constrained: list[Range] = []
         self.work = WorkerStepTracker()
         self.guard = DivergenceGuard(
             divergence_factor if self._policy.guards_divergence else math.inf, self.work.is_idle
@@ -112,6 +115,11 @@ class ContributionWeighting:
             record.last_sent = message.total_steps, message.update_steps
             if message.total_steps == record.max_steps and not was_deferred:
                 record.sweeps_since_step += covered_fraction
+
+    def add_constraints(self, ranges: Sequence[Range]) -> None:
+        """Record the coordinates that a worker's loop keeps editing."""
+        if ranges and len(self.constrained) < MAX_REPORTED_RANGES:
+            self.constrained = merge_ranges([*self.constrained, *ranges])
 
     def on_step_size(self, name: str, size: float) -> None:
         """Record a number that is proportional to the samples in one step of the named worker."""

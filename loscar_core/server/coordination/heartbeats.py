@@ -27,6 +27,7 @@ def reply_to_heartbeat(server: ServerState, member: Member, heartbeat: Heartbeat
     run_round = 0
     if (aggregator := server.handler.aggregator) is not None:
         aggregator.weighting.work.on_heartbeat(member.name, report.steps)
+        aggregator.weighting.add_constraints(report.constrained)
         committed_round = aggregator.aggregator_for(member).replica.position.round
         member.stats.staleness = max(0, committed_round - heartbeat.round)
         if member.straggler_aggregator is not None:  # It has round numbers of its own, so it is sent the run's too.
@@ -45,6 +46,8 @@ def reply_to_heartbeat(server: ServerState, member: Member, heartbeat: Heartbeat
     # No run is recovered from a straggler, so its report may cover steps that the recovered model will lack.
     is_premature = server.replica is None and member.hello.steps > 0 and not member.hello.has_model_state
     if heartbeat.micro_batches is not None and server.config.split_work and not is_premature:
+        if heartbeat.rate_decisions is not None and member.name == server.config.main_worker:
+            server.split_run.scheduler.record_rates(heartbeat.rate_decisions)
         receipt = on_micro_batch_report(server, member, heartbeat.micro_batches)
 
     # The account gives the status its shares, losses and estimates.

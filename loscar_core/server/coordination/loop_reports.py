@@ -96,7 +96,7 @@ def plan_if_due(server: ServerState) -> None:
 
 
 def _compare_with_run(server: ServerState, member: Member, worker: ScheduledWorker) -> None:
-    """Refuse or warn of a loop that differs from the run's."""
+    """Refuse a loop that differs from the run's, or give it no work."""
     split_run, by_name = server.split_run, server.members.names.by_name
     main = by_name.get(server.config.main_worker)
     reference = split_run.choose_reference(worker, awaits_main_worker=main not in (None, member))
@@ -104,13 +104,13 @@ def _compare_with_run(server: ServerState, member: Member, worker: ScheduledWork
     if reference is None:
         return
 
-    differences = split_run.compare(worker, reference, has_trained=member.stats.report.steps > 0)
-    for text in differences.settings:
-        server.warn_while(lambda: server.takes_part(member), text, member, by_name.get(reference.name))
-    if differences.order and member.should_warn_once(OneTimeWarning.BATCH_ORDER):
-        server.warn(differences.order, *server.members.workers())
-    if differences.comparability and member.should_warn_once(OneTimeWarning.INCOMPARABLE_DATA):
-        server.warn(differences.comparability, *server.members.workers())
+    was_idle = bool(worker.difference)
+    warning = split_run.compare(worker, reference, has_trained=member.stats.report.steps > 0)
+    if worker.difference and not was_idle:
+        text = f"worker {worker.name} gets no work, so the run takes longer: {worker.difference}"
+        server.warn_while(lambda: server.takes_part(member) and bool(worker.difference), text, member, main)
+    if warning and member.should_warn_once(OneTimeWarning.INCOMPARABLE_DATA):
+        server.warn(warning, *server.members.workers())
     if member is main and worker.has_trained and reference is not worker:
         split_run.replace_reference(worker, reference)
 

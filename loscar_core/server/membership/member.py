@@ -97,7 +97,6 @@ class OneTimeWarning(Enum):
     """A log message that appears at most once per member."""
 
     DELAYS_ROUNDS = auto()
-    BATCH_ORDER = auto()
     INCOMPARABLE_DATA = auto()
     STOP_DENIED = auto()
     BATCHES = auto()

@@ -9,6 +9,7 @@ import math
 from collections import deque
 from collections.abc import Collection, Mapping
 from dataclasses import replace
+from itertools import chain
 
 from loscar_core.errors import RoundMismatchError
 from loscar_core.protocol.buckets import Bucket
@@ -97,7 +98,10 @@ class SyncAggregator(Aggregator):
     def next_plan(self, *, stopping: bool, remaining_s: float = math.inf) -> RoundPlan:
         """Return the plan of the round after the last committed one. The run has `remaining_s` seconds left."""
         has_deferred = stopping and any(self.weighting.guard.has_large_update(m.name) for m in self.members.workers())
-        plan = self.planner.plan_next(self.choose_pace(), stopping=stopping, has_deferred_update=has_deferred)
+        has_constraints = bool(self.weighting.constrained) and self.config.split_work
+        plan = self.planner.plan_next(
+            self.choose_pace(), stopping=stopping, has_deferred_update=has_deferred, has_constraints=has_constraints
+        )
         if self._consistency.has_changed:
             self.planner.pause_between_sweeps(plan, is_within_sweep=self.is_torn, remaining_s=remaining_s)
         return plan
@@ -167,9 +171,16 @@ class SyncAggregator(Aggregator):
         workers = self.workers_counted_in_mean(contributors)
         stragglers = {member.name for member in self.members.workers() if member.straggler_aggregator is not None}
 
+        # No step follows the final round, so only one loop's own values are known to satisfy its constraints.
+        constrained = tuple(chain.from_iterable(self.weighting.constrained))
+        main_slots = (slot for slot, name in names.items() if name == self.config.main_worker)
+        constraining_slot = next(main_slots, None) if plan.kind is RoundKind.FINAL else None
+
         def weigh(bucket: Bucket, sizes: Mapping[int, float]) -> BucketWeights:
             sizes_by_name = {names[slot]: size for slot, size in sizes.items()}
             weights = self.weighting.compute_weights(plan, workers, stragglers, bucket, sizes_by_name)
+            if constrained:
+                weights = replace(weights, constrained=constrained, constraining_slot=constraining_slot)
             deferred = tuple(slot for slot in sizes if self.weighting.guard.verdict(names[slot]) is Verdict.DEFER)
             return replace(weights, deferred_slots=deferred) if deferred else weights
 

@@ -1,3 +1,3 @@
 """Generated from proto/loscar/v1/parameter_server.proto: `make proto`."""
 
-SHA256 = "927ef2f716a32037921ee86508b4be45687a1cdde97172ef98480f9921e5f2bd"
+SHA256 = "49149a029c32eddf05ecac10cab0090ae38dca990f36496cada76850d5f0e9c9"

@@ -364,7 +364,7 @@ class Contribution(_message.Message):
     def __init__(self, number: _Optional[int] = ..., round: _Optional[int] = ..., bucket: _Optional[int] = ..., values: _Optional[bytes] = ..., checksum: _Optional[int] = ..., local_steps: _Optional[int] = ..., overlap_steps: _Optional[int] = ..., total_steps: _Optional[int] = ..., update_steps: _Optional[int] = ..., samples_per_step: _Optional[int] = ..., run_steps: _Optional[int] = ..., missed_steps: _Optional[int] = ..., loss: _Optional[float] = ..., num_edits: _Optional[int] = ..., has_unknown_momentum: bool = ..., first_loss: _Optional[float] = ..., is_leaving: bool = ..., has_averaged_momentum: bool = ..., is_quarantined: bool = ...) -> None: ...
 
 class WorkerReport(_message.Message):
-    __slots__ = ("steps", "loss", "idle_s", "elapsed_s", "sent", "included", "deferred", "bytes_up", "bytes_down", "rtt_s", "done", "overhead_s", "device", "batch_fingerprint", "step_offset", "work", "compute_s", "skip_s", "timeline")
+    __slots__ = ("steps", "loss", "idle_s", "elapsed_s", "sent", "included", "deferred", "bytes_up", "bytes_down", "rtt_s", "done", "overhead_s", "device", "batch_fingerprint", "step_offset", "work", "compute_s", "skip_s", "timeline", "constrained")
     STEPS_FIELD_NUMBER: _ClassVar[int]
     LOSS_FIELD_NUMBER: _ClassVar[int]
     IDLE_S_FIELD_NUMBER: _ClassVar[int]
@@ -384,6 +384,7 @@ class WorkerReport(_message.Message):
     COMPUTE_S_FIELD_NUMBER: _ClassVar[int]
     SKIP_S_FIELD_NUMBER: _ClassVar[int]
     TIMELINE_FIELD_NUMBER: _ClassVar[int]
+    CONSTRAINED_FIELD_NUMBER: _ClassVar[int]
     steps: int
     loss: float
     idle_s: float
@@ -403,7 +404,8 @@ class WorkerReport(_message.Message):
     compute_s: float
     skip_s: float
     timeline: bytes
-    def __init__(self, steps: _Optional[int] = ..., loss: _Optional[float] = ..., idle_s: _Optional[float] = ..., elapsed_s: _Optional[float] = ..., sent: _Optional[int] = ..., included: _Optional[int] = ..., deferred: _Optional[int] = ..., bytes_up: _Optional[int] = ..., bytes_down: _Optional[int] = ..., rtt_s: _Optional[float] = ..., done: bool = ..., overhead_s: _Optional[float] = ..., device: _Optional[str] = ..., batch_fingerprint: _Optional[int] = ..., step_offset: _Optional[int] = ..., work: _Optional[_Union[WorkReport, _Mapping]] = ..., compute_s: _Optional[float] = ..., skip_s: _Optional[float] = ..., timeline: _Optional[bytes] = ...) -> None: ...
+    constrained: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, steps: _Optional[int] = ..., loss: _Optional[float] = ..., idle_s: _Optional[float] = ..., elapsed_s: _Optional[float] = ..., sent: _Optional[int] = ..., included: _Optional[int] = ..., deferred: _Optional[int] = ..., bytes_up: _Optional[int] = ..., bytes_down: _Optional[int] = ..., rtt_s: _Optional[float] = ..., done: bool = ..., overhead_s: _Optional[float] = ..., device: _Optional[str] = ..., batch_fingerprint: _Optional[int] = ..., step_offset: _Optional[int] = ..., work: _Optional[_Union[WorkReport, _Mapping]] = ..., compute_s: _Optional[float] = ..., skip_s: _Optional[float] = ..., timeline: _Optional[bytes] = ..., constrained: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class WorkReport(_message.Message):
     __slots__ = ("batches", "amount", "alone_s", "total_steps", "script", "validation", "alone_error_s")
@@ -570,7 +572,7 @@ class MicroBatchReceipt(_message.Message):
     def __init__(self, num_trained: _Optional[int] = ..., checkpoint_step: _Optional[int] = ..., different_tensors: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class MicroBatchAssignment(_message.Message):
-    __slots__ = ("frontier", "held", "watermark", "cells_per_step", "largest_share", "run_position", "loop_end", "window_s", "report_at", "trained_end", "rate_backoff")
+    __slots__ = ("frontier", "held", "watermark", "cells_per_step", "largest_share", "run_position", "loop_end", "window_s", "report_at", "trained_end", "rate_backoff", "rate_decisions")
     FRONTIER_FIELD_NUMBER: _ClassVar[int]
     HELD_FIELD_NUMBER: _ClassVar[int]
     WATERMARK_FIELD_NUMBER: _ClassVar[int]
@@ -582,6 +584,7 @@ class MicroBatchAssignment(_message.Message):
     REPORT_AT_FIELD_NUMBER: _ClassVar[int]
     TRAINED_END_FIELD_NUMBER: _ClassVar[int]
     RATE_BACKOFF_FIELD_NUMBER: _ClassVar[int]
+    RATE_DECISIONS_FIELD_NUMBER: _ClassVar[int]
     frontier: int
     held: _containers.RepeatedScalarFieldContainer[int]
     watermark: Watermark
@@ -593,19 +596,40 @@ class MicroBatchAssignment(_message.Message):
     report_at: int
     trained_end: int
     rate_backoff: float
-    def __init__(self, frontier: _Optional[int] = ..., held: _Optional[_Iterable[int]] = ..., watermark: _Optional[_Union[Watermark, _Mapping]] = ..., cells_per_step: _Optional[int] = ..., largest_share: _Optional[float] = ..., run_position: _Optional[int] = ..., loop_end: _Optional[int] = ..., window_s: _Optional[float] = ..., report_at: _Optional[int] = ..., trained_end: _Optional[int] = ..., rate_backoff: _Optional[float] = ...) -> None: ...
+    rate_decisions: RateDecisions
+    def __init__(self, frontier: _Optional[int] = ..., held: _Optional[_Iterable[int]] = ..., watermark: _Optional[_Union[Watermark, _Mapping]] = ..., cells_per_step: _Optional[int] = ..., largest_share: _Optional[float] = ..., run_position: _Optional[int] = ..., loop_end: _Optional[int] = ..., window_s: _Optional[float] = ..., report_at: _Optional[int] = ..., trained_end: _Optional[int] = ..., rate_backoff: _Optional[float] = ..., rate_decisions: _Optional[_Union[RateDecisions, _Mapping]] = ...) -> None: ...
+
+class RateChange(_message.Message):
+    __slots__ = ("step", "optimizer", "rates")
+    STEP_FIELD_NUMBER: _ClassVar[int]
+    OPTIMIZER_FIELD_NUMBER: _ClassVar[int]
+    RATES_FIELD_NUMBER: _ClassVar[int]
+    step: int
+    optimizer: int
+    rates: _containers.RepeatedScalarFieldContainer[float]
+    def __init__(self, step: _Optional[int] = ..., optimizer: _Optional[int] = ..., rates: _Optional[_Iterable[float]] = ...) -> None: ...
+
+class RateDecisions(_message.Message):
+    __slots__ = ("decided_step", "changes")
+    DECIDED_STEP_FIELD_NUMBER: _ClassVar[int]
+    CHANGES_FIELD_NUMBER: _ClassVar[int]
+    decided_step: int
+    changes: _containers.RepeatedCompositeFieldContainer[RateChange]
+    def __init__(self, decided_step: _Optional[int] = ..., changes: _Optional[_Iterable[_Union[RateChange, _Mapping]]] = ...) -> None: ...
 
 class Heartbeat(_message.Message):
-    __slots__ = ("timestamp_ns", "round", "report", "micro_batches")
+    __slots__ = ("timestamp_ns", "round", "report", "micro_batches", "rate_decisions")
     TIMESTAMP_NS_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     REPORT_FIELD_NUMBER: _ClassVar[int]
     MICRO_BATCHES_FIELD_NUMBER: _ClassVar[int]
+    RATE_DECISIONS_FIELD_NUMBER: _ClassVar[int]
     timestamp_ns: int
     round: int
     report: WorkerReport
     micro_batches: MicroBatchReport
-    def __init__(self, timestamp_ns: _Optional[int] = ..., round: _Optional[int] = ..., report: _Optional[_Union[WorkerReport, _Mapping]] = ..., micro_batches: _Optional[_Union[MicroBatchReport, _Mapping]] = ...) -> None: ...
+    rate_decisions: RateDecisions
+    def __init__(self, timestamp_ns: _Optional[int] = ..., round: _Optional[int] = ..., report: _Optional[_Union[WorkerReport, _Mapping]] = ..., micro_batches: _Optional[_Union[MicroBatchReport, _Mapping]] = ..., rate_decisions: _Optional[_Union[RateDecisions, _Mapping]] = ...) -> None: ...
 
 class SnapshotChunk(_message.Message):
     __slots__ = ("kind", "offset", "total", "values", "deflated_size")

@@ -43,6 +43,7 @@ from loscar_core.split_work.micro_batches import (
     StepFingerprint,
     TickRange,
 )
+from loscar_core.split_work.rate_decisions import RateChange
 from loscar_core.worker import effects as we
 from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_proto._generated import parameter_server_pb2 as pb
@@ -203,6 +204,8 @@ def message(cls: type) -> st.SearchStrategy[Any]:
         special = {"largest_share": st.floats(0.01, 1), "loss": st.none() | TIMES, "cells_per_step": st.integers(1, 9)}
         special["rate_backoff"] = st.floats(0, 1)
         special["window_s"] = st.floats(0.1, 10)
+    if cls is RateChange:
+        special = {"rates": st.lists(st.floats(0, 1), max_size=3).map(tuple)}
     if cls is LinkSpeed:
         special = dict.fromkeys(("upload_rate", "download_rate", "rtt_s"), st.floats(1, 1e6))
     if cls is StepFingerprint:

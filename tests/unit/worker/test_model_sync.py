@@ -250,7 +250,7 @@ def test_only_shard_0_is_notified_that_a_worker_is_draining() -> None:
         engine = WorkerStateMachine(
             "w", bytes(16), view.layout, view.read_parameters(), view.read_buffers(), shard=shard
         )
-        assert make_shard_report(shard, training, make_status(engine)).done == (index == 0)
+        assert make_shard_report(shard, training, make_status(engine), (0, 1)).done == (index == 0)
 
 
 @pytest.mark.extended

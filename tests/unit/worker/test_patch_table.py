@@ -18,7 +18,7 @@ from loscar._attach.attach import TRAINERS
 from loscar._attach.loops.end_detector import MODEL_READERS
 from loscar._torch.patch_table import PATCHES, TESTED_VERSIONS, Patch
 
-MAX_PATCHES = 47
+MAX_PATCHES = 48
 
 DATA_ATTRIBUTES = {
     "random_numbers": "raw",
@@ -34,6 +34,7 @@ DATA_ATTRIBUTES = {
     "loop_gate": "__notes__ broadcast_buffers",
     "model_pass": "__class__",
     "output_replay": "training",
+    "plateau_schedule": "_last_lr",
     "replayed_loop": "forward",
     "script_process": "daemon propagate",
     "sitecustomize": "__loader__ loader",  # The imported module gets its own loader back.

@@ -105,7 +105,7 @@ def _iter_parameters(losses: object) -> Iterator[torch.Tensor]:
 def _check_start(worker: Worker, *, is_in_backward: bool) -> None:
     """Say why a script will skip all of its passes, or raise ConfigError if it cannot share them."""
     if worker.status.splits_work and worker.finished:
-        log.warning("the run has already finished, so the script skips its training and gets the final model")
+        log.info("the run has finished, so the script skips its training and gets the final model", extra=KEY_FACT)
     elif worker.finished:
         log.info(
             "the run has finished, so the script's remaining training steps are skipped; "

@@ -27,6 +27,7 @@ from loscar_core.protocol.messages import Validation
 from loscar_core.protocol.model_layout import tensor_offsets
 from loscar_core.protocol.timeline import Activity
 from loscar_core.protocol.training_policy import TrainingPolicy
+from loscar_core.split_work.ranges import Range
 from loscar_core.worker.run_steps import to_run_steps
 
 log = logging.getLogger("loscar.worker")
@@ -94,6 +95,11 @@ class LoopReporter:
         # The summary may be printed before the next regular heartbeat. A forked process has no I/O thread.
         if servers.finished and os.getpid() == self._pid:
             servers.primary_connection.request_heartbeat()
+
+    def on_constraints(self, ranges: tuple[Range, ...]) -> None:
+        """Tell the servers which coordinates the loop keeps editing."""
+        self._servers.stats.constrained = ranges
+        self._servers.primary_connection.request_heartbeat()
 
     def on_edit(self, indices: list[int]) -> None:
         """Tell the server that the loop has edited its weights, and reject an enlargement that would be repeated."""

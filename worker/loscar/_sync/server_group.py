@@ -35,8 +35,10 @@ from loscar_core.errors import ConfigError, RunFinishedError
 from loscar_core.protocol.config import FinalRound, RunConfig
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.messages import LeaveReason, WorkerReport
+from loscar_core.protocol.model_layout import MAX_NUM_PARAMETERS
 from loscar_core.protocol.shard import Shard
 from loscar_core.protocol.training_policy import TrainingPolicy
+from loscar_core.split_work.ranges import Range, subtract_ranges
 from loscar_core.system.critical_section import critical_section
 from loscar_core.system.memory import allocate_in_temp_file_or_warn, release_freed_memory
 from loscar_core.system.processes import read_core_wait_s
@@ -359,8 +361,11 @@ def make_server_group(
         )
         # No server may wait for this worker until all have accepted it.
         engine.membership.withholds_ready = shard.count > 1
+        coordinates = shard.coordinate_range(flat_model.layout.num_parameters)
         connection = Connection(
-            engine, servers[shard.index], lambda: make_shard_report(shard, stats, communicator.publish_status())
+            engine,
+            servers[shard.index],
+            lambda: make_shard_report(shard, stats, communicator.publish_status(), coordinates),
         )
         communicator = Communicator(
             engine, model, connection.send, connection.call_soon, connection.call_later, stats, observer, condition
@@ -383,13 +388,15 @@ def make_server_group(
     return ServerGroup(flat_model, model_syncs, stats, connections)
 
 
-def make_shard_report(shard: Shard, stats: TrainingStats, status: EngineStatus) -> WorkerReport:
-    """Build the report for a heartbeat to the server of `shard`. Called on the I/O thread."""
-    if shard.index == 0:
-        return stats.make_report(status)
+def make_shard_report(shard: Shard, stats: TrainingStats, status: EngineStatus, coordinates: Range) -> WorkerReport:
+    """Build the report for a heartbeat to the server of `shard`, which has `coordinates`. Called on the I/O thread."""
+    report = stats.make_report(status, is_primary=shard.index == 0)
+    if stats.constrained:
+        first, end = coordinates
+        ranges = subtract_ranges(stats.constrained, [(0, first), (end, MAX_NUM_PARAMETERS)])
+        report = replace(report, constrained=tuple((start - first, stop - first) for start, stop in ranges))
     # No other server may learn that the worker is done, or it could end its part of the run too early.
-    report = stats.make_report(status, is_primary=False)
-    return replace(report, done=False, batch_fingerprint=0)
+    return report if shard.index == 0 else replace(report, done=False, batch_fingerprint=0)
 
 
 def check_shard_configs_match(primary: RunConfig, other: RunConfig) -> None:

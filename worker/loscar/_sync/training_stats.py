@@ -24,6 +24,7 @@ from loscar._torch.script_clock import script_clock
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.messages import LOSS_WINDOW_STEPS, WorkerReport
 from loscar_core.protocol.timeline import Activity
+from loscar_core.split_work.ranges import Range
 from loscar_core.system.critical_section import critical_section
 from loscar_core.worker.run_steps import to_run_steps
 
@@ -113,6 +114,7 @@ class TrainingStats:
         work: Measures the worker's share of the run. The default suits a virtual `clock`, by which LOSCAR's
             own code takes no time.
         num_edits: How often the training loop has changed the weights on purpose, outside of its steps.
+        constrained: The ranges of the model's coordinates that the training loop keeps editing.
         momenta: The optimizers' kinds of momentum. Only a worker that omits steps measures those of unusual classes.
         batch_fingerprint: A hash of the worker's first batches, or 0 if it is unknown.
     """
@@ -132,6 +134,7 @@ class TrainingStats:
         self.activity = ActivityLog(clock)
         self.work.on_activity = self.activity.switch
         self.num_edits = 0
+        self.constrained: tuple[Range, ...] = ()
         self.momenta: frozenset[Momentum] = frozenset()
         self.script_steps: list[int] = []  # See `ContributionBuilder`.
         self.batch_fingerprint = 0

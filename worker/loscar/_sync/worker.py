@@ -29,8 +29,9 @@ from loscar._sync.status import SessionStatus
 from loscar._sync.step_counter import StepCounter
 from loscar._sync.synchronizer import Synchronizer
 from loscar._sync.wait_log import WaitLogger
+from loscar._torch.constraints import ConstraintObserver
 from loscar._torch.flat_model import FlatModel
-from loscar._torch.loop_observer import ConstraintObserver, EditObserver
+from loscar._torch.loop_observer import EditObserver
 from loscar._torch.merge_check import MergeCheck
 from loscar._torch.patches import Patches
 from loscar._torch.shadow_weights import unwrap_optimizer
@@ -69,9 +70,10 @@ class Worker:
 
     Attributes:
         ranks: The ranks that form the worker, or None if this process is a worker by itself.
-        servers: The worker's side of the run. None on all ranks but the first, which alone has the next two attributes.
+        servers: The worker's side of the run. None on all ranks but the first, which alone has the next three ones.
         synchronizer: Waits for the run.
         reporter: Tells the server about the loop's losses and samples.
+        constraints: Finds the parameters that the loop keeps editing.
         on_step: Called after each computed step.
         on_final_model: Called when the model has received its final values, and again before `close` frees their copy.
         needs_final_model: Whether the script goes on after the run, so that it must fail without the final model.
@@ -81,6 +83,7 @@ class Worker:
 
     synchronizer: Synchronizer
     reporter: LoopReporter
+    constraints: ConstraintObserver
 
     def __init__(
         self,
@@ -116,6 +119,7 @@ class Worker:
             self.synchronizer = Synchronizer(servers, flat_model, self._on_finished)
             self.reporter = LoopReporter(servers, flat_model, self.samples, self.num_ranks)
             for sync in servers.model_syncs:
+                sync.apply_constraints = flat_model.apply_constraints  # A shard's view has no `project`.
                 sync.spreads_merges = ranks is None  # A time slice may be shorter than one exchange of the ranks.
             servers.connect(WaitLogger(servers).log_if_due)
             servers.start_training(overrides)
@@ -157,7 +161,8 @@ class Worker:
         if self.servers is not None:
             is_step_skipped = partial(getattr, self.step_counter, "is_step_skipped")
             EditObserver(model, self.reporter.on_edit, is_step_skipped).watch(patches)
-            ConstraintObserver(model, is_step_skipped).watch(patches)
+            self.constraints = ConstraintObserver(model, is_step_skipped, self.reporter.on_constraints)
+            self.constraints.watch(patches)
         if not (self.status.splits_work or self.finished):
             self._batches.start_observing()
             patches.callback(self._batches.stop_observing)

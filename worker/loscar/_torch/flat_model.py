@@ -210,7 +210,7 @@ class FlatModel:
 
         # Describe the model, so that the server can check that all workers have the same one.
         metadata = metadata or {}
-        excluded = {key for key, value in metadata.items() if value is None}
+        excluded = self.excluded_keys = {key for key, value in metadata.items() if value is None}
         buffers, frozen, non_persistent = classify_tensors(module, set(extra_buffers), sizes, sync_frozen=sync_frozen)
         names = StateDictNames(module)
         trained_specs = tuple(

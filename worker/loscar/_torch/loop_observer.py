@@ -6,7 +6,6 @@ on purpose. This module runs in the training thread.
 
 from __future__ import annotations
 
-import logging
 import math
 import threading
 from collections.abc import Callable, Sequence
@@ -20,21 +19,12 @@ from torch.optim import Optimizer
 
 from loscar._torch.backward_pass import is_in_backward
 from loscar._torch.flat_model import FlatModel
-from loscar._torch.host_copy import HostCopy, copy_to_host
 from loscar._torch.patches import Patches
 from loscar._torch.private_api import disable_dynamo
-
-log = logging.getLogger("loscar.worker")
 
 MAX_PASSES_PER_STEP = 4096
 MIN_STEPS_BETWEEN_EDITS = 32
 """More frequent edits are a part of the loop's steps, such as clamping."""
-
-PROBE_INTERVAL_STEPS = 13
-"""One in this many optimizer steps is probed for an edit. A prime number lets each of several optimizers have turns."""
-
-NUM_CONSTRAINED_PROBES = 3
-"""A loop has a constraint after this many edits with at most `PROBE_INTERVAL_STEPS` steps between them."""
 
 MAX_EDIT_FACTOR = 3.0
 """If each of n workers multiplies a weight by m in turn, the global model's grows by (1 + (m - 1) / n)ⁿ. That is near m
@@ -173,63 +163,3 @@ class EditObserver:
         self._versions = versions
         if edited:
             self._on_edit([index for index, num_writes in edited.items() if num_writes == 1])
-
-
-class ConstraintObserver:
-    """Warns once if the loop keeps changing its weights between steps, because it cannot do so after the final average.
-
-    A probe compares checksums of all values, since writes through `.data` leave the version counters alone, and a clamp
-    may affect a single weight. The first steps and those after an edit are all probed, so that a short run suffices.
-
-    Args:
-        is_step_skipped: Returns whether the latest step has left the model alone, and with it the constraint intact.
-    """
-
-    def __init__(self, model: FlatModel, is_step_skipped: Callable[[], bool]) -> None:
-        self._model = model
-        self._is_step_skipped = is_step_skipped
-        self._probe: tuple[list[int], Tensor] | None = None  # The versions and checksums after a step.
-        self._has_changed: HostCopy | None = None
-        self._steps_since_edit = 0
-        self._num_edits = 0
-
-    def watch(self, patches: Patches) -> None:
-        patches.before_step(self._end_probe, is_guard=True)
-        patches.after_step(self._begin_probe, is_guard=True)
-
-    def _begin_probe(self, optimizer: Optimizer) -> None:
-        is_decided = self._model.project is not None or self._num_edits == NUM_CONSTRAINED_PROBES
-        if is_decided or self._is_step_skipped() or not self._model.shadow_weights.trains_model(optimizer):
-            return
-        if self._has_changed is not None:
-            if not self._has_changed.is_ready:  # A GPU may need until the next step.
-                return
-            if self._has_changed.values().any():
-                self._count_edit()
-            self._has_changed = None
-        self._steps_since_edit += 1
-        if self._steps_since_edit < PROBE_INTERVAL_STEPS or self._steps_since_edit % PROBE_INTERVAL_STEPS == 0:
-            self._probe = self._model.versions, self._compute_checksums()
-
-    def _end_probe(self, optimizer: Optimizer) -> None:
-        if self._probe is None or not self._model.shadow_weights.trains_model(optimizer):
-            return
-        (versions, checksums), self._probe = self._probe, None
-        if versions == self._model.versions:  # Otherwise a merge has changed the values.
-            self._has_changed = copy_to_host((self._compute_checksums() != checksums).float())
-
-    def _compute_checksums(self) -> Tensor:
-        self._model.reattach_parameters()
-        # Unlike a sum of floats, a sum of integers rounds no change away. A wider result would copy the model first.
-        sums = [storage.view(torch.int16).sum(dtype=torch.int16) for storage in self._model.storages]
-        return torch.stack([checksum.to(sums[0].device) for checksum in sums])
-
-    def _count_edit(self) -> None:
-        self._num_edits = self._num_edits + 1 if self._steps_since_edit <= PROBE_INTERVAL_STEPS else 1
-        self._steps_since_edit = 0
-        if self._num_edits == NUM_CONSTRAINED_PROBES:
-            log.warning(
-                "the training loop keeps editing its weights. If that is a constraint, such as a mask or a clamp, the "
-                "final average may violate it: after the loop, call model.eval() and apply it once more. Masks that "
-                "differ between machines, as in AdaLoRA, also undo each other's training"
-            )

@@ -48,6 +48,7 @@ PATCHES = (
     Patch("torch.nn.utils:clip_grad_norm_", "zero_gradients", "Repeats the last norm in a skipped step."),
     Patch("torch.distributed:destroy_process_group", "attach", "Finishes the run while all ranks can take part."),
     Patch("torch.optim:Optimizer.__init__", "model_discovery", "Records the order and first state of optimizers."),
+    Patch("torch.optim.lr_scheduler:ReduceLROnPlateau.step", "plateau_schedule", "Follows the main worker's rates."),
     Patch("types:CellType.cell_contents", "loop_gate", "Omits an optimizer's update rule, but runs its hooks."),
     Patch("torch.nn:Module._compiled_call_impl", "module_calls interception", "Observes or replays a forward pass."),
     Patch("torch.nn:Module.state_dict", "end_detector", "Ends the run before a plain loop saves its weights."),

@@ -54,6 +54,7 @@ from loscar_core.split_work.micro_batches import (
     MicroBatchReceipt,
     MicroBatchReport,
 )
+from loscar_core.split_work.rate_decisions import RateDecisions
 from loscar_core.worker.effects import (
     AggregateUpdate,
     LogWarning,
@@ -95,6 +96,7 @@ class MicroBatchMailbox:
         cursor: The worker's micro-batches in a run that splits a script's work.
         follows_micro_batches: Whether the training loop computes only the micro-batches that are assigned to it.
         make_micro_batch_report: Describes the loop's state in such a run; None until the loop has joined.
+        rate_decisions: What the main worker tells the others about its learning rates.
         answered_ns: The `time.perf_counter_ns()` of the latest report that the server has checked.
         needs_settings: Whether the server may not know the script's settings yet.
     """
@@ -104,6 +106,7 @@ class MicroBatchMailbox:
         self.cursor = MicroBatchCursor()
         self.follows_micro_batches = False
         self.make_micro_batch_report: Callable[[], MicroBatchReport] | None = None
+        self.rate_decisions: RateDecisions | None = None
         self.answered_ns = 0
         self.needs_settings = True
 
@@ -293,7 +296,7 @@ class Connection:
             heartbeat = self.engine.make_heartbeat(time.perf_counter_ns(), report)
             if (loop := self.micro_batches.report_micro_batches()) is not None:
                 self._reported_ns = heartbeat.timestamp_ns
-            self._call.send(replace(heartbeat, micro_batches=loop))
+            self._call.send(replace(heartbeat, micro_batches=loop, rate_decisions=self.micro_batches.rate_decisions))
 
     def leave(self, reason: LeaveReason, detail: str = "") -> None:
         """Notify the server that the worker is leaving, and make `run` return."""

@@ -125,11 +125,17 @@ def _install_hint(settings: dict[str, Any]) -> str:
 
 
 def _read_seed() -> int | None:
-    """Return the seed that all machines share, or None in a pool's processes, whose random numbers must differ."""
+    """Return the seed that all machines share, or None in a pool's processes and in a further training."""
     arguments = " ".join(getattr(sys, "orig_argv", ()))
     if "from multiprocessing." in arguments or "loky.backend" in arguments:
         return None
-    seed: int | None = json.loads(os.environ["LOSCAR_ATTACH"])["startup"].get("seed")
+    settings = json.loads(os.environ["LOSCAR_ATTACH"])
+    with suppress(ImportError, SyntaxError):
+        from loscar_core.system.script_report import TrainingRecord
+
+        if TrainingRecord.precedes_this_process(Path(settings["report_dir"])):
+            return None
+    seed: int | None = settings["startup"].get("seed")
     return seed
 
 

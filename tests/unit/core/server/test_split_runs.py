@@ -46,6 +46,8 @@ from loscar_core.split_work.micro_batches import (
     StepFingerprint,
     TickRange,
 )
+from loscar_core.split_work.rate_decisions import RateChange, RateDecisions
+from loscar_core.split_work.script_comparison import AUGMENTATION_SETTING, NO_AUGMENTATION
 from loscar_core.split_work.sketches import sketch_values
 
 
@@ -178,14 +180,15 @@ def test_one_batch_with_other_values_is_reported_to_its_worker_among_equal_ones(
     assert server.last(2, HeartbeatReply).micro_batches.different_tensors == (1,)
 
 
+NOT_AUGMENTED = (ScriptSetting(AUGMENTATION_SETTING, NO_AUGMENTATION),)
+
+
 @pytest.mark.parametrize(
     ("fields", "reason"),
     [
         ({"steps": with_indices(steps(1, 2, 3, 4))}, None),
         ({"steps": with_indices(steps(9, 9, 9, 9)), "probes": (PROBE,)}, None),
         ({"steps": with_indices(steps(9, 9, 9, 9))}, "they have other values in step 1"),
-        ({"steps": steps(1, 2, 9, 4)}, "they have other values in step 3"),
-        ({"steps": with_indices(steps(1), input_sketch=sketch(9)), "probes": (PROBE,)}, "they have other values in"),
         ({"steps": steps(0, 0, 0, 0)}, None),
         ({"steps": steps(*[0] * 20)}, "the two have no batch of tensors in common"),
         ({"probes": (replace(STALE_PROBE, step=50),)}, "its dataset has other samples"),
@@ -195,9 +198,51 @@ def test_inputs_that_cannot_be_compared_cause_one_warning(fields: dict[str, Any]
     server = start(1, 2)
     report(server, 1, steps=with_indices(steps(*range(1, 21)), input_sketch=sketch(1)), probes=(PROBE,))
     for _ in range(2):
-        report(server, 2, **fields)
-    assert server.error(2) is None
+        assignment = report(server, 2, **fields)
+    assert assignment.held
     assert log(server).count(f"cannot be compared with the run's: {reason or ''}") == bool(reason)
+
+
+@pytest.mark.parametrize("is_allowed", [False, True])
+@pytest.mark.parametrize(
+    ("fields", "reason"),
+    [
+        ({"steps": steps(1, 2, 9, 4)}, "its inputs have other values in step 3"),
+        ({"steps": with_indices(steps(1), input_sketch=sketch(9)), "probes": (PROBE,)}, "other values in step 1"),
+        ({"steps": with_indices(steps(1, 9)), "probes": (PROBE,), "settings": NOT_AUGMENTED}, "values in step 2"),
+        ({"steps": tuple(replace(step, order=8) for step in steps(1, 2, 3, 4))}, "it reads other batches"),
+    ],
+)
+def test_worker_with_other_inputs_gets_no_work_unless_that_is_allowed(
+    fields: dict[str, Any], reason: str, is_allowed: bool
+) -> None:
+    server = start(1, 2)
+    allowed = (ScriptSetting("allowed data", ""),) if is_allowed else ()
+    first_steps = with_indices(steps(*range(1, 21)), input_sketch=sketch(1))
+    report(server, 1, steps=first_steps, probes=(PROBE,), settings=allowed)
+    for _ in range(2):
+        assignment = report(server, 2, **fields)
+    assert bool(assignment.held) == is_allowed
+    assert len(re.findall(f"worker w2 gets no work.*{reason}.*--metadata data=", log(server))) == (not is_allowed)
+
+
+def test_worker_that_has_lowered_its_own_rate_gets_no_further_work() -> None:
+    server = start(1, 2)
+    report(server, 1, steps=with_indices(steps(1, 2, 3, 4), learning_rate=0.1))
+    loop = MicroBatchReport(per_step=4, steps=with_indices(steps(1, 2, 3, 4), learning_rate=0.01), is_early=True)
+    server.send(2, Heartbeat(0, 0, WorkerReport(steps=2), micro_batches=loop))
+    assert not server.last(2, MicroBatchAssignment).held
+    assert "its script has set another learning rate" in log(server)
+
+
+def test_main_workers_rates_reach_the_others_until_it_leaves() -> None:
+    server = start(1, 2)
+    decisions = RateDecisions(1, (RateChange(1, 0, (0.01,)),))
+    loop = MicroBatchReport(per_step=4, position=3 * TICKS_PER_STEP, is_early=True)
+    server.send(1, Heartbeat(0, 0, micro_batches=loop, rate_decisions=decisions))
+    assert report(server, 2).rate_decisions == replace(decisions, decided_step=2)
+    server.drop(1)
+    assert report(server, 2).rate_decisions is None
 
 
 @pytest.mark.parametrize("crashes", [False, True])
@@ -215,24 +260,52 @@ def test_misconfigured_worker_does_not_block_the_run_after_it_has_left(crashes: 
     assert assignment.held
 
 
-def test_different_settings_are_reported_once_with_their_values() -> None:
+def argument(name: str, value: str) -> ScriptSetting:
+    return ScriptSetting(f"argument {name}", value, is_argument=True)
+
+
+def script(name: str, checksum: str) -> ScriptSetting:
+    return ScriptSetting("the script", f"{name} with checksum {checksum}")
+
+
+@pytest.mark.parametrize(
+    ("ours", "theirs", "key"),
+    [
+        (script("train.py", "1"), script("train.py", "2"), "train.py"),
+        (script("train.py", "1"), script("copy.py", "1"), None),
+        (ScriptSetting("file a/b.yaml", "b.yaml with checksum 1"), ScriptSetting("file a/b.yaml", "other"), "a/b.yaml"),
+        (ScriptSetting("the seed", "1"), ScriptSetting("the seed", "2"), None),
+        (argument("--dropout", "0.1"), argument("--dropout", "0.2"), "dropout"),
+        (argument("--smooth", "given"), ScriptSetting("the seed", "1"), "smooth"),
+        (argument("--config", "a/small.yaml"), argument("--config", "a/large.yaml"), "config"),
+        (argument("--config", "/a/small.yaml"), argument("--config", r"C:\b\small.yaml"), None),
+        (argument("1", "/data/text.bin"), argument("1", "copy.bin"), None),
+        (argument("-f", "/tmp/a.json"), argument("-f", "/tmp/b.json"), None),
+        *[
+            (argument(name, "1"), argument(name, "2"), None)
+            for name in ("--output_dir", "--num-workers", "--device", "data.root", "--per_device_train_batch_size")
+        ],
+    ],
+)
+def test_worker_with_other_files_or_arguments_is_refused_unless_they_are_harmless_or_allowed(
+    ours: ScriptSetting, theirs: ScriptSetting, key: str | None
+) -> None:
+    server = start(1, 2, 3)
+    report(server, 1, settings=(theirs,))
+    report(server, 2, settings=(ours,))
+    report(server, 3, settings=(ours, ScriptSetting(f"allowed {key}", "")))
+    assert str(server.error(2)).endswith(f"--metadata {key}=") if key else server.error(2) is None
+    assert server.error(3) is None
+
+
+def test_worker_that_has_trained_gets_no_work_once_the_main_worker_returns_with_another_script() -> None:
     server = start(1, 2)
-    report(server, 1, settings=(ScriptSetting("lr", "0.1"), ScriptSetting("seed", "0"), ScriptSetting("betas", "0")))
-    for _ in range(2):
-        report(
-            server,
-            2,
-            settings=(
-                ScriptSetting("lr", "0.3"),
-                ScriptSetting("seed", "0"),
-                ScriptSetting("-x", "1", is_argument=True),
-            ),
-        )
-    assert [line for line in log(server).splitlines() if "differs" in line] == [
-        "worker w2 differs from worker w1: lr is 0.3 instead of 0.1",
-        "worker w2 differs from worker w1: -x is 1 instead of not given",
-    ]
-    assert server.last(1, LogMessage) == server.last(2, LogMessage) is not None
+    report(server, 1, settings=(script("train.py", "1"),))
+    report(server, 2, settings=(script("train.py", "1"),), trained=micro_batches(0))
+    server.machine.split_run.scheduler.main.settings = {"the script": script("train.py", "2")}
+    report(server, 2)
+    assert server.error(2) is None
+    assert "worker w2 gets no work" in log(server)
 
 
 @pytest.mark.parametrize("name", ["the optimizer's lr", "any other wording"])

@@ -95,6 +95,12 @@ class CallRecord:
         else:
             self._steps_until_audit = AUDIT_INTERVAL_STEPS - 1
 
+    @property
+    def latest_call(self) -> _LoopCall:
+        """The call that the script is making, which begins with its site. Each call is another object."""
+        assert self._previous is not None
+        return self._previous
+
     def follow_call(self, site: CallSite, *optimizer: weakref.ref[Optimizer]) -> bool:
         """Compare the script's next call with the record, and return whether that call is on the fast path."""
         call = site, *optimizer

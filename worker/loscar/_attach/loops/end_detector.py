@@ -56,8 +56,10 @@ class EndDetector:
 
     Attributes:
         loops: The loops of the script's source that enclose its optimizer steps.
+        estimated_steps: The latest result of `estimate_total_steps`. The owner sets it.
         last_saves: The files that the script has saved with a local model since its latest pass.
         is_between_passes: Whether the latest pass is complete, so that the loop may have ended. The owner sets it.
+        awaits_backward: Whether a pass has only called the model so far. The loop may leave out its last batch.
         is_own_use: Returns whether LOSCAR and not the script is using the model.
     """
 
@@ -74,8 +76,10 @@ class EndDetector:
         self._has_ranks = worker.ranks is not None
         self._is_last_pass = False
         self.loops = loops
+        self.estimated_steps = 0
         self.last_saves = LastSaves()
         self.is_between_passes = False
+        self.awaits_backward = False
         self.is_own_use: Callable[[], bool] = lambda: False
         self._splitter = splitter
         self._position = position
@@ -96,15 +100,16 @@ class EndDetector:
         patches.replace(torch.set_grad_enabled, "__init__", self._on_direct_use)  # `no_grad` calls it.
         patches.replace(torch.inference_mode, "__enter__", self._on_direct_use)
         data: Any = torch.Tensor.data
-        accessors = (partial(self._on_direct_use, accessor) for accessor in (data.__get__, data.__set__))
-        nn.Parameter.data = property(*map(disable_dynamo, accessors))  # type: ignore[assignment]
+        read, write = (disable_dynamo(partial(self._on_direct_use, use)) for use in (data.__get__, data.__set__))
+        nn.Parameter.data = property(read, write)  # type: ignore[assignment]
         patches.callback(delattr, nn.Parameter, "data")
 
     def _on_direct_use(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """Look for the end only outside of the script's loop, because a step may make thousands of these calls."""
-        may_have_ended = self.is_between_passes and not self.loops.is_in_outermost_loop()
-        if may_have_ended and not is_called_from(*OWN_USERS):
-            self.on_read()
+        """Look for the end only where it is likely, because a step may make thousands of these calls."""
+        if self._may_have_ended:
+            is_likely = self._position.step == self.estimated_steps or not self.loops.is_in_innermost_loop()
+            if is_likely and not is_called_from(*OWN_USERS):
+                self.on_read()
         return function(*args, **kwargs)
 
     def _watch_reads(self, owner: type, name: str, patches: Patches) -> None:
@@ -114,7 +119,7 @@ class EndDetector:
         @wraps(method)
         def read(*args: Any, **kwargs: Any) -> Any:
             # `named_modules` calls itself for each submodule, and only these calls have so many arguments.
-            if len(args) < NUM_RECURSIVE_ARGUMENTS and not torch.compiler.is_compiling() and self.is_between_passes:
+            if len(args) < NUM_RECURSIVE_ARGUMENTS and not torch.compiler.is_compiling() and self._may_have_ended:
                 caller = sys._getframe(1)
                 is_recursive = caller.f_code is method.__code__ or _is_in_recursive_conversion(caller)
                 if not is_recursive:
@@ -124,20 +129,29 @@ class EndDetector:
         setattr(owner, name, read)
         patches.callback(setattr, owner, name, method)
 
+    @property
+    def _may_have_ended(self) -> bool:
+        if self.awaits_backward and not self.is_own_use():
+            return not self.loops.is_in_innermost_loop()
+        return self.is_between_passes
+
     def on_read(self, *, is_save: bool = False) -> None:
         """End the run before the script uses its model, if no optimizer step can follow."""
-        if not self.is_between_passes or self._has_ranks or self._history.is_interrupted or self.is_own_use():
+        if not self._may_have_ended or self._has_ranks or self._history.is_interrupted or self.is_own_use():
             return
         if (os.getpid(), threading.get_ident()) != self._owner:  # A loader's forked process has the same call stack.
             return
         if self._expects_further_steps:
+            return
+        # The final model takes the constrained parameters as they are, so the loop must first edit them once more.
+        if self._worker.constraints.indices and not is_save and self.loops.is_in_innermost_loop():
             return
 
         # A loop that counts from 0 to its limit inclusive, as in nanoGPT, saves before a last step that nothing uses.
         step, expected_steps = self._position.step, self._splitter.expected_steps
         is_expected_end = is_save and step == expected_steps and not self._position.num_pending_computed
         if is_expected_end or not self.loops.may_step_again():
-            self.is_between_passes = False
+            self.is_between_passes = self.awaits_backward = False
             with torch.inference_mode(mode=False):
                 self._on_end()
             self._history.on_training_end()
@@ -210,7 +224,7 @@ class EndDetector:
         Raises:
             ConfigError: If there are such files, and only all ranks together could write them again.
         """
-        self.is_between_passes = False
+        self.is_between_passes = self.awaits_backward = False
         model = self._worker.flat_model
         if not (model.is_sharded and self.last_saves.files):
             with self.last_saves.updating(model.module):

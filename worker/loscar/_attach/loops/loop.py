@@ -13,17 +13,19 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 from torch.optim import Optimizer
-from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+from torch.optim.lr_scheduler import LRScheduler
 
 from loscar._attach.deferred.stand_in import has_stand_ins, load_stand_ins
 from loscar._attach.life_cycle import Phase
 from loscar._attach.loops.call_record import CallRecord
 from loscar._attach.loops.interception import CallSite
+from loscar._attach.loops.plateau_schedule import PlateauSchedule
 from loscar._attach.loops.script_history import ScriptHistory
 from loscar._attach.loops.skipping_cost import SkippingCost
 from loscar._attach.loops.step_position import StepPosition
@@ -81,8 +83,12 @@ class Loop:
         random_numbers: The generators for code that only some machines run.
         remedy: What the user should change if the loop is refused because its passes depend on each other.
         schedulers: The schedulers of the model's optimizers.
+        plateau: Shares the decisions of those that follow the evaluations. It exists once the work is split.
         before_finish: Called when the loop ends, before the model receives its final values.
+        select_compared_inputs: Returns those of a pass's inputs that must be equal on all machines.
     """
+
+    plateau: PlateauSchedule
 
     def __init__(
         self,
@@ -101,6 +107,7 @@ class Loop:
         self.skipping_cost = SkippingCost()
         self.schedulers: list[LRScheduler] = []
         self.before_finish: Callable[[], None] = lambda: None
+        self.select_compared_inputs: Callable[[object], object] = lambda inputs: inputs
         self.worker = worker
         self._optimizer = optimizer
         self._patches = patches
@@ -110,6 +117,8 @@ class Loop:
         self._has_to_restore_files = False
         self._applies_update = False
         self._num_steps_after_end = 0
+        self._device_random_state = _read_random_state(worker)
+        self._has_device_noise = False  # Two kinds of GPU draw other numbers from the same seed.
         self._is_training_mode = True  # Of the model in the latest pass.
 
     def start_splitting(self, first_step: int, settings: dict[str, object]) -> Splitter:
@@ -117,13 +126,17 @@ class Loop:
         if self.worker.ranks is not None and is_schedule_free(self._optimizer):
             raise cannot_split_error("its ranks use a schedule-free optimizer", "use another optimizer")
         self.schedulers = _find_schedulers(self.worker)
+        model = self.worker.flat_model
         has_begun = first_step + self._history.num_omitted_steps > 0  # Only some machines may have had overflows.
-        script = describe_script(self._optimizer, self.schedulers, settings, has_begun=has_begun)
+        script = describe_script(self._optimizer, self.schedulers, settings, model.excluded_keys, has_begun=has_begun)
         make_splitter = WorkSplitter if self.worker.ranks is None else RankSplitter
         self._splitter = make_splitter(
             self.worker, self._history.life, LoopSettings(first_step, script), self._history.find_datasets
         )
         self._has_to_restore_files = True
+        self.plateau = PlateauSchedule(self._splitter, self.position, model.parameters)
+        self.plateau.watch(self._patches, self.schedulers)
+        self._splitter.optimizers.after_restore = self.plateau.after_restore
         self._patches.callback(set_fast_path(self.call_record.follow_step))
         return self._splitter
 
@@ -198,6 +211,8 @@ class Loop:
             batch = self._describe_batch(inputs, num_samples)
             position.count_pass(0.0 if splitter is None else splitter.begin_pass(batch))
             self._update_files()
+            if splitter is not None and self.plateau.is_used:
+                self.plateau.on_pass()
         if position.weight:
             load_stand_ins(inputs)
         elif splitter is not None and not (self._has_shared_passes or splitter.is_behind(position.step + 1)):
@@ -225,6 +240,12 @@ class Loop:
     def _describe_batch(self, inputs: object, num_samples: int) -> MicroBatch:
         """Describe the next pass for the comparison with other machines, and forget the batch that was loaded."""
         history, position = self._history, self.position
+        if position.num_passes < NUM_FIRST_STEPS:
+            self._has_device_noise |= self._device_random_state != _read_random_state(self.worker)
+        if self._has_device_noise:
+            inputs = None
+        elif position.num_passes < NUM_FIRST_STEPS or history.loaded_batch is None:
+            inputs = self.select_compared_inputs(inputs)
         data, samples, model_inputs = inputs, history.loaded_samples, None
         if has_tensors(history.loaded_batch):  # The model's inputs may contain noise, or an encoder's results.
             data = history.loaded_batch
@@ -369,13 +390,17 @@ def _find_schedulers(worker: Worker) -> list[LRScheduler]:
     trains_model = worker.flat_model.shadow_weights.trains_model
     schedulers = (scheduler for scheduler in live_instances(LRScheduler) if hasattr(scheduler, "optimizer"))
     own = [s for s in schedulers if trains_model(unwrap_optimizer(s.optimizer))]
-    if any(isinstance(scheduler, ReduceLROnPlateau) for scheduler in own):
-        raise cannot_split_error(
-            "ReduceLROnPlateau would choose different learning rates on different machines", "use a fixed schedule"
-        )
     if any(type(other).__module__.startswith("opacus.") for other in live_instances(Optimizer)):
         raise ConfigError("Opacus is not supported, because each machine would count only a part of the privacy cost")
     return own
+
+
+def _read_random_state(worker: Worker) -> list[int]:
+    """Return the state of the generator of the model's accelerator, which is empty for a CPU."""
+    device = worker.flat_model.parameters[0].device
+    with suppress(AttributeError, RuntimeError):
+        return list(torch.get_device_module(device).get_rng_state(device).tolist())
+    return []
 
 
 def scale_losses(tensors: Any, factor: float) -> Any:

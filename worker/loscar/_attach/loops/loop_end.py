@@ -195,7 +195,7 @@ class TrainingLoops:
         self._setup_stacks = setup_stacks
         self._known_lines: set[Line] = set()
         self._functions: dict[CodeType, _SteppingFunction] = {}
-        self._outermost: tuple[int, LoopNode] | None = None  # The ID of a frame, and its loop around the latest step.
+        self._innermost: tuple[int, LoopNode] | None = None  # The ID of a frame, and its loop around the latest step.
 
     @property
     def has_source(self) -> bool:
@@ -217,7 +217,7 @@ class TrainingLoops:
     def record_step(self) -> None:
         """Remember the lines that have led to the current optimizer step, and later calls of the same functions."""
         callees = {"step"}
-        self._outermost = None
+        self._innermost = None
         for frame in self._training_frames():
             code, line = frame.f_code, frame.f_lineno
             if (function := self._functions.get(code)) is None:
@@ -230,7 +230,7 @@ class TrainingLoops:
                 self.has_loop |= bool(function.loops) or (not function.has_source and function.may_reach_step(frame))
             for loop in reversed(function.enclosing_loops(frame)):
                 loop.record_step(frame)
-                self._outermost = id(frame), loop.node
+                self._innermost = self._innermost or (id(frame), loop.node)
             callees.add(code.co_name)
 
     def running_loops(self) -> list[tuple[TrainingLoop, FrameType]]:
@@ -238,11 +238,11 @@ class TrainingLoops:
         frames = self._stepping_frames()
         return [(loop, frame) for function, frame in frames for loop in reversed(function.enclosing_loops(frame))]
 
-    def is_in_outermost_loop(self) -> bool:
-        """Return whether the caller is known to be inside the loops of the latest step. This takes microseconds."""
-        if self._outermost is None:
+    def is_in_innermost_loop(self) -> bool:
+        """Return whether the caller is known to be inside the loop of the latest step. This takes microseconds."""
+        if self._innermost is None:
             return False
-        frame_id, node = self._outermost
+        frame_id, node = self._innermost
         return any(contains(node, frame.f_lineno) for frame in iter_frames(sys._getframe(1)) if id(frame) == frame_id)
 
     def outermost_range(self, *, accumulates: bool) -> range | None:

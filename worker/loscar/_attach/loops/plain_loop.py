@@ -60,24 +60,25 @@ class PlainLoop(Loop):
 
     def _read_compared_rate(self) -> float:
         """Return the highest learning rate. A change would show that the loop acts on skipped steps' evaluations."""
-        groups = self._optimizer.param_groups
+        groups = [] if self.plateau.is_used else self._optimizer.param_groups
         return max([rate for group in groups if isinstance(rate := group.get("lr"), float)], default=0.0)
 
     def set_between_passes(self, is_between: bool) -> None:
         """Record whether the latest pass is complete. Only then can the loop have ended."""
+        self.end_detector.awaits_backward = False
         self.end_detector.is_between_passes = is_between and not (self.position.is_first_step or self.has_ended)
 
     def on_step(self, optimizer: Optimizer) -> bool:
         """Also record in which loops of the script's source the optimizer is taking its step."""
         detector, servers = self.end_detector, self.worker.servers
-        detector.is_between_passes = False
+        self.set_between_passes(False)
         if not self.call_record.is_fast:
             detector.loops.record_step()
         self._restart.on_step(detector.loops.may_stop_early)
         if self.call_record.is_audited and self.splitter and servers:
             work = servers.stats.work
             if (total := detector.estimate_total_steps(work.position or 0, self.schedulers)) is not None:
-                work.total_steps = total
+                work.total_steps = detector.estimated_steps = total
         return super().on_step(optimizer)
 
     def after_step(self) -> None:

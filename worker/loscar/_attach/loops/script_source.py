@@ -156,7 +156,7 @@ def enclosing_nodes(filename: str, line: int, kind: Any) -> list[Any]:
 
 
 def callee_name(call: ast.Call) -> str:
-    return getattr(call.func, "id", None) or getattr(call.func, "attr", "")
+    return str(getattr(call.func, "id", "") or getattr(call.func, "attr", ""))
 
 
 def find_assigned(nodes: list[Any]) -> set[str]:

@@ -64,6 +64,12 @@ class StepPosition:
         else:
             self.num_skipped += 1
 
+    def discard_pass(self) -> None:
+        """Record that the latest pass gives no gradient. It keeps its index, because other machines have counted it."""
+        if self.num_pending:
+            self.num_pending -= 1
+            self.num_pending_computed -= self.weight > 0
+
     def count_update(self) -> None:
         """Record that an optimizer has used or discarded the gradients of the pending passes."""
         self.is_first_step = False

@@ -21,7 +21,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from enum import Enum, auto
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 from traceback import walk_stack
 from types import FrameType, TracebackType
@@ -47,7 +47,7 @@ from loscar.session import Session
 from loscar_core.errors import ConfigError, LoscarError, SessionFailedError
 from loscar_core.protocol.messages import LeaveReason
 from loscar_core.system.critical_section import is_in_critical_section
-from loscar_core.system.log_handler import JsonFormatter, TqdmLogHandler
+from loscar_core.system.log_handler import KEY_FACT, JsonFormatter, TqdmLogHandler
 from loscar_core.system.processes import call_in_forked_children, terminate_when_unlocked
 from loscar_core.system.script_report import (
     ATTACH_ENV_VAR,
@@ -60,9 +60,13 @@ from loscar_core.system.script_report import (
     PARENT_LOCK_FILE,
     SERVER_READY_FILE,
     FailureRecord,
+    TrainingRecord,
+    list_arguments,
 )
 
 log = logging.getLogger("loscar.worker")
+
+FURTHER_TRAINING = "the run belongs to an earlier training of this command"
 
 MAX_SERVER_START_S = 1800.0
 SIGNAL_RETRY_S = 0.01
@@ -103,8 +107,11 @@ class ScriptProcess:
         self._json_formatter = self._configure_log()
         if "LOCAL_RANK" in os.environ:
             call_in_forked_children(_shield_loader_process)
-        hide_existing_objects()
         watch_weight_files(Patches())
+        if TrainingRecord.precedes_this_process(self._report_dir):
+            self._train_alone()
+            return
+        hide_existing_objects()
         self._wait_for_server()
         record_role(is_main=not (self._report_dir / NOT_MAIN_FILE).exists())
         if not is_main_worker():
@@ -118,6 +125,18 @@ class ScriptProcess:
         sys.excepthook = self._on_uncaught
         # `atexit` handlers run after thread pools have shut down, but reconnecting needs a thread pool.
         threading._register_atexit(self._at_exit)  # type: ignore[attr-defined]
+
+    def _train_alone(self) -> None:
+        """Leave a further training of the command to itself, because a run covers only one."""
+        self._block = AttachContext(None, exit_on_finish=False, options={})  # It is never entered.
+        record_role(is_main=not (self._report_dir / NOT_MAIN_FILE).exists())
+        announce = cache(lambda: log.info("%s, so this machine runs this one alone", FURTHER_TRAINING, extra=KEY_FACT))
+        self._rank_patches.before_step(lambda _: announce())
+
+        def refuse(*_: object) -> Session:
+            raise ConfigError(FURTHER_TRAINING).with_hint("launch one run for each training")
+
+        intercept_joins(refuse, dict)
 
     def _configure_log(self) -> JsonFormatter | None:
         """Log as the supervisor does, and return the formatter if that is in JSON."""
@@ -209,6 +228,8 @@ class ScriptProcess:
             writer = FinalModelWriter(servers, path, Path(model_file["directory"]), self._report_dir)
             session._worker.on_final_model = writer.write  # It is saved on arrival, before a crash can lose it.
         FailureRecord.file_in(self._report_dir).unlink(missing_ok=True)  # The command may have made an earlier attempt.
+        if servers is not None:
+            TrainingRecord(self._pid, list_arguments()).write(self._report_dir)
         (self._report_dir / JOINED_FILE).touch()
         share_role(self._report_dir, is_main=session.status.is_main_worker)
 
@@ -244,13 +265,20 @@ class ScriptProcess:
         if isinstance(error, KeyboardInterrupt):
             status = 128 + (self._stop_signal or signal.SIGINT)
             FailureRecord(status, "the script was interrupted").write(self._report_dir)
-        if session is None:
-            return
-        signal.signal(signal.SIGINT, signal.SIG_DFL)  # Ctrl+C now ends any wait. Lightning has disabled it.
         try:
-            self._outer_block.exit_block(error)
+            if session is not None:
+                signal.signal(signal.SIGINT, signal.SIG_DFL)  # Ctrl+C now ends any wait. Lightning has disabled it.
+                self._outer_block.exit_block(error)
         except LoscarError as exit_error:
             self._on_uncaught(type(exit_error), exit_error, exit_error.__traceback__)
+            return
+        record = TrainingRecord.read(self._report_dir)
+        if error is None and record is not None and record.pid == self._pid and self._has_finished:
+            replace(record, has_succeeded=True).write(self._report_dir)
+
+    @property
+    def _has_finished(self) -> bool:
+        return self._block.session is not None and self._block.session.finished
 
     def prepare_for_signal(self, number: int, frame: FrameType | None) -> bool:
         """Save the training that a terminating signal would lose. Return False if the signal must not act now."""

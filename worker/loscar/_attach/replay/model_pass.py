@@ -280,6 +280,12 @@ class ModelPass(Recorder):
         if self.phase is not PassPhase.FORWARD and reason != DIFFERENTIATES:
             release_saved_tensors([slot.value for slot in slots])
 
+    def watch_gradients(self, hook: Callable[[Tensor], None]) -> None:
+        """Call `hook` if a backward pass reaches one of this pass's stand-ins that the script still holds."""
+        for reference in self._stand_ins:
+            if (tensor := reference()) is not None and tensor.template.requires_grad:
+                tensor.template.register_hook(hook)  # type: ignore[no-untyped-call]
+
     def close(self) -> None:
         """Compute the outputs that the script still holds, and release the batch."""
         self.phase = PassPhase.SUPERSEDED

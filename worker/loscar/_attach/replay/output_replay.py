@@ -8,7 +8,7 @@ is computed on every machine. The training thread owns these objects.
 from __future__ import annotations
 
 import time
-from collections import defaultdict, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Hashable
 from contextlib import ExitStack, nullcontext
 from functools import partial
@@ -28,7 +28,7 @@ from loscar._attach.deferred.safe_types import (
     iter_sequences,
     unflatten,
 )
-from loscar._attach.deferred.stand_in import Call, StandIn, TrackedTensor, as_plain, identify, load_stand_ins
+from loscar._attach.deferred.stand_in import Call, StandIn, TrackedTensor, as_plain, identify, load_stand_ins, peek
 from loscar._attach.loops.call_record import CallRecord
 from loscar._attach.loops.interception import CallSite, call_site, module_depth
 from loscar._attach.loops.side_effects import ModuleState
@@ -37,6 +37,7 @@ from loscar._attach.replay.model_pass import DeferredObject, Metric, ModelPass, 
 from loscar._attach.replay.recording import Arguments, Recording, ValueProbe, first_length
 from loscar._torch.backward_pass import iter_graph
 from loscar._torch.buffers import keep_statistics
+from loscar._torch.module_calls import iter_tensors
 from loscar._torch.module_wrappers import iter_wrapped_modules
 from loscar._torch.script_clock import script_clock
 
@@ -60,6 +61,7 @@ class ModelCall:
 
     Attributes:
         is_training: Whether the output has reached a training loss.
+        output_shapes: The shapes of the floating-point tensors in its latest output.
         obstacle: Why the call is never replayed, or an empty string.
         changed_attribute: An attribute that the last checked computation has changed, or None.
     """
@@ -70,6 +72,7 @@ class ModelCall:
         self.modes = {submodule: submodule.training for submodule in module.modules()}
         self.recording = Recording()
         self.is_training = False
+        self.output_shapes: set[tuple[int, ...]] = set()
         self.obstacle = ""
         self.changed_attribute: str | None = None
         self.num_checks = 0
@@ -119,6 +122,7 @@ class ModelCall:
     def record(self, call: Call, output: object, pass_number: int) -> None:
         """Record a computed call, or the reason why it cannot be replayed."""
         leaves, structure = flatten(output)
+        self.output_shapes = {tensor.shape for tensor in iter_tensors(output) if tensor.is_floating_point()}
         unsafe = list(filterfalse(_is_safe_output, leaves))
         if call.unsafe_leaves:
             self.obstacle = f"the model receives {describe_type(call.unsafe_leaves[0])}"
@@ -152,6 +156,7 @@ class OutputReplay:
     Attributes:
         calls: What is known about each call, by its site, the ID of its module and that module's mode.
         passes: The latest two passes. The loop's variables hold their tensors, whereas older ones are kept on purpose.
+        repeated_sites: The sites from which several calls have reached one loss.
         has_called_model: Whether the script has called a trained module with gradients since the last backward call.
         num_computed_calls: Number of such calls that were not replayed.
         obstacle: Why training passes may come without a call that can be replayed.
@@ -167,6 +172,7 @@ class OutputReplay:
         needs_recording: Callable[[], bool],
     ) -> None:
         self.passes: deque[ModelPass] = deque()
+        self.repeated_sites: set[CallSite] = set()
         self.has_called_model = False
         self.num_computed_calls = 0
         self.obstacle = NO_MODULE_CALL
@@ -188,12 +194,26 @@ class OutputReplay:
     def end_pass(self, losses: object) -> None:
         """End the forward phase before a backward call from `losses`, which is None if that does not train."""
         if self._has_unconfirmed_calls:
-            for node in iter_graph(losses):
-                if (known := self.calls.get(node.metadata.get(__name__))) is not None:
-                    known.is_training = True
+            reached = {mark for node in iter_graph(losses) if (mark := node.metadata.get(__name__)) is not None}
+            for key, count in Counter(key for key, _ in reached if key in self.calls).items():
+                self.calls[key].is_training = True
+                self.repeated_sites.update([key[0]] if count > 1 else ())
         if self.open_pass is not None:
             self.open_pass.phase = PassPhase.AFTER_BACKWARD
         self.has_called_model = self._has_unconfirmed_calls = False
+
+    def abandon_pass(self, site: CallSite) -> None:
+        """End the open pass, because the script calls the model from `site` again without a backward call."""
+        if (current := self.open_pass) is not None:
+            current.phase = PassPhase.AFTER_BACKWARD
+            # The script may only be adding up the losses of a varying number of batches.
+            current.watch_gradients(lambda _: self.repeated_sites.add(site))
+
+    def select_data(self, inputs: object) -> list[Tensor]:
+        """Return the tensors among a pass's inputs, except those that may be a state which the model has returned."""
+        shapes = set().union(*(call.output_shapes for call in self.calls.values() if call.is_training))
+        tensors = list(iter_tensors(inputs))
+        return tensors[:1] + [t for t in tensors[1:] if not (t.is_floating_point() and peek(t).shape in shapes)]
 
     def close_passes(self, num_remaining: int = 0) -> None:
         while len(self.passes) > num_remaining:
@@ -250,7 +270,7 @@ class OutputReplay:
         self.obstacle = known.obstacle or self.obstacle
         for leaf in flatten(output)[0]:
             if isinstance(leaf, Tensor) and leaf.grad_fn is not None:
-                leaf.grad_fn.metadata[__name__] = key  # type: ignore[index]
+                leaf.grad_fn.metadata[__name__] = key, self.num_computed_calls  # type: ignore[index]
         return output
 
     def begin_pass(self, *, is_skipped: bool) -> ModelPass:

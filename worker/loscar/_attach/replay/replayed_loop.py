@@ -28,6 +28,7 @@ from loscar._attach.loops.script_source import find_loop_library
 from loscar._attach.loops.skipping_cost import Obstacle
 from loscar._attach.loops.step_position import StepPosition
 from loscar._attach.model_discovery import all_parameters, live_instances
+from loscar._attach.replay.abandoned_passes import IterationDetector
 from loscar._attach.replay.fast_path import FastPath
 from loscar._attach.replay.model_pass import ModelPass, ReplayContext
 from loscar._attach.replay.output_replay import OutputReplay
@@ -92,21 +93,31 @@ class ReplayedLoop(LoopAdapter):
             model,
             self._context,
             self.loop.call_record,
-            should_skip=lambda inputs: not self._pass_weight(inputs),
+            should_skip=lambda inputs: not self._begin_call(inputs),
             needs_recording=lambda: self.loop.splitter is None or not self.loop.splitter.owns_next_step,
         )
         patches.callback(self._replay.close)
+        self._iterations = IterationDetector(history, self._training_sites, self._replay.repeated_sites)
+        self._follows_new_iteration = False  # Whether the current pass has another batch than the previous one.
+        self._latest_call: object = None
+        self._has_failed = False  # Whether the latest backward call has raised an exception.
         fast_path = FastPath(
             self.loop.call_record,
             self._replay,
             self._context,
             self._sites_before_step,
             self._call_module,
-            self._pass_weight,
+            self._begin_call,
         )
         self._interceptor.handler = fast_path.call_module
         self._zero_gradients.watch(patches, worker.flat_model)
-        self.loop.before_finish = self._replay.close_passes  # No further pass would close them.
+        self.loop.before_finish = self._before_finish
+        self.loop.select_compared_inputs = self._replay.select_data
+
+    def _before_finish(self) -> None:
+        if self._is_decided:
+            self._discard_pass()
+        self._replay.close_passes()  # No further pass would close them.
 
     def _choose_advice(self) -> None:
         """Recommend `should_compute` only to a user who can edit the loop."""
@@ -147,6 +158,46 @@ class ReplayedLoop(LoopAdapter):
     def has_called_model(self) -> bool:
         return self._replay.has_called_model
 
+    def _begin_call(self, inputs: object) -> float:
+        """Return `_pass_weight` for a training call of the model, which may show that the loop has left out a batch."""
+        position, call = self._position, self.loop.call_record.latest_call
+        if call is self._latest_call:  # The fast path has handed it to the general path.
+            return self._pass_weight(inputs)
+        self._latest_call = call
+
+        site = call[0]
+        may_have_left = self._is_decided or position.index >= self._per_step
+        is_next_iteration = may_have_left and self._iterations.is_next_iteration(site)
+        if self._is_decided and is_next_iteration:
+            self._replay.abandon_pass(site)
+            self._discard_pass()
+            self._is_decided = False
+            if position.index >= self._per_step:
+                self._pass_step()
+        elif is_next_iteration and (self._has_failed or not self._zero_gradients.has_gradients):
+            self._discard_step()
+
+        if not self._is_decided:
+            self._iterations.on_pass(site)
+            self._follows_new_iteration = is_next_iteration
+        return self._pass_weight(inputs)
+
+    def _discard_pass(self) -> None:
+        if self._position.weight and self._position.num_pending and self.loop.splitter is not None:
+            self.loop.splitter.abandon_pass()
+        self._position.discard_pass()
+
+    def _discard_step(self) -> None:
+        """Count a step whose gradients the loop has discarded, as for an infinite norm."""
+        for _ in range(self._position.num_pending_computed if self.loop.splitter is not None else 0):
+            self.loop.splitter.abandon_pass()  # type: ignore[union-attr]
+        self._position.count_update()
+        self._pass_step()
+
+    def _pass_step(self) -> None:
+        self._position.begin_step(self._position.step + 1)
+        self._version = self._weight_sums = None
+
     def _pass_weight(self, inputs: object = None) -> float:
         """Return the factor for the gradient of the current pass, which is 0 if the pass is skipped."""
         if not self._is_decided:
@@ -155,6 +206,9 @@ class ReplayedLoop(LoopAdapter):
                 self.loop.refuse("it changes the weights between two backward passes of one step, as SAM and FGM do")
             self.loop.begin_pass(inputs, count_samples(inputs))
             self._is_decided = True
+            self._has_failed = False
+            if self._end_detector is not None:
+                self._end_detector.awaits_backward = True
             self.loop.is_skipping = not self._position.weight
             if self._position.weight:
                 self._zero_gradients.remove()
@@ -187,8 +241,10 @@ class ReplayedLoop(LoopAdapter):
         # After the end of a run without split work, the script may still use its gradients for anything.
         if self._position.weight or (self._end_detector is None and not is_replayable):
             self._zero_gradients.remove()
+            self._has_failed = True
             with self._context.suspend():
                 call.run(self._position.weight or 1.0)
+            self._has_failed = False
         else:
             if not self._position.num_pending_computed:  # Otherwise the step has true gradients already.
                 self._zero_gradients.fill()
@@ -198,7 +254,13 @@ class ReplayedLoop(LoopAdapter):
         self.loop.set_between_passes(True)  # The last passes may not make up a step.
 
     def _end_forward_pass(self, losses: object) -> None:
-        replay, weight = self._replay, self._pass_weight()
+        replay, weight, position = self._replay, self._pass_weight(), self._position
+
+        # A loop that clears its gradients only now shows late that it has left out the previous step.
+        if self._follows_new_iteration and position.index > self._per_step and not self._zero_gradients.has_gradients:
+            self._pass_step()
+            position.index = 1
+        self._follows_new_iteration = False
 
         # If most of the recently skipped passes had to be computed anyway, remember the most frequent reason.
         reasons = list(filter(None, map(attrgetter("reason_to_compute"), self._skipped)))
@@ -254,9 +316,8 @@ class ReplayedLoop(LoopAdapter):
         has_run_model = self._replay.num_computed_calls != self._computed_calls_at_step
         self.loop.has_run_model = has_run_model or not self._replay.passes
         self._computed_calls_at_step = self._replay.num_computed_calls
-        self._position.begin_step(self._position.step + 1)
+        self._pass_step()
         self._stepped = [optimizer]
-        self._version = self._weight_sums = None
         return applies
 
     def _check_turns(self, optimizer: Optimizer) -> None:

@@ -84,6 +84,11 @@ class ZeroGradients:
                 patches.callback(variables.__setitem__, name, clip)
         patches.callback(self._close)
 
+    @property
+    def has_gradients(self) -> bool:
+        """Whether any parameter has its true or its zero gradient."""
+        return any(p.grad is not None for p in (*self._dense, *map(itemgetter(0), self._sparse), *self._unreached))
+
     def _are_zeros(self, parameters: Iterable[Tensor]) -> bool:
         if not self._filled:
             return False

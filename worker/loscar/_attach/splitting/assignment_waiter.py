@@ -34,7 +34,7 @@ class AssignmentWaiter:
     def ask(self, step: int, index: int, per_step: int) -> bool:
         """Return whether a micro-batch is this worker's. This waits only if the server has not said so yet."""
         if (is_own := self._look_up(step, index, per_step)) is None:
-            self._wait_until(lambda: self._look_up(step, index, per_step) is not None)
+            self.wait_until(lambda: self._look_up(step, index, per_step) is not None)
             is_own = self._look_up(step, index, per_step)
         return bool(is_own)
 
@@ -51,16 +51,16 @@ class AssignmentWaiter:
         """Report now, and wait until the server has compared this loop with the main worker's and planned for it."""
         initial = self._mailbox.cursor.assignment
         self._connection.request_heartbeat()
-        self._wait_until(lambda: self._mailbox.cursor.assignment is not initial)
+        self.wait_until(lambda: self._mailbox.cursor.assignment is not initial)
 
     def wait_until_checked(self) -> None:
         """Report now, and wait until the server has checked the report, unless it is unreachable."""
         requested_ns = time.perf_counter_ns()
         self._connection.request_heartbeat()
-        self._wait_until(lambda: self._mailbox.answered_ns >= requested_ns or not self._connection.connected)
+        self.wait_until(lambda: self._mailbox.answered_ns >= requested_ns or not self._connection.connected)
         self._sync.mailbox.raise_if_failed()
 
-    def _wait_until(self, is_done: Callable[[], bool]) -> None:
+    def wait_until(self, is_done: Callable[[], bool]) -> None:
         """Wait until `is_done` or the end of training."""
         started_s = time.perf_counter()
         warning_due_s = started_s + OUTAGE_WARNING_S

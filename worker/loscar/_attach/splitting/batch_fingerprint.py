@@ -140,6 +140,11 @@ class DataComparison:
         self.probes: tuple[DatasetProbe, ...] = ()
         self.has_probed = False
 
+    @property
+    def is_augmented(self) -> bool:
+        """Whether the probes have found random values, or could not rule them out."""
+        return bool(self._random_tensors) or not all(probe.batches for probe in self.probes) or not self.probes
+
     def probe_datasets(self, datasets: Iterable[DatasetReader]) -> None:
         """Load the same few samples as every other machine, so that the server can compare them before any update."""
         self.probes = tuple(DatasetProbe(self._first_step, dataset.size, self._probe(dataset)) for dataset in datasets)

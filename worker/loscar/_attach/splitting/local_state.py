@@ -91,14 +91,15 @@ def _describe_shapes(optimizer: Optimizer) -> list[list[list[int]]]:
     return [[list(parameter.shape) for parameter in group["params"]] for group in optimizer.param_groups]
 
 
-def _load_state(optimizer: Optimizer, shapes: object, state: dict[str, Any]) -> None:
+def _load_state(optimizer: Optimizer, shapes: object, state: dict[str, Any], *, restores_rates: bool) -> None:
     """Load a state, but keep the options that the script controls. After an error, the optimizer is as before."""
     if shapes != _describe_shapes(optimizer):  # PyTorch would notice this only in the next step, if at all.
         raise ValueError("it belongs to other parameters or groups")
     groups, old_state = optimizer.param_groups, optimizer.state
     for group, saved_group in zip(groups, state["param_groups"], strict=True):
         saved_group.pop(POSITION_KEY, None)  # The script has not resumed from this state.
-        saved_group |= {name: group[name] for name in SCHEDULED_OPTIONS if name in group}
+        lowest_rate = {"lr": min(group["lr"], saved_group["lr"])} if restores_rates else {}
+        saved_group |= {name: group[name] for name in SCHEDULED_OPTIONS if name in group} | lowest_rate
     try:
         optimizer.load_state_dict(state)
     except Exception:
@@ -117,9 +118,11 @@ class LocalState:
     Attributes:
         created_at: The `time.time()` at which the run first had a worker in this directory, or None if that is now.
         last_save: The arguments of the latest call of `save_optimizers`, or zeros.
+        restores_rates: The optimizers whose learning rates a script cannot reproduce while it skips forward.
     """
 
     def __init__(self, worker: Worker) -> None:
+        self.restores_rates: WeakSet[Optimizer] = WeakSet()
         self.last_save = 0, 0
         self._worker = worker
         # Each rank has its own file, whose shards fit only the same number of ranks.
@@ -233,7 +236,7 @@ class LocalState:
         if usable:
             try:
                 saved_step, (shapes, saved) = self._read_last_intact(usable)
-                _load_state(optimizer, shapes, saved)
+                _load_state(optimizer, shapes, saved, restores_rates=optimizer in self.restores_rates)
                 state_step = saved_step
                 log.info(
                     "continuing at step %d with the optimizer's state of step %d", step, state_step, extra=KEY_FACT

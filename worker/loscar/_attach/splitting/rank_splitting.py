@@ -20,6 +20,7 @@ from loscar._attach.splitting.work_splitting import LoopSettings, LoopView, Work
 from loscar._sync.training_stats import TrainingStats
 from loscar._sync.worker import Worker
 from loscar_core.split_work.micro_batches import TICKS_PER_STEP
+from loscar_core.split_work.rate_decisions import RateDecisions
 
 T = TypeVar("T")
 
@@ -87,6 +88,10 @@ class RankSplitter:
     def has_peers(self) -> bool:
         return self._view.has_peers
 
+    @property
+    def rate_decisions(self) -> RateDecisions | None:
+        return self._view.rate_decisions
+
     def is_behind(self, step: int) -> bool:
         return step < self._view.catch_up_step and not self._life.has_ended
 
@@ -106,6 +111,15 @@ class RankSplitter:
 
     def pause(self) -> None:
         self._tell(WorkSplitter.pause)
+
+    def publish_rates(self, decisions: RateDecisions) -> None:
+        self._tell(lambda leader: leader.publish_rates(decisions))
+
+    def wait_for_rates(self, step: int) -> None:
+        self._tell(lambda leader: leader.wait_for_rates(step))  # All ranks learn them with their next pass.
+
+    def abandon_pass(self) -> None:
+        self._tell(WorkSplitter.abandon_pass)
 
     def ignore_pass_duration(self) -> None:
         self.timer.running = None

@@ -19,10 +19,11 @@ from torch.optim.lr_scheduler import CosineAnnealingLR, LambdaLR, LRScheduler, O
 
 from loscar_core.redaction import PLACEHOLDER, redact_command
 from loscar_core.split_work.micro_batches import MAX_REPORTED_SETTINGS, ScriptSetting
+from loscar_core.split_work.script_comparison import ALLOWED_PREFIX, CHECKSUM_SEPARATOR, SCRIPT_SETTING, SEED_SETTING
 from loscar_core.system import file_watcher
 from loscar_core.system.used_files import compute_checksum
 
-MAX_VALUE_LENGTH = 100
+MAX_VALUE_LENGTH, MAX_FILE_NAME_LENGTH = 100, 75
 
 URL_SECRETS = re.compile(r"://(?:[^/@\s]+@)?([^?\s]*)\S*")
 """Matches the rest of a URL. Its group omits the user information and the query, which may hold a password."""
@@ -32,15 +33,27 @@ IMPLEMENTATION_OPTIONS = frozenset({"capturable", "differentiable", "foreach", "
 
 
 def describe_script(
-    optimizer: Optimizer, schedulers: Sequence[LRScheduler], extra: Mapping[str, object], *, has_begun: bool
+    optimizer: Optimizer,
+    schedulers: Sequence[LRScheduler],
+    extra: Mapping[str, object],
+    allowed_keys: Iterable[str],
+    *,
+    has_begun: bool,
 ) -> tuple[ScriptSetting, ...]:
-    """Return the script's files, optimizer settings and arguments, and the settings in `extra`, which must match."""
+    """Return the script's files, optimizer settings and arguments, and the settings in `extra`, which must match.
+
+    Args:
+        allowed_keys: The files and arguments that the user allows to differ between the machines.
+    """
     script = Path(sys.argv[0] if sys.argv else "")
     training = {"the optimizer": type(optimizer).__name__, **extra}
     training["the scheduler"] = ", ".join(sorted(type(scheduler).__name__ for scheduler in schedulers)) or "none"
     if not has_begun:  # Schedulers change the learning rate and the momentum.
         training |= _iter_hyperparameters(optimizer)
-    settings = [_make_setting("the script", _describe_file(script)), _make_setting("the seed", torch.initial_seed())]
+    settings = [_make_setting(SEED_SETTING, torch.initial_seed())]
+    if script.suffix == ".py" and "-packages" not in str(script):  # An installed command depends on its platform.
+        settings.append(_make_setting(SCRIPT_SETTING, _describe_file(script)))
+    settings += [_make_setting(ALLOWED_PREFIX + key, "") for key in sorted(allowed_keys)]
     settings += [_make_setting(name, value, must_match=True) for name, value in training.items()]
     settings += [
         _make_setting(name, value, is_argument=True) for name, value in _iter_arguments(redact_command(sys.argv[1:]))
@@ -70,7 +83,7 @@ def _iter_input_files(script: Path) -> Iterator[tuple[str, object]]:
 
 def _describe_file(path: Path) -> str:
     with suppress(OSError):
-        return f"{path.name} with checksum {compute_checksum(path)[:8]}"
+        return f"{path.name[:MAX_FILE_NAME_LENGTH]}{CHECKSUM_SEPARATOR}{compute_checksum(path)[:8]}"
     return path.name
 
 

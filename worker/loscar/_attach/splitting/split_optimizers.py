@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
 from weakref import WeakKeyDictionary, WeakSet, ref
@@ -37,10 +38,12 @@ class SplitOptimizers:
 
     Attributes:
         local_state: The files with which this machine continues after a restart.
+        after_restore: Called when an optimizer that has skipped its first steps has received its saved state.
     """
 
     def __init__(self, worker: Worker, first_step: int) -> None:
         self.local_state = LocalState(worker)
+        self.after_restore: Callable[[], None] = lambda: None
         self._worker = worker
         self._first_step = first_step
         self._restored: WeakSet[Optimizer] = WeakSet()
@@ -71,6 +74,8 @@ class SplitOptimizers:
             self._restored.add(optimizer)
             step = worker.call("the first update", lambda: ceil_div(self._cursor.position, TICKS_PER_STEP) - 1)
             self.local_state.restore_optimizer(optimizer, step, self._first_step)
+            if step > self._first_step:
+                self.after_restore()
         if worker.ranks is None:
             self._scale(optimizer, undo)
         else:  # Each rank may see other gradients, but all of them must use the same learning rate.

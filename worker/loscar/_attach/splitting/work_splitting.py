@@ -7,7 +7,9 @@ reports with the heartbeats and stores the server's assignments.
 from __future__ import annotations
 
 import logging
+import time
 from collections.abc import Callable
+from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from itertools import islice
 from typing import NamedTuple
@@ -23,13 +25,17 @@ from loscar_core.split_work.loop_comparison import OTHER_SAMPLES
 from loscar_core.split_work.micro_batches import (
     MAX_MICRO_BATCHES_PER_STEP,
     MAX_PROBED_DATASETS,
+    MAX_REPORTED_SETTINGS,
     MAX_TICK,
+    MIN_WINDOW_S,
     TICKS_PER_STEP,
     MicroBatchReport,
     PauseForecast,
     ScriptSetting,
     TickRange,
 )
+from loscar_core.split_work.rate_decisions import RateDecisions
+from loscar_core.split_work.script_comparison import AUGMENTATION_SETTING, NO_AUGMENTATION
 from loscar_core.system.critical_section import critical_section
 from loscar_core.units import ceil_div
 
@@ -81,6 +87,7 @@ class LoopView(NamedTuple):
         last_save: The arguments with which the optimizers were last saved.
         keeps_edits: The value of `StepCounter.keeps_edits`.
         has_left: Whether the worker has left a run that goes on.
+        rate_decisions: The main worker's learning rates.
     """
 
     has_peers: bool
@@ -89,6 +96,7 @@ class LoopView(NamedTuple):
     last_save: tuple[int, int]
     keeps_edits: bool
     has_left: bool
+    rate_decisions: RateDecisions | None
 
 
 @critical_section
@@ -136,6 +144,7 @@ class WorkSplitter:
         self._pauses = PauseForecast()
         self._pauses.start_at(self._cursor.position)
         self._next_pause = 0  # As last reported.
+        self._published_s = 0.0
 
         # The current step.
         self._per_step = 1
@@ -191,6 +200,7 @@ class WorkSplitter:
             last_save=self.optimizers.local_state.last_save,
             keeps_edits=self._worker.step_counter.keeps_edits,
             has_left=self._worker.closed,
+            rate_decisions=self.rate_decisions,
         )
 
     def _has_run_passed(self) -> bool:
@@ -202,6 +212,25 @@ class WorkSplitter:
         with self._mailbox.condition:
             self._pauses.record(self._cursor.position, is_announced=True)
         self._connection.request_heartbeat()
+
+    # --- Learning rates -------------------------------------------------------------------------------------
+
+    @property
+    def rate_decisions(self) -> RateDecisions | None:
+        """The main worker's learning rates, or None if it is not there to choose them."""
+        return self._cursor.assignment.rate_decisions
+
+    def publish_rates(self, decisions: RateDecisions) -> None:
+        """Send the main worker's learning rates. A script may decide after each step, which regular reports cover."""
+        self._mailbox.rate_decisions = decisions
+        if time.monotonic() >= self._published_s + MIN_WINDOW_S:
+            self._published_s = time.monotonic()
+            self._connection.request_heartbeat()
+
+    def wait_for_rates(self, step: int) -> None:
+        """Wait until the main worker has chosen its learning rates after `step` steps."""
+        with self._mailbox.condition:
+            self._waiter.wait_until(lambda: self.rate_decisions is None or self.rate_decisions.decided_step >= step)
 
     # --- Passes ---------------------------------------------------------------------------------------------
 
@@ -342,6 +371,12 @@ class WorkSplitter:
                 index = self._per_step if step < self._step else 0
             return self._cursor.is_own(step, index, self._per_step) is not False
 
+    def abandon_pass(self) -> None:
+        """Record that the script has left out the micro-batch that this worker has computed last."""
+        self.ignore_pass_duration()
+        with self._mailbox.condition:
+            self._cursor.abandon()
+
     def ignore_pass_duration(self) -> None:
         """Leave the current pass out of the speed estimates, because it does not do what its kind usually does."""
         self.timer.running = None
@@ -366,7 +401,11 @@ class WorkSplitter:
             steps=self._comparison.pop_ended_steps(is_sample=not self.is_main and self._life.phase is Phase.TRAINING),
         )
         if self._mailbox.needs_settings:
-            return replace(report, settings=self.settings.script, probes=self._comparison.probes)
+            augmentation = "random" if self._comparison.is_augmented else NO_AUGMENTATION
+            settings = (ScriptSetting(AUGMENTATION_SETTING, augmentation), *self.settings.script)[
+                :MAX_REPORTED_SETTINGS
+            ]
+            return replace(report, settings=settings, probes=self._comparison.probes)
         return report
 
     # --- Steps ----------------------------------------------------------------------------------------------
@@ -413,7 +452,12 @@ class WorkSplitter:
         with self._mailbox.condition:
             self._cursor.pass_empty_ticks(self._step * TICKS_PER_STEP)
 
-        with self.optimizers.averaged_weights():
+        # The final model takes its constrained parameters from the main worker.
+        holds_constraints = self.is_main and self._worker.ranks is None
+        with (
+            self.optimizers.averaged_weights(),
+            self._worker.constraints.held() if holds_constraints else nullcontext(),
+        ):
             has_finished = self._worker.finish(should_leave=self._has_run_passed)
         self._worker.step_counter.keeps_edits = True  # The rest of the last step may apply a constraint.
         if not has_finished and self._has_run_passed():

@@ -146,6 +146,9 @@ class LightningHooks(TrainerIntegration):
             self._logs = LightningLogs(trainer, self._patches, self._run.loop)
         for cls in set(map(type, trainer.loggers)):  # An instance's attribute would be pickled.
             self._patches.replace(cls, "log_metrics", partial(self._log_metrics, trainer))
+        if self._ignores_results(trainer.global_step + 1):
+            for config in trainer.lr_scheduler_configs:  # `ReduceLROnPlateau` gets no metric without a validation.
+                config.strict = False
         if self._role is Role.TRAINS_ONLY:
             _mute_loggers(trainer, self._patches)
             if trainer.enable_validation:

@@ -1,0 +1,82 @@
+"""Compares the files, arguments and settings of a worker's script with those of another worker."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from typing import NamedTuple
+
+from loscar_core.split_work.micro_batches import ScriptSetting
+
+SCRIPT_SETTING, SEED_SETTING, AUGMENTATION_SETTING = "the script", "the seed", "the augmentation"
+NO_AUGMENTATION = "none"
+ALLOWED_PREFIX = "allowed "
+"""A setting with this prefix names a key for which the user has allowed a difference."""
+
+DATA_KEY = "data"
+"""The key that allows other inputs, another order of the batches and other learning rates."""
+
+CHECKSUM_SEPARATOR = " with checksum "
+
+MACHINE_ARGUMENT = re.compile(
+    r"\b(dir|directory|folder|root|out|output|outdir|logdir|cache|resume|device|gpus?|cuda|cpu|rank|workers|threads|port"
+    r"|host|addr|accum\w*|bs|compile|checkpointing|precision|dtype|amp|bf16|fp16|tf32|pin|prefetch|verbose|quiet|tqdm"
+    r"|logging|wandb)\b|batch ?size|micro ?batch|log (every|interval|freq|level)|report to|run name|^[bj]$"
+)
+"""Matches the words of an argument that suits a machine. The comparison of the loops checks the samples in a step."""
+
+PATH = re.compile(r"[/\\]|^[\w.-]+\.[a-zA-Z]\w*$")
+CONFIG_SUFFIXES = ".py", ".yaml", ".yml", ".json", ".toml", ".ini", ".cfg", ".gin", ".ipynb"
+KERNEL_FILE_KEY = "f"
+"""Jupyter starts its kernel with this argument."""
+
+
+class SettingDifference(NamedTuple):
+    """A setting with two values. `key` names it in `--metadata KEY=`."""
+
+    key: str
+    text: str
+    must_match: bool
+
+
+def list_allowed_keys(*scripts: Mapping[str, ScriptSetting]) -> set[str]:
+    """Return the keys for which the user of any of these scripts has allowed a difference."""
+    names = (name for settings in scripts for name in settings)
+    return {name.removeprefix(ALLOWED_PREFIX) for name in names if name.startswith(ALLOWED_PREFIX)}
+
+
+def iter_differences(
+    ours: Mapping[str, ScriptSetting], theirs: Mapping[str, ScriptSetting]
+) -> Iterator[SettingDifference]:
+    """Yield the differences that may change the training, unless the user has allowed them."""
+    allowed_keys = list_allowed_keys(ours, theirs)
+    for name, setting in {**ours, **theirs}.items() if ours and theirs else ():
+        # A missing argument is a difference, whereas a resumed script may be unable to tell its other settings.
+        if not (setting.is_argument or (name in ours and name in theirs)):
+            continue
+        values = [settings[name].value if name in settings else "not given" for settings in (ours, theirs)]
+        key = values[0].partition(CHECKSUM_SEPARATOR)[0] if name == SCRIPT_SETTING else _find_key(name)
+        is_harmless = not setting.must_match and (key in allowed_keys or _is_harmless(setting, *values))
+        if values[0] != values[1] and not is_harmless:
+            yield SettingDifference(key, f"{name} is {values[0]} instead of {values[1]}", setting.must_match)
+
+
+def _find_key(name: str) -> str:
+    return name.removeprefix("argument ").removeprefix("file ").lstrip("-")
+
+
+def _is_harmless(setting: ScriptSetting, ours: str, theirs: str) -> bool:
+    if not setting.is_argument:
+        # Another seed or augmentation matters only if the batches differ. A script may have another name.
+        checksums = {value.rpartition(CHECKSUM_SEPARATOR)[2] for value in (ours, theirs)}
+        return setting.name in (SEED_SETTING, AUGMENTATION_SETTING) or len(checksums) == 1
+
+    key = _find_key(setting.name).lower()
+    if MACHINE_ARGUMENT.search(re.sub(r"[-_.]", " ", key)):
+        return True
+
+    # Data and models may be anywhere, because their values are compared. Another file of settings is another training.
+    if not (PATH.search(ours) and PATH.search(theirs)):
+        return False
+    file_names = {re.split(r"[/\\]", path)[-1] for path in (ours, theirs)}
+    return len(file_names) == 1 or not ours.endswith(CONFIG_SUFFIXES) or key == KERNEL_FILE_KEY
