@@ -19,7 +19,7 @@ GUIDE_HINT = "see docs/reference/ssh-hosts.md"
 DESTINATION = re.compile(r"(ssh://)?(?:\w[\w.@-]*@)?(?P<host>\w[\w.-]*|\[[\w:%]+\])(?P<port>:\d+)?")
 """[USER@]HOST[:PORT]. It cannot begin with a dash, which ssh would read as an option."""
 
-FILE_NAME = re.compile(r"^(\./)?(hosts|hostfile|machinefile|nodes)$|\.(cfg|conf|csv|ini|json|list|lst|txt|ya?ml)$")
+FILE_NAME = re.compile(r"^(\./)?(hosts|hostfile|machinefile|nodes)$|\.(cfg|conf|csv|ini|json|list|lst|TOML|txt|ya?ml)$")
 """The usual names of other programs' lists of hosts. None of these suffixes is a top-level domain."""
 
 Text = Annotated[str, msgspec.Meta(min_length=1)]

@@ -94,12 +94,14 @@ class FleetPlan:
             config.include.append(args.init_from)
         if running is None and (problem := config.find_unset_variable()):  # Only a new job needs the variables.
             raise ConfigError(problem[0]).with_hint(problem[1])
-        self._variables = {name: config.list_variables(host) for name, host in config.hosts.items()}
 
         # The hosts file may have one host's secrets, which the others must not get.
         hosts_files = [Path(args.hosts)] if str(args.hosts).endswith(".toml") else []
         self._private_paths = [*hosts_files, *list_launcher_files(args.output)]
         self._files = ProjectFiles(config.include, [args.output, *self._private_paths])
+        if running is None:
+            config.pass_env = sorted({*config.pass_env, *self._files.list_setting_variables()})
+        self._variables = {name: config.list_variables(host) for name, host in config.hosts.items()}
         self._requirements = read_requirements(Path())
         self._command = translate_command(args.command)
 

@@ -24,13 +24,20 @@ from loscar_cli.hosts.remote.workspace import (
     read_stamp,
 )
 from loscar_cli.launch.failure_cause import append_cause
+from loscar_core.redaction import PLACEHOLDER, redact_command
 from loscar_core.system.files import read_user_text
 
 VARIABLE_USE = re.compile(r"""(?:environ\[|environ\.get\(|getenv\()\s*["'](\w+)""")
 OWN_VARIABLE = re.compile(
-    r"(LOSCAR|CUDA|OMP|LC|XDG|SSH)_.*|(PYTHON|LD_LIBRARY_|)PATH|HOME|USER|SHELL|LANG|PWD|TERM|TMPDIR"
+    r"(LOSCAR|CUDA|OMP|MKL|NCCL|SLURM|MASTER|LC|XDG|SSH)_.*|(PYTHON|LD_LIBRARY_|)PATH|"
+    r"(LOCAL_|NODE_)?(RANK|WORLD_SIZE)|HOME|USER|SHELL|LANG|PWD|TERM|TMPDIR"
 )
 """Variables for which each machine has its own value."""
+
+SETTING_VALUE = re.compile(r"[+-]?\d{0,9}\.?\d{1,9}(e[+-]?\d+)?|true|false|yes|no|on|off", re.IGNORECASE)
+"""Values that mean the same on every machine, unlike a path or a device, and that are too simple for a token."""
+
+HARDWARE_VARIABLE = re.compile(r"GPU|CUDA|DEVICE|THREADS|(^|_)(CPUS?|PORT)$")
 
 MAX_SEARCHED_SOURCE_BYTES = 1 << 20
 
@@ -51,6 +58,12 @@ class ProjectFiles(FileSelection):
                 if path.suffix == ".py" and path.stat().st_size < MAX_SEARCHED_SOURCE_BYTES:
                     names.update(VARIABLE_USE.findall(read_user_text(path, "replace")))
         return _select_passable(names)
+
+    def list_setting_variables(self) -> list[str]:
+        """Return the used variables that hold a number or a switch. Without them, a host would train with defaults."""
+        numbers = (name for name in self.list_used_variables() if SETTING_VALUE.fullmatch(os.environ[name]))
+        portable = (name for name in numbers if not HARDWARE_VARIABLE.search(name))
+        return [name for name in portable if PLACEHOLDER not in redact_command([f"{name}={os.environ[name]}"])[0]]
 
     def advise_on_failure(self, output: str, remote_project: Path, passed: Collection[str]) -> list[str]:
         """Return advice for each file and variable in a script's last error that only this machine has."""

@@ -362,3 +362,11 @@ def test_undecodable_file_is_refused_with_its_line() -> None:
     Path("requirements.txt").write_text("six\n# for José\n", encoding="latin-1")
     with pytest.raises(ConfigError, match=r"requirements\.txt is not text in UTF-8: line 2 has the byte 0xe9"):
         read_requirements(Path())
+
+
+def test_hosts_get_the_numbers_that_the_project_reads_but_no_secret_or_path(monkeypatch: pytest.MonkeyPatch) -> None:
+    values = {"EPOCHS": "50", "LR": "3e-4", "AMP": "True", "DB_PASSWORD": "123456", "DATA": "/data", "GPU_ID": "3"}
+    write("train.py", ", ".join(f"os.getenv('{name}')" for name in values))
+    for name, value in (values | {"UNREAD": "1"}).items():
+        monkeypatch.setenv(name, value)
+    assert ProjectFiles([], []).list_setting_variables() == ["AMP", "EPOCHS", "LR"]
