@@ -6,17 +6,19 @@ They need the extra `loscar[browser]` and Chromium on the PATH, such as Debian's
 from __future__ import annotations
 
 import json
+import os
 import re
 import shutil
 import signal
+import sys
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
 import pytest
 from paths import HARNESS
-from processes import DEADLINE_S, Processes, Server, token_flags, wait_until
+from processes import DEADLINE_S, Process, Processes, Server, token_flags, wait_until
 
 from loscar_cli.monitor.dashboard.assets import CONTENT_TYPES
 from loscar_cli.run_dir.report import write_report
@@ -42,7 +44,7 @@ BROWSER_FLAGS = [
 SIZES = {"desktop": {"width": 1280, "height": 800}, "phone": {"width": 360, "height": 740}}
 HEADLINE_VALUES = "#headline dd"
 
-pytestmark = [pytest.mark.long, pytest.mark.timeout(240)]
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(240)]
 
 
 @dataclass
@@ -87,7 +89,8 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Iterator[DashboardRun]:
 def browser() -> Iterator[Any]:
     program = next(filter(None, map(shutil.which, PROGRAMS)), None)
     if program is None:
-        pytest.skip(f"no Chromium on the path: none of {', '.join(PROGRAMS)}")
+        give_up = pytest.fail if os.environ.get("REQUIRE_BROWSER") else pytest.skip
+        give_up(f"no Chromium on the path: none of {', '.join(PROGRAMS)}")
     playwright.expect.set_options(timeout=DEADLINE_S * 1000)
     with playwright.sync_playwright() as driver:
         started = driver.chromium.launch(executable_path=program, args=BROWSER_FLAGS)
@@ -246,9 +249,7 @@ def test_losses_are_drawn_by_step_or_by_run_time(open_url: OpenUrl, activity: Pa
         RunStatus(elapsed_s=second, step=step, members=(MemberStatus(name="w0", loss=second, elapsed_s=second),))
         for second, step in enumerate(steps, start=1)
     ]
-    (tmp_path / "metrics.jsonl").write_text("".join(f"{to_json(status)}\n" for status in statuses))
-    (tmp_path / "config.toml").touch()
-    page = open_url(write_report(tmp_path).as_uri())
+    page = open_url(write_statuses(tmp_path, statuses))
     for axis, position in (("step", "at step 2,500"), ("run time", "at 0:05")):
         page.get_by_label("Losses by").select_option(axis)
         page.locator("#loss .plot").press("End")
@@ -331,6 +332,192 @@ def test_page_shows_the_summary_after_the_run(processes: Processes, open_url: Op
     playwright.expect(page.locator("#connection")).to_contain_text("The run has finished and its server has stopped.")
 
 
+# --- States of a run ---
+
+SCRIPT = """
+import os, signal, time, torch
+torch.manual_seed(0)
+model = torch.nn.Linear(8, 1)
+optimizer = torch.optim.SGD(model.parameters(), 0.01)
+for step in range(300):
+    has_event = lambda: any(map(os.path.exists, ("end", "nan", "error", "kill")))
+    time.sleep(0 if has_event() else 0.1)
+    while step == 150 and not has_event():
+        time.sleep(0.1)
+    inputs = torch.randn(16, 8)
+    if os.path.exists("nan") and step >= 280:
+        inputs *= float("nan")
+    if os.path.exists("error"):
+        raise ValueError("the script has a bug")
+    if os.path.exists("kill"):
+        os.kill(os.getpid(), signal.SIGKILL)
+    (model(inputs) - 1).square().mean().backward()
+    optimizer.step()
+    optimizer.zero_grad()
+"""
+
+HIDE_TAB = """() => {
+  Object.defineProperty(document, "hidden", { value: true });
+  document.dispatchEvent(new Event("visibilitychange"));
+}"""
+
+
+def launch_script(processes: Processes, directory: Path, dashboard: str = "127.0.0.1:0") -> tuple[Process, str]:
+    """Launch `SCRIPT`, which files in its directory steer, and return the process and the dashboard's link."""
+    if not (directory / "train.py").exists():
+        (directory / "train.py").write_text(SCRIPT)
+    options = "--listen", "127.0.0.1:0", "--dashboard", dashboard, "--name", "desktop"
+    launch = processes.loscar("launch", *options, "--", sys.executable, "train.py", cwd=directory)
+    launch.wait_for_output("Dashboard:")
+    return launch, (directory / ".loscar/dashboard-url").read_text(encoding="utf-8").strip()
+
+
+@pytest.mark.parametrize(
+    ("event", "exit_status", "heading"),
+    [
+        ("end", 0, "finished"),
+        ("pause", 130, "paused"),
+        ("error", 1, "failed: worker desktop: ValueError: the script has a bug"),
+        ("kill", 137, "interrupted: worker desktop has crashed"),
+        pytest.param("nan", 13, "diverged: worker desktop: .* nan", marks=pytest.mark.ci),
+    ],
+)
+def test_hidden_dashboard_and_report_say_how_the_run_has_stopped(
+    event: str,
+    exit_status: int,
+    heading: str,
+    processes: Processes,
+    open_url: OpenUrl,
+    activity: PageActivity,
+    tmp_path: Path,
+) -> None:
+    launch, link = launch_script(processes, tmp_path)
+    dashboard = open_url(link)
+    playwright.expect(dashboard.locator("#loss li", has_text="desktop")).to_be_visible()
+    playwright.expect(dashboard.locator("#phase")).to_have_text(re.compile("^running"))
+    losses = dashboard.locator("#headline div:has(dt:text-is('loss')) dd, #workers td[data-label=loss]")
+    assert len(set(losses.all_inner_texts())) == 1
+
+    dashboard.evaluate(HIDE_TAB)
+    if event == "pause":
+        launch.signal_group(signal.SIGINT)
+    else:
+        (tmp_path / event).touch()
+    assert launch.wait() == exit_status, launch.err
+    playwright.expect(dashboard.locator("#connection")).to_contain_text("server has stopped")
+
+    is_failure = event not in ("end", "pause")
+    for page in (dashboard, open_url((tmp_path / ".loscar/run-1/report.html").as_uri())):
+        assert re.match(heading, page.locator("#phase").inner_text())
+        assert page.title().startswith(heading.partition(":")[0])
+        assert page.locator("#phase.bad").count() == is_failure
+        assert page.locator("#progress:not(.bad)").is_visible() != is_failure
+        assert "time left" not in page.locator("#headline").inner_text()
+        assert ("Finished in" in page.locator("main").inner_text()) == (event == "end")
+        assert page.locator("#times .bar").is_visible()
+        assert page.locator("#workers tbody th").all_inner_texts() == ["desktop (main)"]
+    assert activity.errors == []
+
+
+def test_open_page_keeps_its_events_when_the_run_continues(
+    processes: Processes, open_url: OpenUrl, tmp_path: Path
+) -> None:
+    launch, link = launch_script(processes, tmp_path)
+    page = open_url(link, reduced_motion="reduce")
+    playwright.expect(page.locator("#loss li", has_text="desktop")).to_be_visible()
+    report = open_url(write_report(tmp_path / ".loscar/run-1").as_uri())
+    assert report.locator("#phase").inner_text().startswith("unfinished: the run was going on")
+
+    launch.signal_group(signal.SIGINT)
+    launch.wait()
+    playwright.expect(page.locator("#phase")).to_contain_text("paused")
+    launch_script(processes, tmp_path, link.split("/")[2])
+    playwright.expect(page.locator("#phase")).to_contain_text("running")
+    playwright.expect(page.locator("#events li", has_text="desktop joined")).to_have_count(2)
+    assert page.locator("#events li", has_text="the run is paused").count() == 1
+
+
+def test_zoomed_chart_returns_to_the_latest_data(processes: Processes, open_url: OpenUrl, tmp_path: Path) -> None:
+    launch, link = launch_script(processes, tmp_path)
+    page = open_url(link)
+    plot = page.locator("#loss .u-over")
+    plot.drag_to(plot, source_position={"x": 20, "y": 9}, target_position={"x": 90, "y": 9})
+    (tmp_path / "end").touch()
+    assert launch.wait() == 0
+    playwright.expect(page.locator("#connection")).to_contain_text("server has stopped")
+    plot.dblclick()
+    page.locator("#loss .plot").press("End")
+    playwright.expect(page.locator("#loss li").last).to_have_text(re.compile(r"at step [23]\d\d"))
+
+
+# --- Charts ---
+
+
+def write_statuses(run_dir: Path, statuses: list[RunStatus]) -> str:
+    """Write the report of a run with these statuses, and return its URL."""
+    (run_dir / "metrics.jsonl").write_text("".join(f"{to_json(status)}\n" for status in statuses))
+    (run_dir / "config.toml").touch()
+    return write_report(run_dir).as_uri()
+
+
+DRAW_LOSSES = """async pairs => {
+  const container = document.body.appendChild(document.createElement("div"));
+  const axis = { name: "step", format: charts.formatNumber, allowsLog: true };
+  for (const pair of pairs) {
+    const series = [{ name: "w", points: pair.map((y, x) => [x, y]) }];
+    charts.lines(container, { title: "", x: axis, y: axis, series });
+    await null; // uPlot draws in a microtask.
+  }
+}"""
+
+
+@pytest.mark.ci
+def test_chart_draws_every_loss(open_url: OpenUrl, activity: PageActivity, tmp_path: Path) -> None:
+    members = [MemberStatus(name="w0", loss=loss, elapsed_s=i + 1) for i, loss in enumerate((2.3, 0.11))]
+    statuses = [RunStatus(elapsed_s=i, step=i, members=(member,)) for i, member in enumerate(members)]
+    page = open_url(write_statuses(tmp_path, statuses))
+    extremes = [0.0, -1.0, 1e-45, 1e-20, 3e38, -3e38, 1 + 1e-15]
+    values = [factor * 10.0**power for power in range(-24, 24, 3) for factor in (1.0, 1.1, 9.99)] + extremes
+    pairs = [(first, value) for value in values for first in (1.0, 30 * value, value)]
+    page.evaluate(DRAW_LOSSES, pairs)
+    assert activity.errors == []
+
+
+COUNT_PAINTED_PIXELS = """(canvas, [from, to]) => {
+  const color = parseInt(getComputedStyle(canvas).getPropertyValue("--c1").slice(1), 16);
+  const { offsetLeft, clientWidth } = canvas.parentElement.querySelector(".u-over");
+  const area = [offsetLeft + from * clientWidth, 0, (to - from) * clientWidth, canvas.height];
+  const pixels = new DataView(canvas.getContext("2d").getImageData(...area).data.buffer);
+  return Array.from({ length: pixels.byteLength / 4 }).filter((_, i) => pixels.getUint32(4 * i) >>> 8 === color).length;
+}"""
+
+
+def test_charts_have_no_values_of_an_absent_worker(open_url: OpenUrl, tmp_path: Path) -> None:
+    statuses = []
+    for second in range(1, 61):
+        first = MemberStatus(name="a", loss=2.0, elapsed_s=second, rtt_s=0.1, bytes_up=1000 * second)
+        second_worker = replace(first, name="b", loss=1.0, rtt_s=0.2, bytes_up=3000 * second)
+        members = (first,) if 18 < second < 42 else (first, second_worker)
+        statuses.append(RunStatus(elapsed_s=second, step=second, members=members))
+    page = open_url(write_statuses(tmp_path, statuses))
+    for chart in ("loss", "rtt", "upload"):
+        canvas = page.locator(f"#{chart} canvas")
+        assert canvas.evaluate(COUNT_PAINTED_PIXELS, [0.1, 0.2]) > 0
+        assert canvas.evaluate(COUNT_PAINTED_PIXELS, [0.35, 0.6]) == 0
+        plot = page.locator(f"#{chart} .u-over")
+        for fraction in (0.35, 0.6):
+            plot.hover(position={"x": fraction * plot.bounding_box()["width"], "y": 9})
+            playwright.expect(page.locator(f"#{chart} li").nth(1)).to_have_text("b –")
+
+
+def test_load_test_table_fits_on_a_phone(open_url: OpenUrl, tmp_path: Path) -> None:
+    result = LoadTestResult(LoadTestOptions(), {}, (), AbandonedStage(4, "too slow", ""), {})
+    (tmp_path / "report.html").write_text(render_page(result).replace('"abandoned"', '"12345/23456/34567"'), "utf-8")
+    page = open_url((tmp_path / "report.html").as_uri(), "phone")
+    assert page.locator("td", has_text="12345").evaluate("cell => cell.scrollWidth <= cell.clientWidth")
+    assert page.locator(".scroll").evaluate("box => box.scrollWidth <= box.clientWidth")
+
+
 # --- Token ---
 
 
@@ -340,10 +527,11 @@ def test_the_page_asks_for_the_token(run: DashboardRun, open_url: OpenUrl) -> No
     playwright.expect(field_).to_be_focused()
     assert page.locator("#page").is_hidden()
     assert "train_task.py" not in page.content()
-    page.keyboard.type("guess")
-    page.keyboard.press("Enter")
-    playwright.expect(page.get_by_role("alert")).to_have_text("wrong token")
-    playwright.expect(field_).to_be_focused()
+    for guess in ("guess", "5 €"):
+        page.keyboard.type(guess)
+        page.keyboard.press("Enter")
+        playwright.expect(page.get_by_role("alert")).to_have_text("wrong token")
+        playwright.expect(field_).to_be_focused()
     page.keyboard.type(TOKEN)
     page.keyboard.press("Enter")
     playwright.expect(page.locator(HEADLINE_VALUES).first).to_be_visible()

@@ -154,7 +154,11 @@ def run(args: Namespace) -> int:
                 _announce(info, process.service.machine.run_name, issuer)
 
         async def serve_and_write() -> bool:
-            paused = await serve(server, on_ready, metrics)
+            try:
+                paused = await serve(server, on_ready, metrics)
+            finally:
+                if dashboard is not None:
+                    await dashboard.finish()
             if run_writer is not None:
                 await run_writer.finish(paused=paused)
             return paused

@@ -14,13 +14,11 @@ from loscar_cli.launch.local_server import LocalServer
 from loscar_cli.launch.run_history import VACANCY_FILE
 from loscar_cli.launch.run_monitor import RunMonitor, monitor_run
 from loscar_cli.log_format import announce
-from loscar_core.protocol.messages import LeaveReason
+from loscar_cli.monitor.run_state import OUTAGE_REASONS
 from loscar_core.server.status import RunStatus
 from loscar_core.system.signals import ShutdownSignalHandler
 from loscar_proto.rpc.address import parse_server
 from loscar_proto.rpc.auth import ClientSecurity
-
-OUTAGE_REASONS = LeaveReason.STREAM_CLOSED, LeaveReason.LEASE_EXPIRED
 
 MAX_ABSENCE_S = 120.0
 """The server waits this long for the return of its last worker."""

@@ -9,6 +9,7 @@ from dataclasses import fields
 from typing import Any
 
 from loscar_cli.log_format import DetailLine
+from loscar_cli.monitor.run_state import RunState, find_run_state, list_absences
 from loscar_core.protocol.messages import LeaveReason
 from loscar_core.server.status import DepartureStatus, HostStatus, MemberStatus, RunStatus, ShareStatus, is_fraction
 from loscar_core.units import format_bytes, format_duration
@@ -74,13 +75,25 @@ def _format_state(member: MemberStatus) -> str:
     return member.state if member.catch_up_step is None else "catching up"
 
 
+def is_silent(member: MemberStatus, run: RunStatus) -> bool:
+    return member.last_seen_s > MISSED_HEARTBEATS_UNTIL_SILENT * run.heartbeat_s
+
+
 def format_member_cells(member: MemberStatus, run: RunStatus) -> list[str]:
     """Format a member's status fields in the order of `COLUMNS`."""
     values = {name: format_field(name, getattr(member, name)) for name in COLUMNS}
     values["state"] = _format_state(member)
+
+    # The table must agree with the numbers beside it: the bar of the worker's time, and a lone worker's smoothed loss.
+    if member.compute_s + member.skip_s > 0:
+        total_s = member.compute_s + member.skip_s + member.overhead_s + member.idle_s
+        values["idle_fraction"] = format_field("idle_fraction", member.idle_s / total_s)
+    if len(run.members) == 1 and len(run.shares) < 2 and run.loss is not None:
+        values["loss"] = format_field("loss", run.loss)
+
     if run.phase == "finished" and member.state == "active":
         values["state"] = "finished"
-    elif member.last_seen_s > MISSED_HEARTBEATS_UNTIL_SILENT * run.heartbeat_s:
+    elif is_silent(member, run):
         values["state"] = "silent"
     elif member.route:
         values["state"] += f", {member.route}"
@@ -120,6 +133,8 @@ def list_summary_lines(status: RunStatus, *, lists_shares: bool = True) -> list[
         outcome = outcome.replace("Finished in", "Ended after")
         about = "about " * bool(status.micro_batches_note)
         outcome += f" The model lacks {about}{num_missing:,} of {total:,} micro-batches ({num_missing / total:.1%})."
+    if is_finished and (state := find_run_state(status)).name in ("failed", "diverged"):
+        outcome = f"{outcome.replace('Finished in', 'Ended after')} The run has {state}."
     losses = []
     if status.loss is not None:
         losses.append(f"Training loss: {format_field('loss', status.loss)}.")
@@ -233,24 +248,27 @@ def format_estimate(seconds: float) -> str:
     return f"{seconds / 60:.{int(seconds < 600)}f} min" if seconds < 7200 else f"{seconds / 3600:.1f} h"
 
 
-def format_phase(status: RunStatus) -> str:
+def format_phase(status: RunStatus, state: RunState | None = None) -> str:
+    """Format the run's `state`, which by default follows from its live status."""
+    state = state or find_run_state(status)
     num_problems = len(format_host_problems(status.hosts))
-    if status.phase == "finished" and num_problems:
+    if state.name == "finished" and num_problems:
         return f"finished, but {num_problems} of {len(status.hosts)} hosts failed or never trained"
-    return f"{status.phase}: {status.stop_reason}" if status.stop_reason else status.phase
+    return str(state)
 
 
 def _format_step(status: RunStatus) -> str:
     return f"{status.step:,}" if status.total_steps is None else f"{status.step:,} of {status.total_steps:,}"
 
 
-def format_headline(status: RunStatus) -> dict[str, str]:
+def format_headline(status: RunStatus, state: RunState | None = None) -> dict[str, str]:
     """Format the values that are shown by default, by heading. Values that the run does not have yet are omitted."""
-    headline = {"phase": format_phase(status)}
+    state = state or find_run_state(status)
+    headline = {"phase": format_phase(status, state)}
     if status.elapsed_s >= 0:
         headline["run time"] = format_estimate(status.duration_s)
         headline["step"] = _format_step(status)
-        if status.eta_s is not None:
+        if status.eta_s is not None and not state.is_stopped:
             headline["time left"] = format_estimate(status.eta_s)
         headline["loss"] = format_field("loss", status.loss)
     if status.validation_loss is not None:
@@ -266,7 +284,7 @@ def format_headline(status: RunStatus) -> dict[str, str]:
 
 def format_details(status: RunStatus) -> dict[str, str]:
     """Format the run's protocol details, by heading. Unless the run is training, empty and zero fields are omitted."""
-    headline = {*format_headline(status), "run time"}  # That is negative before the start.
+    headline = {*format_headline(status), "run time", "time left"}  # The headline omits these if they mislead.
     values = {name: getattr(status, name) for name, heading in _RUN_HEADINGS.items() if heading not in headline}
     return {
         _RUN_HEADINGS[name]: format_field(name, value)
@@ -313,9 +331,9 @@ def describe_departure(departure: DepartureStatus, when: str = "") -> str:
 def format_notes(status: RunStatus) -> list[str]:
     """Return lines about warnings, failed hosts, absent workers and rejected calls."""
     lines = [f"warning: {text}" for text in status.warnings] + format_host_problems(status.hosts)
-    present = {member.name for member in status.members}
-    last_departures = {departure.name: departure for departure in status.departures if departure.name not in present}
-    lines += [describe_departure(last, f" {format_duration(last.ago_s)} ago") for last in last_departures.values()]
+    lines += [
+        describe_departure(last, f" {format_duration(last.ago_s)} ago") for last in list_absences(status).values()
+    ]
     for rejection in status.rejections:
         peer = " ".join(filter(None, (rejection.name, rejection.address))) or "others"
         when = f"{rejection.count} ×, last {format_duration(rejection.ago_s)} ago"

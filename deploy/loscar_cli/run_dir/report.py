@@ -18,7 +18,6 @@ from loscar_cli.monitor.status_text import format_summary, format_title
 from loscar_cli.run_dir.reader import load_options, read_hosts, read_loss_curve, read_statuses, read_summary
 from loscar_cli.strict_json import dumps
 from loscar_core.errors import ConfigError
-from loscar_core.server.status import RunStatus
 from loscar_core.system.atomic_files import explain_write_error, write_atomic
 from loscar_core.system.log_rotation import append_to_series
 from loscar_proto.convert.status_json import to_json
@@ -57,7 +56,7 @@ def _build_state(run_dir: Path) -> dict[str, Any]:
     statuses = [status for status in read_statuses(run_dir) if status.elapsed_s >= 0]
     if not statuses:
         raise ConfigError(f"{run_dir} has no metrics of a started run: there is nothing to report")
-    state = _replay(statuses)
+    state = StatusHistory(statuses).since(0, is_live=False)
     state["run"]["name"] = format_title(replace(statuses[-1], run_name=run_dir.resolve().name, run_id=""))
     state["gain"] = f"{format_summary(statuses[-1], lists_shares=False)}\n{_describe_settings(statuses[-1].config)}"
 
@@ -85,11 +84,3 @@ def _build_state(run_dir: Path) -> dict[str, Any]:
 def _describe_settings(config: dict[str, Any]) -> str:
     settings = (f"--{name} {config.get(name)}" for name in ("method", "aggregation", "density"))
     return f"Settings: {' '.join(settings)}"
-
-
-def _replay(statuses: list[RunStatus]) -> dict[str, Any]:
-    """Return the state that the dashboard would have after `statuses`, with run times in place of clock times."""
-    history = StatusHistory()
-    for status in statuses:
-        history.add(status, status.elapsed_s)
-    return history.since(0)

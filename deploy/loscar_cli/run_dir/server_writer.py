@@ -16,6 +16,7 @@ from loscar_cli.run_dir.report import write_report
 from loscar_cli.run_dir.summary import summarize_directory
 from loscar_cli.run_dir.writer import RunDirectory
 from loscar_core.errors import ConfigError, LoscarError, ResourceError
+from loscar_core.protocol.messages import LeaveReason
 from loscar_core.server.status import RunStatus
 from loscar_core.system.atomic_files import BestEffortWrites
 from loscar_core.system.new_files import check_absent
@@ -26,6 +27,10 @@ log = logging.getLogger("loscar")
 
 STATUS_INTERVAL_S = 1.0
 MAX_FINAL_EVALUATION_S = 3600.0
+
+
+def _count_early_departures(status: RunStatus) -> int:
+    return sum(count for reason, count in status.departure_counts.items() if reason != LeaveReason.FINISHED)
 
 
 class ServerRunWriter:
@@ -98,10 +103,10 @@ class ServerRunWriter:
             self._trackers.record(status)
 
     def _update_report(self, status: RunStatus) -> None:
-        """Write the report. A script may have evaluated the final model since the last recorded status."""
+        """Write the report. Since the last recorded status, a script may have evaluated, failed or paused."""
         last = self._last_status
         has_evaluated = (status.validation_loss, status.validation_step) != (last.validation_loss, last.validation_step)
-        if has_evaluated:
+        if has_evaluated or _count_early_departures(status) > _count_early_departures(last):
             self._record(status)
         if self._last_status.elapsed_s >= 0:
             try:

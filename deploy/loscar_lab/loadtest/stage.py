@@ -178,6 +178,9 @@ def measure_stage(
     emulated_s = max(_link_time_s(links[worker.index], worker.samples, len(servers)) for worker in active)
     emulated_s = max(emulated_s, _link_time_s(options.server_link, samples, num_workers))
     mean_round_s = fmean(fmean(sample.seconds for sample in worker.samples) for worker in active)
+    # Both sides also work between the rounds, and neither can have taken the time that the link's delay has.
+    delay_s = min(links[worker.index].rtt_s for worker in active) + options.server_link.rtt_s
+    busy_s = {side: min(side_s, max(0.0, mean_round_s - delay_s)) for side, side_s in busy_s.items()}
     # The properties of a real link are unknown, so it accounts for the time in which neither side was busy.
     busy_s["link"] = max(emulated_s, mean_round_s - sum(busy_s.values()))
     # Under load, both sides also work while messages travel, which hides the link's time. Earlier stages still show it.

@@ -17,6 +17,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
+import aiohttp
 import pytest
 from certificates import make_certificates
 from paths import HARNESS
@@ -319,3 +320,18 @@ def test_silent_clients_are_limited_in_number_and_lifetime(monkeypatch: pytest.M
         for client in silent:
             with contextlib.suppress(ConnectionResetError):
                 assert client.recv(1) == b"", "the connection must be closed after its lifetime"
+
+
+def test_only_a_page_with_the_token_gets_the_last_state() -> None:
+    async def listen(token: str) -> aiohttp.WSMessage:
+        with open_dashboard("127.0.0.1:0", ServerSecurity("s3cret")) as dashboard:
+            assert dashboard is not None
+            dashboard.watch(ServerProcess(ServerOptions(run_name="shown-run")).service, StatusHistory())
+            async with aiohttp.ClientSession() as session, session.ws_connect(f"{dashboard.url}last-state") as page:
+                await page.send_str(f"Bearer {token}")
+                await session.get(dashboard.url)  # Meanwhile, the dashboard has read the token.
+                await dashboard.finish()
+                return await page.receive()
+
+    assert asyncio.run(listen("s3cret")).json()["run"]["name"] == "shown-run"
+    assert asyncio.run(listen("guess")).type is not aiohttp.WSMsgType.TEXT

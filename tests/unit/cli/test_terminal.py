@@ -90,6 +90,42 @@ def test_finished_run_keeps_the_times_of_workers_that_have_left() -> None:
     assert [(member["cells"][0], member["times"][0]) for member in members] == [("finished", 5), ("left", 1)]
 
 
+@pytest.mark.parametrize(
+    ("phase", "reason", "detail", "state"),
+    [
+        ("running", LeaveReason.LEFT, "", "paused"),
+        ("running", LeaveReason.SERVER_STOPPED, "", "paused"),
+        ("running", LeaveReason.LEASE_EXPIRED, "", "interrupted"),
+        ("running", LeaveReason.FAILED, "ValueError: bug", "failed"),
+        ("running", LeaveReason.REJECTED, "worker w0 has diverged: its large updates", "diverged"),
+        ("finished", LeaveReason.FAILED, "9 of 9 are not finite", "diverged"),
+        ("finished", LeaveReason.FINISHED, "", "finished"),
+    ],
+)
+def test_run_without_workers_says_how_it_has_stopped(phase: str, reason: str, detail: str, state: str) -> None:
+    departure = DepartureStatus(name="w0", reason=reason, detail=detail)
+    history = StatusHistory([status_at(1, MEMBER), replace(status_at(2, departures=(departure,)), phase=phase)])
+    page = history.since(0, is_live=False)
+    assert page["run"]["state"] == state
+    assert detail in page["summary"]["phase"]
+    assert "time left" not in page["summary"]
+    assert [member["name"] for member in page["members"]] == ["w0"]
+
+
+def test_failure_of_one_of_two_workers_is_a_warning() -> None:
+    departure = DepartureStatus(name="w1", reason=LeaveReason.FAILED, detail="ValueError: bug")
+    page = StatusHistory([status_at(2, MEMBER, departures=(departure,))]).since(0)
+    assert (page["run"]["state"], page["warnings"]) == ("running", ["worker w1 failed: ValueError: bug"])
+
+
+def test_charts_and_table_agree_with_the_headline_and_the_bars() -> None:
+    member = replace(MEMBER, elapsed_s=9.0, loss=1.0, compute_s=3.0, idle_s=1.0, idle_fraction=0.11)
+    page = StatusHistory([replace(status_at(9, member), duration_s=40.0, loss=1.5)]).since(0)
+    cells = dict(zip(page["columns"], page["members"][0]["cells"], strict=True))
+    assert (cells["idle"], cells["loss"]) == ("25.0%", page["summary"]["loss"])
+    assert page["losses"]["w0"][-1][1] == 40
+
+
 def test_validation_loss_is_drawn_at_the_step_of_its_model() -> None:
     history = StatusHistory([replace(status_at(9), validation_loss=4.0, validation_step=5)])
     assert history.since(0)["validation_losses"] == [[1, 9.0, 4.0, 5]]

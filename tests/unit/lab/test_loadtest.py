@@ -259,6 +259,10 @@ def test_bottleneck_is_the_largest_part_of_a_round(
     assert measure(server, generator_s, link).bottleneck == bottleneck
 
 
+def test_work_between_the_rounds_is_not_blamed_for_the_delay_of_the_link() -> None:
+    assert measure(RunStatus(cpu_s=1), 8, "700ms").bottleneck == "link"
+
+
 def make_result(*stages: Stage, **options: Any) -> LoadTestResult:
     """Return the result of a test with `stages`, which by default are all that it has planned."""
     options.setdefault("workers", ",".join(str(stage.workers) for stage in stages))

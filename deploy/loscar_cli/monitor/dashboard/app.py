@@ -57,6 +57,7 @@ class Dashboard:
         self._token = self.link_token if isinstance(security.token, OwnerToken) else security.token
         self._local_only = is_loopback(host) and security.token is None
         self._tls = None if listen.startswith("http://") else _make_tls_context(security)
+        self._is_finishing = asyncio.Event()
         self._serving: asyncio.Task[None] | None = None
         try:
             family = socket.AF_INET6 if ":" in host else socket.AF_INET
@@ -67,21 +68,30 @@ class Dashboard:
         self.url = f"{'http' if self._tls is None else 'https'}://{address}/"
 
     def watch(self, service: ParameterService, history: StatusHistory) -> None:
-        """Start a task on the event loop of `service` that extends and serves `history` until the loop stops."""
+        """Start a task on the event loop of `service` that extends and serves `history` until `finish`."""
         self._serving = asyncio.create_task(self._serve(service, history), name="dashboard")
         self._serving.add_done_callback(_log_failure)
+
+    async def finish(self) -> None:
+        """Send the run's last status to the open pages, and stop serving. Call this once the server has closed."""
+        self._is_finishing.set()
+        if self._serving is not None:
+            await asyncio.wait([self._serving])
 
     async def _serve(self, service: ParameterService, history: StatusHistory) -> None:
         from loscar_cli.monitor.dashboard.http import RequestHandlers, serve_app
 
         history.add(service.current_status(), time.time())
-        async with serve_app(RequestHandlers(history, self._token, self._local_only).app(), self.socket, self._tls):
-            while True:
-                await asyncio.sleep(SAMPLE_INTERVAL_S)
+        handlers = RequestHandlers(history, self._token, self._local_only)
+        async with serve_app(handlers.app(), self.socket, self._tls):
+            while not self._is_finishing.is_set():
+                with contextlib.suppress(asyncio.TimeoutError):
+                    await asyncio.wait_for(self._is_finishing.wait(), SAMPLE_INTERVAL_S)
                 try:
                     history.add(service.current_status(), time.time())
                 except Exception as error:  # A dashboard failure must not stop the run.
                     log.warning("the dashboard could not read the run's status: %r", error)
+            await handlers.send_last_state()
 
 
 def _log_failure(task: asyncio.Task[None]) -> None:

@@ -10,9 +10,17 @@ const charts = (() => {
   const DASHES = [["solid", []], ["dashed", [7, 3]], ["dotted", [2, 3]]];
   const MAX_LEGEND_ENTRIES = 8;
   const ROW_HEIGHT = 40;
+  const LABEL_MARGIN = 8;
   const FONT = "12px system-ui, sans-serif";
 
-  const formatNumber = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 3 }).format;
+  /** With this mode of `uPlot.join`, a null also covers the neighboring x values of other series. */
+  const NULL_EXPAND = 2;
+  /** uPlot cannot compute the ticks of an axis beyond these magnitudes. */
+  const [MIN_LOG_VALUE, MAX_VALUE] = [1e-20, 1e20];
+
+  const formatCompact = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 3 }).format;
+  const isExtreme = (value) => value !== 0 && (Math.abs(value) < 1e-4 || Math.abs(value) >= 1e15);
+  const formatNumber = (value) => (isExtreme(value) ? Number(value.toPrecision(3)).toExponential() : formatCompact(value));
   const formatSeconds = (s) => (s > 0 && s < 1 ? `${formatNumber(1000 * s)} ms` : `${Number(s.toPrecision(3))} s`);
 
   function el(tag, attributes = {}, ...children) {
@@ -43,7 +51,10 @@ const charts = (() => {
       const view = { box: el("div", { class: "plot", role: "img", tabindex: 0 }), legend: el("ul", { class: "legend" }) };
       container.append(view.box, view.legend);
       new ResizeObserver(() => view.plot?.setSize({ width: widthOf(view), height: view.plot.height })).observe(view.box);
-      view.box.addEventListener("dblclick", () => resetZoom(container));
+      view.box.addEventListener("dblclick", () => {
+        resetZoom(container);
+        view.update();
+      });
       view.box.addEventListener("keydown", (event) => moveCursor(view, event));
       view.box.addEventListener("blur", () => {
         view.legend.removeAttribute("aria-live");
@@ -100,30 +111,32 @@ const charts = (() => {
 
   /**
    * Draw `series` of {name, points, style}. Points are [x, y] in the order of x, and a y of null interrupts the line.
-   * The optional number `style` selects the color and the dashes.
+   * The optional number `style` selects the color and the dashes. A series that `hasEnded` has no value after its last point.
    *
    * The axes are `x`, {name, format, steps, prefix} with the optional distances of ticks and text before a position,
    * and `y`, {format, startsAtZero, allowsLog}. The legend shows the values at the cursor, or else the last ones.
    */
   function lines(container, { title, x, y, series }) {
     const view = viewOf(container);
+    view.update = () => lines(container, { title, x, y, series });
     if (view.isZoomed) return;
     view.series = series.map((s, i) => ({ style: i, ...s })).filter((s) => s.points.some((p) => p[1] !== null));
     view.box.hidden = !view.series.length;
     if (view.box.hidden) return view.legend.replaceChildren(el("li", {}, "No values yet."));
 
-    const tables = view.series.map((s) => [s.points.map((p) => p[0]), s.points.map((p) => p[1])]);
-    const values = tables.flatMap((table) => table[1]).filter((value) => value !== null);
+    const values = view.series.flatMap((s) => s.points.map((p) => p[1])).filter((value) => value !== null);
     const lowest = values.reduce((a, b) => Math.min(a, b));
     const isLog = Boolean(y.allowsLog) && lowest > 0 && values.some((value) => value > 10 * lowest);
     const fromZero = { range: (plot, min, max) => [0, 1.1 * max || 1] };
-    const logarithmic = { distr: 3, range: (plot, min, max) => [min / 1.15, max * 1.15] };
+    const clamp = (value) => value && Math.min(MAX_VALUE, Math.max(isLog ? MIN_LOG_VALUE : -MAX_VALUE, value));
+    const tables = view.series.map((s) => [s.points.map((p) => p[0]), s.points.map((p) => clamp(p[1]))]);
+    const data = uPlot.join(tables, tables.map(() => [NULL_EXPAND, NULL_EXPAND]));
     view.box.setAttribute("aria-label", `${title} by ${x.name}${isLog ? ", logarithmic" : ""}. Arrow keys read values.`);
-    updatePlot(view, [x.name, isLog, view.series.map((s) => s.style)], uPlot.join(tables), {
+    updatePlot(view, [x.name, isLog, view.series.map((s) => s.style)], data, {
       height: 180,
       scales: {
         x: { time: false, range: (plot, min, max) => (min < max ? [min, max] : [min, min + 1]) },
-        y: { ...(y.startsAtZero && fromZero), ...(isLog && logarithmic) },
+        y: { ...(y.startsAtZero && fromZero), ...(isLog && { distr: 3 }) },
       },
       axes: [axis(x.format, { size: 26, space: 70, ...(x.steps && { incrs: x.steps }) }), axis(y.format, { size: 68 })],
       series: [{}, ...view.series.map((s, i) => ({
@@ -140,10 +153,18 @@ const charts = (() => {
   const lineColor = (series) => `--c${series.style % NUM_COLORS}`;
   const lineDash = ({ style }) => DASHES[(style + Math.floor(style / NUM_COLORS)) % DASHES.length];
 
+  /** Return the latest value of a series up to `x`, or null where its line is interrupted or has ended. */
+  function valueAt({ points, hasEnded }, x) {
+    const i = points.findLastIndex((p) => p[0] <= x);
+    if (i < 0) return null;
+    const isAbsent = points[i][0] < x && (points[i + 1] ? points[i + 1][1] === null : hasEnded);
+    return isAbsent ? null : points[i][1];
+  }
+
   /** List the value of each series, or only the highest values if there are many, which names the outliers. */
   function showLineLegend(view, plot, x, y) {
     const at = plot.cursor.left >= 0 ? plot.data[0][plot.cursor.idx] : undefined;
-    const entries = view.series.map((s) => ({ ...s, value: s.points.findLast((p) => p[0] <= (at ?? Infinity))?.[1] ?? null }));
+    const entries = view.series.map((s) => ({ ...s, value: at === undefined ? s.points.at(-1)[1] : valueAt(s, at) }));
     const numOmitted = entries.length - MAX_LEGEND_ENTRIES;
     if (numOmitted > 0) entries.sort((a, b) => b.value - a.value);
     view.legend.replaceChildren(...entries.slice(0, MAX_LEGEND_ENTRIES).map((s) => {
@@ -162,11 +183,12 @@ const charts = (() => {
    */
   function timeline(container, { title, kinds, rows, range }) {
     const view = viewOf(container);
+    view.update = () => timeline(container, { title, kinds, rows, range });
     if (view.isZoomed) return;
     view.rows = rows;
     view.box.setAttribute("aria-label", `${title}. Arrow keys read the spans.`);
     const labelWidth = () => Math.min(128, widthOf(view) / 3);
-    const rowLabel = (y) => shorten(rows[Math.floor(y)].name, Math.floor(labelWidth() / 7));
+    const rowLabel = (y) => shorten(rows[Math.floor(y)].name, labelWidth() - LABEL_MARGIN);
     updatePlot(view, rows.map((row) => row.name), [range, [0, rows.length]], {
       height: ROW_HEIGHT * rows.length + 30,
       padding: [4, 20, 0, 0],
@@ -181,8 +203,16 @@ const charts = (() => {
     showSpanLegend(view, view.plot, kinds);
   }
 
-  /** Omit the middle of a long name, because the names of machines often differ only at their ends. */
-  const shorten = (name, length) => (name.length > length ? `${name.slice(0, length - 8)}…${name.slice(-7)}` : name);
+  const ruler = Object.assign(el("canvas").getContext("2d"), { font: FONT });
+
+  /** Omit the middle of a name that exceeds `width` pixels, because the names of machines often differ only at their ends. */
+  function shorten(name, width) {
+    let text = name;
+    for (let kept = Math.min(name.length, width) >> 1; kept > 0 && ruler.measureText(text).width > width; kept--) {
+      text = `${name.slice(0, kept)}…${name.slice(-kept)}`;
+    }
+    return text;
+  }
 
   function fillSpans(plot, rows) {
     const { min, max } = plot.scales.x;

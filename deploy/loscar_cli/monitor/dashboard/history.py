@@ -17,6 +17,7 @@ from typing import Any
 
 from loscar_cli.monitor import status_text
 from loscar_cli.monitor.progress_log import ProgressLog
+from loscar_cli.monitor.run_state import FAILURE_REASONS, describe_failure, find_run_state, list_absences
 from loscar_core.protocol.messages import LeaveReason
 from loscar_core.protocol.timeline import TIMELINE_PERIOD_S, decode_spans
 from loscar_core.server.status import MemberStatus, RunStatus
@@ -25,6 +26,7 @@ MAX_MEMBERS = 256
 """Maximum number of members that are shown individually."""
 MAX_CURVE_POINTS = 400
 MAX_EVENTS = 200
+MAX_FAILURES = 8
 MAX_SPANS = 16_384
 """Number of spans that are kept of all timelines together: at least the last 80 seconds."""
 MAX_TRACKED_WORKERS = 2 * MAX_MEMBERS
@@ -56,7 +58,7 @@ class _WorkerCurves:
     """The history of one worker.
 
     Attributes:
-        latest: The worker's latest status, which a finished run shows even after the worker has left.
+        latest: The worker's latest status, which a stopped run shows even after the worker has left.
         losses: Points [sample, run time in s, loss, the run's step].
         link: Points [sample, run time in s, the worker's clock in s, bytes up, bytes down, round-trip time in s].
             The bytes are cumulative, so that downsampling loses no traffic.
@@ -73,7 +75,7 @@ class StatusHistory:
     """Accumulates a run's statuses into curves, a timeline and a list of events.
 
     Args:
-        earlier: The statuses of the run's earlier servers, whose curves this history continues.
+        earlier: The statuses of the run's earlier servers, whose curves and events this history continues.
 
     Attributes:
         instance: Random ID that lets a browser detect a restarted server.
@@ -84,7 +86,9 @@ class StatusHistory:
         self.instance = os.urandom(8).hex()
         self.number = 0
         self._status = RunStatus()
-        self._run_time_s = 0.0  # The latest so far. A resumed server's clock is unset at first, and may then be behind.
+        self._elapsed_s = 0.0  # The latest so far. A resumed server's clock is unset at first, and may then be behind.
+        self._run_time_s = 0.0  # As in the headline, this includes the time in which workers have lacked a server.
+        self._state_name = ""
         self._log = ProgressLog()
         self._workers: dict[str, _WorkerCurves] = {}  # The worker that was seen last is at the end.
         self._validation_losses = DownsampledSeries()
@@ -93,30 +97,36 @@ class StatusHistory:
         self._spans: deque[Point] = deque(maxlen=MAX_SPANS)  # [sample, worker, activity, start in s, end in s]
         self._events: deque[Point] = deque(maxlen=MAX_EVENTS)
         for status in earlier:
-            self._add_points(status)
+            self.add(status)
 
-    def add(self, status: RunStatus, time_s: float) -> None:
-        """Add `status` as the next sample. Its events show `time_s`: the Unix time, or in a report the run time."""
+    def add(self, status: RunStatus, time_s: float | None = None) -> None:
+        """Add `status` as the next sample. Its events show the Unix time `time_s`, or else the run time."""
         lines = self._log.event_lines(status)
-        if status.phase != self._status.phase:
-            lines.append(f"the run is {status_text.format_phase(status)}")
+        state = find_run_state(status)
+        if state.name != self._state_name:
+            self._state_name = state.name
+            verb = "has" if state.name in ("failed", "diverged") else "is"
+            lines.append(f"the run {verb} {status_text.format_phase(status, state)}")
         self._add_points(status)
+        time_s = self._run_time_s if time_s is None else time_s
         # A warning is an instance of a subclass of str, which the JSON encoder rejects.
         self._events += ([self.number, round(time_s, 3), str(line)] for line in lines)
 
     def _add_points(self, status: RunStatus) -> None:
         previous, self._status = self._status, status
         self.number += 1
-        self._run_time_s = max(self._run_time_s, status.elapsed_s)
+        self._elapsed_s = max(self._elapsed_s, status.elapsed_s)
+        self._run_time_s = max(self._run_time_s, status.elapsed_s, status.duration_s)
 
-        # Extend each worker's curves. A worker that was missing from the previous status gets a gap.
+        # Extend each worker's curves. A worker that was missing or silent in the previous status gets a gap.
         reported_s = {member.name: member.elapsed_s for member in previous.members}
+        heard = {member.name for member in previous.members if not status_text.is_silent(member, previous)}
         for member in status.members[:MAX_MEMBERS]:
             curves = self._workers[member.name] = self._workers.pop(member.name, _WorkerCurves(member))
             curves.latest = member
-            if curves.link.points and member.name not in reported_s:
+            if curves.link.points and member.name not in heard and not status_text.is_silent(member, status):
                 curves.gaps.append(self.number)
-            if status.elapsed_s == self._run_time_s and member.elapsed_s != reported_s.get(member.name):
+            if status.elapsed_s == self._elapsed_s and member.elapsed_s != reported_s.get(member.name):
                 when = [self.number, round(self._run_time_s, 2)]
                 curves.link.add([*when, round(member.elapsed_s, 3), member.bytes_up, member.bytes_down, member.rtt_s])
                 if member.loss is not None:
@@ -140,21 +150,38 @@ class StatusHistory:
                 seconds = (status.elapsed_s - status.round_open_s) - (start.elapsed_s - start.round_open_s)
                 self._round_times.add([self.number, round(self._run_time_s, 2), seconds / (status.round - start.round)])
 
-    def since(self, number: int) -> dict[str, Any]:
-        """Return the current state and the history after sample `number` (0 for all of it), ready for JSON."""
+    def since(self, number: int, *, is_live: bool = True) -> dict[str, Any]:
+        """Return the current state and the history after sample `number` (0 for all of it), ready for JSON.
+
+        Args:
+            is_live: Whether the latest sample is current. It is false for a report.
+        """
         if number > self.number:  # The browser got this number from an earlier server process.
             number = 0
         status = self._status
+        state = find_run_state(status, is_live=is_live)
+        failures = [last for last in list_absences(status).values() if last.reason in FAILURE_REASONS]
+        warnings = [describe_failure(last) for last in failures if last.detail not in state.cause]
+        members = self._list_all_workers() if state.is_stopped else status.members
+        shown = replace(status, members=members)
+        headline = status_text.format_headline(shown if status.phase == "finished" else status, state)
         if status.phase == "finished":
-            status = replace(status, members=self._list_all_workers())
             gain = status_text.format_summary(status, lists_shares=False)
         else:
             gain = "\n".join(status_text.format_gain(status, lists_shares=False))
         return {
             "instance": self.instance,
             "sample": self.number,
-            "run": {"name": status_text.format_title(status), "phase": status.phase, "done": status.progress},
-            "summary": status_text.format_headline(status),
+            "run": {
+                "name": status_text.format_title(status),
+                "phase": status.phase,
+                "state": state.name,
+                "is_stopped": state.is_stopped,
+                "is_failure": state.is_failure,
+                # The steps of a run that has ended badly say nothing about how much of its model is trained.
+                "done": None if state.is_failure and status.phase == "finished" else status.progress,
+            },
+            "summary": headline,
             "details": status_text.format_details(status),
             "gain": gain,
             "share_columns": status_text.SHARE_COLUMNS,
@@ -162,7 +189,7 @@ class StatusHistory:
                 {"name": share.name, "cells": status_text.format_share_cells(share, status)}
                 for share in status.shares[:MAX_MEMBERS]
             ],
-            "warnings": status.warnings,
+            "warnings": [*warnings[-MAX_FAILURES:], *status.warnings],
             "hosts": [asdict(host) for host in status.hosts],
             "columns": list(status_text.COLUMNS.values()),
             "num_summary_columns": status_text.NUM_SUMMARY_COLUMNS,
@@ -170,12 +197,13 @@ class StatusHistory:
             "members": [
                 {
                     "name": member.name,
-                    "cells": status_text.format_member_cells(member, status),
+                    "cells": status_text.format_member_cells(member, shown),
                     "times": [member.compute_s, member.skip_s, member.overhead_s, member.idle_s],
                 }
-                for member in status.members[:MAX_MEMBERS]
+                for member in members[:MAX_MEMBERS]
             ],
-            "hidden": max(0, len(status.members) - MAX_MEMBERS),
+            "connected": [member.name for member in status.members if not status_text.is_silent(member, status)],
+            "hidden": max(0, len(members) - MAX_MEMBERS),
             "losses": {name: _points_after(curves.losses.points, number) for name, curves in self._workers.items()},
             "links": {name: _points_after(curves.link.points, number) for name, curves in self._workers.items()},
             "gaps": {name: list(curves.gaps) for name, curves in self._workers.items() if curves.gaps},
@@ -192,7 +220,8 @@ class StatusHistory:
         reasons = {departure.name: departure.reason for departure in self._status.departures}
         for name in workers.keys() & reasons.keys():
             if reasons[name] != LeaveReason.FINISHED:
-                workers[name] = replace(workers[name], state="left")
+                state = "failed" if reasons[name] in FAILURE_REASONS else "left"
+                workers[name] = replace(workers[name], state=state, last_seen_s=0.0, route="", catch_up_step=None)
         workers |= {member.name: member for member in self._status.members}
         return tuple(sorted(workers.values(), key=attrgetter("slot")))
 

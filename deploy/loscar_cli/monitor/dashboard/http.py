@@ -40,6 +40,11 @@ REPLY_THROTTLE_FACTOR = 9.0
 """Pause after each reply, as a multiple of the time that the reply took. Replies use at most 10 % of the loop."""
 MIN_REPLY_INTERVAL_S = 0.001
 
+LAST_STATE_PATH = "/last-state"
+LAST_STATE_TIMEOUT_S = 1.0
+"""Time for which open pages may delay the server's exit."""
+MAX_TOKEN_BYTES = 4096
+
 HEADERS = {
     "Content-Security-Policy": (
         "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; "
@@ -68,10 +73,12 @@ class RequestHandlers:
         self._token = token
         self._local_only = local_only
         self._request_lock = asyncio.Lock()
+        self._listeners: set[web.WebSocketResponse] = set()
 
     def app(self) -> web.Application:
         app = web.Application(middlewares=[self._guard])
         app.router.add_get("/state.json", self._state)
+        app.router.add_get(LAST_STATE_PATH, self._await_last_state)
         for name, content_type in CONTENT_TYPES.items():
             handler = partial(_serve_file, read_asset(name).encode(), content_type)
             app.router.add_get("/" if name == "page.html" else f"/{name}", handler)
@@ -83,6 +90,8 @@ class RequestHandlers:
         if self._local_only and not _is_loopback_host(request.host):
             text = "this page is for this machine only: open it as http://localhost or http://127.0.0.1\n"
             return web.Response(text=text, status=421)
+        if request.path == LAST_STATE_PATH:  # This request lasts, and must not hold up the others.
+            return await handler(request)
         async with self._request_lock:
             start_s = time.monotonic()
             try:
@@ -95,16 +104,53 @@ class RequestHandlers:
             finally:  # Leave the event loop to the run before handling the next request.
                 await asyncio.sleep(max(MIN_REPLY_INTERVAL_S, REPLY_THROTTLE_FACTOR * (time.monotonic() - start_s)))
 
-    async def _state(self, request: web.Request) -> web.Response:
+    async def _authenticate(self, authorization: str | None) -> None:
+        """Raise AuthenticationError unless the value of an Authorization header opens the dashboard."""
         metadata = []
-        if (authorization := request.headers.get("Authorization")) is not None:
+        if authorization is not None:
             metadata.append(("authorization", authorization.encode("ascii", "replace").decode()))
         # The token of a join URL contains dots, and the dashboard's own token does not.
         expected = self._token
         if isinstance(expected, JoinUrlIssuer) and "." not in (authorization or ""):
             expected = expected.dashboard_token
+        await check_token(metadata, expected)
+
+    async def _await_last_state(self, request: web.Request) -> web.StreamResponse:
+        """Hold a WebSocket for `send_last_state`. A hidden page does not poll, and any page may poll too late.
+
+        A WebSocket cannot have an Authorization header, so its first message is that header's value.
+        """
+        # Unlike a request for the state, a WebSocket may come from another site's page.
+        if self._token is None and request.headers.get("Origin") != f"{request.scheme}://{request.host}":
+            raise web.HTTPForbidden
+        listener = web.WebSocketResponse(max_msg_size=MAX_TOKEN_BYTES, compress=False)
+        await listener.prepare(request)
+        with contextlib.suppress(AuthenticationError, TypeError, asyncio.TimeoutError):
+            await self._authenticate(await listener.receive_str(timeout=HANDSHAKE_TIMEOUT_S))
+            self._listeners.add(listener)
+            try:
+                await listener.receive()  # A page sends nothing more, so this waits until the socket closes.
+            finally:
+                self._listeners.remove(listener)
+        return listener
+
+    async def send_last_state(self) -> None:
+        """Send the whole history to the pages that wait for it."""
+        if not self._listeners:
+            return
+        text = msgspec.json.encode(self._history.since(0)).decode()
+        with contextlib.suppress(asyncio.TimeoutError):
+            await asyncio.wait_for(self._deliver(text), LAST_STATE_TIMEOUT_S)
+
+    async def _deliver(self, text: str) -> None:
+        await asyncio.gather(*(listener.send_str(text) for listener in self._listeners), return_exceptions=True)
+        # A page closes its socket once it has the message. Closing it here could discard data that is in transit.
+        while self._listeners:  # noqa: ASYNC110
+            await asyncio.sleep(ACCEPT_INTERVAL_S)
+
+    async def _state(self, request: web.Request) -> web.Response:
         try:
-            await check_token(metadata, expected)
+            await self._authenticate(request.headers.get("Authorization"))
         except AuthenticationError as error:
             return web.Response(text=f"{error}\n", status=401, headers={"WWW-Authenticate": "Bearer"})
         query = re.fullmatch(r"(?:since=(\d{1,15}))?", request.query_string, re.ASCII)

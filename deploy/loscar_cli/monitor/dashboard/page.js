@@ -4,6 +4,7 @@
   const { el, formatNumber, formatSeconds } = charts;
   const MAX_EVENTS_SHOWN = 30;
   const MAX_EVENTS = 500;
+  const MIN_SOCKET_AGE_MS = 1000;
   const MAX_TIMELINE_ROWS = 8;
   const MAX_EXCERPT_SPANS = 120;
   const MAX_CLOCK_JITTER_S = 0.1;
@@ -59,6 +60,9 @@
   let paused = false;
   let polling = false;
   let lastReplyMs = 0;
+  let listener = null;
+  /** What the server has sent when it stopped, until another server replies. */
+  let lastState = null;
 
   function takeTokenFromUrl() {
     const urlToken = new URLSearchParams(location.hash.slice(1)).get("token");
@@ -80,6 +84,8 @@
   }
 
   async function pollOnce() {
+    if (/[^ -~]/.test(token)) return showLogin("wrong token"); // A header cannot even hold it.
+    if (lastState && lastState !== state.reply) showLastState();
     const headers = token ? { Authorization: `Bearer ${token}` } : {};
     try {
       const response = await fetch(`state.json?since=${state.sample}`, { headers, signal: AbortSignal.timeout(10000) });
@@ -88,7 +94,9 @@
       if (rejection) return showLogin(rejection);
       if (!response.ok) throw new Error(`the server returned status ${response.status}`);
       const reply = await response.json();
-      if (paused) return;
+      if (paused || reply.instance === lastState?.instance) return;
+      lastState = null;
+      listenForLastState();
       if (reply.instance !== state.instance && state.sample > 0) {
         resetState(reply.instance);
         return pollOnce();
@@ -102,10 +110,46 @@
       setConnectionStatus(updatesSlowly() ? "live, every 5 s" : "live, every second", false);
     } catch (error) {
       if (paused) return;
-      const since = lastReplyMs ? ` Showing data from ${formatClock(lastReplyMs / 1000)}.` : "";
-      if (runFinished()) setConnectionStatus(`The run has finished and its server has stopped.${since}`, false);
-      else setConnectionStatus(`No response from the server.${since} Retrying.`, true);
+      showMissingServer();
     }
+  }
+
+  function showMissingServer() {
+    const since = lastReplyMs ? ` Showing data from ${formatClock(lastReplyMs / 1000)}.` : "";
+    const report = "If the run has a directory, its report.html shows how it ended.";
+    if (state.reply?.run.state === "finished") setConnectionStatus(`The run has finished and its server has stopped.${since}`, false);
+    else if (lastState) setConnectionStatus(`The server has stopped.${since}`, false);
+    else setConnectionStatus(`No response from the server.${since} Retrying. ${report}`, true);
+  }
+
+  /** Wait for the message with which the server stops. Unlike a timer, a socket also wakes a hidden page at once. */
+  function listenForLastState() {
+    if (listener) return;
+    const socket = (listener = new WebSocket(new URL("last-state", location.href).href.replace(/^http/, "ws")));
+    let openedMs = Infinity;
+    socket.onopen = () => {
+      openedMs = Date.now();
+      socket.send(`Bearer ${token}`);
+    };
+    socket.onmessage = (message) => {
+      lastState = JSON.parse(message.data);
+      socket.close();
+      if (!paused) showLastState();
+    };
+    // The server limits the age of connections. After any other end, the next reply opens a new socket.
+    socket.onclose = () => {
+      listener = null;
+      if (!lastState && Date.now() > openedMs + MIN_SOCKET_AGE_MS) listenForLastState();
+    };
+  }
+
+  function showLastState() {
+    resetState(lastState.instance);
+    applyUpdate(lastState);
+    lastReplyMs = Date.now();
+    show();
+    announce($("phase").textContent);
+    showMissingServer();
   }
 
   function setConnectionStatus(text, bad) {
@@ -157,8 +201,10 @@
   // --- Formatting ---
 
   const pad = (n) => String(n).padStart(2, "0");
+  /** A report, and the events of a run's earlier servers, have run times instead of Unix times. */
+  const isRunTime = (s) => s < 1e9;
   const formatClock = (s) => {
-    if (saved) return time(Math.max(0, s)); // A recorded run has run times instead of clock times.
+    if (isRunTime(s)) return time(Math.max(0, s));
     const t = new Date(s * 1000);
     return `${pad(t.getHours())}:${pad(t.getMinutes())}:${pad(t.getSeconds())}`;
   };
@@ -172,7 +218,10 @@
     return `${formatNumber(bytesPerSecond / 1000 ** power)} ${["B", "kB", "MB", "GB"][power]}/s`;
   };
   const isMain = (name) => name === state.reply.main_worker;
-  const workerLabel = (name) => (isMain(name) ? `${name} (main)` : name);
+  const workerLabel = (name, note) => {
+    const notes = [isMain(name) && "main", note].filter(Boolean);
+    return notes.length ? `${name} (${notes.join(", ")})` : name;
+  };
   const collator = new Intl.Collator("en", { numeric: true });
   const byName = (a, b) => isMain(b) - isMain(a) || collator.compare(a, b);
   const sortedMembers = () => [...state.reply.members].sort((a, b) => byName(a.name, b.name));
@@ -231,10 +280,11 @@
     $("page").hidden = false;
     $("pause").hidden = saved !== null;
     const { run } = state.reply;
-    document.title = `${run.phase}${run.done === null ? "" : ` · ${Math.floor(100 * run.done)}%`} · LOSCAR`;
+    document.title = `${run.state}${run.done === null ? "" : ` · ${Math.floor(100 * run.done)}%`} · LOSCAR`;
     setText($("run-id"), run.name);
     $("progress").hidden = run.done === null;
     $("progress").value = run.done || 0;
+    for (const id of ["phase", "progress"]) $(id).classList.toggle("bad", run.is_failure);
     showSummary();
     showTiles($("run-details"), state.reply.details);
     showWarnings();
@@ -282,7 +332,7 @@
     }
   }
 
-  const runFinished = () => state.reply !== null && state.reply.run.phase === "finished";
+  const runStopped = () => state.reply.run.is_stopped;
 
   // --- Charts ---
 
@@ -294,7 +344,7 @@
   const STEP_AXIS = {
     name: "step",
     prefix: "step ",
-    format: (step) => step.toLocaleString("en"),
+    format: (step) => Math.round(step).toLocaleString("en"),
     steps: Array.from({ length: 10 }, (_, power) => [1, 2, 5].map((digit) => digit * 10 ** power)).flat(),
   };
   const LOSS_AXIS = { format: formatNumber, allowsLog: true };
@@ -349,7 +399,7 @@
     const usual = periods.at(-2) ?? periods[0];
     const period = periods.includes(state.excerpt) ? state.excerpt : usual;
     const slider = $("excerpt");
-    slider.max = periods.indexOf(saved || runFinished() ? periods.at(-1) : usual);
+    slider.max = periods.indexOf(saved || runStopped() ? periods.at(-1) : usual);
     slider.value = periods.indexOf(period);
     slider.setAttribute("aria-valuetext", time(period * state.reply.timeline.period_s));
     slider.oninput = () => {
@@ -422,15 +472,20 @@
   /** Return a series for each worker's curve, which `convert` turns into points [sample, x, value]. */
   function workerSeries(curves, convert) {
     const present = new Set(state.reply.members.map((member) => member.name));
+    const connected = new Set(state.reply.connected);
     const gaps = new Map(Object.entries(state.reply.gaps));
     return [...curves.keys()].sort(byName).map((name) => {
       if (!workerStyles.has(name)) workerStyles.set(name, workerStyles.size);
-      const points = convert(curves.get(name)).flatMap(([sample, x, y], i, all) => {
-        const wasAbsent = i > 0 && gaps.get(name)?.some((gap) => all[i - 1][0] < gap && gap <= sample);
-        return wasAbsent ? [[(all[i - 1][1] + x) / 2, null], [x, y]] : [[x, y]];
+      // Each stay is converted by itself, so that no rate is averaged over an absence.
+      const starts = [0, ...(gaps.get(name) ?? [])];
+      const points = [];
+      starts.forEach((start, i) => {
+        const stay = convert(curves.get(name).filter(([sample]) => start <= sample && sample < (starts[i + 1] ?? Infinity)));
+        if (points.length && stay.length) points.push([(points.at(-1)[0] + stay[0][1]) / 2, null]);
+        points.push(...stay.map((point) => point.slice(1)));
       });
-      const note = runFinished() || present.has(name) ? "" : " (left)";
-      return { name: workerLabel(name) + note, style: workerStyles.get(name), points };
+      const label = workerLabel(name, !runStopped() && !present.has(name) && "left");
+      return { name: label, style: workerStyles.get(name), points, hasEnded: !connected.has(name) };
     });
   }
 
@@ -441,7 +496,7 @@
     const rows = (...range) => sortedMembers().map(({ name, cells }) => ({ name, cells: cells.slice(...range) }));
     showTable($("workers"), columns.slice(0, split), rows(0, split));
     showTable($("links"), columns.slice(split), rows(split));
-    $("no-workers").hidden = members.length > 0 || runFinished();
+    $("no-workers").hidden = members.length > 0 || runStopped();
     $("workers-note").hidden = !members.length;
     $("hidden-workers").hidden = !hidden;
     setText($("hidden-workers"), `${hidden} more workers are not shown.`);
@@ -467,7 +522,7 @@
     syncChildren($("events"), shown.map((e) => e.key), (key) => {
       const e = shown.find((event) => event.key === key);
       const text = el("span", {}, e.text);
-      const datetime = saved ? `${Math.round(Math.max(0, e.time))}s` : new Date(e.time * 1000).toISOString();
+      const datetime = isRunTime(e.time) ? `${Math.round(Math.max(0, e.time))}s` : new Date(e.time * 1000).toISOString();
       return el("li", {}, el("time", { datetime }, formatClock(e.time)), text);
     });
     const older = state.events.length - shown.length;
