@@ -150,7 +150,7 @@ def test_run_survives_a_killed_worker_and_leaves_no_processes_when_killed(proces
     children = wait_for_children(run, 3)
     _, second_worker = sorted((c for c in children if "server" not in c.cmdline()), key=lambda c: c.pid)
     second_worker.kill()
-    run.wait_for_output("exited with status 137; see ")
+    run.wait_for_output("exited with status 137: it was killed by SIGKILL")
     metrics = tmp_path / "out" / "metrics.jsonl"
 
     def last() -> dict[str, Any]:
