@@ -5,6 +5,7 @@ Each operation takes longer on the device than on the host, so the host runs man
 
 from __future__ import annotations
 
+import importlib
 import signal
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
@@ -21,6 +22,9 @@ from processes import Process, Processes, status_of, wait_until
 from session_engine import merge_pending
 from split_loop import assign_odd_steps
 from torch import Tensor, nn
+from torch.distributed.device_mesh import init_device_mesh
+from torch.distributed.fsdp import CPUOffloadPolicy, fully_shard
+from torch.distributed.tensor import DTensor
 from torch.utils.data import DataLoader
 
 import loscar
@@ -30,10 +34,12 @@ from loscar._sync.model_sync import ModelSync
 from loscar._sync.training_stats import LossMeter
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.host_copy import HostCopy, PendingCopy
+from loscar._torch.private_api import CUDA_GRAPH_TREES
 from loscar_core.compression.dtypes import WireDtype, payload_size
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.protocol.transfer_sizes import MemoryLimits, TransferSizes
 from loscar_core.selection.selectors import SelectionKind
+from loscar_core.split_work.micro_batches import MicroBatchCursor
 
 SELECTION_KINDS = SelectionKind.SWEEP, SelectionKind.RANDOM
 HARNESS = Path(__file__).parents[1] / "harness"
@@ -329,3 +335,82 @@ def test_range_of_channels_last_weights_is_read_and_written_without_uploading_in
     expected[selected] *= -1
     assert np.array_equal(model.read_parameters(), expected)
     assert torch.cuda.uploaded_bytes() == 0
+
+
+@pytest.mark.parametrize("num_warm_up_steps", [0, 3])
+@pytest.mark.parametrize("splits_work", [True, False])
+def test_capture_of_a_cuda_graph_is_refused(
+    num_warm_up_steps: int, splits_work: bool, processes: Processes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    model = nn.Linear(2, 2).to(FIRST)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+
+    def train(address: str) -> None:
+        with loscar.attach(address):
+            for step in range(num_warm_up_steps + 1):
+                monkeypatch.setattr(torch.cuda, "is_current_stream_capturing", (step == num_warm_up_steps).__bool__)
+                model(torch.ones(2, device=FIRST)).sum().backward()
+                optimizer.step()
+
+    with pytest.raises(loscar.ConfigError, match="captures its training in a CUDA graph"):
+        train(processes.server("--min-workers", "1", *["--split-work"] * splits_work).address)
+
+
+@pytest.mark.filterwarnings("ignore:`torch.jit.script_method` is")
+def test_inductor_expects_no_backward_pass_after_a_skipped_one(
+    processes: Processes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The manager of CUDA graphs is Inductor's own, but without its memory pool, which needs a real GPU."""
+    trees = importlib.import_module(CUDA_GRAPH_TREES)
+    manager = object.__new__(trees.CUDAGraphTreeManager)
+    manager.running_forwards_with_pending_backwards = False
+    monkeypatch.setattr(trees.get_container(0), "tree_manager", manager)
+    assign_odd_steps(monkeypatch, 8)
+    weight = nn.Parameter(torch.ones(2, device=FIRST))
+    weight.register_hook(lambda _: manager.set_to_running_backward())
+    model = nn.ParameterList([weight])
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+
+    with loscar.attach(processes.server("--min-workers", "1", "--split-work").address) as run:
+        for _ in range(8):
+            assert not manager.running_forwards_with_pending_backwards
+            manager.running_forwards_with_pending_backwards = True
+            weight.square().sum().backward()
+            optimizer.step()
+        assert run.loop.position.num_skipped
+        run.session.close()
+
+
+@pytest.mark.filterwarnings("ignore")
+def test_trainer_with_float16_survives_a_skipped_first_step(
+    processes: Processes, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    transformers = pytest.importorskip("transformers")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: 1)
+    monkeypatch.setattr(MicroBatchCursor, "is_own", lambda _, step, *__: step % 2 == 1)
+
+    class Model(nn.Linear):
+        def forward(self, x: Tensor) -> Any:
+            return {"loss": super().forward(x).square().mean()}
+
+    arguments = transformers.TrainingArguments(max_steps=6, fp16=True, save_strategy="no", report_to="none")
+    trainer = transformers.Trainer(Model(2, 2), arguments, train_dataset=[{"x": torch.ones(2)}] * 8)
+    assert trainer.accelerator.scaler.is_enabled()
+    with loscar.attach(processes.server("--min-workers", "1", "--split-work").address):
+        assert trainer.train().global_step == 6
+
+
+def test_frozen_shard_that_is_offloaded_is_gathered_on_the_device(monkeypatch: pytest.MonkeyPatch) -> None:
+    """NCCL accepts no tensors on the CPU."""
+    gathered_on = []
+    gather = DTensor.full_tensor
+    monkeypatch.setattr(DTensor, "full_tensor", lambda shard: gathered_on.append(shard.device) or gather(shard))
+    with ExitStack() as undo:
+        torch.distributed.init_process_group("gloo", store=torch.distributed.HashStore(), rank=0, world_size=1)
+        undo.callback(torch.distributed.destroy_process_group)
+        model = nn.Sequential(nn.Linear(4, 4).requires_grad_(False), nn.Linear(4, 4))
+        fully_shard(model, mesh=init_device_mesh(FIRST.type, (1,)), offload_policy=CPUOffloadPolicy(pin_memory=False))
+        assert model[0].weight.is_cpu
+        FlatModel(model)
+    assert {device.type for device in gathered_on} == {FIRST.type}

@@ -371,3 +371,24 @@ def test_layout_mismatch_names_the_tensor() -> None:
     ):
         with pytest.raises(ModelMismatchError, match=text):
             require_same_layout(layout(**one), layout(**other))
+
+
+def test_swapped_values_are_restored_after_an_evaluation_has_moved_them() -> None:
+    """With cuDNN, `flatten_parameters` gives the weights of a recurrent layer other memory."""
+    layer = nn.LSTM(4, 4)
+    layer.register_buffer("scale", torch.ones(2))
+    model = FlatModel(layer)
+    local = model.read_values()
+    with model.swap_values(np.zeros_like(model.read_parameters()), np.zeros(2, np.float32)), torch.no_grad():
+        layer.scale = layer.scale.clone()
+        for weight in layer.parameters():
+            weight.set_(weight.clone())
+    assert np.array_equal(model.read_values(), local)
+
+
+def test_small_tensor_is_fingerprinted_without_an_empty_product(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Apple's GPUs reject such a product before PyTorch 2.10."""
+    monkeypatch.setattr(Tensor, "mv", lambda *_: pytest.fail("the matrix has no rows"))
+    layer = nn.Linear(4, 4)
+    layer.register_buffer("inv_freq", torch.ones(64), persistent=False)
+    assert FlatModel(layer).layout.non_persistent[0].fingerprint[0] == 8

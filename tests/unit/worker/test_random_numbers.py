@@ -26,3 +26,38 @@ def test_numpy_continues_exactly_after_own_draws(cls: type[np.random.BitGenerato
 
     call_seeded(0, draw, cls(0))
     assert len(own_values) == 2000
+
+
+class CudaGenerator:
+    """Imitates a GPU's generator, which holds a pointer to its state, and cannot be created without a driver."""
+
+    def __init__(self, device: torch.device, state: list[int] | None = None) -> None:
+        self.device = device
+        self.state = state or [0]
+
+    def manual_seed(self, seed: int) -> CudaGenerator:
+        self.state[0] = seed
+        return self
+
+    def get_state(self) -> torch.Tensor:
+        return torch.tensor(self.state)
+
+    def graphsafe_get_state(self) -> CudaGenerator:
+        return CudaGenerator(self.device, self.state)
+
+    def graphsafe_set_state(self, other: CudaGenerator) -> None:
+        self.state = other.state
+
+
+def test_gpu_generator_is_exchanged_without_set_state(monkeypatch: pytest.MonkeyPatch) -> None:
+    """`set_state` would make cuDNN rebuild its dropout state in each pass."""
+    shared, make = CudaGenerator(torch.device("cuda", 0)), torch.Generator
+    monkeypatch.setattr(torch.cuda, "default_generators", (shared,))
+    monkeypatch.setattr(torch, "Generator", lambda device: (make if device.type == "cpu" else CudaGenerator)(device))
+    own = OwnRandomNumbers(1, shared.device)
+    first = own.torch_only.states[1].item()
+    for _ in range(3):
+        with own:
+            shared.state[0] += 1
+    assert shared.state == [0]
+    assert own.torch_only.states[1].item() == first + 3

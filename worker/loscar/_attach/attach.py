@@ -47,6 +47,7 @@ from loscar._attach.unfreezing import FrozenWriteCheck
 from loscar._join import check_join_arguments, join, override_arguments
 from loscar._sync.worker import Worker
 from loscar._torch.backward_pass import after_backward, is_in_backward
+from loscar._torch.cuda_graphs import refuse_capture
 from loscar._torch.model_metadata import dataset_metadata, tokenizer_metadata
 from loscar._torch.module_calls import set_observing
 from loscar._torch.optimizer_hooks import parameters_of
@@ -311,6 +312,8 @@ class AttachContext:
 
     def _before_step(self, optimizer: Optimizer) -> None:
         optimizer = unwrap_optimizer(optimizer)
+        if not self.life.has_ended:
+            refuse_capture()
         if self.worker is None:
             if is_tuning():
                 self._close_gate()  # The passes so far are not part of the training.

@@ -319,17 +319,19 @@ class LoopGate:
         return self.loop.worker.flat_model.shadow_weights.trains_model(optimizer)
 
     @disable_dynamo
-    def _ensure_gradient(self, optimizer: Any) -> None:
-        """Give one parameter a zero gradient if all passes were skipped, because a gradient scaler needs one."""
+    def _prepare_scaler(self, scaler: GradScaler, optimizer: Any) -> None:
+        """Create the scale and the gradient that a gradient scaler needs, and lacks if all passes were skipped."""
         inner = unwrap_optimizer(optimizer)
         if self.loop is not None and self._is_own(inner):
             parameters = trainable_parameters(inner)
+            if parameters and scaler._scale is None:
+                scaler.scale([torch.zeros((), device=parameters[0].device)])
             if parameters and all(parameter.grad is None for parameter in parameters):
                 smallest = min(parameters, key=torch.numel)
                 smallest.grad = torch.zeros_like(smallest)
 
     def _on_unscale(self, unscale: Callable[..., None], scaler: GradScaler, optimizer: Any) -> None:
-        self._ensure_gradient(optimizer)
+        self._prepare_scaler(scaler, optimizer)
         unscale(scaler, optimizer)
 
     @disable_dynamo(recursive=False)  # The update rule may be compiled.
@@ -339,7 +341,7 @@ class LoopGate:
         """Count the script's step even if the scaler omits the optimizer's step because of an overflow."""
         num_step_calls = self._num_step_calls
         if scaler.is_enabled():
-            self._ensure_gradient(optimizer)
+            self._prepare_scaler(scaler, optimizer)
         result = step(scaler, optimizer, *args, **kw)
         inner = unwrap_optimizer(optimizer)
         if num_step_calls != self._num_step_calls or self._patches.is_closed:

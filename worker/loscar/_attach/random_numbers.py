@@ -14,7 +14,10 @@ from typing import Any, TypeVar
 import numpy as np
 import torch
 from numpy.random.mtrand import get_bit_generator, set_bit_generator
+from torch import Tensor
 from torch.utils import checkpoint
+
+from loscar._torch.cuda_graphs import refuse_capture
 
 T = TypeVar("T")
 
@@ -84,6 +87,24 @@ def call_seeded(seed: int, function: Callable[[Any], T], argument: object) -> T:
         torch.default_generator.set_state(torch_state)
 
 
+def _make_state(shared: torch.Generator, seed: int) -> Tensor | torch.Generator:
+    """Return a new state for `_exchange_state`."""
+    generator = torch.Generator(shared.device).manual_seed(seed)
+    return generator if shared.device.type == "cuda" else generator.get_state()
+
+
+def _exchange_state(generator: torch.Generator, state: Tensor | torch.Generator) -> Tensor | torch.Generator:
+    """Give `generator` another state, and return its previous one."""
+    if isinstance(state, Tensor):
+        previous_values = generator.get_state()
+        generator.set_state(state)
+        return previous_values
+    # After `set_state`, cuDNN would rebuild the dropout state of its recurrent layers, and wait for the GPU.
+    previous = generator.graphsafe_get_state()
+    generator.graphsafe_set_state(state)
+    return previous
+
+
 class _OwnTorchStates:
     """A reentrant context that exchanges the states of PyTorch's global generators for states of its own."""
 
@@ -94,15 +115,19 @@ class _OwnTorchStates:
         ]
         if device.type == "mps":
             self._generators.append(torch.mps._get_default_mps_generator())
-        self.states = [torch.Generator(shared.device).manual_seed(seed).get_state() for shared in self._generators]
+        self._states = [_make_state(shared, seed) for shared in self._generators]
         self._depth = 0
 
+    @property
+    def states(self) -> list[Tensor]:
+        """The states that the global generators do not have at the moment."""
+        return [state if isinstance(state, Tensor) else state.get_state() for state in self._states]
+
     def _swap(self) -> None:
-        states, self.states = self.states, list(map(torch.Generator.get_state, self._generators))
-        for generator, state in zip(self._generators, states, strict=True):
-            generator.set_state(state)
+        self._states = list(map(_exchange_state, self._generators, self._states))
 
     def __enter__(self) -> None:
+        refuse_capture()
         if not self._depth:
             self._swap()
         self._depth += 1
@@ -137,11 +162,11 @@ class OwnRandomNumbers:
         self._depth = 0
 
     def __enter__(self) -> None:
+        self.torch_only.__enter__()
         if not self._depth:
             self._script_states = random.getstate(), _exchange_numpy_generator(self._numpy_generator)
             random.seed(next(self._python_seeds))
         self._depth += 1
-        self.torch_only.__enter__()
 
     def __exit__(self, *_: object) -> None:
         self.torch_only.__exit__()

@@ -273,13 +273,17 @@ class RankGroup:
     def average(self, tensors: Iterable[Tensor]) -> None:
         """Replace each tensor in place by its mean over the ranks, all of which must call this method."""
         for tensor in tensors:
-            dist.all_reduce(tensor, group=self._process_group)
+            dist.all_reduce(tensor, group=self._group_for(tensor))
             tensor /= len(self.global_ranks)
 
     def _exchange(self, collective: Callable[..., object], tensor: Tensor) -> None:
         """Perform a collective operation whose root is the leader."""
         with _explain_failure():
-            collective(tensor, self.global_ranks[0], group=self._cpu_group if tensor.is_cpu else self._process_group)
+            collective(tensor, self.global_ranks[0], group=self._group_for(tensor))
+
+    def _group_for(self, tensor: Tensor) -> ProcessGroup:
+        """Return a group that accepts the tensor's device. The script's own group may accept only GPUs."""
+        return self._cpu_group if tensor.is_cpu else self._process_group
 
 
 @contextmanager

@@ -16,6 +16,7 @@ from weakref import WeakValueDictionary
 import torch
 from torch.autograd import Variable
 
+from loscar._torch.cuda_graphs import cancel_pending_backward
 from loscar._torch.module_calls import iter_tensors
 
 
@@ -87,6 +88,7 @@ def _list_saved_attributes(node_class: type) -> list[str]:
 
 def release_saved_tensors(tensors: object) -> None:
     """Free the activations behind `tensors`, as a backward pass would. Otherwise two passes' activations coexist."""
+    cancel_pending_backward()
     for node in iter_graph(tensors):
         for name in _list_saved_attributes(node.__class__):
             with suppress(RuntimeError):  # The tensor is missing, or checkpointing has not kept it.

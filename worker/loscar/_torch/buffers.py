@@ -59,10 +59,23 @@ class TensorRef:
 
     def gather(self) -> Tensor | None:
         """Return `tensor` with the values of all ranks, which must call this method at the same time."""
-        return self.tensor if self.held is None else getattr(self.owner, self.key).detach().full_tensor()
+        if self.held is None:
+            return self.tensor
+        sharded = getattr(self.owner, self.key).detach()
+        # FSDP2 may have offloaded the shard to the CPU, where NCCL cannot gather it.
+        complete: Tensor = sharded.to(sharded.device_mesh.device_type).full_tensor()
+        return complete
+
+    def restore(self, backup: Tensor) -> None:
+        """Overwrite this rank's values with an earlier copy, even if the module has assigned a new tensor since."""
+        if (tensor := self.tensor) is not None:
+            if self.held is None:
+                self.assign(tensor, backup)
+            else:
+                tensor.copy_(backup)
 
     def assign(self, tensor: Tensor, values: Tensor) -> None:
-        """Overwrite `tensor`, which this reference points to, with `values` of the same shape and device."""
+        """Overwrite `tensor`, which this reference points to, with `values` of the same shape."""
         if self.held is not None:
             shard = local_values(getattr(self.owner, self.key)).data
             shard.view(-1).copy_(values.flatten()[self.held.start : self.held.stop])
@@ -172,7 +185,7 @@ class BufferSync:
         undo.callback(setattr, self, "_global_values", self._global_values)
         for ref, _ in self._entries:
             if (tensor := ref.tensor) is not None:
-                undo.callback(tensor.copy_, tensor.to("cpu", copy=True))
+                undo.callback(ref.restore, tensor.to("cpu", copy=True))
 
 
 def keep_statistics(modules: Iterable[nn.Module], undo: ExitStack) -> None:

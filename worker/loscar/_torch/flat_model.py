@@ -702,6 +702,8 @@ class FlatModel:
         for tensor in (*self.storages, *self.shadow_weights.tensors):
             self._backup.callback(tensor.copy_, tensor.to("cpu", copy=True))  # A second model may not fit on the GPU.
         self.buffers.back_up(self._backup)
+        # This runs first. An evaluation may move weights out of the storages, as cuDNN's `flatten_parameters` does.
+        self._backup.callback(self.reattach_parameters)
 
     @torch.no_grad()
     def _restore_backup(self) -> None:

@@ -176,7 +176,9 @@ def _fingerprint(tensor: Tensor, *, clean: bool = False) -> Tensor:
         rows = values[: num_rows * FINGERPRINT_ROW_SIZE].view(num_rows, FINGERPRINT_ROW_SIZE)
         tail = values[num_rows * FINGERPRINT_ROW_SIZE :]
         squares = squares + torch.linalg.vector_norm(values).square()
-        chunk_projection = (rows.mv(signs) * signs[:num_rows]).sum() + (tail * signs[: tail.numel()]).sum()
+        chunk_projection = (tail * signs[: tail.numel()]).sum()
+        if num_rows:  # Before PyTorch 2.10, Apple's GPUs reject a matrix without rows.
+            chunk_projection = chunk_projection + (rows.mv(signs) * signs[:num_rows]).sum()
         projection = projection + chunk_projection * signs[chunk_index % FINGERPRINT_ROW_SIZE]
     return torch.cat((torch.stack((squares.sqrt(), projection)), _samples(tensor)))
 

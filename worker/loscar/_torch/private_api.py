@@ -45,7 +45,18 @@ PRIVATE_NAMES = {
 }
 """What each name is needed for. `_find_missing` also checks the attributes of instances, and `find_update_rule`."""
 
-MODULE_ATTRIBUTES = ("_buffers", "_forward_hooks", "_modules", "_non_persistent_buffers_set", "_parameters")
+CUDA_GRAPH_TREES = "torch._inductor.cudagraph_trees"
+"""A module that takes seconds to import, so only the tests check it."""
+
+MODULE_ATTRIBUTES = (
+    "_buffers",
+    "_forward_hooks",
+    "_forward_pre_hooks",
+    "_modules",
+    "_non_persistent_buffers_set",
+    "_parameters",
+)
+SCALER_ATTRIBUTES = ("_per_optimizer_states", "_scale")
 LOADER_ITERATOR_ATTRIBUTES = (
     "_auto_collation",
     "_collate_fn",
@@ -97,8 +108,8 @@ def _find_missing() -> Iterator[str]:
         except (ImportError, AttributeError):
             yield name.replace(":", ".")
     yield from (f"torch.nn.Module.{name}" for name in MODULE_ATTRIBUTES if name not in vars(torch.nn.Module()))
-    if not hasattr(torch.amp.GradScaler("cpu"), "_per_optimizer_states"):
-        yield "torch.amp.GradScaler._per_optimizer_states"
+    scaler = torch.amp.GradScaler("cpu")
+    yield from (f"torch.amp.GradScaler.{name}" for name in SCALER_ATTRIBUTES if not hasattr(scaler, name))
     if not hasattr(getattr(torch._C._functions, "MulBackward0", None), "_raw_saved_self"):
         yield "the `_raw_saved_` attributes of autograd nodes"
 
