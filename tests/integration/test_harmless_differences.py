@@ -49,7 +49,7 @@ def test_non_persistent_buffers_are_compared_only_where_two_workers_have_them(pr
     assert torch.equal(other.get_buffer("inv_freq"), frequencies(5e5))
 
 
-def test_other_non_persistent_buffers_may_differ_and_change_with_a_warning(
+def test_other_non_persistent_buffers_may_differ_with_a_warning_and_change_once(
     processes: Processes, caplog: pytest.LogCaptureFixture
 ) -> None:
     address = processes.server("--min-workers", "1").address
@@ -58,9 +58,8 @@ def test_other_non_persistent_buffers_may_differ_and_change_with_a_warning(
         wait_until(lambda: "buffer fixed_z" in caplog.text, "the worker reports the difference")
         second.get_buffer("mean").add_(1)
         session.step()
-    differs, changed = (message for message in caplog.messages if "`extra_buffers`" in message)
+    [differs] = (message for message in caplog.messages if "`extra_buffers`" in message)
     assert "buffer fixed_z float32[8] has other values" in differs
-    assert "buffer mean has changed" in changed
 
 
 def test_kernel_switches_and_paths_may_differ_but_the_architecture_may_not(

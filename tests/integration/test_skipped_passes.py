@@ -9,6 +9,8 @@ import random
 from collections.abc import Callable, Iterator
 from contextlib import nullcontext
 from functools import partial
+from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -270,6 +272,7 @@ class Summing(nn.Linear):
         self.attribute = torch.zeros(1)
         self.history: list[Tensor] = []
         self.count = 0
+        self.helper = SimpleNamespace(total=0)
         self.register_buffer("buffer", torch.zeros(1))
 
     def forward(self, inputs: Tensor) -> Any:
@@ -281,12 +284,15 @@ class Summing(nn.Linear):
         elif self.kind == "counter":
             self.count += 1
             total = self.count * inputs
+        elif self.kind == "nested counter":
+            self.helper.total += 1
+            total = self.helper.total * inputs
         else:
             total = self.buffer.add_(inputs).clone()
         return super().forward(inputs), total
 
 
-@pytest.mark.parametrize("kind", ["attribute", "list", "counter", "buffer"])
+@pytest.mark.parametrize("kind", ["attribute", "list", "counter", "nested counter", "buffer"])
 def test_forward_pass_that_changes_the_model_is_computed_for_every_batch(kind: str, split_run: Any) -> None:
     model = Summing(kind)
     optimizer = SGD(model.parameters(), 1e-6)
@@ -326,11 +332,12 @@ def test_features_from_a_forward_hook_belong_to_the_current_batch(split_run: Any
 
 def test_exception_in_a_skipped_pass_names_the_cause_and_the_remedy(split_run: Any) -> None:
     model, sizes = nn.Linear(2, 2), []
-    model.register_forward_hook(lambda _, __, output: sizes.append(len(output)))
+    model.weight.register_hook(lambda gradient: sizes.append(len(gradient)))
     optimizer = SGD(model.parameters(), 0.1)
     with pytest.raises(IndexError) as failure, split_run:  # noqa: PT012
         for _ in range(STEPS):
-            (model(torch.ones(3, 2)).sum() / sizes.pop()).backward()
+            model(torch.ones(3, 2)).sum().backward()
+            sizes.pop()
             optimizer.step()
     [note] = failure.value.__notes__
     assert "in a skipped micro-batch" in note
@@ -705,20 +712,19 @@ def test_loop_whose_batches_cannot_be_seen_is_warned(split_run: Any, caplog: pyt
 
 
 @pytest.mark.filterwarnings("ignore")
-@pytest.mark.parametrize("state", ["hidden", "count", "outputs"])
+@pytest.mark.parametrize("state", ["hidden", "outputs"])
 def test_training_step_whose_loss_depends_on_the_previous_one_is_refused(state: str, split_run: Any) -> None:
     lightning = pytest.importorskip("lightning")
 
     class Module(lightning.LightningModule):  # type: ignore[name-defined]
         def __init__(self) -> None:
             super().__init__()
-            self.linear, self.hidden, self.count, self.outputs = nn.Linear(2, 2), torch.zeros(2), 0, []
+            self.linear, self.hidden, self.outputs = nn.Linear(2, 2), torch.zeros(2), []
 
         def training_step(self, batch: Tensor) -> Tensor:
-            output = self.linear(batch + self.hidden) * (1 + self.count)
+            output = self.linear(batch + self.hidden)
             if state == "hidden":
                 self.hidden = output.detach()
-            self.count += state == "count"
             self.outputs.append(output.detach())
             return output.mean()
 
@@ -732,3 +738,46 @@ def test_training_step_whose_loss_depends_on_the_previous_one_is_refused(state: 
     outcome = nullcontext() if state == "outputs" else pytest.raises(ConfigError, match=f"`{state}`")
     with outcome, split_run:
         lightning.Trainer(max_epochs=STEPS // 2, barebones=True).fit(Module(), DataLoader(torch.ones(2, 2)))
+
+
+class Annealed(nn.Linear):
+    """Scales its loss by the number of its calls, and records that factor for each backward pass."""
+
+    def __init__(self, kind: str) -> None:
+        super().__init__(2, 1)
+        self.kind = kind
+        self.helper = SimpleNamespace(count=0)
+        self.register_buffer("table", torch.zeros(2), persistent=False)
+        self.factors: list[float] = []
+
+    def forward(self, x: Tensor) -> Any:
+        if self.kind == "nested counter":
+            self.helper.count += 1
+        else:
+            self.table.data += 1
+        output, factor = super().forward(x), self.helper.count + self.table[0].item()
+        output.register_hook(lambda _: self.factors.append(factor))
+        return {"loss": factor * output.mean()}
+
+
+@pytest.mark.filterwarnings("ignore")
+@pytest.mark.parametrize("library", ["transformers", "lightning"])
+@pytest.mark.parametrize("kind", ["nested counter", "buffer that is not averaged"])
+def test_trainer_computes_all_forward_passes_of_a_model_with_a_state(
+    library: str, kind: str, split_run: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    package, model, samples = pytest.importorskip(library), Annealed(kind), [{"x": torch.ones(2)}] * STEPS
+    weights = itertools.cycle([0.0, 0.0, 1.0])
+    monkeypatch.setattr(WorkSplitter, "begin_pass", lambda *_: next(weights))
+    monkeypatch.chdir(tmp_path)
+    with split_run:
+        if library == "transformers":
+            options = {"per_device_train_batch_size": 1, "save_strategy": "no", "report_to": "none", "use_cpu": True}
+            package.Trainer(model, package.TrainingArguments(max_steps=STEPS, **options), train_dataset=samples).train()
+        else:
+            module = package.LightningModule()
+            module.model = model
+            module.training_step = lambda batch: model(**batch)
+            module.configure_optimizers = lambda: SGD(model.parameters(), 0.01)
+            package.Trainer(max_epochs=1, barebones=True).fit(module, DataLoader(samples))
+    assert model.factors == list(range(3, STEPS + 1, 3))

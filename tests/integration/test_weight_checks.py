@@ -185,6 +185,33 @@ def test_frozen_tensor_that_changes_late_in_training_is_named(
     ]
 
 
+@pytest.mark.parametrize("name", ["base", "codes"])
+@pytest.mark.parametrize("is_averaged", [False, True])
+def test_worker_with_peers_is_refused_if_it_changes_a_tensor_that_is_not_averaged(
+    name: str, is_averaged: bool, processes: Processes
+) -> None:
+    """The tensors are a large frozen weight and a non-persistent buffer."""
+    address = processes.server("--min-workers", "2", "--max-steps", "40", "--local-steps", "1").address
+
+    def train(worker: str) -> str:
+        torch.manual_seed(0)
+        model = Adapted()
+        model.base.data.fill_(1.0)
+        model.register_buffer("codes", torch.zeros(4), persistent=False)
+        try:
+            with loscar.join(address, model, name=worker, extra_buffers=[name] * is_averaged) as session:
+                while not session.finished:
+                    getattr(model, name).add_(worker == "changing")
+                    session.step()
+        except loscar.ModelChangedError as error:
+            return error.hint
+        return ""
+
+    with ThreadPoolExecutor(2) as pool:
+        changing, constant = pool.map(train, ["changing", "constant"])
+    assert (f"--extra-buffers {name} " in changing, bool(changing), constant) == (not is_averaged, not is_averaged, "")
+
+
 @pytest.mark.parametrize("max_steps", [40, pytest.param(1000, marks=pytest.mark.slow)])
 def test_merging_an_adapter_to_evaluate_or_export_it_causes_no_warning(
     max_steps: int, processes: Processes, caplog: pytest.LogCaptureFixture

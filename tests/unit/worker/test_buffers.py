@@ -329,7 +329,7 @@ def test_buffer_that_changes_shape_after_joining_logs_a_warning(caplog: pytest.L
     module.edges, module.cache = torch.ones(3), torch.ones(3)
     for _ in range(2):
         assert view.read_buffers().size == view.layout.buffer_size == 2
-    assert [record.args for record in caplog.records] == [("edges",)]
+    assert [message.split()[1] for message in caplog.messages] == ["edges"]
 
 
 @pytest.mark.parametrize("lazy", [nn.LazyLinear(3), nn.LazyBatchNorm1d(affine=False)], ids=str)

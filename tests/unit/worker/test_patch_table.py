@@ -24,6 +24,7 @@ DATA_ATTRIBUTES = {
     "random_numbers": "raw",
     "batch_loading": "_num_yielded _sampler_iter _tasks_outstanding",
     "buffers": "self.key",
+    "carried_state": "forward",
     "connection": "is_remote",
     "ranks": "__cause__",
     "flat_model": "buffers is_enabled",

@@ -179,7 +179,7 @@ def test_replacing_a_module_with_only_buffers_logs_a_warning(caplog: pytest.LogC
     for _ in range(2):
         model.loss = nn.CrossEntropyLoss(torch.zeros(6))
         view.change_detector.check()
-    assert [record.args for record in caplog.records] == [("loss",)]
+    assert [message.split()[0] for message in caplog.messages] == ["loss"]
 
 
 def test_pruning_after_joining_logs_a_warning(caplog: pytest.LogCaptureFixture) -> None:
@@ -190,7 +190,7 @@ def test_pruning_after_joining_logs_a_warning(caplog: pytest.LogCaptureFixture) 
     view.change_detector.check()
     prune.remove(model.layers[0], "weight")
     view.change_detector.check()
-    assert [record.args for record in caplog.records] == [("layers.0",)]
+    assert [message.split()[0] for message in caplog.messages] == ["layers.0"]
 
 
 class Half(nn.Module):

@@ -306,9 +306,13 @@ class Worker:
             return None if self._drift_correction is None else self._drift_correction.exchange(stats.steps)
 
     def _synchronize_after_step(self) -> None:
-        """Synchronize, and check that training does not change frozen tensors."""
+        """Synchronize, and check that training changes no tensor that would then differ between the workers."""
         self.synchronizer.synchronize()
         self.flat_model.frozen_check.on_step(is_last=self._servers.finished)
+        # The main worker of a split run can train on alone, and then has the right model.
+        status = self._servers.primary.communicator.status
+        if not status.is_main_worker or (status.has_peers and not status.config.split_work):
+            self.flat_model.unshared_state.require_none()
 
     @contextlib.contextmanager
     def _checking_merges(self, steps: int) -> Iterator[None]:

@@ -8,7 +8,6 @@ see `loscar._torch.frozen_fingerprints`. So are non-persistent buffers, which di
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
@@ -22,6 +21,7 @@ from torch import Tensor, nn
 from loscar._torch.module_wrappers import unwrapped_name
 from loscar._torch.private_api import NormBase
 from loscar._torch.sharding import HeldRange, find_held_range, is_sharded, local_values
+from loscar._torch.unshared_state import UnsharedState
 from loscar.devices import copy_to_device
 from loscar_core.compression.integer_encoding import (
     FLOATS_PER_INTEGER_DTYPE,
@@ -33,8 +33,6 @@ from loscar_core.methods.mixvr import STATE_BUFFERS
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.model_layout import TensorSpec, tensor_offsets
 from loscar_core.protocol.transfer_sizes import TransferSizes
-
-log = logging.getLogger("loscar.worker")
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,7 +99,10 @@ class BufferSync:
             workers read the same data, a merge would only replace them with older values.
     """
 
-    def __init__(self, refs: Sequence[TensorRef] = (), trainable: Iterable[TensorSpec] = ()) -> None:
+    def __init__(
+        self, unshared: UnsharedState, refs: Sequence[TensorRef] = (), trainable: Iterable[TensorSpec] = ()
+    ) -> None:
+        self._unshared = unshared
         starts = tensor_offsets(ref.spec for ref in refs)
         self.size = starts[-1]
         self._entries = [(ref, slice(*bounds)) for ref, bounds in zip(refs, pairwise(starts), strict=True)]
@@ -109,7 +110,7 @@ class BufferSync:
         for ref, span in self._entries:
             if ref.held is not None and (values := ref.gather()) is not None:
                 self._global_values[span] = values.flatten().float().cpu().numpy()
-        self._warned = False
+        self._has_reported = False
         self.keeps_moving_averages = False
         originals = {(spec.name.rpartition(".")[2], spec.shape) for spec in trainable}
         copies = (ref for ref in refs for key, shape in originals if ref.key.endswith(key) and ref.spec.shape == shape)
@@ -163,21 +164,20 @@ class BufferSync:
         for ref, span in entries:
             tensor, digits = ref.tensor, FLOATS_PER_INTEGER_DTYPE.get(ref.spec.dtype, 1)
             if tensor is None or ref.held is not None:
-                self._warn_if_reshaped(ref)
+                self._report_if_reshaped(ref)
                 tensor, digits = torch.from_numpy(self._global_values[span].copy()), 1
             resolved.append((ref, tensor, digits))
         for (_, digits), group in groupby(resolved, lambda item: (item[1].device, item[2])):
             yield [(ref, tensor) for ref, tensor, _ in group], digits
 
-    def _warn_if_reshaped(self, ref: TensorRef) -> None:
-        """Warn once if a persistent buffer has changed its shape. Non-persistent buffers, such as caches, often do."""
+    def _report_if_reshaped(self, ref: TensorRef) -> None:
+        """Report the first persistent buffer with a new shape. Non-persistent buffers, such as caches, often do."""
         is_reshaped = ref.tensor is None and isinstance(getattr(ref.owner, ref.key, None), Tensor)
-        if is_reshaped and ref.spec.persistent and not self._warned:
-            self._warned = True
-            log.warning(
-                "buffer %s has changed its shape since this worker joined and is not averaged. If buffers get their "
-                "shapes in the first step, run the model once before joining",
-                ref.spec.name,
+        if is_reshaped and ref.spec.persistent and not self._has_reported:
+            self._has_reported = True
+            self._unshared.report(
+                f"buffer {ref.spec.name} has changed its shape since this worker joined",
+                "If buffers get their shapes in the first step, run the model once before the training",
             )
 
     def back_up(self, undo: ExitStack) -> None:

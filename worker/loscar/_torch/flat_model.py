@@ -54,6 +54,7 @@ from loscar._torch.sharding import (
     require_supported_parallelism,
     reshard,
 )
+from loscar._torch.unshared_state import UnsharedState
 from loscar.devices import GPU_DEVICE_TYPES, copy_to_device
 from loscar_core.array_pool import ArrayPool
 from loscar_core.compression.checksum import crc32
@@ -170,6 +171,7 @@ class FlatModel:
         buffers: The synchronized buffers.
         change_detector: Detects parameters that are trained but not averaged.
         frozen_check: Detects changes of frozen tensors that are not averaged.
+        unshared_state: The changes that these checks and `buffers` have found, and that no round shares.
         shadow_weights: The optimizers' copies of the parameters.
         project: Restores the constraints on the weights in place, if the user has given a function for that.
 
@@ -241,11 +243,12 @@ class FlatModel:
         self._views: list[FlatModel] = []
 
         # Watch for later changes that would make the workers' models differ unnoticed.
-        self.change_detector = ModelChangeDetector(module, named)
-        self.buffers = BufferSync(buffers, self.layout.parameters)
+        self.unshared_state = UnsharedState()
+        self.change_detector = ModelChangeDetector(module, named, self.unshared_state)
+        self.buffers = BufferSync(self.unshared_state, buffers, self.layout.parameters)
         synced = {spec.name for spec in self.layout.buffers}
         unsynced = [ref for ref in frozen if ref.held is not None or ref.spec.name not in synced]
-        self.frozen_check = FrozenTensorCheck(unsynced + non_persistent, self.layout.frozen, self.layout.non_persistent)
+        self.frozen_check = FrozenTensorCheck(unsynced + non_persistent, self.layout, self.unshared_state)
 
     @property
     def storages(self) -> Sequence[Tensor]:
@@ -299,8 +302,8 @@ class FlatModel:
         self.frozen_check.disable()
         for view in (self, *self._views):
             view.module = nn.Module()
-            view.buffers = BufferSync()
-            view.change_detector = ModelChangeDetector(view.module, {})
+            view.buffers = BufferSync(self.unshared_state)
+            view.change_detector = ModelChangeDetector(view.module, {}, self.unshared_state)
             view._storage_map = _move_to_storages([])
 
     def range_view(self, start: int, layout: Layout) -> FlatModel:
@@ -312,7 +315,7 @@ class FlatModel:
         self._views.append(view)
         view.layout = layout
         view._first_coordinate = start
-        view.buffers = self.buffers if layout.buffers else BufferSync()
+        view.buffers = self.buffers if layout.buffers else BufferSync(self.unshared_state)
         return view
 
     def reattach_parameters(self) -> None:

@@ -8,7 +8,6 @@ frozen tensors with their fingerprints during the run.
 
 from __future__ import annotations
 
-import logging
 import time
 import weakref
 from collections.abc import Iterator, Sequence
@@ -23,9 +22,8 @@ from torch import Tensor
 
 from loscar._torch.buffers import TensorRef, make_tensor_spec
 from loscar._torch.host_copy import HostCopy, copy_to_host
-from loscar_core.protocol.model_layout import FINGERPRINT_SAMPLES, TensorSpec, fingerprints_match
-
-log = logging.getLogger("loscar.worker")
+from loscar._torch.unshared_state import UnsharedState
+from loscar_core.protocol.model_layout import FINGERPRINT_SAMPLES, Layout, TensorSpec, fingerprints_match, metadata_key
 
 FINGERPRINT_ROW_SIZE = 1 << 12
 """Length of the sign vector with which each row of values is multiplied."""
@@ -39,34 +37,34 @@ MAX_FINGERPRINT_VALUE = 1e15
 MAX_CHECK_TIME_FRACTION = 0.005
 """Fraction of the training time that the regular comparisons of frozen tensors may take."""
 
+MIN_CHANGES_OF_STATE = 4
+"""A non-persistent buffer that differs in so many comparisons in a row holds a state. A cache changes only rarely."""
+
 
 class FrozenTensorCheck:
-    """Warns if training changes a tensor that is not averaged, as ReLoRA does when it merges an adapter.
+    """Reports if training changes a tensor that is not averaged, as ReLoRA does when it merges an adapter.
 
-    There is at most one warning for frozen tensors and one for non-persistent buffers.
     Only the values at a step and at the start of `Session.finish` count, so a script may merge an adapter temporarily
     to evaluate its model, or after the run to export it.
 
     Args:
         frozen: The frozen tensors and non-persistent buffers that the run does not synchronize.
-        expected: Specs with their fingerprints at the time of joining.
-        non_persistent: The same for the non-persistent buffers.
+        layout: The layout with their fingerprints at the time of joining.
     """
 
-    def __init__(
-        self, frozen: Sequence[TensorRef], expected: Sequence[TensorSpec], non_persistent: Sequence[TensorSpec]
-    ) -> None:
+    def __init__(self, frozen: Sequence[TensorRef], layout: Layout, unshared: UnsharedState) -> None:
         self._frozen = frozen
-        self._expected = {spec.name: spec for spec in (*expected, *non_persistent)}
+        self._unshared = unshared
+        self._expected = {spec.name: spec for spec in (*layout.frozen, *layout.non_persistent)}
         shards = (ref for ref in frozen if ref.held is not None)  # A rank can check only its own part.
         self._expected |= {spec.name: spec for ref in shards for spec in _describe(ref.spec.name, ref.tensor)}
-        self._non_persistent = {spec.name for spec in non_persistent}
+        self._num_changes = {spec.name: 0 for spec in layout.non_persistent}  # In a row.
         tensors = (getattr(ref.owner, ref.key) for ref in frozen)
         self._versioned = [weakref.ref(tensor) for tensor in tensors if not tensor.is_inference()]
         self._version = self._current_version()
         self._num_writes = 0
         self._due_s = 0.0
-        self._pending: list[tuple[TensorSpec, HostCopy]] = []  # A GPU may still be computing these fingerprints.
+        self._pending: list[tuple[TensorRef, TensorSpec, HostCopy]] = []  # A GPU may still be computing these.
 
     def _current_version(self) -> int:
         return sum(tensor._version for reference in self._versioned if (tensor := reference()) is not None)
@@ -83,7 +81,7 @@ class FrozenTensorCheck:
         self._num_writes += was_written
         if is_last or time.perf_counter() >= self._due_s or (was_written and self._num_writes.bit_count() == 1):
             self._start_comparison()
-        if all(copy.is_ready for _, copy in self._pending):
+        if all(copy.is_ready for *_, copy in self._pending):
             self.finish_comparison()
 
     def _start_comparison(self) -> None:
@@ -91,32 +89,44 @@ class FrozenTensorCheck:
         for ref in self._frozen:
             for name, tensor in _iter_dense(ref.spec.name, ref.tensor):
                 if name in self._expected and tensor.numel() and not tensor.is_meta:  # The script may have freed it.
-                    self._pending.append((make_tensor_spec(name, tensor), copy_to_host(_fingerprint(tensor))))
+                    self._pending.append((ref, make_tensor_spec(name, tensor), copy_to_host(_fingerprint(tensor))))
         self._due_s = started_s + (time.perf_counter() - started_s) / MAX_CHECK_TIME_FRACTION
 
     def finish_comparison(self) -> None:
-        """Wait for the fingerprints that are being computed, and warn if one has changed."""
+        """Wait for the fingerprints that are being computed, and report the tensors that have changed."""
         pending, self._pending = self._pending, []
-        for spec, copy in pending:
+        changed: dict[str, TensorRef] = {}
+        for ref, spec, copy in pending:
             actual = replace(spec, fingerprint=tuple(copy.values().tolist()))
-            if spec.name not in self._expected or fingerprints_match(self._expected[spec.name], actual):
+            if (expected := self._expected.get(spec.name)) is None:
                 continue
-            if spec.name in self._non_persistent:
-                log.warning(
-                    "the non-persistent buffer %s has changed during training, and each worker keeps its own values. "
-                    "To average such buffers, name them in --extra-buffers or `extra_buffers`",
-                    spec.name,
-                )
-                reported = self._non_persistent
-            else:
-                log.warning(
-                    "the frozen tensor %s has changed during training, but is too large to be averaged by default. "
-                    "The workers will end with different models, and the run's model will lack the change. Name such "
-                    "tensors in --extra-buffers or `extra_buffers`, or leave them unchanged",
-                    spec.name,
-                )
-                reported = self._expected.keys() - self._non_persistent
-            self._expected = {name: other for name, other in self._expected.items() if name not in reported}
+            if spec.name in self._num_changes:
+                has_changed = not np.array_equal(expected.fingerprint, actual.fingerprint, equal_nan=True)
+                self._num_changes[spec.name] = self._num_changes[spec.name] + 1 if has_changed else 0
+                self._expected[spec.name] = actual
+                if self._num_changes[spec.name] < MIN_CHANGES_OF_STATE:
+                    continue
+            elif fingerprints_match(expected, actual):
+                continue
+            changed[ref.spec.name] = ref
+            del self._expected[spec.name]
+        if changed:
+            self._report(changed)
+
+    def _report(self, changed: dict[str, TensorRef]) -> None:
+        name, ref = next(iter(changed.items()))
+        remedy = (
+            f"To average it, pass --extra-buffers {','.join(changed)} on all machines, or `extra_buffers` to `join`"
+        )
+        is_saved = not changed.keys() <= self._num_changes.keys()
+        if not is_saved:
+            remedy += f". If it is only a cache, pass `metadata={{{metadata_key(ref.spec)!r}: None}}`"
+        self._unshared.report(
+            f"the {'frozen tensor' if is_saved else 'non-persistent buffer'} {name} has changed during training",
+            remedy,
+            is_buffer=all(other.key in other.owner._buffers for other in changed.values()),
+            is_saved=is_saved,
+        )
 
     def disable(self) -> None:
         """Start no further comparisons."""

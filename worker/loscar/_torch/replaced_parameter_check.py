@@ -6,7 +6,6 @@ silently train any other parameter on its own.
 
 from __future__ import annotations
 
-import logging
 import operator
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import chain
@@ -17,9 +16,8 @@ from torch import Tensor, nn
 
 from loscar._torch.private_api import NormBase
 from loscar._torch.sharding import local_values
+from loscar._torch.unshared_state import UnsharedState
 from loscar_core.errors import ModelChangedError
-
-log = logging.getLogger("loscar.worker")
 
 INT_DTYPE_BY_ITEMSIZE = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 """Integer dtypes for reinterpreting the bits of a value, by size in bytes."""
@@ -33,10 +31,11 @@ class ModelChangeDetector:
         synced_parameters: The parameters that the run averages, by name.
     """
 
-    def __init__(self, module: nn.Module, synced_parameters: Mapping[str, Tensor]) -> None:
+    def __init__(self, module: nn.Module, synced_parameters: Mapping[str, Tensor], unshared: UnsharedState) -> None:
+        self._unshared = unshared
         self._module = module
         self._synced = synced_parameters
-        # The value is None after the warning that a submodule's buffers are not averaged.
+        # The value is None after the report that a submodule's buffers are not averaged.
         self._buffer_owners: dict[str, nn.Module | None] = {
             name: submodule for name, submodule in module.named_modules() if _has_persistent_buffers(submodule)
         }
@@ -100,7 +99,7 @@ class ModelChangeDetector:
                     self._raise_changed(name, "was frozen, and is trained now")
 
     def _check_structure(self) -> None:
-        """Raise ModelChangedError if a structural change affects training, and warn if it only affects buffers."""
+        """Raise ModelChangedError if a structural change affects training, and report one that only affects buffers."""
         present = dict(self._module.named_parameters(remove_duplicate=False))
         present_ids = {id(p) for p in present.values()} | {id(submodule) for submodule in self._module.modules()}
         known_ids = {id(p) for p in (*self._synced.values(), *self._unsynced)}
@@ -116,11 +115,16 @@ class ModelChangeDetector:
                 if isinstance(submodule, NormBase):  # Training always changes its running statistics.
                     self._raise_changed(name, "was replaced or removed after joining")
                 self._buffer_owners[name] = None
-                log.warning("%s was replaced or removed after joining: its buffers are not averaged any more", name)
+                self._unshared.report(
+                    f"{name} was replaced or removed after joining", "Change the values of its buffers instead"
+                )
         for name, submodule in self._module.named_modules():
             if name not in self._buffer_owners and _has_persistent_buffers(submodule):
                 self._buffer_owners[name] = None
-                log.warning("%s got buffers after joining, such as a mask: each worker ends with its own", name)
+                self._unshared.report(
+                    f"{name or 'the model'} got a buffer after joining",
+                    "Register it before the first step, as `prune.identity` does for a mask",
+                )
 
         for name, p in present.items():
             if p.requires_grad and id(p) not in known_ids:

@@ -1,154 +1,321 @@
-"""Finds the attributes that a forward pass changes, which would differ between machines that skip other passes.
+"""Finds the variables that a forward pass changes, which would differ between machines that skip other passes.
 
-The training thread owns these objects.
+The search follows everything that a model refers to: attributes, containers, helper objects, hooks, and the global and
+enclosed variables of the script's code. It omits only what is known to be no part of the computation. An iterator hides
+its position, so it counts as changed in every pass. The training thread owns these objects.
 """
 
 from __future__ import annotations
 
-import ast
 import functools
-import inspect
-import math
-import operator
-import textwrap
+import io
+import random
+import re
 import weakref
 from collections import deque
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
-from itertools import islice
-from types import FunctionType, ModuleType
+from dataclasses import dataclass, field
+from itertools import chain
+from types import FunctionType, MemberDescriptorType, MethodType, ModuleType
 from typing import Any, NamedTuple
 
 import numpy as np
+import torch
 from torch import Tensor, nn
 from torch.overrides import TorchFunctionMode
 from torch.utils.weak import WeakIdKeyDictionary
 
+from loscar._attach.loops import read_names
+from loscar._attach.loops.read_names import Flows
 from loscar._torch.private_api import pytree
 
-MAX_SEARCH_DEPTH = 2
-MAX_SEARCHED_ITEMS = 64
-"""Limits of the search for tensors in an attribute. Of a sequence, only the last items are searched."""
+MAX_SEARCHED_ITEMS = 256
+"""A longer container holds data. All of its items are compared, but only so many of the last ones are searched."""
+
+NUM_SAMPLED_VALUES = 64
+"""Number of compared values of an array. They reveal the writes through `.data`, which version counters miss."""
 
 _BASE_ATTRIBUTES = frozenset(vars(nn.Module())) | {"_compiled_call_impl"}
 
-_UNSEARCHED_TYPES = frozenset({bool, int, float, str, type(None), *weakref.ProxyTypes})
-_OTHER_METHODS = "on_", "validation_", "test_"
+_PLAIN_TYPES = frozenset({bool, int, float, complex, str, bytes, type(None)})
+
+_UNSEARCHED_TYPES = (*weakref.ProxyTypes, io.IOBase, random.Random, torch.optim.Optimizer)
+_UNSEARCHED_MODULES = re.compile(
+    r"(logging|threading|queue|multiprocessing|concurrent|asyncio|loscar|loscar_core|tqdm|rich|wandb|mlflow|tensorboard"
+    r"|torch\.(_\w+|amp|autograd|cuda|distributed|utils)|accelerate\.accelerator|transformers\.trainer"
+    r"|lightning|pytorch_lightning|bitsandbytes\.autograd)\b"
+)
+"""Modules whose objects log, load data, or run the training around the model.
+
+The 8-bit layers of bitsandbytes keep the outliers of their last input, but never read them again.
+"""
 
 
-class _Attribute(NamedTuple):
-    """The value of an attribute at one moment: a number, or the arrays in it with their version counters."""
+@dataclass(slots=True)
+class _Variable:
+    """The value of a variable at one moment.
 
-    owner: type
-    number: float | None
-    arrays: list[Any]
-    versions: list[int]
-
-    def equals(self, other: _Attribute) -> bool:
-        is_same = len(self.arrays) == len(other.arrays) and all(map(operator.is_, self.arrays, other.arrays))
-        return is_same and (self.number, self.versions) == (other.number, other.versions)
-
-
-_MISSING = _Attribute(object, None, [], [])
-
-
-def _iter_arrays(value: object, depth: int = 0) -> Iterator[Any]:
-    """Yield the tensors and NumPy arrays in `value`, other than parameters."""
-    items: Iterable[object] = ()
-    if type(value) in _UNSEARCHED_TYPES or isinstance(value, nn.Parameter):
-        return
-    if isinstance(value, Tensor | np.ndarray):
-        yield value
-    elif isinstance(value, list | tuple | deque):
-        items = reversed(value)
-    elif isinstance(value, dict):
-        items = value.values()
-    elif not isinstance(value, nn.Module | type | ModuleType | FunctionType):
-        items = getattr(value, "__dict__", {}).values()
-    if depth < MAX_SEARCH_DEPTH:
-        for item in list(islice(items, MAX_SEARCHED_ITEMS)):
-            yield from _iter_arrays(item, depth + 1)
-
-
-def _hook_variables(hook: Any) -> Mapping[str, object]:
-    """Return the variables in which a forward hook could store an activation."""
-    if isinstance(hook, functools.partial):
-        return {**_hook_variables(hook.func), "arguments": hook.args, **hook.keywords}
-    if isinstance(hook, FunctionType):
-        with suppress(ValueError):  # A variable of the closure is not assigned yet.
-            variables = inspect.getclosurevars(hook)
-            return {**variables.globals, **variables.nonlocals}
-    return getattr(getattr(hook, "__self__", hook), "__dict__", {})
-
-
-@functools.cache
-def _is_read_by(cls: type, attribute: str) -> bool:
-    """Return whether a class reads an attribute other than to increment it, or whether its source is unavailable.
-
-    Lightning's hooks and evaluation steps do not count, because they read counters for their logs. Nor does
-    TorchMetrics, whose metrics count their updates.
+    Attributes:
+        name: Its name in `read_names`.
+        owners: The classes of the objects through which the model reaches it.
+        marks: Values that are equal at two moments if the variable has not changed. Objects appear as their IDs.
+        objects: These objects, which must stay alive so that their IDs are not reused.
+        samples: Copies of a few values of its tensors, which may be on a GPU.
     """
-    for base in cls.__mro__[: cls.__mro__.index(nn.Module)]:
-        if base.__module__.startswith("torchmetrics."):
-            continue
-        try:
-            tree = ast.parse(textwrap.dedent(inspect.getsource(base)))
-        except (OSError, TypeError, SyntaxError):
-            return True
 
-        # In the syntax tree, the target of `+=` counts as stored and not as loaded.
-        methods = (node for node in ast.walk(tree) if isinstance(node, ast.FunctionDef))
-        nodes = (n for method in methods if not method.name.startswith(_OTHER_METHODS) for n in ast.walk(method))
-        if any(isinstance(n, ast.Attribute) and n.attr == attribute and isinstance(n.ctx, ast.Load) for n in nodes):
-            return True
-    return False
+    name: str
+    owners: tuple[type, ...]
+    is_buffer: bool = False
+    marks: list[object] = field(default_factory=list)
+    objects: list[object] = field(default_factory=list)
+    versions: list[tuple[Tensor, int]] = field(default_factory=list)
+    samples: list[Tensor] = field(default_factory=list)
+    has_arrays: bool = False
+
+    def equals(self, other: _Variable) -> bool:
+        return self.marks == other.marks and all(map(torch.equal, self.samples, other.samples))
+
+
+class Change(NamedTuple):
+    """A variable that a pass has changed.
+
+    Attributes:
+        is_read: Whether the model or the loop may compute something from it, and does not only log it.
+        has_arrays: Whether it holds tensors or NumPy arrays.
+        is_buffer: Whether it is a buffer or a frozen parameter.
+        constant_ids: The IDs of the tensors in it that the pass has left alone.
+    """
+
+    is_read: bool
+    has_arrays: bool
+    is_buffer: bool
+    constant_ids: frozenset[int]
 
 
 class ModuleState:
-    """The attributes of a module and its submodules at one moment, without parameters and normalization statistics.
+    """The variables that a module can reach at one moment, without trained parameters and normalization statistics.
 
     Args:
-        with_buffers: Whether to include buffers, and the variables of forward hooks.
+        with_buffers: Whether to include buffers and frozen parameters.
     """
 
     def __init__(self, module: nn.Module, *, with_buffers: bool) -> None:
-        self._attributes: dict[str, _Attribute] = {}
-        for prefix, owner in module.named_modules():
-            # Weight normalization and pruning derive `weight` from parameters such as `weight_g` in every pass.
-            ignored = _BASE_ATTRIBUTES | {name.rpartition("_")[0] for name, _ in owner._parameters.items()}
-            values = {name: value for name, value in vars(owner).items() if name not in ignored}
-            if with_buffers:
-                if not vars(owner).get("track_running_stats"):
-                    values |= owner._buffers.items()
-                variables = (item for hook in owner._forward_hooks.values() for item in _hook_variables(hook).items())
-                kept = ((name, value) for name, value in variables if not isinstance(value, int | float))
-                values |= {f"{name} of a forward hook": value for name, value in kept if name not in ignored}
+        self._with_buffers = with_buffers
+        self._variables: dict[str, _Variable] = {}
+        self._functions: list[FunctionType] = []  # Hooks, and the script's functions that are no methods.
+        self._script_classes: list[type] = []
+        self._has_iterator = False
+        self._seen: dict[int, object] = {}
+        self._unsearched: deque[tuple[str, Any, tuple[type, ...]]] = deque()
 
-            # A tensor's version counter reveals an in-place change without a copy of its values.
-            for name, value in values.items():
-                arrays = list(_iter_arrays(value))
-                versions = [
-                    array._version for array in arrays if isinstance(array, Tensor) and not array.is_inference()
-                ]
-                number = value if isinstance(value, int | float) and not math.isnan(value) else None
-                self._attributes[f"{prefix}.{name}".lstrip(".")] = _Attribute(type(owner), number, arrays, versions)
+        # Submodules come first, so that their variables have their usual names.
+        owners: dict[str, tuple[type, ...]] = {}
+        for prefix, submodule in module.named_modules():
+            self._add_object(prefix, submodule, owners.get(prefix.rpartition(".")[0], ()))
+            owners[prefix] = (*owners.get(prefix.rpartition(".")[0], ()), type(submodule))
+        while self._unsearched:
+            self._search(*self._unsearched.popleft())
 
-    def changed_since(self, earlier: ModuleState) -> list[str]:
-        """Return the names of the attributes that differ in `earlier`. A counter that nothing reads does not count."""
-        changed = []
-        for name, attribute in self._attributes.items():
-            previous = earlier._attributes.get(name, _MISSING)
-            if not attribute.equals(previous) and (
-                attribute.arrays or _is_read_by(attribute.owner, name.rpartition(".")[2])
-            ):
-                changed.append(name)
-        return changed
+    # --- The search -----------------------------------------------------------------------------------------
 
-    def is_number(self, name: str) -> bool:
-        return self._attributes.get(name, _MISSING).number is not None
+    def _add_object(self, path: str, value: object, owners: tuple[type, ...]) -> None:
+        if id(value) not in self._seen:
+            self._seen[id(value)] = value
+            self._unsearched.append((path, value, owners))
 
-    def tensors_of(self, name: str) -> list[Tensor]:
-        return [array for array in self._attributes.get(name, _MISSING).arrays if isinstance(array, Tensor)]
+    def _add_variable(self, path: str, name: str, value: object, owners: tuple[type, ...]) -> _Variable:
+        path = path.lstrip(".")
+        variable = self._variables[path] = _Variable(name, owners)
+        self._add_value(path, value, variable, set())
+        return variable
+
+    def _add_value(self, path: str, value: Any, variable: _Variable, container_ids: set[int]) -> None:
+        """Describe a value or an item of it in `variable`, and queue the objects that have variables of their own."""
+        cls = type(value)
+        if cls in _PLAIN_TYPES or issubclass(cls, np.generic):
+            variable.marks.append(value)
+            return
+        variable.objects.append(value)
+        if issubclass(cls, Tensor):
+            self._add_tensor(value, variable)
+        elif issubclass(cls, np.ndarray):
+            variable.has_arrays = True
+            variable.marks += id(value), value.flat[:: 1 + value.size // NUM_SAMPLED_VALUES].tobytes()
+        elif issubclass(cls, list | tuple | deque | set | frozenset | dict | bytearray):
+            if id(value) not in container_ids:
+                container_ids.add(id(value))
+                self._add_items(path, value, variable, container_ids)
+        elif issubclass(cls, _UNSEARCHED_TYPES) or _is_unsearched(cls):
+            variable.marks.append(id(value))
+        elif issubclass(cls, Iterator) and not cls.__dictoffset__:  # One that is written in Python shows its state.
+            variable.marks.append(object())
+            self._has_iterator = True
+        else:
+            variable.marks.append(id(value))
+            self._add_object(path, value, variable.owners)
+
+    def _add_items(self, path: str, container: Any, variable: _Variable, container_ids: set[int]) -> None:
+        items = [*dict.keys(container), *dict.values(container)] if isinstance(container, dict) else list(container)
+        variable.marks.append(len(items))
+        if _PLAIN_TYPES.issuperset(map(type, items)):
+            variable.marks += items
+            return
+        variable.objects.append(items)
+        variable.marks += map(id, items[:-MAX_SEARCHED_ITEMS])
+        for index, item in enumerate(items[-MAX_SEARCHED_ITEMS:]):
+            self._add_value(f"{path}[{index}]", item, variable, container_ids)
+
+    def _add_tensor(self, tensor: Tensor, variable: _Variable) -> None:
+        variable.marks.append(id(tensor))
+        if isinstance(tensor, nn.Parameter) and tensor.requires_grad:
+            return
+        # A version counter reveals a change in place without a copy of the values.
+        version = 0 if tensor.is_inference() else tensor._version
+        variable.marks.append(version)
+        variable.versions.append((tensor, version))
+        variable.has_arrays = True
+        if _is_readable(tensor):
+            variable.marks += tensor.shape, tensor.dtype, tensor.device
+            sample = tensor.detach().view(-1)[:: 1 + tensor.numel() // NUM_SAMPLED_VALUES]
+            variable.samples.append(sample.clone(memory_format=torch.contiguous_format).view(torch.uint8))
+
+    def _search(self, path: str, value: Any, owners: tuple[type, ...]) -> None:
+        """Add the variables of an object."""
+        cls = type(value)
+        if cls is FunctionType:
+            self._search_function(value, owners)
+            return
+        if cls is MethodType or cls is functools.partial:
+            parts = (value.__self__, value.__func__) if cls is MethodType else (value.func, value.args, value.keywords)
+            self._add_variable(f"{path}()", read_names.RESULT, parts, owners)
+            return
+        if issubclass(cls, type):
+            self._search_class(value, owners)
+            return
+        if issubclass(cls, ModuleType) and not read_names.is_script_scope(vars(value)):
+            return
+
+        owners = (*owners, cls)
+        attributes = _read_attributes(value)
+        if issubclass(cls, nn.Module):
+            attributes = self._search_module(path, value, attributes, owners)
+        for name, attribute in attributes.items():
+            self._add_variable(f"{path}.{name}", f".{name}", attribute, owners)
+        self._add_object(cls.__name__, cls, owners)
+
+    def _search_module(
+        self, path: str, module: nn.Module, attributes: dict[str, Any], owners: tuple[type, ...]
+    ) -> dict[str, Any]:
+        """Add a module's tensors, submodules and hooks, and return its other attributes."""
+        if self._with_buffers and not attributes.get("track_running_stats"):
+            frozen = {name: p for name, p in module._parameters.items() if p is not None and not p.requires_grad}
+            for name, tensor in (*module._buffers.items(), *frozen.items()):
+                self._add_variable(f"{path}.{name}", f".{name}", tensor, owners).is_buffer = True
+        for name, child in module._modules.items():
+            self._add_object(f"{path}.{name}", child, owners)
+        if hooks := [*module._forward_pre_hooks.values(), *module._forward_hooks.values()]:
+            self._add_variable(f"{path}.hooks()", read_names.RESULT, hooks, owners)
+
+        # Weight normalization and pruning derive `weight` from parameters such as `weight_g` in every pass.
+        ignored = _BASE_ATTRIBUTES | {name.rpartition("_")[0] for name in module._parameters}
+        return {name: value for name, value in attributes.items() if name not in ignored}
+
+    def _search_class(self, cls: type, owners: tuple[type, ...]) -> None:
+        """Add the class attributes of one of the script's classes, and the outer variables of its methods."""
+        if not read_names.is_script_class(cls):
+            return
+        self._script_classes.append(cls)
+        for _, method in read_names.list_methods(cls):
+            if read_names.is_script_scope(method.__globals__):
+                self._add_outer_variables(method, owners)
+        for base in filter(read_names.is_script_class, cls.__mro__):
+            for name, value in list(vars(base).items()):
+                if not (name.startswith("__") or hasattr(type(value), "__get__")):
+                    self._add_variable(f"{base.__name__}.{name}", f".{name}", value, owners)
+
+    def _search_function(self, function: FunctionType, owners: tuple[type, ...]) -> None:
+        if not _UNSEARCHED_MODULES.match(str(function.__globals__.get("__name__"))):
+            self._functions.append(function)
+            self._add_outer_variables(function, owners)
+
+    def _add_outer_variables(self, function: FunctionType, owners: tuple[type, ...]) -> None:
+        """Add the enclosed variables of a function, and the global ones unless it belongs to a library."""
+        code, variables = function.__code__, {}
+        if read_names.is_script_scope(function.__globals__):
+            names = function.__globals__.keys() & read_names.iter_names(code)
+            variables = {name: function.__globals__[name] for name in sorted(names)}
+        for name, cell in zip(code.co_freevars, function.__closure__ or (), strict=True):
+            with suppress(ValueError):  # The variable is not assigned yet.
+                variables[name] = cell.cell_contents
+        for name, value in variables.items():
+            path = f"{name} in {function.__qualname__.rpartition('>.')[2]}"
+            while path in self._variables:  # Several closures may come from one function.
+                path += "'"
+            self._add_variable(path, name, value, owners)
+
+    # --- Comparisons ----------------------------------------------------------------------------------------
+
+    def _iter_script_flows(self) -> Iterator[Flows]:
+        yield from (read_names.find_function_flows(function.__code__) for function in self._functions)
+        yield from chain.from_iterable(map(read_names.iter_class_flows, self._script_classes))
+
+    def changed_since(self, earlier: ModuleState) -> dict[str, Change]:
+        """Return the variables that differ in `earlier`, without the numbers and texts that are only logged."""
+        changes = {}
+        common_flows: list[Flows] = []
+        read_by: dict[tuple[type, ...], set[str]] = {}
+        for path, variable in self._variables.items():
+            previous = earlier._variables.get(path, _Variable("", ()))
+            if variable.equals(previous):
+                continue
+            if variable.owners not in read_by:
+                common_flows = common_flows or [*self._iter_script_flows(), *read_names.iter_loop_flows()]
+                own_flows = chain.from_iterable(map(read_names.iter_class_flows, set(variable.owners)))
+                read_by[variable.owners] = read_names.find_read_names(chain(common_flows, own_flows))
+            is_metric = any(base.__module__ == "torchmetrics.metric" for c in variable.owners for base in c.__mro__)
+            is_read = variable.name in read_by[variable.owners] and not is_metric
+            if is_read or variable.has_arrays:
+                old = {(id(tensor), version) for tensor, version in previous.versions}
+                constant = frozenset(id(t) for t, version in variable.versions if (id(t), version) in old)
+                changes[path] = Change(is_read, variable.has_arrays, variable.is_buffer, constant)
+        return changes
+
+    def may_keep_state(self) -> bool:
+        """Return whether the script's code writes any variable that it reads. This needs no forward pass."""
+        all_flows = list(self._iter_script_flows())
+        written = set().union(*all_flows) & {variable.name for variable in self._variables.values()}
+        return self._has_iterator or bool(written & read_names.find_read_names(all_flows) - {read_names.RESULT})
+
+    def tensors_of(self, path: str) -> list[Tensor]:
+        return [tensor for tensor, _ in self._variables[path].versions] if path in self._variables else []
+
+
+def _is_unsearched(cls: type) -> bool:
+    is_listed = any(_UNSEARCHED_MODULES.match(str(base.__module__)) for base in cls.__mro__)
+    return is_listed and not issubclass(cls, nn.Module)
+
+
+def _is_readable(tensor: Tensor) -> bool:
+    """Return whether a tensor is an ordinary array whose values exist. A stand-in would have to compute them."""
+    if type(tensor) not in (Tensor, nn.Parameter) or tensor.layout is not torch.strided or tensor.is_quantized:
+        return False
+    is_plain = not (tensor.is_meta or tensor.is_nested or tensor.is_conj()) and tensor.is_contiguous()
+    return is_plain and 0 < tensor.nbytes <= tensor.untyped_storage().nbytes()
+
+
+def _read_attributes(value: object) -> dict[str, Any]:
+    """Return the entries of an object's dictionary and its slots, without running any of its code."""
+    attributes: dict[str, Any] = {}
+    with suppress(AttributeError):
+        own: Mapping[str, Any] = object.__getattribute__(value, "__dict__")
+        attributes.update(item for item in list(own.items()) if not str(item[0]).startswith("__"))
+    for base in type(value).__mro__:
+        for name, slot in vars(base).items() if "__slots__" in vars(base) else ():
+            if isinstance(slot, MemberDescriptorType):
+                with suppress(AttributeError):
+                    attributes[name] = slot.__get__(value)
+    return attributes
 
 
 class DataFlowTracker(TorchFunctionMode):

@@ -76,6 +76,7 @@ class ModelCall:
         self.obstacle = ""
         self.changed_attribute: str | None = None
         self.num_checks = 0
+        self.num_changing_calls = 0  # Since `changed_attribute` was last None.
         self._input_sizes: defaultdict[int, set[int]] = defaultdict(set)  # Of the first tensor, by dimension.
         self._num_rows: int | None = None  # If the output has a row for each row of the input.
 
@@ -303,7 +304,8 @@ class OutputReplay:
         with self._context.suspend(), unless_checkpointed(self._context.random_numbers, site):
             is_new = known.num_checks < FIRST_STATE_CHECKS
             is_due = is_new or (self._call_record.is_audited and time.perf_counter() >= self._check_due_s)
-            if is_due or known.changed_attribute:
+            known.num_changing_calls = known.num_changing_calls + 1 if known.changed_attribute else 0
+            if is_due or known.num_changing_calls.bit_count() == 1:  # A cache may have stopped growing.
                 output = self._compute_and_check(known, call, is_due=is_due)
             else:
                 output = known.compute(call.args, call.kwargs)

@@ -61,6 +61,7 @@ class ReplayedLoop(LoopAdapter):
         loop: Loop
         if worker.status.splits_work:
             loop = PlainLoop(worker, optimizer, patches, history, position)
+            worker.flat_model.unshared_state.follows_all_passes = True
             self._end_detector = loop.end_detector
             self._end_detector.is_own_use = lambda: self._context.is_suspended  # A deferred call uses the model too.
             trains_model = worker.flat_model.shadow_weights.trains_model

@@ -9,24 +9,25 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Callable, Mapping
-from contextlib import ExitStack, nullcontext
+from contextlib import ExitStack
 from dataclasses import replace
 from functools import cache, partial
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 from torch.optim import Optimizer
 
 from loscar._attach.deferred.deferred_batch import count_samples
-from loscar._attach.deferred.stand_in import has_stand_ins
-from loscar._attach.loops.loop import Loop, LoopAdapter
+from loscar._attach.deferred.stand_in import has_stand_ins, load_stand_ins
+from loscar._attach.loops.loop import BackwardCall, Loop, LoopAdapter
 from loscar._attach.loops.script_history import ScriptHistory
-from loscar._attach.loops.side_effects import DataFlowTracker, ModuleState
 from loscar._attach.loops.step_position import StepPosition
 from loscar._attach.splitting.rank_splitting import Splitter
+from loscar._attach.trainers.carried_state import CarriedState, find_loss
 from loscar._attach.trainers.transformers_logs import TransformersLogs
 from loscar._sync.worker import Worker
+from loscar._torch.backward_pass import release_saved_tensors
 from loscar._torch.buffers import keep_statistics
 from loscar._torch.patches import Patches
 from loscar._torch.private_api import pytree
@@ -36,9 +37,6 @@ log = logging.getLogger("loscar.worker")
 
 LIGHTNING_PACKAGES = frozenset({"lightning", "pytorch_lightning"})
 
-STATE_CHECK_PASSES = 3
-"""Number of first computed passes in which the worker searches for a tensor that one pass leaves to the next."""
-
 
 def has_epoch_hook(trainer: Any) -> bool:
     """Return whether the script has defined `on_train_epoch_end` in Lightning's module or in a callback."""
@@ -46,13 +44,10 @@ def has_epoch_hook(trainer: Any) -> bool:
     return any(hook.__module__.partition(".")[0] not in LIGHTNING_PACKAGES for hook in hooks)
 
 
-def _find_loss(output: Any) -> Any:
-    """Return the loss in a result of `training_step`."""
-    return output.get("loss") if isinstance(output, Mapping) else output
-
-
 class _TrainerLoop(LoopAdapter):
     """The part that both trainers share. A subclass calls `_start`, and `_begin_pass` and `_compute` in each pass."""
+
+    _state: CarriedState
 
     skip_note = (
         "This error occurred after a skipped micro-batch, for which LOSCAR has not called `training_step`. Callbacks "
@@ -68,9 +63,8 @@ class _TrainerLoop(LoopAdapter):
         self._worker = worker
         self.loop.remedy = "use another optimizer"
         self._trainer = trainer
+        self._repeats_pass = False  # Whether the current micro-batch is another worker's, but changes a state.
         position.begin_step(self.steps_taken)
-        self._num_checked_passes = 0
-        self._changed_attributes: list[str] = []  # By the last computed pass.
 
     @property
     def steps_taken(self) -> int:
@@ -101,42 +95,30 @@ class _TrainerLoop(LoopAdapter):
             )
         if step != self._position.step:
             self._position.begin_step(step)
-        self.loop.begin_pass(batch, num_samples)
+        is_own = self.loop.begin_pass(batch, num_samples)
+        self._repeats_pass = not is_own and self._state.needs_all_passes and self.loop.splitter is not None
 
-    def _compute(self, model: nn.Module, training_step: Callable[[], Any]) -> Any:
-        """Call `training_step`, and refuse a model whose loss depends on what the previous pass has left in it."""
+    def _skip(self) -> None:
+        self.loop.is_skipping = self._state.has_skipped = True
+
+    def _compute(self, batch: object, training_step: Callable[[], Any]) -> Any:
+        """Call `training_step`, and check what it leaves in the model."""
         self.loop.has_run_model = True
         self.loop.is_skipping = False
         splitter = self.loop.splitter
-        if splitter is not None and not self._position.weight:
+        if self._repeats_pass:
+            load_stand_ins(batch)
+        elif splitter is not None and not self._position.weight:
             splitter.ignore_pass_duration()
-        if splitter is None or self._num_checked_passes >= STATE_CHECK_PASSES:
-            with self.loop.random_numbers:
-                return training_step()
+        with self.loop.random_numbers:
+            return training_step() if splitter is None else self._state.compute(training_step)
 
-        # In the first passes, trace whether the attributes that the previous pass has changed flow into the loss.
-        self._num_checked_passes += 1
-        before = ModuleState(model, with_buffers=False)
-        tensors = [(name, tensor) for name in self._changed_attributes for tensor in before.tensors_of(name)]
-        tracker = DataFlowTracker(tensors)
-        with self.loop.random_numbers, tracker if tensors else nullcontext():
-            output = training_step()
-
-        earlier_changes = self._changed_attributes
-        self._changed_attributes = ModuleState(model, with_buffers=False).changed_since(before)
-        loss = _find_loss(output)
-        for name in self._changed_attributes:
-            if name in earlier_changes and before.is_number(name):
-                self.loop.refuse(
-                    f"`training_step` changes and reads `{name}`, which would then differ between machines",
-                    "derive that number from the trainer's global_step",
-                )
-            if name in tracker.sources_of(loss):
-                self.loop.refuse(
-                    f"its loss depends on `{name}`, which the previous micro-batch has left in the model",
-                    "make the micro-batches independent",
-                )
-        return output
+    def on_backward(self, call: BackwardCall) -> None:
+        if self._repeats_pass and self._position.num_pending:
+            self._history.backward_sites.append(call.site)
+            release_saved_tensors(call.losses)
+        else:
+            super().on_backward(call)
 
 
 class TransformersLoop(_TrainerLoop):
@@ -157,6 +139,7 @@ class TransformersLoop(_TrainerLoop):
         self._has_buffer = hasattr(trainer, "_buffered_inputs")  # TRL generates several micro-batches at once.
         if self._has_buffer and self.loop.splitter is not None:
             self._assign_whole_generations(self.loop.splitter)
+        self._state = CarriedState(self.loop, trainer.model, can_repeat=worker.ranks is None and not self._has_buffer)
         self.logs = TransformersLogs(trainer)
         self._count_step_labels: Callable[[], Any] | None = None  # If counting has been postponed.
         if type(trainer.lr_scheduler).__name__ == "GreedyLR":
@@ -207,18 +190,21 @@ class TransformersLoop(_TrainerLoop):
         self, training_step: Callable[..., Tensor], model: Any, inputs: Any, num_items_in_batch: Any = None
     ) -> Tensor:
         self._begin_pass(inputs, self._batch_size)
-        if not self._position.weight:
-            self.loop.is_skipping = True
+        if not (self._position.weight or self._repeats_pass):
+            self._skip()
             if self._has_buffer:  # If this worker takes over within a generation, TRL repeats it, as after resuming.
                 self._trainer._buffered_inputs = None
                 self._trainer._step = getattr(self._trainer, "_step", 0) + 1
-            self.logs.on_skipped_pass(is_earlier_training=self.loop.skips_earlier_training)
-            return torch.zeros((), device=self._trainer.args.device)
+            return self._log_skipped_pass()
         if num_items_in_batch is None and self._count_step_labels is not None:
             num_items_in_batch = self._count_step_labels()
         fraction = self._fraction_of_step(inputs, num_items_in_batch)
-        with self.logs.find_counters():
-            loss: Tensor = self._compute(self._trainer.model, lambda: training_step(model, inputs, num_items_in_batch))
+        with self.logs.find_counters(), ExitStack() as undo:
+            if self._repeats_pass:
+                keep_statistics(model.modules(), undo)
+            loss: Tensor = self._compute(inputs, lambda: training_step(model, inputs, num_items_in_batch))
+        if not self._position.weight:
+            return self._log_skipped_pass()
         mean_loss = loss.detach().to(torch.float32, copy=True)
         if self._worker.ranks is not None:
             self._worker.ranks.average([mean_loss])
@@ -226,6 +212,11 @@ class TransformersLoop(_TrainerLoop):
         if self._worker.servers is not None:
             self._worker.reporter.report_loss(mean_loss / fraction)
         return loss
+
+    def _log_skipped_pass(self) -> Tensor:
+        """Record a micro-batch that this worker does not train, and return the result of its `training_step`."""
+        self.logs.on_skipped_pass(is_earlier_training=self.loop.skips_earlier_training)
+        return torch.zeros((), device=self._trainer.args.device)
 
     def _fraction_of_step(self, inputs: Any, num_items_in_batch: Any) -> Any:
         """Return the weight of a micro-batch in its step's loss, which the trainer logs as the sum of the results."""
@@ -254,6 +245,7 @@ class LightningLoop(_TrainerLoop):
         estimate = trainer.estimated_stepping_batches
         total_steps = int(estimate) if 0 < estimate < math.inf else 0
         self._start(total_steps, {"the trainer's gradient_clip_val": trainer.gradient_clip_val})
+        self._state = CarriedState(self.loop, trainer.lightning_module, can_repeat=True)
         self._computed_epoch = -1
         self._other_outputs: dict[str, Any] | None = None  # If `training_step` returns a dictionary.
         self._own_loss = torch.zeros(())  # Of the last computed micro-batch.
@@ -293,16 +285,16 @@ class LightningLoop(_TrainerLoop):
         module = self._trainer.lightning_module
         self._begin_pass(batch, count_samples(batch))
         is_used = self._position.weight or self._completes_weight_average
-        if not (is_used or self._needs_results()):
-            self.loop.is_skipping = True
+        if not (is_used or self._repeats_pass or self._needs_results()):
+            self._skip()
             previous = self._own_loss.clone().requires_grad_()  # Callbacks expect the usual outputs.
             return previous if self._other_outputs is None else {**self._other_outputs, "loss": previous}
 
         with ExitStack() as undo:
             if not is_used:
                 keep_statistics(module.modules(), undo)
-            output = self._compute(module, lambda: training_step(batch, *args, **kwargs))
-        loss = _find_loss(output)
+            output = self._compute(batch, lambda: training_step(batch, *args, **kwargs))
+        loss = find_loss(output)
         if isinstance(loss, Tensor):
             self._computed_epoch = self._trainer.current_epoch
             self._own_loss = loss.detach().float().mean()
