@@ -40,7 +40,7 @@ _BASE_ATTRIBUTES = frozenset(vars(nn.Module())) | {"_compiled_call_impl"}
 
 _PLAIN_TYPES = frozenset({bool, int, float, complex, str, bytes, type(None)})
 
-_UNSEARCHED_TYPES = (*weakref.ProxyTypes, io.IOBase, random.Random, torch.optim.Optimizer)
+_UNSEARCHED_TYPES: tuple[type, ...] = (*weakref.ProxyTypes, io.IOBase, random.Random, torch.optim.Optimizer)
 _UNSEARCHED_MODULES = re.compile(
     r"(logging|threading|queue|multiprocessing|concurrent|asyncio|loscar|loscar_core|tqdm|rich|wandb|mlflow|tensorboard"
     r"|torch\.(_\w+|amp|autograd|cuda|distributed|utils)|accelerate\.accelerator|transformers\.trainer"
