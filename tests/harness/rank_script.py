@@ -84,6 +84,35 @@ def join_first(server: str) -> None:
     print(zlib.crc32(session.copy_local_values().tobytes()))
 
 
+def uneven(server: str) -> None:
+    """Give either rank fewer batches in turn, from before the join until after the end of the run."""
+    model = Ddp(model_of(0))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+    with loscar.attach(server) as run:
+        epoch = num_late_epochs = 0
+        while num_late_epochs < 2:
+            with model.join():
+                for x in torch.randn(4 + (epoch + RANK) % 3, 16, 20).to(DEVICE):
+                    (model(x) - x[:, :1].sin()).square().mean().backward()
+                    optimizer.step()
+                    optimizer.zero_grad()
+            epoch += 1
+            num_late_epochs += run.finished
+        checksum = zlib.crc32(run.session.copy_local_values()[: run.session.layout.num_parameters].tobytes())
+    assert checksum == zlib.crc32(run.session.copy_local_values()[: run.session.layout.num_parameters].tobytes())
+    print(checksum)
+
+
+def uneven_split(server: str) -> None:
+    model = Ddp(model_of(0))
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+    with loscar.attach(server), model.join():
+        for x in torch.randn(4 + RANK, 16, 20).to(DEVICE):
+            if loscar.should_compute(x):
+                model(x).mean().backward()
+            optimizer.step()
+
+
 def mixvr(server: str) -> None:
     """Train with MixVR, whose two gradients per batch DDP does not average."""
     model = Ddp(model_of(RANK))
@@ -185,6 +214,6 @@ if __name__ == "__main__":
     backends = {"cpu": "gloo", DEVICE.type: dist.Backend.default_device_backend_map[DEVICE.type]}
     backend = ",".join(map(":".join, backends.items()))
     dist.init_process_group(backend, f"file://{os.environ['LOSCAR_STORE']}", rank=RANK, world_size=2)
-    scenarios = {f.__name__: f for f in (wrap_first, join_first, errors, mixvr, corrected)}
+    scenarios = {f.__name__: f for f in (wrap_first, join_first, errors, mixvr, corrected, uneven, uneven_split)}
     scenarios[sys.argv[1]](sys.argv[2])
     dist.destroy_process_group()  # otherwise its threads may abort the process at its end

@@ -47,6 +47,23 @@ def test_two_groups_and_a_single_worker_end_in_one_model(processes: Processes, t
         assert int(process.out) == zlib.crc32(session.copy_local_values().tobytes())
 
 
+@pytest.mark.ci
+@pytest.mark.slow
+def test_ranks_with_uneven_inputs_end_with_the_final_model(processes: Processes, tmp_path: Path) -> None:
+    server = processes.server("--min-workers", "1", "--max-steps", "30")
+    started = start_ranks(processes, tmp_path, "uneven", server.address)
+    assert [process.wait(WAIT_S) for process in started] == [0, 0], started[0].err + started[1].err
+    assert started[0].out == started[1].out
+
+
+@pytest.mark.slow
+def test_uneven_inputs_are_refused_if_the_ranks_split_work(processes: Processes, tmp_path: Path) -> None:
+    server = processes.server("--min-workers", "1", "--split-work")
+    started = start_ranks(processes, tmp_path, "uneven_split", server.address)
+    assert all(process.wait(WAIT_S) for process in started)
+    assert "but one has run out of inputs" in started[1].err
+
+
 @pytest.mark.slow
 def test_errors_are_raised_on_all_ranks(processes: Processes, tmp_path: Path) -> None:
     server = processes.server(*SERVER_FLAGS, "--min-workers", "1", "--rounds", "100000")

@@ -18,7 +18,7 @@ from loscar._attach.attach import TRAINERS
 from loscar._attach.loops.end_detector import MODEL_READERS
 from loscar._torch.patch_table import PATCHES, TESTED_VERSIONS, Patch
 
-MAX_PATCHES = 48
+MAX_PATCHES = 50
 
 DATA_ATTRIBUTES = {
     "random_numbers": "raw",

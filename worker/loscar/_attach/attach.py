@@ -351,8 +351,8 @@ class AttachContext:
         if optimizer is worker.step_counter.optimizer and self.gate is None:
             if worker.servers is not None:
                 self._schedule.before_step(optimizer, has_run_finished=worker.finished)
-            # The run has not split the work, but now all remaining passes are skipped. Shards cannot be replayed.
-            if worker.finished and not worker.flat_model.is_sharded:
+            # The run has not split the work, but now all remaining passes are skipped.
+            if worker.finished and worker.can_replay:
                 self.gate = LoopGate(self.life)
                 self.gate.start(worker, optimizer)
 

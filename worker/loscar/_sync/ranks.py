@@ -23,6 +23,7 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from loscar._sync.status import SessionStatus
+from loscar._sync.uneven_inputs import UnevenInputs
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.module_wrappers import iter_wrapped_modules
 from loscar_core.errors import ConfigError, InterruptedRunError, LoscarError, SessionFailedError
@@ -112,6 +113,7 @@ class RankGroup:
         received_signal: A signal that has asked this process to stop, or None.
         stop_signal: The leader's `received_signal` as of the last call.
         stops_together: Whether all ranks act on that signal at the same step, so that they can still make calls.
+        uneven_inputs: Tells whether a rank has run out of inputs before the others.
 
     Raises:
         ConfigError: If not all ranks arrive in time.
@@ -142,6 +144,7 @@ class RankGroup:
             ).with_hint(
                 "call join on all ranks; with join(process_group=None), each rank is a worker of its own"
             ) from None
+        self.uneven_inputs = UnevenInputs(self._cpu_group)
 
     def set_model(self, flat_model: FlatModel) -> None:
         """Take this rank's part of the model. Raises ModelMismatchError or ConfigError if the ranks' models differ."""
@@ -171,10 +174,13 @@ class RankGroup:
 
         Raises:
             ConfigError: On a rank that passes another `description` than the leader, and thus makes another call.
+            UnevenInputsError: If another rank waits at the end of a `Join` block.
             SessionFailedError: If another rank has exited.
         """
         if self._is_in_call:  # The leader makes this call as a part of another.
             return function()
+        with _explain_failure():
+            self.uneven_inputs.require_all_ranks(description)
         self._is_in_call = True
         try:
             outcome = self._lead(description, function, get_status) if self.is_leader else self._follow()

@@ -28,6 +28,7 @@ from loscar._sync.server_group import ServerGroup
 from loscar._sync.status import SessionStatus
 from loscar._sync.step_counter import StepCounter
 from loscar._sync.synchronizer import Synchronizer
+from loscar._sync.uneven_inputs import UnevenInputsError
 from loscar._sync.wait_log import WaitLogger
 from loscar._torch.constraints import ConstraintObserver
 from loscar._torch.flat_model import FlatModel
@@ -98,7 +99,7 @@ class Worker:
         self.flat_model = flat_model
         self.ranks = ranks
         self.servers: ServerGroup | None = None
-        self.step_counter = StepCounter(flat_model, self._count_step, lambda: self.finished)
+        self.step_counter = StepCounter(flat_model, self._count_step_of_all_ranks, lambda: self.finished)
         self.samples = SampleCounter(flat_model.parameters)
         self.on_step: Callable[[], None] = lambda: None
         self.on_final_model: Callable[[], None] = lambda: None
@@ -151,6 +152,8 @@ class Worker:
         """Start all observers of the training loop. They see each optimizer step in this order."""
         model, patches = self.flat_model, self._patches
         model.shadow_weights.watch(patches)
+        if self.ranks is not None:
+            self.ranks.uneven_inputs.watch(patches, self._undo_uneven_steps)
         if self.servers is not None:
             self.reporter.watch(patches)
         if self._drift_correction is not None:
@@ -250,6 +253,20 @@ class Worker:
     def _require_open(self, method: str) -> None:
         if not self._is_open:
             raise SessionFailedError(f"{method}() after the session was closed, or in a forked process")
+
+    def _count_step_of_all_ranks(self) -> None:
+        # The steps that only some ranks take stay in the model, and the next common step sends them.
+        with contextlib.suppress(UnevenInputsError):
+            self._count_step()
+
+    def _undo_uneven_steps(self) -> None:
+        if self.finished:
+            self._restore_final_model(keep_parameters=False)
+
+    @property
+    def can_replay(self) -> bool:
+        """Whether the ranks can skip passes without agreeing on it. FSDP2 and `Join` communicate in a forward pass."""
+        return not self.flat_model.is_sharded and not (self.ranks and self.ranks.uneven_inputs.is_possible)
 
     def _count_step(self) -> None:
         if self.servers is not None:

@@ -31,6 +31,7 @@ class Patch(NamedTuple):
 
 
 _LOADER = "torch.utils.data.dataloader:_BaseDataLoaderIter"
+_JOIN = "torch.distributed.algorithms.join:Join"
 _CONNECTOR = "lightning.pytorch.trainer.connectors.logger_connector"
 
 PATCHES = (
@@ -47,6 +48,8 @@ PATCHES = (
     Patch("torch.amp:GradScaler.unscale_", "loop_gate", "Accepts a step whose passes were all skipped."),
     Patch("torch.nn.utils:clip_grad_norm_", "zero_gradients", "Repeats the last norm in a skipped step."),
     Patch("torch.distributed:destroy_process_group", "attach", "Finishes the run while all ranks can take part."),
+    Patch(f"{_JOIN}.__enter__", "uneven_inputs", "Shows that the ranks may take unequal numbers of steps."),
+    Patch(f"{_JOIN}._get_num_nonjoined_procs", "uneven_inputs", "Tells the other ranks that this one has ended."),
     Patch("torch.optim:Optimizer.__init__", "model_discovery", "Records the order and first state of optimizers."),
     Patch("torch.optim.lr_scheduler:ReduceLROnPlateau.step", "plateau_schedule", "Follows the main worker's rates."),
     Patch("types:CellType.cell_contents", "loop_gate", "Omits an optimizer's update rule, but runs its hooks."),

@@ -1,0 +1,86 @@
+"""Notices when a rank has run out of inputs within PyTorch's `Join`, which is what `DistributedDataParallel.join` opens.
+
+Such a rank only mirrors the collectives of DistributedDataParallel, and would never reach a call of the session. So the
+ranks add up a flag before each call. A rank without inputs sets its flag without waiting for the sum. When the block
+ends, PyTorch gives all ranks the model of the last one, and the calls go on. The training thread owns this object.
+"""
+
+from __future__ import annotations
+
+import gc
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+
+import torch
+import torch.distributed as dist
+
+from loscar._torch.patches import Patches
+from loscar_core.errors import NO_SPLIT_REMEDY, ConfigError
+
+if TYPE_CHECKING:
+    from torch.distributed import ProcessGroup
+
+
+class UnevenInputsError(ConfigError):
+    """Some ranks make a call of the session while others wait at the end of a `Join` block."""
+
+    hint = f"give all ranks equally many batches, as DistributedSampler does, or {NO_SPLIT_REMEDY}"
+
+
+class UnevenInputs:
+    """Follows the script's `Join` blocks on one rank.
+
+    Args:
+        group: A group for tensors on the CPU, with all ranks of the worker.
+
+    Attributes:
+        is_possible: Whether the script has opened a `Join` block.
+    """
+
+    def __init__(self, group: ProcessGroup) -> None:
+        self.is_possible = False
+        self._group = group
+        self._has_rank_ended = False
+        self._announcement: Any = None
+        self._on_even: Callable[[], None] = lambda: None
+
+    def watch(self, patches: Patches, on_even: Callable[[], None]) -> None:
+        """Begin on all ranks at once. `on_even` is called on all of them when they have reached the end of a block."""
+        from torch.distributed.algorithms.join import Join  # Some builds of PyTorch have no `distributed`.
+
+        # A script that is attached joins within its first block.
+        is_open = torch.tensor(float(any(type(referrer) is Join for referrer in gc.get_referrers(Join))))
+        dist.all_reduce(is_open, group=self._group)
+        self.is_possible = bool(is_open)
+        self._on_even = on_even
+        patches.replace(Join, "__enter__", self._on_enter)
+        patches.replace(Join, "_get_num_nonjoined_procs", self._on_end_of_inputs)
+
+    def _on_enter(self, enter: Callable[[Any], Any], join: Any) -> Any:
+        self.is_possible = True
+        return enter(join)
+
+    def _on_end_of_inputs(self, count_active_ranks: Callable[[Any], float], join: Any) -> float:
+        """Tell the other ranks once that this one has no more inputs. `Join` calls this until no rank has any."""
+        if join._throw_on_early_termination:  # All ranks then stop at the same step.
+            return count_active_ranks(join)
+        if not self._has_rank_ended:
+            self._has_rank_ended = True
+            self._announcement = dist.all_reduce(torch.ones(()), group=self._group, async_op=True)
+        num_active = count_active_ranks(join)
+        if not num_active:
+            if self._announcement is not None:
+                self._announcement.wait()
+            self._announcement = None
+            self._has_rank_ended = False
+            self._on_even()
+        return num_active
+
+    def require_all_ranks(self, description: str) -> None:
+        """Raise UnevenInputsError if another rank will not reach the call with this description."""
+        if self.is_possible and not self._has_rank_ended:
+            num_ended = torch.zeros(())
+            dist.all_reduce(num_ended, group=self._group)
+            self._has_rank_ended = bool(num_ended)
+        if self._has_rank_ended:
+            raise UnevenInputsError(f"all ranks must take part in {description}, but one has run out of inputs")
