@@ -60,6 +60,13 @@ class ServerLimits:
     main_worker: str | None = option(
         None, "the worker whose loop, evaluations and files are the run's (default: the first to join)", "NAME"
     )
+    accumulation_factor: int | None = option(
+        None,
+        "with split work, multiply the gradient accumulation of Transformers' Trainer by N (default of launch: the "
+        "number of workers among which it divides its GPUs)",
+        "N",
+        minimum=1,
+    )
     start_delay_s: float = option(
         5.0, "wait this long for further workers: without --min-workers, and after a restart", "TIME", minimum=0
     )

@@ -386,7 +386,7 @@ def build_status(
         method=policy.method,
         selection=_name_selection(machine),
         merge=policy.merge,
-        config=config_to_dict(machine.config),
+        config=config_to_dict(machine.config) | {"accumulation_factor": machine.limits.accumulation_factor or 1},
         members=tuple(_member_status(member, machine, now, work_fractions) for member in members),
         timelines={member.name: member.stats.timeline for member in main_first[:MAX_TIMELINES]},
         departure_counts={reason.value: count for reason, count in machine.members.departures.counts.items()},

@@ -109,7 +109,7 @@ def test_launched_script_keeps_its_memory_and_rarely_waits(
         "launch", *options, "--", *command, cwd=tmp_path, PYTHONPATH=path, CUDA_VISIBLE_DEVICES="0,1"
     )
     assert launch.wait(250) == 0, launch.err
-    assert "If the script uses all of them by itself, add --workers 1" in launch.err
+    assert "or its model needs all of them, add --workers 1" in launch.err
     first, second = results = [json.loads(path.read_text()) for path in tmp_path.rglob("result-*.json")]
     assert first["draw"] == second["draw"]
     for result in results:

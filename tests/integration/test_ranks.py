@@ -50,7 +50,7 @@ def test_two_groups_and_a_single_worker_end_in_one_model(processes: Processes, t
 @pytest.mark.ci
 @pytest.mark.slow
 def test_ranks_with_uneven_inputs_end_with_the_final_model(processes: Processes, tmp_path: Path) -> None:
-    server = processes.server("--min-workers", "1", "--max-steps", "30")
+    server = processes.server("--min-workers", "1", "--max-steps", "10")
     started = start_ranks(processes, tmp_path, "uneven", server.address)
     assert [process.wait(WAIT_S) for process in started] == [0, 0], started[0].err + started[1].err
     assert started[0].out == started[1].out

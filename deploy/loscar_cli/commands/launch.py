@@ -110,7 +110,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     options.add_dataclass_options(parser, WorkerOptions, "name", "link")
     options.add_extra_buffers_option(parser)
     options.add_script_seed_option(parser)
-    options.add_dataclass_options(parser, ServerLimits, "min_workers")
+    options.add_dataclass_options(parser, ServerLimits, "min_workers", "accumulation_factor")
     text = "start or resume this run (default: resume the last run if it is unfinished, else start the next)"
     parser.add_argument("--run-name", metavar="NAME", help=text)
     text = "directory for the runs and the join URL's key"
@@ -138,6 +138,8 @@ def _check_options(args: Namespace) -> None:
         raise ConfigError("--steps cannot be combined with --no-split-work: use --max-steps")
     if not args.no_split_work and args.max_steps is not None:
         raise ConfigError("--max-steps needs --no-split-work: otherwise the script decides how many steps it takes")
+    if args.no_split_work:
+        options.reject_given(args, ["accumulation_factor"], "cannot be combined with --no-split-work")
     for cls in (ServerOptions, ServerLimits, StreamLimits):
         options.read_dataclass_options(cls, args)
     if options.read_run_config(args).drift_correction and not args.no_split_work:
@@ -174,6 +176,7 @@ def run(args: Namespace) -> int:
         settings = _make_server_settings(args, run_dir, local_name, history)
         if not args.no_split_work:  # The scripts need the seed before the server is ready.
             settings["seed"] = choose_seed(run_dir, saved) if args.seed is None else options.read_run_config(args).seed
+            settings.setdefault("accumulation_factor", _choose_accumulation_factor(args, run_dir))
         launch = partial(_launch, args, selected, settings, plan)
     history.uses_nat = args.nat
     history.record(selected.name, invocation)
@@ -219,6 +222,15 @@ def _check_server_location(run_dir: Path, main_host: str | None) -> None:
         raise ConfigError(f"the checkpoint of {run_dir.name} is on {record.main_host}").with_hint(
             f"pass --main-worker {record.main_host}, or choose another --run-name"
         )
+
+
+def _choose_accumulation_factor(args: Namespace, run_dir: Path) -> object:
+    """Return the factor that gives a trainer's step the samples of all local GPUs. A run keeps its first factor."""
+    from loscar_cli.launch.gpus import count_gpu_shares
+
+    if has_run_config(run_dir):
+        return load_options(run_dir).get("accumulation_factor", 1)
+    return count_gpu_shares(args.command, options.read_workers(args))
 
 
 def _read_kept_config(args: Namespace, run_dir: Path) -> RunConfig | None:

@@ -91,6 +91,8 @@ def run(args: Namespace) -> int:
     threadpool_limits(1, "blas")  # The outer step's matrices are small, so further threads would only spin.
 
     server = read_server_options(args)
+    if not (server.config.split_work or args.resume):
+        options.reject_given(args, ["accumulation_factor"], "needs --split-work")
     if server.config.split_work and args.seed is None and server.config.shard.index == 0:
         seed = choose_seed(args.output, read_saved_config(args.checkpoint_dir if args.resume else None))
         server = replace(server, config=replace(server.config, seed=seed))

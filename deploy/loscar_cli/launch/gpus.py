@@ -32,6 +32,18 @@ def list_gpus() -> list[str]:
         return []
 
 
+def _starts_own_processes(command: Sequence[str]) -> bool:
+    return any(Path(word).name in MULTI_GPU_LAUNCHERS for word in command)
+
+
+def count_gpu_shares(command: Sequence[str], num_workers: int | None) -> int:
+    """Return how many times more GPUs the command would see by itself than as one of `num_workers` workers."""
+    if num_workers == 1 or (num_workers is None and _starts_own_processes(command)):
+        return 1
+    num_gpus = max(1, len(list_gpus()))
+    return min(num_gpus, num_workers or num_gpus)
+
+
 def plan_worker_environments(command: Sequence[str], num_workers: int | None) -> list[dict[str, str]]:
     """Return the additional environment variables of each worker. `num_workers` defaults to the number of GPUs.
 
@@ -39,8 +51,7 @@ def plan_worker_environments(command: Sequence[str], num_workers: int | None) ->
         ConfigError: If the GPUs cannot be divided equally among the workers.
     """
     # A single worker keeps the environment as it is.
-    starts_own_processes = any(Path(word).name in MULTI_GPU_LAUNCHERS for word in command)
-    if num_workers == 1 or (num_workers is None and starts_own_processes):
+    if num_workers == 1 or (num_workers is None and _starts_own_processes(command)):
         return [{}]
     gpus = list_gpus()
     count = num_workers or max(1, len(gpus))
@@ -62,10 +73,8 @@ def plan_worker_environments(command: Sequence[str], num_workers: int | None) ->
     per_worker = max(1, len(gpus) // count)
     if num_workers is None:
         log.warning(
-            "starting one copy of the script for each of the %d GPUs. If the script uses all of them by itself, add "
-            "--workers 1: `Trainer` and `DataParallel` scripts that scale their batch with the visible GPUs now take "
-            "1/%d of the samples in a step, and a model with device_map='auto' must fit on one GPU",
-            count,
+            "starting one copy of the script for each of the %d GPUs, so it trains as on one GPU. If it should scale "
+            "its batch with the visible GPUs, as Lightning does, or its model needs all of them, add --workers 1",
             count,
         )
     starts = (index * len(gpus) // count for index in range(count))

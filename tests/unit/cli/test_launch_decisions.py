@@ -16,7 +16,7 @@ from types import SimpleNamespace
 import pytest
 from processes import wait_until
 
-from loscar_cli.launch.gpus import VISIBLE_DEVICES, plan_worker_environments
+from loscar_cli.launch.gpus import VISIBLE_DEVICES, count_gpu_shares, plan_worker_environments
 from loscar_cli.launch.run_history import Invocation, RunHistory, SelectedRun, advise_restart
 from loscar_cli.launch.run_monitor import RunMonitor
 from loscar_cli.launch.script import ScriptOptions, ScriptWorkers
@@ -117,6 +117,7 @@ def test_visible_gpus_are_divided_among_the_workers(
     monkeypatch.setenv(VISIBLE_DEVICES, visible)
     environments = plan_worker_environments([program, "train.py"], num_workers)
     assert [environment.get(VISIBLE_DEVICES) for environment in environments] == expected
+    assert count_gpu_shares([program, "train.py"], num_workers) == len(set(expected))
 
 
 def test_unequal_division_of_gpus_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:

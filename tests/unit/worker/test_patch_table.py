@@ -28,7 +28,7 @@ DATA_ATTRIBUTES = {
     "connection": "is_remote",
     "ranks": "__cause__",
     "flat_model": "buffers is_enabled",
-    "huggingface": "best_model_checkpoint callbacks eval_on_start is_world_process_zero "
+    "huggingface": "best_model_checkpoint callbacks eval_on_start gradient_accumulation_steps is_world_process_zero "
     "should_evaluate should_log should_save should_training_stop",
     "lightning_hooks": "_current_fx_name dirpath should_stop",
     "local_state": "param_groups",

@@ -140,11 +140,11 @@ class Logging(nn.Linear):
         super().__init__(1, 1)
         self.num_calls = 0
         self.meter = Meter()
-        self.history: dict[str, list[float]] = {"output": []}
+        self.history: dict[str, list[float]] = {"output": [], "shifts": [0.0]}
         self.generator = np.random.default_rng(0)
 
     def forward(self, inputs: Tensor) -> Any:
-        output = super().forward(inputs) + self.generator.random()
+        output = super().forward(inputs) + self.generator.random() + self.history["shifts"][0]
         self.num_calls += 1
         self.meter.update(output.item())
         self.history["output"].append(output.item())

@@ -1,4 +1,4 @@
-"""Notices when a rank has run out of inputs within PyTorch's `Join`, which is what `DistributedDataParallel.join` opens.
+"""Notices when a rank has run out of inputs within PyTorch's `Join`, which `DistributedDataParallel.join` opens.
 
 Such a rank only mirrors the collectives of DistributedDataParallel, and would never reach a call of the session. So the
 ranks add up a flag before each call. A rank without inputs sets its flag without waiting for the sum. When the block

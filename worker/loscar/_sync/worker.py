@@ -382,6 +382,10 @@ class Worker:
             yield
             self.call("the end of global_model", stack.close)
 
+    def read_run_steps(self) -> int:
+        """Return the run's step count, as last reported by the server."""
+        return self.call("the run's steps", lambda: self._servers.primary.communicator.status.global_steps)
+
     def read_local_values(self) -> Floats:
         model = self.flat_model
         return self.call("copy_local_values", model.read_values) if model.is_sharded else model.read_values()

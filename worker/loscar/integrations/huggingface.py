@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import json
+import linecache
 import logging
 import math
+import re
 import sys
 import traceback
 from collections.abc import Callable, Iterator
@@ -19,6 +21,7 @@ from transformers.trainer import TRAINER_STATE_NAME
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR, TrainOutput, get_last_checkpoint
 from typing_extensions import Self
 
+from loscar._attach.loops.read_names import is_script_scope
 from loscar._attach.random_numbers import record_generators
 from loscar._attach.trainers.trackers import disable_wandb, mute_transformers
 from loscar._attach.trainers.trainer_integration import Role, TrainerIntegration, is_early_stopping
@@ -27,6 +30,7 @@ from loscar._attach.trainers.transformers_logs import TransformersLogs
 from loscar._torch.model_metadata import dataset_metadata, tokenizer_metadata
 from loscar._torch.patches import Patches
 from loscar_core.errors import ConfigError
+from loscar_core.system.log_handler import KEY_FACT
 
 log = logging.getLogger("loscar.worker")
 
@@ -34,6 +38,9 @@ RESULT_FIELDS = "best_metric", "best_global_step", "best_model_checkpoint", "log
 
 EPOCH_START_DIR = "loscar_epoch_start"
 """Subdirectory of a checkpoint with the states that the global generators had before its epoch was shuffled."""
+
+OWN_GPU_USE = re.compile(r"\b(device_count|n_gpu|device_map)\b")
+"""Matches the source of a script that may adapt its batch to the number of GPUs, or spread its model across them."""
 
 LOADS_BEST_MODEL_FIRST = not hasattr(Trainer, "_finalize_training")
 """Whether the trainer loads its best model before it logs its summary, as Transformers 4 does."""
@@ -120,12 +127,21 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
             _mute(trainer)
             resume_from_checkpoint = self._resumed_checkpoint
         with self:
+            self._restore_step_size(trainer)
             handler = trainer.callback_handler
             self._patches.replace(handler, "call_event", partial(self._call_callbacks, handler))
             output = train(trainer, resume_from_checkpoint, *args, **kwargs)
         if self._role is not Role.EQUAL and isinstance(output, TrainOutput):  # Only the metrics have been corrected.
             return output._replace(training_loss=output.metrics.get("train_loss", math.nan))
         return output
+
+    def _restore_step_size(self, trainer: Any) -> None:
+        """Give a step the samples that it has if the script runs by itself, where the trainer uses all GPUs at once."""
+        args, factor = trainer.args, self._accumulation_factor
+        if factor > 1 and _would_use_all_gpus(trainer):
+            self._patches.callback(setattr, args, "gradient_accumulation_steps", args.gradient_accumulation_steps)
+            args.gradient_accumulation_steps *= factor
+            log.info("a step has the samples of %d GPUs, as without LOSCAR", factor, extra=KEY_FACT)
 
     def _call_callbacks(
         self, handler: Any, call_event: Any, event: str, args: Any, state: Any, control: Any, **kwargs: Any
@@ -191,7 +207,7 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
 
     def _take_role_if_joined(self, args: TrainingArguments, state: TrainerState) -> None:
         """Prepare the trainer for its part in the run."""
-        if (session := self._new_session) is None:
+        if self._new_session is None:
             return
         trainer = _find_trainer()
         callbacks = trainer.callback_handler.callbacks
@@ -199,12 +215,8 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
         is_logging = state.is_world_process_zero and any(map(_is_tracker, earlier_callbacks))
         saves_checkpoints = args.should_save and args.save_strategy != "no"
         self._take_role([(args.output_dir, "")] if saves_checkpoints else [], has_open_trackers=is_logging)
-        if getattr(args, "sync_ref_model", False) and (state.global_step or not session.status.joined_at_start):
-            log.warning(
-                "the reference model of sync_ref_model begins as the initial model again, because neither TRL nor the "
-                "run saves it. Its penalty therefore differs from that of an uninterrupted training "
-                "(docs/reference/libraries.md#resuming-a-trainer)"
-            )
+        if getattr(args, "sync_ref_model", False):
+            self._check_reference_model(args.ref_model_sync_steps)
         if self._role is Role.EQUAL:
             return
 
@@ -220,6 +232,22 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
         elif (results := self._load_results()) is not None:
             for owner, values in zip([state, *self._stoppers], json.loads(results), strict=False):
                 vars(owner).update(values)
+
+    def _check_reference_model(self, sync_interval: int) -> None:
+        """Refuse a further worker that has missed an update of TRL's reference model, which nothing saves or sends."""
+        worker = self._run.worker
+        assert worker is not None
+        if worker.finished or worker.read_run_steps() < sync_interval:
+            return
+        if self._role is Role.TRAINS_ONLY:
+            raise ConfigError(
+                "sync_ref_model has changed the reference model before this machine has joined"
+            ).with_hint(f"start all machines before step {sync_interval} of a run, as with --min-workers")
+        log.warning(
+            "the reference model of sync_ref_model begins as the initial model again, because neither TRL nor the "
+            "run saves it. Its penalty therefore differs from that of an uninterrupted training "
+            "(docs/reference/libraries.md#resuming-a-trainer)"
+        )
 
     def on_step_begin(
         self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **kwargs: Any
@@ -304,6 +332,15 @@ def _find_trainer() -> Trainer:
     """Return the trainer that is calling its callbacks, which do not receive it."""
     callers = (frame.f_locals.get("self") for frame, _ in traceback.walk_stack(sys._getframe().f_back))
     return next(caller for caller in callers if isinstance(caller, Trainer))
+
+
+def _would_use_all_gpus(trainer: Any) -> bool:
+    """Return whether more GPUs would enlarge the trainer's steps. The answer must be the same on all machines."""
+    # A quantized model stays on its device, and TRL has derived the size of its generations from the arguments.
+    if getattr(trainer.model, "is_quantized", False) or hasattr(trainer, "_buffered_inputs"):
+        return False
+    frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()) if is_script_scope(frame.f_globals))
+    return not any(OWN_GPU_USE.search("".join(linecache.getlines(frame.f_code.co_filename))) for frame in frames)
 
 
 def _is_tracker(callback: object) -> bool:

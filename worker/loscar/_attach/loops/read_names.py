@@ -1,7 +1,7 @@
 """Tells from source code whether a variable can influence a training, or is only a statistic that gets logged.
 
-Variables are identified by their names alone: `.step` stands for every attribute of that name, and `step` for every
-global or enclosed variable. Code that is not understood counts as reading all names that it mentions.
+Variables are identified by their names alone: `.step` stands for every attribute or key of that name, and `step` for
+every global or enclosed variable. Code that is not understood counts as reading all names that it mentions.
 """
 
 from __future__ import annotations
@@ -39,6 +39,8 @@ _COLLECTING_CALLS = frozenset({"append", "appendleft", "extend", "add", "clear",
 def _find_variable(target: ast.expr, local_names: Iterable[str]) -> str:
     """Return the attribute of `self` or the non-local variable that a write to `target` changes, or else `RESULT`."""
     match target:
+        case ast.Subscript(container, ast.Constant(str(key))):
+            return _find_variable(container, local_names) and f".{key}"
         case ast.Subscript(container) | ast.Attribute(ast.Attribute() as container, "data"):
             return _find_variable(container, local_names)
         case ast.Attribute(ast.Name("self" | "cls"), name):
@@ -56,10 +58,14 @@ def _add_flows(flows: Flows, node: ast.AST, destination: str, local_names: Itera
     match node:
         case ast.Expr(ast.Call(ast.Name(name) | ast.Attribute(attr=name))) if name in _LOGGING_CALLS:
             return
-        case ast.Expr(ast.Call(ast.Attribute(target, name))) if name in _COLLECTING_CALLS:
+        case ast.Expr(ast.Call(ast.Attribute(target, name))) | ast.Lambda(_, ast.Call(ast.Attribute(target, name))) if (
+            name in _COLLECTING_CALLS
+        ):
             destination = _find_variable(target, local_names) or destination
         case ast.Assign([target]) | ast.AugAssign(target) | ast.AnnAssign(target):
             destination = _find_variable(target, local_names) or destination
+        case ast.Subscript(ast.Name() | ast.Attribute(ast.Name()), ast.Constant(str()) as key):
+            children = [key]  # The dictionary's other entries are not read.
         case ast.Attribute(attr=name, ctx=ast.Store()):
             flows.setdefault(f".{name}", set())
         case ast.Attribute(attr=name) | ast.Constant(str(name)):  # A string may be an argument of `getattr`.

@@ -57,14 +57,14 @@ class _Variable:
     """The value of a variable at one moment.
 
     Attributes:
-        name: Its name in `read_names`.
+        names: Its name in `read_names`, after those of the dictionaries in which it is an entry.
         owners: The classes of the objects through which the model reaches it.
         marks: Values that are equal at two moments if the variable has not changed. Objects appear as their IDs.
         objects: These objects, which must stay alive so that their IDs are not reused.
         samples: Copies of a few values of its tensors, which may be on a GPU.
     """
 
-    name: str
+    names: tuple[str, ...]
     owners: tuple[type, ...]
     is_buffer: bool = False
     marks: list[object] = field(default_factory=list)
@@ -126,7 +126,7 @@ class ModuleState:
 
     def _add_variable(self, path: str, name: str, value: object, owners: tuple[type, ...]) -> _Variable:
         path = path.lstrip(".")
-        variable = self._variables[path] = _Variable(name, owners)
+        variable = self._variables[path] = _Variable((name,), owners)
         self._add_value(path, value, variable, set())
         return variable
 
@@ -156,6 +156,12 @@ class ModuleState:
             self._add_object(path, value, variable.owners)
 
     def _add_items(self, path: str, container: Any, variable: _Variable, container_ids: set[int]) -> None:
+        if isinstance(container, dict) and len(container) <= MAX_SEARCHED_ITEMS and set(map(type, container)) == {str}:
+            variable.marks += dict.keys(container)
+            for key, item in list(dict.items(container)):
+                entry = self._variables[f"{path}[{key!r}]"] = _Variable((*variable.names, f".{key}"), variable.owners)
+                self._add_value(f"{path}[{key!r}]", item, entry, container_ids)
+            return
         items = [*dict.keys(container), *dict.values(container)] if isinstance(container, dict) else list(container)
         variable.marks.append(len(items))
         if _PLAIN_TYPES.issuperset(map(type, items)):
@@ -266,7 +272,7 @@ class ModuleState:
         common_flows: list[Flows] = []
         read_by: dict[tuple[type, ...], set[str]] = {}
         for path, variable in self._variables.items():
-            previous = earlier._variables.get(path, _Variable("", ()))
+            previous = earlier._variables.get(path, _Variable((), ()))
             if variable.equals(previous):
                 continue
             if variable.owners not in read_by:
@@ -274,7 +280,7 @@ class ModuleState:
                 own_flows = chain.from_iterable(map(read_names.iter_class_flows, set(variable.owners)))
                 read_by[variable.owners] = read_names.find_read_names(chain(common_flows, own_flows))
             is_metric = any(base.__module__ == "torchmetrics.metric" for c in variable.owners for base in c.__mro__)
-            is_read = variable.name in read_by[variable.owners] and not is_metric
+            is_read = not read_by[variable.owners].isdisjoint(variable.names) and not is_metric
             if is_read or variable.has_arrays:
                 old = {(id(tensor), version) for tensor, version in previous.versions}
                 constant = frozenset(id(t) for t, version in variable.versions if (id(t), version) in old)
@@ -284,7 +290,7 @@ class ModuleState:
     def may_keep_state(self) -> bool:
         """Return whether the script's code writes any variable that it reads. This needs no forward pass."""
         all_flows = list(self._iter_script_flows())
-        written = set().union(*all_flows) & {variable.name for variable in self._variables.values()}
+        written = set().union(*all_flows) & {name for variable in self._variables.values() for name in variable.names}
         return self._has_iterator or bool(written & read_names.find_read_names(all_flows) - {read_names.RESULT})
 
     def tensors_of(self, path: str) -> list[Tensor]:

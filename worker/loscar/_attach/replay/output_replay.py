@@ -45,7 +45,7 @@ FIRST_STATE_CHECKS = 4
 """A call's side effects are checked in this many first computations, and later in audits."""
 
 FREE_STATE_CHECK_S, MAX_STATE_CHECK_FRACTION = 0.05, 0.001
-"""The checks visit every submodule, so they may take only these seconds plus this fraction of the elapsed time."""
+"""The checks visit every submodule, so audits spend only these seconds on them, and this fraction of the time."""
 
 MAX_FIXED_ITEMS = 4
 """A longer tuple in an output counts as a list, and a shorter one as the model's fixed results."""
@@ -318,7 +318,7 @@ class OutputReplay:
         """Call the module, and compare its attributes before and afterward, which is too slow for each pass."""
         started_s = time.perf_counter()
         before = ModuleState(known.module, with_buffers=True)
-        if is_due:
+        if is_due and known.num_checks >= FIRST_STATE_CHECKS:
             self._check_due_s += 2 * (time.perf_counter() - started_s) / MAX_STATE_CHECK_FRACTION
 
         needs_probe = not known.num_checks and not _is_compiled(known)  # The probe would cause another compilation.

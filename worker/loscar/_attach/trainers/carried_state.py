@@ -42,6 +42,7 @@ class CarriedState:
         self._averaged_names = {spec.name for spec in flat_model.layout.buffers}
         self._num_passes = 0
         self._changes: dict[str, Change] = {}  # By the previous computed pass, if it was checked.
+        self._states: list[ModuleState] = []  # Before and after the forward pass that is being checked.
         self._has_new_state = False
         self.has_skipped = False
         self.needs_all_passes = can_repeat and self._read_state().may_keep_state()
@@ -49,6 +50,11 @@ class CarriedState:
 
     def _read_state(self) -> ModuleState:
         return ModuleState(self._model, with_buffers=self._can_repeat)
+
+    def end_forward_pass(self) -> None:
+        """Call this before a backward pass, whose hooks follow the gradients of only this worker in any case."""
+        if len(self._states) == 1:
+            self._states.append(self._read_state())
 
     def compute(self, training_step: Callable[[], Any]) -> Any:
         """Call `training_step`. Raises ConfigError if it depends on a state that this worker cannot keep up to date."""
@@ -66,9 +72,14 @@ class CarriedState:
             if not (change.is_buffer or self.needs_all_passes or id(tensor) in change.constant_ids)
         ]
         tracker = DataFlowTracker(stored)
-        with tracker if stored else nullcontext():
-            output = training_step()
-        after = self._read_state()
+        self._states = [before]
+        try:
+            with tracker if stored else nullcontext():
+                output = training_step()
+            self.end_forward_pass()
+            after = self._states[1]
+        finally:
+            self._states = []
         self._changes = after.changed_since(before)
         for name in tracker.sources_of(find_loss(output)) & self._changes.keys():
             self._loop.refuse(

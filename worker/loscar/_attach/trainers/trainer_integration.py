@@ -62,6 +62,7 @@ class TrainerIntegration:
         self._run = self._make_block()  # Without a session, it makes the hooks do nothing until a training joins.
         self._patches = Patches()
         self._role = Role.EQUAL
+        self._accumulation_factor = 1  # The server's option of that name.
         self._is_in_run = False  # Whether the current training is the one that `_run` follows.
         # Until the join, the role is a prediction. Lazy parameters and manual optimization delay it to the first step.
         self._awaits_role = False
@@ -93,6 +94,7 @@ class TrainerIntegration:
     def _predict_role(self) -> None:
         """Ask the server for this worker's role, because a trainer opens its trackers and files before it can join."""
         self._role = Role.EQUAL
+        self._accumulation_factor = 1
         if attached_blocks:
             block = attached_blocks[-1]
         elif self.is_automatic:
@@ -104,11 +106,13 @@ class TrainerIntegration:
 
         if ATTACH_ENV_VAR in os.environ and not is_main_worker():  # The supervisor has asked already.
             self._role = Role.TRAINS_ONLY
-            return
 
         options = {key: block.options.get(key) or self._options.get(key) for key in ("name", "network")}
         name, status = preview_join({"servers": block.servers, **options})
         if status is None or not status.config["split_work"]:
+            return
+        self._accumulation_factor = int(status.config.get("accumulation_factor", 1))
+        if self._role is Role.TRAINS_ONLY:
             return
         if not status.main_worker:
             self._role = Role.UNDECIDED

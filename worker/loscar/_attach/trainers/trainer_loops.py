@@ -114,6 +114,7 @@ class _TrainerLoop(LoopAdapter):
             return training_step() if splitter is None else self._state.compute(training_step)
 
     def on_backward(self, call: BackwardCall) -> None:
+        self._state.end_forward_pass()
         if self._repeats_pass and self._position.num_pending:
             self._history.backward_sites.append(call.site)
             release_saved_tensors(call.losses)
