@@ -16,6 +16,7 @@ PROTO_VENV := .venv-proto
 LIBRARIES := .venv-libraries
 PROGRAMS := .venv-programs
 PYTHON310 ?= python3.10
+PYTHON315 ?= python3.15
 VENV310 := .venv-python310
 OLDEST := .venv-oldest
 WINE_VENV := .venv-wine
@@ -104,13 +105,13 @@ $(MAKE) PYTHON=$(PYTHON310) VENV=$(VENV310) $(VENV310)/worker.stamp
 $(BIN)/python -m pytest tests/deployment/test_ssh_hosts.py $(ARGS)
 endef
 
-# The worker patches private interfaces of PyTorch, so its oldest supported and its newest version are tested.
-TORCH_VERSIONS ?= 2.4.0 2.14.1
-needs.torch := $(TORCH_VERSIONS:%=.venv-torch-%/stamp)
-suite.torch = for version in $(TORCH_VERSIONS); do .venv-torch-$$version/bin/python -m pytest --numprocesses $(JOBS) \
-	tests/unit/worker/test_private_api.py \
-	$(addprefix tests/integration/test_,attach.py partial_loading.py skipped_passes.py split_work.py) \
-	-W ignore::FutureWarning -W ignore::UserWarning $(ARGS) || exit; done
+# The worker patches private interfaces of Python and PyTorch, so both ends of their supported ranges are tested.
+needs.versions := .venv-versions-oldest/stamp .venv-versions-newest/stamp
+suite.versions = for end in oldest newest; do \
+	pytest=".venv-versions-$$end/bin/python -m pytest --numprocesses $(JOBS) -W ignore::FutureWarning -W ignore::UserWarning"; \
+	$$pytest -m "not (extended or slow or long)" $(ARGS) && $$pytest tests/e2e/test_loading_cost.py \
+	$(addprefix tests/integration/test_,attach.py logged_numbers.py partial_loading.py skipped_passes.py split_work.py) \
+	$(ARGS) || exit; done
 
 # Every direct dependency has the lowest version that pyproject.toml and the other dependencies allow.
 needs.oldest := $(OLDEST)/stamp
@@ -245,9 +246,14 @@ $(PROGRAMS)/stamp: pyproject.toml tests/e2e/programs-requirements.txt
 	$(PROGRAMS)/bin/python -m pip install --quiet --no-compile --requirement tests/e2e/programs-requirements.txt --editable '.[test]'
 	touch $@
 
-.venv-torch-%/stamp: pyproject.toml
-	$(PYTHON) -m venv $(@D)
-	$(@D)/bin/python -m pip install --quiet --no-compile torch==$* --editable '.[test]'
+python.oldest = $(PYTHON310)
+python.newest = $(PYTHON315)
+packages.oldest := torch==2.4.0 --editable '.[test]'
+packages.newest := --editable '.[test,lightning,huggingface]'
+.venv-versions-%/stamp: pyproject.toml
+	$(python.$*) -m venv --clear $(@D)
+	$(@D)/bin/python -m pip install --quiet uv
+	$(@D)/bin/uv pip install --quiet --python $(@D) $(packages.$*)
 	touch $@
 
 # pip cannot select the lowest versions.
@@ -259,4 +265,4 @@ $(OLDEST)/stamp: pyproject.toml
 	touch $@
 
 clean: ## Delete the virtual environments and caches.
-	rm -rf $(VENV) $(PROTO_VENV) $(LIBRARIES) $(PROGRAMS) $(VENV310) $(OLDEST) $(WINE_VENV) .venv-torch-* .mypy_cache .ruff_cache .pytest_cache .hypothesis dist
+	rm -rf $(VENV) $(PROTO_VENV) $(LIBRARIES) $(PROGRAMS) $(VENV310) $(OLDEST) $(WINE_VENV) .venv-versions-* .mypy_cache .ruff_cache .pytest_cache .hypothesis dist

@@ -25,14 +25,14 @@ jobs:
       fail-fast: false
       matrix:
         include:
-          - name: Oldest and newest PyTorch
-            make-arguments: test-extra NAME=torch
+          - name: Oldest and newest Python and PyTorch
+            make-arguments: test-extra NAME=versions
           - name: Oldest dependencies
             make-arguments: test-extra NAME=oldest
           - name: Oldest Python
             make-arguments: test-extra NAME=python310
           - name: Newest Python
-            make-arguments: test test-extra NAME=rotation PYTHON=python3.14
+            make-arguments: test test-extra NAME=rotation PYTHON=python3.15
     name: ${{ matrix.name }}
     steps:
       - uses: actions/checkout@v4
@@ -41,6 +41,6 @@ jobs:
           # The last version becomes `python3`.
           python-version: |
             3.10
-            3.14
+            3.15
             3.11
       - run: make ${{ matrix.make-arguments }} TORCH_INDEX_URL=https://download.pytorch.org/whl/cpu

@@ -5,7 +5,7 @@ x-build: &build
   context: ../..
   dockerfile: deploy/docker/Dockerfile
   args:
-    - BASE_IMAGE=${LOSCAR_BASE_IMAGE:-python:3.11-slim-bookworm}
+    - BASE_IMAGE=${LOSCAR_BASE_IMAGE:-python:3.15-slim}
     - PIP_INDEX_URL
     - PIP_EXTRA_INDEX_URL
     - PIP_FIND_LINKS

@@ -9,6 +9,8 @@ services:
     build:
       context: ../..
       args:
+        # A newer Python would get a PyTorch that has no build for CUDA 12.6.
+        - BASE_IMAGE=${LOSCAR_BASE_IMAGE:-python:3.11-slim}
         - TORCH_INDEX_URL=${TORCH_INDEX_URL:-https://download.pytorch.org/whl/cu126}
     environment:
       LOSCAR_DEVICE: ${LOSCAR_DEVICE:-cuda}

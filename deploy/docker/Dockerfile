@@ -1,10 +1,10 @@
 # The images of the parameter server and of a worker. `docker compose build` builds both. To build one by hand, run this
 # in the repository's root:
 #   docker build -f deploy/docker/Dockerfile --target worker -t loscar-worker .
-# For NVIDIA GPUs, add --build-arg TORCH_INDEX_URL=https://download.pytorch.org/whl/cu126 or the index of another CUDA
-# version. The host then needs the NVIDIA driver and container toolkit.
+# For NVIDIA GPUs, add --build-arg TORCH_INDEX_URL=https://download.pytorch.org/whl/cu130 or the index of another CUDA
+# version. CUDA 12.6 needs a base with Python 3.11. The host then needs the NVIDIA driver and container toolkit.
 # The base can be any image of Debian or Ubuntu with Python 3.11 or newer, venv and pip.
-ARG BASE_IMAGE=python:3.11-slim-bookworm
+ARG BASE_IMAGE=python:3.15-slim
 
 # The dependencies have their own layers, so that a change to the code does not install them again.
 FROM ${BASE_IMAGE} AS common

@@ -9,6 +9,7 @@ import tarfile
 from pathlib import Path
 
 import pytest
+from packaging.requirements import Requirement
 from engine import ROOT, SERVER_IMAGE, WORKER_IMAGE, Engine, call, new_name, wait_until
 from stack import inspect, run
 
@@ -34,19 +35,22 @@ def normalized(name: str) -> str:
 
 @pytest.mark.parametrize("image", [SERVER_IMAGE, WORKER_IMAGE])
 def test_installed_packages_match_the_constraints(image: str) -> None:
-    pinned = {}
-    for line in (ROOT / "constraints.txt").read_text(encoding="utf-8").splitlines():
-        if "==" in line and "python_version < '3.11'" not in line:
-            name, _, version = line.partition(";")[0].partition("==")
-            pinned[normalized(name)] = version
-    status, text = run(image, "-c", VERSIONS, options=("--entrypoint", "/opt/loscar/bin/python"))
+    lines = (ROOT / "constraints.txt").read_text(encoding="utf-8").splitlines()
+    python = ("--entrypoint", "/opt/loscar/bin/python")
+    python_version = run(image, "-c", "import sys; print('%d.%d' % sys.version_info[:2])", options=python)[1].strip()
+    pinned = {
+        normalized(requirement.name): requirement.specifier
+        for requirement in (Requirement(line) for line in lines if not line.startswith("#"))
+        if requirement.marker is None or requirement.marker.evaluate({"python_version": python_version})
+    }
+    status, text = run(image, "-c", VERSIONS, options=python)
     assert status == 0, text
     installed = {normalized(name): version.partition("+")[0] for name, version in json.loads(text).items()}
     del installed["loscar"]
     for name in ("pip", "setuptools"):  # `pip freeze` omits them.
         installed.pop(name, None)
     assert installed
-    assert {name: pinned.get(name) for name in installed} == installed
+    assert {name: version for name, version in installed.items() if version not in pinned.get(name, ())} == {}
     assert ("torch" in installed) == (image == WORKER_IMAGE)
 
 

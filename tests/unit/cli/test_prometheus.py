@@ -100,8 +100,9 @@ def test_failing_collector_returns_503_and_logs_one_line(
 ) -> None:
     address, collector = served
     collector.error = TimeoutError("the loop is busy")
-    with pytest.raises(urllib.error.HTTPError, match="503"):
+    with pytest.raises(urllib.error.HTTPError, match="503") as failure:
         scrape(address)
+    failure.value.close()
     assert [r.getMessage() for r in caplog.records] == [
         "the metrics could not be collected: TimeoutError('the loop is busy')"
     ]

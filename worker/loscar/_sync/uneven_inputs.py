@@ -7,7 +7,6 @@ ends, PyTorch gives all ranks the model of the last one, and the calls go on. Th
 
 from __future__ import annotations
 
-import gc
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
@@ -45,27 +44,25 @@ class UnevenInputs:
         self._on_even: Callable[[], None] = lambda: None
 
     def watch(self, patches: Patches, on_even: Callable[[], None]) -> None:
-        """Begin on all ranks at once. `on_even` is called on all of them when they have reached the end of a block."""
+        """Begin to observe. `on_even` is called on all ranks when they have reached the end of a block."""
         from torch.distributed.algorithms.join import Join  # Some builds of PyTorch have no `distributed`.
 
-        # A script that is attached joins within its first block.
-        is_open = torch.tensor(float(any(type(referrer) is Join for referrer in gc.get_referrers(Join))))
-        dist.all_reduce(is_open, group=self._group)
-        self.is_possible = bool(is_open)
         self._on_even = on_even
-        patches.replace(Join, "__enter__", self._on_enter)
+        # An attached script joins within its first block, when Python has already looked up `__exit__`.
+        patches.replace(Join, "notify_join_context", self._on_forward)
         patches.replace(Join, "_get_num_nonjoined_procs", self._on_end_of_inputs)
 
-    def _on_enter(self, enter: Callable[[Any], Any], join: Any) -> Any:
-        self.is_possible = True
-        return enter(join)
+    def _on_forward(self, notify: Callable[[Any], Any], joinable: Any) -> Any:
+        work = notify(joinable)
+        self.is_possible |= work is not None
+        return work
 
     def _on_end_of_inputs(self, count_active_ranks: Callable[[Any], float], join: Any) -> float:
         """Tell the other ranks once that this one has no more inputs. `Join` calls this until no rank has any."""
         if join._throw_on_early_termination:  # All ranks then stop at the same step.
             return count_active_ranks(join)
         if not self._has_rank_ended:
-            self._has_rank_ended = True
+            self._has_rank_ended = self.is_possible = True
             self._announcement = dist.all_reduce(torch.ones(()), group=self._group, async_op=True)
         num_active = count_active_ranks(join)
         if not num_active:

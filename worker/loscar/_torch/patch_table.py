@@ -48,7 +48,7 @@ PATCHES = (
     Patch("torch.amp:GradScaler.unscale_", "loop_gate", "Accepts a step whose passes were all skipped."),
     Patch("torch.nn.utils:clip_grad_norm_", "zero_gradients", "Repeats the last norm in a skipped step."),
     Patch("torch.distributed:destroy_process_group", "attach", "Finishes the run while all ranks can take part."),
-    Patch(f"{_JOIN}.__enter__", "uneven_inputs", "Shows that the ranks may take unequal numbers of steps."),
+    Patch(f"{_JOIN}.notify_join_context", "uneven_inputs", "Shows that the ranks may take unequal steps."),
     Patch(f"{_JOIN}._get_num_nonjoined_procs", "uneven_inputs", "Tells the other ranks that this one has ended."),
     Patch("torch.optim:Optimizer.__init__", "model_discovery", "Records the order and first state of optimizers."),
     Patch("torch.optim.lr_scheduler:ReduceLROnPlateau.step", "plateau_schedule", "Follows the main worker's rates."),
@@ -110,7 +110,7 @@ PATCHES = (
 )
 
 TESTED_VERSIONS = {
-    "transformers": ((4, 57), (5, 23)),
+    "transformers": ((4, 57), (5, 27)),
     "lightning": ((2, 6), (2, 6)),
     "pytorch_lightning": ((2, 6), (2, 6)),
 }

@@ -131,7 +131,7 @@ def check_private_api() -> None:
     if missing:
         raise ConfigError(
             f"PyTorch {torch.__version__} is not supported, because it lacks {', '.join(missing)}"
-        ).with_hint("install PyTorch 2.4 to 2.14, or a newer version of LOSCAR")
+        ).with_hint("install PyTorch 2.4 to 2.16, or a newer version of LOSCAR")
 
 
 try:
