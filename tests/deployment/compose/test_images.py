@@ -9,8 +9,8 @@ import tarfile
 from pathlib import Path
 
 import pytest
-from packaging.requirements import Requirement
 from engine import ROOT, SERVER_IMAGE, WORKER_IMAGE, Engine, call, new_name, wait_until
+from packaging.requirements import Requirement
 from stack import inspect, run
 
 pytestmark = pytest.mark.timeout(1800, method="signal")
