@@ -21,7 +21,7 @@ from types import CodeType, FunctionType
 
 from torch import nn
 
-from loscar._attach.loops.loop_end import is_library_code
+from loscar._attach.loops.script_source import is_library_code
 from loscar._torch.frames import iter_frames
 
 Flows = dict[str, set[str]]
