@@ -94,25 +94,3 @@ def test_fingerprint_causes_no_graph_break_and_no_recompilation(processes: Proce
     assert first == same
     assert len({0, first, different}) == (3 if compiled == "module" else 1)
     assert len(graphs) == 3
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize(
-    ("rates", "warns"),
-    [([0.01, 0.1, 0.08], True), ([0.1], False), ([0.1, 0.01], False)],
-    ids=["cut off", "constant", "annealed"],
-)
-def test_run_that_ends_at_a_high_changing_rate_is_reported(
-    processes: Processes, caplog: pytest.LogCaptureFixture, rates: list[float], warns: bool
-) -> None:
-    server = processes.server("--min-workers", "1", "--max-steps", "5")
-    model = nn.Linear(3, 1)
-    optimizer = SGD(model.parameters())
-    remaining = iter(rates)
-    with loscar.attach(server.address, exit_on_finish=True):
-        while True:
-            optimizer.param_groups[0]["lr"] = next(remaining, rates[-1])
-            optimizer.step()
-    found = [text for text in caplog.messages if "learning rate" in text]
-    assert len(found) == warns
-    assert all("0.08 (80% of its highest value)" in text and "--split-work" in text for text in found)

@@ -11,7 +11,7 @@ import logging
 import os
 import sys
 from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager, ExitStack, suppress
+from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
 from functools import cache, partial
 from importlib import import_module
 from pathlib import Path
@@ -25,6 +25,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 from typing_extensions import Self
 
+from loscar._attach.cooldown import Cooldown
 from loscar._attach.found_training import FoundTraining
 from loscar._attach.life_cycle import LifeCycle, Phase
 from loscar._attach.loop_gate import LoopFactory, LoopGate
@@ -32,6 +33,8 @@ from loscar._attach.loops.endless_loop import EndlessLoopCheck, expects_interrup
 from loscar._attach.loops.interception import is_called_from, is_tuning
 from loscar._attach.loops.loop import Loop
 from loscar._attach.loops.loop_end import TrainingLoops
+from loscar._attach.loops.script_history import ScriptHistory
+from loscar._attach.loops.site_loop import SiteLoop
 from loscar._attach.main_worker import record_role
 from loscar._attach.model_discovery import (
     live_instances,
@@ -39,7 +42,6 @@ from loscar._attach.model_discovery import (
     watch_optimizers,
 )
 from loscar._attach.optimizer_roles import OptimizerRoles, new_parameters_error
-from loscar._attach.schedule_check import ScheduleCutOffCheck
 from loscar._attach.splitting.local_state import state_root
 from loscar._attach.splitting.rank_splitting import Splitter
 from loscar._attach.splitting.work_splitting import DRAIN_TIMEOUT_S
@@ -121,7 +123,8 @@ class AttachContext:
         self.exit_on_finish = exit_on_finish
         self.is_superfluous: Callable[[], bool] = lambda: False  # If true, it acts like `exit_on_finish`.
         self._spans_process = spans_process
-        self._schedule = ScheduleCutOffCheck()
+        self._has_trainer = False
+        self._site_loop: SiteLoop | None = None
         self._patches = Patches()
 
     @property
@@ -146,6 +149,11 @@ class AttachContext:
     def splitter(self) -> Splitter | None:
         """The object that assigns passes, or None unless the run splits the work and something is left to train."""
         return None if self.loop is None else self.loop.splitter
+
+    @property
+    def history(self) -> ScriptHistory | None:
+        follower = self.gate or self._site_loop
+        return None if follower is None else follower.history
 
     @property
     def is_updating(self) -> bool:
@@ -210,7 +218,12 @@ class AttachContext:
             self._close_gate(error)
             self.unload_global_model(error)
             if self.worker is not None:
-                self.worker.exit_block(error)
+                with nullcontext() if error else self._updating_last_saves():
+                    self.worker.exit_block(error)
+
+    def _updating_last_saves(self) -> AbstractContextManager[None]:
+        """Return a context whose final model replaces the local one in the files saved after a site's last step."""
+        return nullcontext() if self._site_loop is None else self._site_loop.ending()
 
     def unload_global_model(self, error: BaseException | None) -> None:
         """Close `global_model_scope` as the end of a `with` block does after `error`."""
@@ -251,7 +264,8 @@ class AttachContext:
             elif self.loop is not None and not worker.closed:
                 self.loop.finish()
             else:
-                worker.finish_before_teardown()
+                with self._updating_last_saves():
+                    worker.finish_before_teardown()
         destroy(group)
 
     def _close_gate(self, error: BaseException | None = None) -> None:
@@ -263,6 +277,7 @@ class AttachContext:
         self, model: torch.nn.Module, optimizer: Optimizer, metadata: Mapping[str, Any], make_loop: LoopFactory | None
     ) -> None:
         """Join now, unless only the first optimizer step can show the model or the kind of its loop."""
+        self._has_trainer = True
         self._called_ids.add(id(model))
         trains_model = not set(map(id, model.parameters())).isdisjoint(map(id, parameters_of(optimizer)))
         if make_loop is not None and trains_model and not any(map(is_lazy, model.parameters())):
@@ -272,8 +287,6 @@ class AttachContext:
         """Wait for the final model. This must precede the loading of a best model, which would count as training."""
         self.global_model_scope.close()
         if self.worker is not None and not self.worker.closed and not self.life.has_ended:
-            if self.finished:
-                self._schedule.warn_if_cut_off()
             (self.loop or self.worker).finish()
             self.life.enter(Phase.ENDED)
             self.worker.step_counter.keeps_edits = True
@@ -348,13 +361,13 @@ class AttachContext:
         self._refuse_new_parameters(optimizer, worker)
         loop = self.loop
         self._roles.before_step(optimizer, worker.steps if loop is None else loop.position.step)
-        if optimizer is worker.step_counter.optimizer and self.gate is None:
-            if worker.servers is not None:
-                self._schedule.before_step(optimizer, has_run_finished=worker.finished)
-            # The run has not split the work, but now all remaining passes are skipped.
-            if worker.finished and worker.can_replay:
-                self.gate = LoopGate(self.life)
-                self.gate.start(worker, optimizer)
+        # The run has not split the work, but now all remaining passes are skipped.
+        needs_gate = self.gate is None and worker.finished and worker.can_replay
+        if needs_gate and optimizer is worker.step_counter.optimizer:
+            if self._site_loop is not None:
+                self._site_loop.close()
+            self.gate = LoopGate(self.life)
+            self.gate.start(worker, optimizer)
 
         if worker.finished and optimizer not in self._roles.unrelated:
             if self.exit_on_finish or self.is_superfluous():
@@ -403,6 +416,9 @@ class AttachContext:
             else:
                 self.life.enter(Phase.TRAINING)
                 self._close_gate()
+                Cooldown(worker, self._patches)
+                if not self._has_trainer:
+                    self._site_loop = SiteLoop(worker, gate.history, self.finish_training, self._patches)
 
         # Joining has replaced the weights by the global model.
         splitter = self.splitter
@@ -469,7 +485,7 @@ def attach(
 
     After the run has finished, the model keeps the final global values. The loop takes its remaining steps without
     computing them, so it soon reaches its own evaluation and saving code. A loop without an end is interrupted. If the
-    loop ends first, the block waits for the end of the run on exit, as `with loscar.join(...)` does.
+    loop ends first, the next use of the model waits for the final one, and so does the end of the block.
 
     Args:
         servers: The server address, in any form that `loscar.join` accepts. None uses the environment variable

@@ -6,6 +6,7 @@ import contextlib
 import math
 import time
 from collections.abc import Callable, Iterator
+from contextvars import ContextVar
 
 from loscar._sync.server_group import ServerGroup
 from loscar._sync.thread_mailbox import MailboxVersions, wait_for_change
@@ -18,6 +19,9 @@ from loscar_core.protocol.config import FinalRound
 from loscar_core.worker.sync_schedule import TrainingAction
 
 WAIT_POLL_INTERVAL_S = 1.0
+
+_latest_synchronizer_id = ContextVar("latest_synchronizer_id", default=0)
+"""Identifies the session in which the calling thread has taken its latest step."""
 
 
 class Synchronizer:
@@ -52,7 +56,10 @@ class Synchronizer:
         servers = self._servers
         if servers.is_pace_report_due:
             servers.primary_connection.request_heartbeat()
-        while servers.pace_delay_s() > 0 and not self._should_stop_waiting:
+        # If the thread alternates between sessions, a wait would slow down the others too, and thus grow ever longer.
+        owns_thread = _latest_synchronizer_id.get() == id(self)
+        _latest_synchronizer_id.set(id(self))
+        while owns_thread and servers.pace_delay_s() > 0 and not self._should_stop_waiting:
             action, versions = self._advance()
             if action is TrainingAction.WAIT:
                 self.synchronize()
@@ -92,6 +99,11 @@ class Synchronizer:
         with servers.stats.count_overhead():
             self.synchronize(should_leave)
         return servers.finished
+
+    @property
+    def may_finish(self) -> bool:
+        """Whether `finish` is possible, because the worker has its local model and has not begun to leave."""
+        return not (self._holds_global_model or self._servers.primary.drain_started or self.is_interrupted)
 
     def require_local_model(self, *, visits_all: bool = True) -> None:
         """Raise an error if a merge would be lost, or the module no longer has the parameters that the run averages."""

@@ -207,12 +207,13 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
 
     def _take_role_if_joined(self, args: TrainingArguments, state: TrainerState) -> None:
         """Prepare the trainer for its part in the run."""
-        if self._new_session is None:
+        if (session := self._new_session) is None:
             return
         trainer = _find_trainer()
         callbacks = trainer.callback_handler.callbacks
         earlier_callbacks = [] if self._joins_before_trackers(callbacks) else callbacks[: callbacks.index(self)]
         is_logging = state.is_world_process_zero and any(map(_is_tracker, earlier_callbacks))
+        session._worker.expect_steps(max(0, state.max_steps - state.global_step))
         saves_checkpoints = args.should_save and args.save_strategy != "no"
         self._take_role([(args.output_dir, "")] if saves_checkpoints else [], has_open_trackers=is_logging)
         if getattr(args, "sync_ref_model", False):

@@ -14,6 +14,7 @@ import logging
 import os
 import sys
 import threading
+from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
@@ -51,42 +52,53 @@ OWN_USERS = "loscar._sync.", "loscar._torch.flat_model", "loscar._attach.attach"
 """The modules that read a model without the script, as they do when it has failed."""
 
 
-class EndDetector:
-    """Calls `on_end` when the script uses its model at a line that no optimizer step can follow.
+class ModelUseWatcher(ABC):
+    """Calls `on_read` whenever a script uses a model between two passes.
 
     Attributes:
         loops: The loops of the script's source that enclose its optimizer steps.
-        estimated_steps: The latest result of `estimate_total_steps`. The owner sets it.
         last_saves: The files that the script has saved with a local model since its latest pass.
         is_between_passes: Whether the latest pass is complete, so that the loop may have ended. The owner sets it.
-        awaits_backward: Whether a pass has only called the model so far. The loop may leave out its last batch.
-        is_own_use: Returns whether LOSCAR and not the script is using the model.
     """
 
-    def __init__(
-        self,
-        splitter: Splitter,
-        position: StepPosition,
-        loops: TrainingLoops,
-        history: ScriptHistory,
-        on_end: Callable[[], None],
-        worker: Worker,
-    ) -> None:
-        self._worker = worker
-        self._has_ranks = worker.ranks is not None
-        self._is_last_pass = False
+    def __init__(self, worker: Worker, loops: TrainingLoops) -> None:
         self.loops = loops
-        self.estimated_steps = 0
         self.last_saves = LastSaves()
         self.is_between_passes = False
-        self.awaits_backward = False
-        self.is_own_use: Callable[[], bool] = lambda: False
-        self._splitter = splitter
-        self._position = position
-        self._history = history
-        self._on_end = on_end
+        self._worker = worker
         self._owner = os.getpid(), threading.get_ident()
         self._has_saved = False
+
+    @abstractmethod
+    def on_read(self, *, is_save: bool = False) -> None:
+        """End the run before the script uses its model, if no optimizer step can follow."""
+
+    @property
+    @abstractmethod
+    def _is_at_estimated_end(self) -> bool: ...
+
+    @property
+    @abstractmethod
+    def _shares_training(self) -> bool:
+        """Whether other workers may be training too, so that the local model lacks their latest updates."""
+
+    @property
+    @abstractmethod
+    def _remedy(self) -> str:
+        """How the user can make the end of the loop visible."""
+
+    @property
+    def _may_have_ended(self) -> bool:
+        return self.is_between_passes
+
+    @property
+    def _is_owner(self) -> bool:
+        """Whether the caller is the training thread. A loader's forked process has the same call stack."""
+        return (os.getpid(), threading.get_ident()) == self._owner
+
+    def _awaits_constraints(self, *, is_save: bool) -> bool:
+        """Return whether the loop has yet to edit its constrained parameters, which the final model keeps."""
+        return bool(self._worker.constraints.indices) and not is_save and self.loops.is_in_innermost_loop()
 
     def watch(self, patches: Patches) -> None:
         """Observe the uses of all modules until `patches` is closed."""
@@ -107,7 +119,7 @@ class EndDetector:
     def _on_direct_use(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Look for the end only where it is likely, because a step may make thousands of these calls."""
         if self._may_have_ended:
-            is_likely = self._position.step == self.estimated_steps or not self.loops.is_in_innermost_loop()
+            is_likely = self._is_at_estimated_end or not self.loops.is_in_innermost_loop()
             if is_likely and not is_called_from(*OWN_USERS):
                 self.on_read()
         return function(*args, **kwargs)
@@ -129,6 +141,73 @@ class EndDetector:
         setattr(owner, name, read)
         patches.callback(setattr, owner, name, method)
 
+    def _on_write(self, is_pickle: bool, write: Callable[..., Any], obj: Any, f: Any, *args: Any, **kwargs: Any) -> Any:
+        self.on_read(is_save=True)
+        result = write(obj, f, *args, **kwargs)
+        if self._shares_training and os.getpid() == self._owner[0]:
+            if not self._has_saved:
+                log.info("checkpoints before the last step hold this machine's local model, which is near the run's")
+            self._has_saved = True
+            self.last_saves.record(f, is_pickle=is_pickle)
+        return result
+
+    @contextmanager
+    def ending(self) -> Iterator[None]:
+        """Give the files that the script has saved since its last pass the final model, which the block awaits.
+
+        Raises:
+            ConfigError: If there are such files, and only all ranks together could write them again.
+        """
+        self.is_between_passes = False
+        model = self._worker.flat_model
+        if not (model.is_sharded and self.last_saves.files):
+            with self.last_saves.updating(model.module):
+                yield
+            return
+        yield
+        raise ConfigError(
+            "the script has saved its model before the end of its training was visible, so these files lack the other "
+            "workers' last updates"
+        ).with_hint(f"use the run's final model, and next time {self._remedy}")
+
+
+class EndDetector(ModelUseWatcher):
+    """Calls `on_end` when a script that splits its work uses its model at a line that no optimizer step can follow.
+
+    Attributes:
+        estimated_steps: The latest result of `estimate_total_steps`. The owner sets it.
+        awaits_backward: Whether a pass has only called the model so far. The loop may leave out its last batch.
+        is_own_use: Returns whether LOSCAR and not the script is using the model.
+    """
+
+    def __init__(
+        self,
+        splitter: Splitter,
+        position: StepPosition,
+        loops: TrainingLoops,
+        history: ScriptHistory,
+        on_end: Callable[[], None],
+        worker: Worker,
+    ) -> None:
+        super().__init__(worker, loops)
+        self._has_ranks = worker.ranks is not None
+        self._is_last_pass = False
+        self.estimated_steps = 0
+        self.awaits_backward = False
+        self.is_own_use: Callable[[], bool] = lambda: False
+        self._splitter = splitter
+        self._position = position
+        self._history = history
+        self._on_end = on_end
+
+    @property
+    def _is_at_estimated_end(self) -> bool:
+        return self._position.step == self.estimated_steps
+
+    @property
+    def _remedy(self) -> str:
+        return f"add --steps {self._position.step}"
+
     @property
     def _may_have_ended(self) -> bool:
         if self.awaits_backward and not self.is_own_use():
@@ -139,12 +218,7 @@ class EndDetector:
         """End the run before the script uses its model, if no optimizer step can follow."""
         if not self._may_have_ended or self._has_ranks or self._history.is_interrupted or self.is_own_use():
             return
-        if (os.getpid(), threading.get_ident()) != self._owner:  # A loader's forked process has the same call stack.
-            return
-        if self._expects_further_steps:
-            return
-        # The final model takes the constrained parameters as they are, so the loop must first edit them once more.
-        if self._worker.constraints.indices and not is_save and self.loops.is_in_innermost_loop():
+        if not self._is_owner or self._expects_further_steps or self._awaits_constraints(is_save=is_save):
             return
 
         # A loop that counts from 0 to its limit inclusive, as in nanoGPT, saves before a last step that nothing uses.
@@ -156,16 +230,6 @@ class EndDetector:
                 self._on_end()
             self._history.on_training_end()
 
-    def _on_write(self, is_pickle: bool, write: Callable[..., Any], obj: Any, f: Any, *args: Any, **kwargs: Any) -> Any:
-        self.on_read(is_save=True)
-        result = write(obj, f, *args, **kwargs)
-        if self._shares_training and os.getpid() == self._owner[0]:
-            if not self._has_saved:
-                log.info("checkpoints before the last step hold this machine's local model, which is near the run's")
-            self._has_saved = True
-            self.last_saves.record(f, is_pickle=is_pickle)
-        return result
-
     @property
     def _expects_further_steps(self) -> bool:
         """Whether the user has said that the script goes on."""
@@ -173,7 +237,6 @@ class EndDetector:
 
     @property
     def _shares_training(self) -> bool:
-        """Whether other workers are training too, so that the local model lacks their latest updates."""
         splitter = self._splitter
         return splitter.is_active and splitter.has_peers and not splitter.is_behind(self._position.step)
 
@@ -216,25 +279,6 @@ class EndDetector:
         # The loops do not show their length, but a scheduler that advances with each step may.
         per_step = (scheduler for scheduler in schedulers if 2 * getattr(scheduler, "last_epoch", 0) >= step)
         return max((length for length in map(scheduled_steps, per_step) if length and length >= step), default=0)
-
-    @contextmanager
-    def ending(self) -> Iterator[None]:
-        """Give the files that the script has saved since its last pass the final model, which the block awaits.
-
-        Raises:
-            ConfigError: If there are such files, and only all ranks together could write them again.
-        """
-        self.is_between_passes = self.awaits_backward = False
-        model = self._worker.flat_model
-        if not (model.is_sharded and self.last_saves.files):
-            with self.last_saves.updating(model.module):
-                yield
-            return
-        yield
-        raise ConfigError(
-            "the script has saved its model before the end of its training was visible, so these files lack the other "
-            "workers' last updates"
-        ).with_hint(f"use the run's final model, and next time add --steps {self._position.step}")
 
 
 def _is_in_recursive_conversion(frame: FrameType) -> bool:

@@ -86,6 +86,7 @@ class PlainLoop(Loop):
         self.end_detector.after_step()
 
     def finish(self) -> None:
+        self.end_detector.awaits_backward = False
         with self.end_detector.ending():
             super().finish()
 

@@ -293,8 +293,8 @@ class ScriptProcess:
             with suppress(OSError):
                 (self._report_dir / INTERRUPT_RECEIPT_FILE).touch()
         self._stop_signal = self._stop_signal or number
-        if (gate := self._block.gate) is not None:
-            gate.history.is_interrupted = True
+        if (history := self._block.history) is not None:
+            history.is_interrupted = True
 
         self._first_signal_s = min(self._first_signal_s, time.monotonic())
         if self._waits_for_ranks(session._worker, number):

@@ -138,6 +138,8 @@ class LightningHooks(TrainerIntegration):
         is_logging = bool(trainer.loggers) and not _import_from_lightning(trainer, "utilities").rank_zero_only.rank
         self._take_role(_list_outputs(trainer), has_open_trackers=is_logging)
         if self._role is Role.EQUAL:
+            remaining_steps = trainer.estimated_stepping_batches - trainer.global_step
+            session._worker.expect_steps(int(remaining_steps) if 0 < remaining_steps < math.inf else 0)
             trainer.should_stop = trainer.should_stop or session.finished
             return
 

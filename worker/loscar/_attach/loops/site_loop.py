@@ -1,0 +1,175 @@
+"""Follows a plain loop in a run without split work: its length, by which the server paces the site, and its end.
+
+The training thread owns these objects.
+"""
+
+from __future__ import annotations
+
+import ast
+import re
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from types import CodeType, FrameType, FunctionType
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import torch
+from torch.optim import Optimizer
+
+from loscar._attach.loops.end_detector import ModelUseWatcher
+from loscar._attach.loops.loop_end import TrainingLoops
+from loscar._attach.loops.script_history import ScriptHistory
+from loscar._attach.loops.script_source import (
+    callee_name,
+    is_library_code,
+    nodes_around,
+    read_value,
+    read_variables,
+    script_frames,
+)
+from loscar._sync.worker import Worker
+from loscar._torch.patches import Patches
+from loscar._torch.private_api import LoaderIterator
+
+ESTIMATE_INTERVAL_STEPS = 32
+
+MAX_TOTAL_STEPS = 1 << 40
+
+TRAINING_CALL = re.compile(r"(fit|train|learn|fine_?tune)(_\w+)?")
+"""Matches the names under which libraries usually start a training."""
+
+
+class SiteLoop(ModelUseWatcher):
+    """Calls `on_end` when a site's script uses its model after its last step. Create it just before the first step.
+
+    Attributes:
+        history: What the script has done before it joined, and whether it has been interrupted since.
+    """
+
+    _remedy = "let the loop run over a range or a DataLoader, without a break"
+
+    def __init__(self, worker: Worker, history: ScriptHistory, on_end: Callable[[], None], patches: Patches) -> None:
+        super().__init__(worker, TrainingLoops(history.setup_stacks, history.started_at))
+        self.history = history
+        self._on_end = on_end
+        self._patches = patches.enter_context(Patches())
+        self._epoch_lengths: WeakKeyDictionary[LoaderIterator, int] = WeakKeyDictionary()
+        self._loads_ahead = False
+        self._latest_optimizer_id = 0
+        self._last_optimizer_id = 0  # Of the optimizer that completes an iteration of the loop.
+        self.loops.record_step()
+        self.watch(self._patches)
+        self._patches.replace(LoaderIterator, "__next__", self._on_next_batch)
+        self._patches.before_step(self._before_step)
+        self._patches.after_step(self._after_step)
+
+    def close(self) -> None:
+        self.is_between_passes = False
+        self._patches.close()
+
+    @property
+    def _is_at_estimated_end(self) -> bool:
+        return self._worker.steps == self._worker.total_steps
+
+    @property
+    def _shares_training(self) -> bool:
+        worker = self._worker
+        has_peers = worker.servers is not None and worker.servers.primary.communicator.status.has_peers
+        # The files of a sharded model cannot be updated, and a lone site's lack nobody's training.
+        return not worker.finished and (has_peers or not worker.flat_model.is_sharded)
+
+    def _on_next_batch(self, load: Callable[[LoaderIterator], Any], iterator: Any) -> Any:
+        batch = load(iterator)
+        if torch.is_grad_enabled() and self._is_owner:
+            if iterator not in self._epoch_lengths:
+                self._epoch_lengths[iterator] = 0
+                with suppress(TypeError, NotImplementedError):
+                    self._epoch_lengths[iterator] = len(iterator)
+                reader = script_frames()[0].f_code
+                self._loads_ahead |= is_library_code(reader) and "tqdm" not in reader.co_filename
+            length = self._epoch_lengths[iterator]
+            self.history.loader_position = (iterator._num_yielded - 1, length) if length else None
+        return batch
+
+    def _is_own(self, optimizer: Optimizer) -> bool:
+        worker = self._worker
+        return self._is_owner and not worker.closed and worker.flat_model.shadow_weights.trains_model(optimizer)
+
+    def _before_step(self, optimizer: Optimizer) -> None:
+        if not self._is_own(optimizer):
+            return
+        self.is_between_passes = False
+        self.last_saves.files.clear()
+        self.loops.record_step()
+        if optimizer is not self._worker.step_counter.optimizer:
+            return
+        self._last_optimizer_id = self._latest_optimizer_id
+        steps = self._worker.steps + 1
+        if steps.bit_count() == 1 or steps % ESTIMATE_INTERVAL_STEPS == 0:
+            ranks = self._worker.ranks
+            are_ranks_uneven = ranks is not None and ranks.uneven_inputs.is_possible  # They would disagree on the end.
+            fraction = None if are_ranks_uneven else self.loops.completed_fraction(self.history.loader_position)
+            self._worker.expect_steps(min(MAX_TOTAL_STEPS, round(steps / fraction)) if fraction else 0)
+
+    def _after_step(self, optimizer: Optimizer) -> None:
+        if not self._is_own(optimizer):
+            return
+        self._latest_optimizer_id = id(optimizer)
+        self.is_between_passes = self._worker.steps > 1  # Not all of the first step's optimizers are known yet.
+
+        # One rank may save the model while the others wait at a barrier, so all of them end at the last step.
+        is_near_end = 0 < self._worker.total_steps <= self._worker.steps + ESTIMATE_INTERVAL_STEPS
+        if self._worker.ranks is not None and is_near_end and id(optimizer) == self._last_optimizer_id:
+            position = None if self._loads_ahead else self.history.loader_position
+            if self.loops.is_last_iteration(position):
+                self._end_unless_training_follows()
+
+    def on_read(self, *, is_save: bool = False) -> None:
+        """End the loop before the script uses its model, if no optimizer step can follow."""
+        worker = self._worker
+        if not (self.is_between_passes and self._is_owner) or worker.ranks is not None or self.history.is_interrupted:
+            return
+        # A script that has drained or loaded the global model looks after its session itself.
+        if worker.closed or not worker.synchronizer.may_finish or self._awaits_constraints(is_save=is_save):
+            return
+        if not self.loops.may_step_again():
+            self._end_unless_training_follows()
+
+    def _end_unless_training_follows(self) -> None:
+        if not any(_may_train_later(frame) for frame in script_frames() if not is_library_code(frame.f_code)):
+            self.close()
+            with torch.inference_mode(mode=False), self.ending():
+                self._on_end()
+
+
+def _may_train_later(frame: FrameType) -> bool:
+    """Return whether the rest of a running function may hold a further stage of the training, with lines of its own."""
+    nodes = nodes_around(frame.f_code.co_filename, frame.f_lineno)
+    names = set()
+    for call in (node for node in nodes if isinstance(node, ast.Call) and node.lineno > frame.f_lineno):
+        callee: Any = None
+        with suppress(Exception):
+            callee = read_value(call.func, read_variables(frame))
+        code, owner = getattr(callee, "__code__", None), getattr(callee, "__self__", None)
+        if isinstance(code, CodeType) and not is_library_code(code):
+            names |= set(_iter_names(code, callee.__globals__, set()))
+        elif TRAINING_CALL.fullmatch(callee_name(call)) and not _is_harmless_owner(owner, callee_name(call)):
+            return True
+        names.add(callee_name(call))
+    return {"backward", "step"} <= names
+
+
+def _is_harmless_owner(owner: object, method: str) -> bool:
+    is_mode_switch = method == "train" and isinstance(owner, torch.nn.Module)
+    return is_mode_switch or type(owner).__module__.startswith("sklearn.")
+
+
+def _iter_names(code: CodeType, variables: dict[str, Any], seen: set[CodeType]) -> Iterator[str]:
+    """Yield the names in a function of the user, and in the global functions of the user that it mentions."""
+    if code in seen or is_library_code(code):
+        return
+    seen.add(code)
+    yield from code.co_names
+    for name in code.co_names:
+        if isinstance(function := variables.get(name), FunctionType):
+            yield from _iter_names(function.__code__, function.__globals__, seen)
