@@ -23,7 +23,7 @@ SUSPICIOUS_DRIFT, HIGH_DRIFT = 0.33, 0.52
 SUSPICION_MARGIN = 0.15
 """After the gradients have been alike, the drift of the updates must rise by this much, or another worker must join."""
 
-MAX_SUMMED_MOMENTUM_STEPS = 32
+MAX_SGD_STEPS_TO_START, MAX_SGD_STEPS_TO_CONTINUE = 32, 48
 """With more steps between two averages, the correction harms optimizers that do not normalize, such as SGD."""
 
 DATA_DIFFER = (
@@ -114,18 +114,19 @@ class DifferentData:
         trusted = {other.peer for other in self._list_training_workers()}
         if not server.is_quarantined(member):
             trusted.add(member.peer)
-        if self._gradients.add(member.peer, message, awaited_peers=trusted & {m.peer for m in server.members.active()}):
-            for peers, reply in self._gradients.average(
-                message.block, trusted, may_correct=self._would_correction_help()
-            ):
-                server.emit(fx.SendToPeers(peers, reply))
-            self._apply_verdict()
+        awaited_peers = trusted & {other.peer for other in server.members.active()}
+        if not self._gradients.add(member.peer, message, awaited_peers):
+            return
+        for peers, reply in self._gradients.average(message.block, trusted, may_correct=self._would_correction_help()):
+            server.emit(fx.SendToPeers(peers, reply))
+        self._apply_verdict()
 
     def _would_correction_help(self) -> bool:
         records = [record for record in self._weighting.work.records.values() if record.total_steps]
         if self._aggregator.config.drift_correction or all(record.has_averaged_momentum for record in records):
             return True
-        return max(record.update_steps for record in records) <= MAX_SUMMED_MOMENTUM_STEPS
+        max_steps = MAX_SGD_STEPS_TO_CONTINUE if self._weighting.corrects_drift else MAX_SGD_STEPS_TO_START
+        return max(record.update_steps for record in records) <= max_steps
 
     def _apply_verdict(self) -> None:
         """Choose the weights and the outer step that suit the data, and tell the users about a change."""

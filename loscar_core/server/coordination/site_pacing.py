@@ -34,11 +34,13 @@ class Site(NamedTuple):
         steps: Optimizer steps so far.
         remaining_steps: Steps until the loop ends, or infinity if its length is unknown.
         step_s: Seconds per step at full speed.
+        is_stalled: Whether its recent heartbeats have shown no step.
     """
 
     steps: float
     remaining_steps: float
     step_s: float
+    is_stalled: bool
 
 
 def choose_min_step_s(server: ServerState, member: Member) -> float:
@@ -59,7 +61,7 @@ def choose_min_step_s(server: ServerState, member: Member) -> float:
         min_step_s = min(remaining_s / site.remaining_steps, max_ratio * max(other.step_s for other in sites))
     elif data_differ:
         # Without a known end, the best guess is that all loops have the same number of steps.
-        last = min(sites, key=lambda other: other.steps)
+        last = min((other for other in sites if not other.is_stalled), key=lambda other: other.steps, default=site)
         lead_s = (site.steps - last.steps) * last.step_s
         min_step_s = last.step_s / max(
             1 / MAX_LEVELING_RATIO, 1 - lead_s / (LEVELING_HEARTBEATS * server.limits.heartbeat_s)
@@ -78,7 +80,8 @@ def _describe_site(member: Member, elapsed_s: float, max_age_s: float) -> Site |
     step_s = min(step_s, (report.compute_s + report.overhead_s) / max(1, report.steps) or step_s)
     steps = report.steps + min(max_age_s, max(0.0, elapsed_s - report.elapsed_s)) / step_s
     total_steps = report.work.total_steps if report.work else 0
-    return Site(steps, max(1.0, total_steps - steps) if report.steps <= total_steps else math.inf, step_s)
+    remaining_steps = max(1.0, total_steps - steps) if report.steps <= total_steps else math.inf
+    return Site(steps, remaining_steps, step_s, is_stalled=member.stats.speed.steps_per_s == 0)
 
 
 def _time_to_limit_s(server: ServerState, sites: Sequence[Site]) -> float:

@@ -110,8 +110,12 @@ class DriftCorrection:
         self._sent_counts: dict[tuple[int, int], int] = {}  # By the index of a parameter and the start of its part.
         self._exchanges: list[_Exchange] = []
 
-    def _check_memory(self) -> bool:
-        """Return whether the tensors fit beside the training. Otherwise say so, and do not try again."""
+    def _should_correct(self) -> bool:
+        """Return whether a server asks for gradients, and the tensors fit beside the training. Check that only once."""
+        if self._lacks_memory or not any(communicator.status.wants_gradients for communicator in self._communicators):
+            return False
+        if self._sums:
+            return True
         needed: Counter[torch.device] = Counter()
         for parameter in self._model.parameters:
             needed[parameter.device] += parameter.numel() * (torch.float32.itemsize + parameter.itemsize)
@@ -203,11 +207,7 @@ class DriftCorrection:
                 raise ConfigError(f"--drift-correction has seen no gradient in {steps} steps").with_hint(
                     "train with a torch.optim.Optimizer and dense gradients, or start the run without this option"
                 )
-        elif (
-            self._lacks_memory
-            or not any(communicator.status.wants_gradients for communicator in self._communicators)
-            or (not self._sums and not self._check_memory())
-        ):
+        elif not self._should_correct():
             return None
 
         if not self._exchanges:

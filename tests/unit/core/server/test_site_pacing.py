@@ -46,3 +46,15 @@ def test_site_spreads_its_steps_over_the_rest_of_the_run(
 def test_leading_site_with_other_data_falls_back_if_no_end_is_known() -> None:
     assert ask_for_paces((0, 0), data_differ=True) == pytest.approx([0.16, 0])
     assert ask_for_paces((0, 0), data_differ=True, duration_s=20.0) == [0, 0]
+
+
+def test_stalled_site_does_not_hold_back_a_loop_of_unknown_length() -> None:
+    server = ScriptedServer(config={"local_steps": None}).start(1, 2)
+    assert server.machine.handler.aggregator is not None
+    server.machine.handler.aggregator.weighting.data_differ = True
+    paces_s = []
+    for elapsed_s in range(2, 60, 2):
+        server.send(2, Heartbeat(0, 0, WorkerReport(min(100, 25 * elapsed_s), elapsed_s=elapsed_s)))
+        server.send(1, Heartbeat(0, 0, WorkerReport(100 * elapsed_s, elapsed_s=elapsed_s)))
+        paces_s.append(server.received(1, HeartbeatReply)[-1].min_step_s)
+    assert paces_s[1] > 0 == paces_s[-1]
