@@ -71,7 +71,7 @@ def test_workers_split_the_work_and_save_the_final_model(
         assert f"{STEPS * ACCUMULATION} trained, {repeated} repeated, 0 never trained" in worker.err
         # The loss of litgpt splits the logits into as many chunks as the batch's length needs.
         assert ("repeats the others' forward passes" in worker.err) is (name == "litgpt")
-        assert "differs from worker" not in worker.err
+        assert "gets no work" not in worker.err
         [count] = re.findall(rf"computed (\d+) of the script's {STEPS * ACCUMULATION} micro-batches", worker.err)
         computed.append(int(count))
         losses = [float(loss) for loss in re.findall(program.loss_pattern, worker.out)]

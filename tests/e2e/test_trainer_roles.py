@@ -59,7 +59,7 @@ def test_joined_machine_only_trains_and_exits_with_the_final_model(
     first, second = tmp_path / "first", tmp_path / "second"
     first.mkdir()
     second.mkdir()
-    command = "--", sys.executable, SCRIPT, kind
+    command = "--metadata", "2=", "--", sys.executable, SCRIPT, kind
     options = "--listen", "127.0.0.1:0", "--dashboard", "127.0.0.1:0", "--min-workers", "2"
     launch = processes.loscar("launch", *options, *command, "main", cwd=first)
     join = processes.loscar("join", launch.wait_for_join_url(WAIT_S), *command, "other", cwd=second)

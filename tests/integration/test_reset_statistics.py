@@ -81,8 +81,9 @@ def test_saved_statistics_are_those_of_the_passes_since_the_reset(
     workers = []
     for name in ("main", "other"):
         (tmp_path / name).mkdir()
-        command = sys.executable, str(tmp_path / "train.py"), kind, "0.09" if name == slow_worker else "0.04"
-        workers.append(processes.loscar("join", server.address, "--name", name, "--", *command, cwd=tmp_path / name))
+        command = "--", sys.executable, str(tmp_path / "train.py"), kind, "0.09" if name == slow_worker else "0.04"
+        options = "--name", name, "--metadata", "2="
+        workers.append(processes.loscar("join", server.address, *options, *command, cwd=tmp_path / name))
     assert [worker.wait(WORKER_DEADLINE_S) for worker in workers] == [0, 0], workers[0].err
 
     saved = torch.load(tmp_path / "main" / "model.pt")

@@ -45,7 +45,7 @@ class Fleet:
         if with_callback:
             worker = self._processes.python(*script, cwd=self._directory, CALLBACK=self.server.address, **environment)
         else:
-            command = "join", self.server.address, "--name", name, "--", sys.executable, *script
+            command = "join", self.server.address, "--name", name, "--metadata", "3=", "--", sys.executable, *script
             worker = self._processes.loscar(*command, cwd=self._directory, **environment)
         self.workers[name] = worker
         return worker

@@ -75,7 +75,9 @@ def test_each_sample_is_trained_once_per_epoch_or_the_machine_is_refused(
     server = processes.server("--min-workers", "2", "--split-work", "--main-worker", "large")
     script = sys.executable, "train.py", library, str(size)
     large, small = (
-        processes.loscar("join", server.address, "--name", name, "--", *script, accumulation, cwd=tmp_path)
+        processes.loscar(
+            "join", server.address, "--name", name, "--metadata", "3=", "--", *script, accumulation, cwd=tmp_path
+        )
         for name, accumulation in (("large", "1"), ("small", "2"))
     )
     assert large.wait(250) == 0, large.err
