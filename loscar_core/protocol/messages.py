@@ -296,6 +296,7 @@ class WorkerReport:
         skip_s: Seconds that the training thread has spent on passing the batches of other workers.
         timeline: The spans recorded since the previous heartbeat, encoded by `loscar_core.protocol.timeline`.
         constrained: The ranges of the server's coordinates that the training loop keeps editing between its steps.
+        tables: The ranges of the server's coordinates that belong to embedding tables.
     """
 
     steps: int = 0
@@ -318,6 +319,7 @@ class WorkerReport:
     skip_s: float = 0.0
     timeline: bytes = b""
     constrained: tuple[Range, ...] = ()
+    tables: tuple[Range, ...] = ()
 
     @property
     def run_steps(self) -> int:

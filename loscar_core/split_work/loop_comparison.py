@@ -19,7 +19,13 @@ from loscar_core.split_work.micro_batches import (
     behind_run_error,
 )
 from loscar_core.split_work.scheduled_worker import ScheduledWorker
-from loscar_core.split_work.script_comparison import DATA_KEY, SettingDifference, iter_differences, list_allowed_keys
+from loscar_core.split_work.script_comparison import (
+    DATA_KEY,
+    UNSEEN_BATCHES_SETTING,
+    SettingDifference,
+    iter_differences,
+    list_allowed_keys,
+)
 from loscar_core.split_work.sketches import find_different_tensors
 from loscar_core.units import ceil_div
 
@@ -212,7 +218,12 @@ def compare_inputs(steps: CommonSteps) -> str | None:
     if DATA_KEY in list_allowed_keys(steps.worker.settings, steps.reference.settings):
         return None
     is_concurrent = steps.reference.disconnected_s is None  # Otherwise no two workers can miss the same samples.
-    if (step := steps.worker.data.different_step) is not None:
+    if UNSEEN_BATCHES_SETTING in steps.worker.settings and steps.worker is not steps.reference:
+        difference = (
+            "should_compute() sees no batch, so all machines might load the same ones after that call. Load each batch "
+            "first, and call should_compute(batch)"
+        )
+    elif (step := steps.worker.data.different_step) is not None:
         difference = f"its inputs have other values in step {step + 1}. Use the same data, and seed all generators"
     elif is_concurrent and _has_other_order(steps):
         difference = (

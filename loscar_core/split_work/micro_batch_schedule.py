@@ -261,7 +261,9 @@ class MicroBatchScheduler:
     def make_assignment(self, worker: ScheduledWorker, rate_backoff: float = 0.0) -> MicroBatchAssignment:
         """Return a worker's part of the latest plan."""
         run_position = self._run_position
-        if self.end.has_given_up(worker) and self._find_running_main(self._planned_s) is None:
+        if worker.report.has_ended and self._find_running_main(self._planned_s) is not None:
+            run_position = min(run_position, worker.report.position)  # The worker waits for the final model.
+        elif self.end.has_given_up(worker):
             run_position = worker.report.position + TICKS_PER_STEP  # The worker leaves, and the run waits for others.
         worker.frontier = worker.report.frontier if self._awaits_returns else self._frontier
         return MicroBatchAssignment(

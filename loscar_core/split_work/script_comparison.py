@@ -10,6 +10,9 @@ from loscar_core.split_work.micro_batches import ScriptSetting
 
 SCRIPT_SETTING, SEED_SETTING, AUGMENTATION_SETTING = "the script", "the seed", "the augmentation"
 NO_AUGMENTATION = "none"
+UNSEEN_BATCHES_SETTING = "unseen batches"
+"""A script has this setting if it calls `should_compute` without a batch."""
+
 ALLOWED_PREFIX = "allowed "
 """A setting with this prefix names a key for which the user has allowed a difference."""
 

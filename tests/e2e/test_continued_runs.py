@@ -174,14 +174,15 @@ def test_joiner_validates_after_all_if_its_hook_fails_without_that(processes: Pr
     assert not list(second.directory.rglob("*.ckpt"))
 
 
-def test_joiner_whose_loop_ends_first_saves_without_waiting_for_the_run(processes: Processes, tmp_path: Path) -> None:
+def test_joiner_whose_loop_ends_first_waits_for_the_final_model(processes: Processes, tmp_path: Path) -> None:
     first, second = Machine(processes, tmp_path / "a"), Machine(processes, tmp_path / "b", "plain", "1")
     first.allow(STEPS - 1)
     second.start("join", first.launch("--min-workers", "2"))
-    assert second.result()["steps"] == (1 + PATIENCE) * EPOCH_STEPS
-    assert "the run continues on the other machines" in second.process.err
+    first.wait_at(STEPS - 1)
     first.allow()
-    assert first.result(IncompleteRunError.exit_code)["steps"] == STEPS
+    main, other = first.result(IncompleteRunError.exit_code), second.result(IncompleteRunError.exit_code)
+    assert (main["steps"], other["steps"]) == (STEPS, (1 + PATIENCE) * EPOCH_STEPS)
+    torch.testing.assert_close(other["model"], main["model"], rtol=0, atol=0)
 
 
 @pytest.mark.ci

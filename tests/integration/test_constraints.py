@@ -80,6 +80,26 @@ def test_every_step_and_the_final_model_satisfy_the_clamp(edit: Edit, processes:
     train_two(processes, train, "--max-steps", "400", "--local-steps", "4")
 
 
+def test_loop_that_ends_before_its_run_keeps_its_mask_its_clamp_and_its_norms(processes: Processes) -> None:
+    def train(address: str, seed: int) -> Tensor:
+        fit, generator = Variances(clamp, seed), torch.Generator().manual_seed(seed)
+        fit.model.update({"pruned": torch.ones(8), "unit": torch.ones(4, 4)})
+        fit.optimizer.add_param_group({"params": [fit.model["pruned"], fit.model["unit"]]})
+        with loscar.join(address, fit.model, name=f"w{seed}") as session:
+            for _ in range(400):
+                for name in ("pruned", "unit"):
+                    fit.model[name].grad = torch.randn(fit.model[name].shape, generator=generator)
+                fit.step()
+                fit.model["pruned"].data[::2] = 0
+                fit.model["unit"].data = nn.functional.normalize(fit.model["unit"].data)
+                session.step()
+        assert not fit.model["pruned"][::2].any()
+        torch.testing.assert_close(fit.model["unit"].norm(dim=1), torch.ones(4))
+        return fit.variance
+
+    train_two(processes, train, "--duration", "1h", "--local-steps", "4")
+
+
 def test_projection_keeps_the_global_model_within_the_bounds(processes: Processes) -> None:
     """No training step follows the final round or the start of `global_model()`."""
 

@@ -697,17 +697,6 @@ def test_gan_that_joins_late_keeps_the_random_numbers_of_the_script_and_may_coun
     assert (count, len(states)) == (1 + STEPS // 3, 2)  # Only the first step draws from the script's generator.
 
 
-def test_loop_whose_batches_cannot_be_seen_is_warned(split_run: Any, caplog: pytest.LogCaptureFixture) -> None:
-    model = nn.Linear(2, 2)
-    optimizer = SGD(model.parameters(), 0.01)
-    with split_run:
-        for _ in range(STEPS):
-            if loscar.should_compute():
-                model(torch.ones(2)).sum().backward()
-            optimizer.step()
-    assert caplog.text.count("should_compute() sees no batch") == 1
-
-
 # --- Trainers -----------------------------------------------------------------------------------------------
 
 

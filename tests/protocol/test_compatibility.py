@@ -22,7 +22,7 @@ from loscar_core.selection.selectors import SelectionKind, as_indices
 from loscar_proto._generated import parameter_server_pb2 as pb
 
 RECORDED = {
-    "messages": "1d2d60c9",
+    "messages": "e4a9ef17",
     "values": "2993f6b9",
     "indices": "50f284dc",
     "selections": "8dae8e51",

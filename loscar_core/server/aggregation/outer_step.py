@@ -254,12 +254,16 @@ class MatrixIndex:
                 self._matrices.append(MatrixSpan(start, start + spec.size, width, first % width))
         self._stops = [matrix.stop for matrix in self._matrices]
 
-    def within(self, start: int, stop: int) -> tuple[MatrixSpan, ...]:
-        """Return the parts of matrices in [start, stop) that are longer than a row, relative to `start`."""
+    def within(self, start: int, stop: int, excluded: Sequence[tuple[int, int]] = ()) -> tuple[MatrixSpan, ...]:
+        """Return the parts of matrices in [start, stop) that are longer than a row, relative to `start`.
+
+        Args:
+            excluded: The ranges of coordinates whose matrices are left out.
+        """
         spans = []
         for matrix in self._matrices[bisect_right(self._stops, start) : bisect_right(self._stops, stop) + 1]:
             low, high = max(start, matrix.start), min(stop, matrix.stop)
-            if high - low > matrix.width:
+            if high - low > matrix.width and not any(first <= low < end for first, end in excluded):
                 column = (matrix.first_column + low - matrix.start) % matrix.width
                 spans.append(MatrixSpan(low - start, high - start, matrix.width, column))
         return tuple(spans)

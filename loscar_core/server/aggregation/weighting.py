@@ -37,6 +37,9 @@ from loscar_core.split_work.ranges import MAX_REPORTED_RANGES, Range, merge_rang
 MIN_RELATIVE_WORKER_SPEED = 0.01
 """Lowest relative speed of a worker that sends an update. It bounds the effect of another worker's false step count."""
 
+MAX_WHITENED_TABLE_STEPS = 8
+"""A longer update of an embedding table is mostly the noise of its samples, which the whitening would amplify."""
+
 MAX_FLEET_GAIN = 4.0
 """For k workers at their own pace, the whitening's limit b and the momentum's factor D grow with k, up to this."""
 
@@ -72,6 +75,7 @@ class ContributionWeighting:
         self.gain_controller = GainController(layout.num_parameters)
         self._seed = config.seed
         self._outer_sweeps = 0.0
+        self._tables: Sequence[Range] = ()
         self._matrices = MatrixIndex(layout) if self._policy.whitens else None
 
     @property
@@ -116,10 +120,11 @@ class ContributionWeighting:
             if message.total_steps == record.max_steps and not was_deferred:
                 record.sweeps_since_step += covered_fraction
 
-    def add_constraints(self, ranges: Sequence[Range]) -> None:
-        """Record the coordinates that a worker's loop keeps editing."""
-        if ranges and len(self.constrained) < MAX_REPORTED_RANGES:
-            self.constrained = merge_ranges([*self.constrained, *ranges])
+    def record_ranges(self, constrained: Sequence[Range], tables: Sequence[Range]) -> None:
+        """Record the coordinates that a worker's loop keeps editing, and those of its embedding tables."""
+        self._tables = tables or self._tables
+        if constrained and len(self.constrained) < MAX_REPORTED_RANGES:
+            self.constrained = merge_ranges([*self.constrained, *constrained])
 
     def on_step_size(self, name: str, size: float) -> None:
         """Record a number that is proportional to the samples in one step of the named worker."""
@@ -235,15 +240,17 @@ class ContributionWeighting:
             return None
         if total_speed < self._policy.min_outer_step_speed:
             return None
-        matrices: tuple[MatrixSpan, ...] = ()
-        if self._matrices is not None:
-            selected = plan.indexer(self._seed, self._num_parameters)
-            assert isinstance(selected, slice)
-            matrices = self._matrices.within(selected.start + bucket.start, selected.start + bucket.stop)
         records = [self.work.records[name] for name in contributors if name in self.work.records]
         steps = [record.update_steps for record in records]
         if not any(steps):
             return None
+        matrices: tuple[MatrixSpan, ...] = ()
+        if self._matrices is not None:
+            selected = plan.indexer(self._seed, self._num_parameters)
+            assert isinstance(selected, slice)
+            start, stop = selected.start + bucket.start, selected.start + bucket.stop
+            excluded = self._tables if self._policy.scales_optimizer and max(steps) > MAX_WHITENED_TABLE_STEPS else ()
+            matrices = self._matrices.within(start, stop, excluded)
         # After an outage, an update may hold as much of the training as a run's first ones, and would overshoot too.
         sweeps = min(self._outer_sweeps, max(0.0, sum(record.total_steps for record in records) / sum(steps) - 1))
         sweeps += WARMUP_SWEEPS * SHORT_UPDATE_STEPS / max(steps)

@@ -27,7 +27,7 @@ def reply_to_heartbeat(server: ServerState, member: Member, heartbeat: Heartbeat
     run_round = 0
     if (aggregator := server.handler.aggregator) is not None:
         aggregator.weighting.work.on_heartbeat(member.name, report.steps)
-        aggregator.weighting.add_constraints(report.constrained)
+        aggregator.weighting.record_ranges(report.constrained, report.tables)
         committed_round = aggregator.aggregator_for(member).replica.position.round
         member.stats.staleness = max(0, committed_round - heartbeat.round)
         if member.straggler_aggregator is not None:  # It has round numbers of its own, so it is sent the run's too.

@@ -1,3 +1,3 @@
 """Generated from proto/loscar/v1/parameter_server.proto: `make proto`."""
 
-SHA256 = "49149a029c32eddf05ecac10cab0090ae38dca990f36496cada76850d5f0e9c9"
+SHA256 = "16572b628028cb946b190b2dffe9923ebdcf5fa67bb37b6f026cf88c7a930807"

@@ -364,7 +364,7 @@ class Contribution(_message.Message):
     def __init__(self, number: _Optional[int] = ..., round: _Optional[int] = ..., bucket: _Optional[int] = ..., values: _Optional[bytes] = ..., checksum: _Optional[int] = ..., local_steps: _Optional[int] = ..., overlap_steps: _Optional[int] = ..., total_steps: _Optional[int] = ..., update_steps: _Optional[int] = ..., samples_per_step: _Optional[int] = ..., run_steps: _Optional[int] = ..., missed_steps: _Optional[int] = ..., loss: _Optional[float] = ..., num_edits: _Optional[int] = ..., has_unknown_momentum: bool = ..., first_loss: _Optional[float] = ..., is_leaving: bool = ..., has_averaged_momentum: bool = ..., is_quarantined: bool = ...) -> None: ...
 
 class WorkerReport(_message.Message):
-    __slots__ = ("steps", "loss", "idle_s", "elapsed_s", "sent", "included", "deferred", "bytes_up", "bytes_down", "rtt_s", "done", "overhead_s", "device", "batch_fingerprint", "step_offset", "work", "compute_s", "skip_s", "timeline", "constrained")
+    __slots__ = ("steps", "loss", "idle_s", "elapsed_s", "sent", "included", "deferred", "bytes_up", "bytes_down", "rtt_s", "done", "overhead_s", "device", "batch_fingerprint", "step_offset", "work", "compute_s", "skip_s", "timeline", "constrained", "tables")
     STEPS_FIELD_NUMBER: _ClassVar[int]
     LOSS_FIELD_NUMBER: _ClassVar[int]
     IDLE_S_FIELD_NUMBER: _ClassVar[int]
@@ -385,6 +385,7 @@ class WorkerReport(_message.Message):
     SKIP_S_FIELD_NUMBER: _ClassVar[int]
     TIMELINE_FIELD_NUMBER: _ClassVar[int]
     CONSTRAINED_FIELD_NUMBER: _ClassVar[int]
+    TABLES_FIELD_NUMBER: _ClassVar[int]
     steps: int
     loss: float
     idle_s: float
@@ -405,7 +406,8 @@ class WorkerReport(_message.Message):
     skip_s: float
     timeline: bytes
     constrained: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, steps: _Optional[int] = ..., loss: _Optional[float] = ..., idle_s: _Optional[float] = ..., elapsed_s: _Optional[float] = ..., sent: _Optional[int] = ..., included: _Optional[int] = ..., deferred: _Optional[int] = ..., bytes_up: _Optional[int] = ..., bytes_down: _Optional[int] = ..., rtt_s: _Optional[float] = ..., done: bool = ..., overhead_s: _Optional[float] = ..., device: _Optional[str] = ..., batch_fingerprint: _Optional[int] = ..., step_offset: _Optional[int] = ..., work: _Optional[_Union[WorkReport, _Mapping]] = ..., compute_s: _Optional[float] = ..., skip_s: _Optional[float] = ..., timeline: _Optional[bytes] = ..., constrained: _Optional[_Iterable[int]] = ...) -> None: ...
+    tables: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, steps: _Optional[int] = ..., loss: _Optional[float] = ..., idle_s: _Optional[float] = ..., elapsed_s: _Optional[float] = ..., sent: _Optional[int] = ..., included: _Optional[int] = ..., deferred: _Optional[int] = ..., bytes_up: _Optional[int] = ..., bytes_down: _Optional[int] = ..., rtt_s: _Optional[float] = ..., done: bool = ..., overhead_s: _Optional[float] = ..., device: _Optional[str] = ..., batch_fingerprint: _Optional[int] = ..., step_offset: _Optional[int] = ..., work: _Optional[_Union[WorkReport, _Mapping]] = ..., compute_s: _Optional[float] = ..., skip_s: _Optional[float] = ..., timeline: _Optional[bytes] = ..., constrained: _Optional[_Iterable[int]] = ..., tables: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class WorkReport(_message.Message):
     __slots__ = ("batches", "amount", "alone_s", "total_steps", "script", "validation", "alone_error_s")

@@ -14,9 +14,11 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import fields, replace
 from functools import partial
+from itertools import pairwise
 from typing import Any
 
 import numpy as np
+from torch import nn
 
 from loscar._sync.communicator import Communicator
 from loscar._sync.model_sync import ModelSync, SyncScheduleOverrides
@@ -35,10 +37,10 @@ from loscar_core.errors import ConfigError, RunFinishedError
 from loscar_core.protocol.config import FinalRound, RunConfig
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.messages import LeaveReason, WorkerReport
-from loscar_core.protocol.model_layout import MAX_NUM_PARAMETERS
+from loscar_core.protocol.model_layout import MAX_NUM_PARAMETERS, tensor_offsets
 from loscar_core.protocol.shard import Shard
 from loscar_core.protocol.training_policy import TrainingPolicy
-from loscar_core.split_work.ranges import Range, subtract_ranges
+from loscar_core.split_work.ranges import Range, merge_ranges, subtract_ranges
 from loscar_core.system.critical_section import critical_section
 from loscar_core.system.memory import allocate_in_temp_file_or_warn, release_freed_memory
 from loscar_core.system.processes import read_core_wait_s
@@ -84,6 +86,7 @@ class ServerGroup:
         self.model_syncs = model_syncs
         self.primary, *self._secondaries = model_syncs
         self.stats = stats
+        stats.tables = _find_tables(flat_model)
         self.connections = connections
         self.finished = False
         self.stop_requested = False
@@ -391,12 +394,26 @@ def make_server_group(
 def make_shard_report(shard: Shard, stats: TrainingStats, status: EngineStatus, coordinates: Range) -> WorkerReport:
     """Build the report for a heartbeat to the server of `shard`, which has `coordinates`. Called on the I/O thread."""
     report = stats.make_report(status, is_primary=shard.index == 0)
-    if stats.constrained:
-        first, end = coordinates
-        ranges = subtract_ranges(stats.constrained, [(0, first), (end, MAX_NUM_PARAMETERS)])
-        report = replace(report, constrained=tuple((start - first, stop - first) for start, stop in ranges))
+    if shard.count > 1:
+        constrained, tables = (_cut_to_shard(ranges, coordinates) for ranges in (report.constrained, report.tables))
+        report = replace(report, constrained=constrained, tables=tables)
     # No other server may learn that the worker is done, or it could end its part of the run too early.
     return report if shard.index == 0 else replace(report, done=False, batch_fingerprint=0)
+
+
+def _cut_to_shard(ranges: Sequence[Range], coordinates: Range) -> tuple[Range, ...]:
+    """Return the parts of `ranges` within a shard's coordinates, relative to its first one."""
+    first, end = coordinates
+    parts = subtract_ranges(ranges, [(0, first), (end, MAX_NUM_PARAMETERS)])
+    return tuple((start - first, stop - first) for start, stop in parts)
+
+
+def _find_tables(model: FlatModel) -> tuple[Range, ...]:
+    """Return the coordinates of a model's embedding tables."""
+    tables = (module for module in model.module.modules() if isinstance(module, nn.Embedding | nn.EmbeddingBag))
+    weight_ids = {id(weight) for table in tables for weight in table.parameters()}
+    pairs = zip(model.parameters, pairwise(tensor_offsets(model.layout.parameters)), strict=True)
+    return tuple(merge_ranges(span for weight, span in pairs if id(weight) in weight_ids and weight.numel()))
 
 
 def check_shard_configs_match(primary: RunConfig, other: RunConfig) -> None:

@@ -115,6 +115,7 @@ class TrainingStats:
             own code takes no time.
         num_edits: How often the training loop has changed the weights on purpose, outside of its steps.
         constrained: The ranges of the model's coordinates that the training loop keeps editing.
+        tables: The ranges of the model's coordinates that belong to embedding tables.
         momenta: The optimizers' kinds of momentum. Only a worker that omits steps measures those of unusual classes.
         batch_fingerprint: A hash of the worker's first batches, or 0 if it is unknown.
     """
@@ -135,6 +136,7 @@ class TrainingStats:
         self.work.on_activity = self.activity.switch
         self.num_edits = 0
         self.constrained: tuple[Range, ...] = ()
+        self.tables: tuple[Range, ...] = ()
         self.momenta: frozenset[Momentum] = frozenset()
         self.script_steps: list[int] = []  # See `ContributionBuilder`.
         self.batch_fingerprint = 0
@@ -265,4 +267,6 @@ class TrainingStats:
             compute_s=self.activity.totals_s[Activity.COMPUTING],
             skip_s=self.activity.totals_s[Activity.SKIPPING],
             timeline=timeline,
+            constrained=self.constrained,
+            tables=self.tables,
         )

@@ -400,7 +400,7 @@ class Worker:
 
         def finish() -> bool:
             self._require_open("finish")
-            return self.synchronizer.finish(timeout_s, should_leave)
+            return self._wait_for_end(timeout_s, should_leave)
 
         return self.finished or self.call("finish", finish)
 
@@ -431,7 +431,14 @@ class Worker:
 
     def _finish_unless_leaving(self) -> None:
         if self._is_open and not self.synchronizer.is_interrupted and not self._servers.primary.drain_started:
-            self.synchronizer.finish(timeout_s=None)
+            self._wait_for_end(timeout_s=None)
+
+    def _wait_for_end(self, timeout_s: float | None, should_leave: Callable[[], bool] = lambda: False) -> bool:
+        # With split work, the server takes the constrained parameters of the final model from the main worker.
+        status = self.status
+        keeps_constraints = self.ranks is None and (status.is_main_worker or not status.splits_work)
+        with self.constraints.kept(holds_values=status.splits_work) if keeps_constraints else contextlib.nullcontext():
+            return self.synchronizer.finish(timeout_s, should_leave)
 
     def close(self, reason: LeaveReason | None = None, detail: str = "") -> None:
         if reason is None and self._is_open and self.servers is not None:

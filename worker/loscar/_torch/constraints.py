@@ -63,16 +63,19 @@ class ConstraintObserver:
         patches.after_step(self._begin_probe, is_guard=True)
 
     @contextmanager
-    def held(self) -> Iterator[None]:
-        """Keep the constrained parameters at their values during the block, in which the loop cannot edit them."""
+    def kept(self, *, holds_values: bool) -> Iterator[None]:
+        """Keep the constraints during the block, in which averages arrive but the loop cannot edit its parameters.
+
+        Args:
+            holds_values: Whether to undo the averages of these parameters, which satisfies any constraint.
+        """
         model = self._model
         if model.project is not None or not self.indices:
             yield
             return
-        pairs = [
-            (model.parameters[index], model.parameters[index].detach().to("cpu", copy=True)) for index in self.indices
-        ]
-        model.project = lambda: [parameter.copy_(values) for parameter, values in pairs]
+        held = {index: model.parameters[index].detach().to("cpu", copy=True) for index in self.indices}
+        project = Tensor.copy_ if holds_values else _imitate_constraints
+        model.project = lambda: [project(model.parameters[index], values) for index, values in held.items()]
         try:
             yield
         finally:
@@ -128,3 +131,16 @@ class ConstraintObserver:
         self.indices |= self._edited
         offsets = tensor_offsets(specs)
         self._on_found(tuple(merge_ranges((offsets[index], offsets[index + 1]) for index in self.indices)))
+
+
+def _imitate_constraints(parameter: Tensor, example: Tensor) -> None:
+    """Give a parameter the zeros, the bounds and the common row length that a loop has given an earlier value."""
+    example = example.to(parameter.device)
+    parameter.masked_fill_(example == 0, 0)
+    low, high = (bound if (example == bound).sum() > 1 else None for bound in example.aminmax())
+    if low is not None or high is not None:
+        parameter.clamp_(low, high)
+    lengths = example.flatten(1).norm(dim=1) if example.dim() > 1 else example.new_zeros(0)
+    if len(lengths) > 1 and torch.allclose(lengths, lengths[0]):
+        length = float(f"{float(lengths[0]):.5g}")  # Each machine's example has other rounding errors.
+        parameter.copy_(length * torch.nn.functional.normalize(parameter.flatten(1)).view_as(parameter))

@@ -47,7 +47,7 @@ from loscar_core.split_work.micro_batches import (
     TickRange,
 )
 from loscar_core.split_work.rate_decisions import RateChange, RateDecisions
-from loscar_core.split_work.script_comparison import AUGMENTATION_SETTING, NO_AUGMENTATION
+from loscar_core.split_work.script_comparison import AUGMENTATION_SETTING, NO_AUGMENTATION, UNSEEN_BATCHES_SETTING
 from loscar_core.split_work.sketches import sketch_values
 
 
@@ -207,6 +207,7 @@ def test_inputs_that_cannot_be_compared_cause_one_warning(fields: dict[str, Any]
 @pytest.mark.parametrize(
     ("fields", "reason"),
     [
+        ({"settings": (ScriptSetting(UNSEEN_BATCHES_SETTING, ""),)}, "should_compute.. sees no batch"),
         ({"steps": steps(1, 2, 9, 4)}, "its inputs have other values in step 3"),
         ({"steps": with_indices(steps(1), input_sketch=sketch(9)), "probes": (PROBE,)}, "other values in step 1"),
         ({"steps": with_indices(steps(1, 9)), "probes": (PROBE,), "settings": NOT_AUGMENTED}, "values in step 2"),

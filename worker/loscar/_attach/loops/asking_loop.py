@@ -6,11 +6,11 @@ as preceded the first optimizer step counts as a step.
 
 from __future__ import annotations
 
-import logging
 import sys
 from collections import Counter
 from collections.abc import Callable
 from contextlib import ExitStack
+from dataclasses import replace
 from typing import Any
 
 from torch import nn
@@ -24,8 +24,8 @@ from loscar._attach.loops.script_history import ScriptHistory
 from loscar._attach.loops.step_position import StepPosition
 from loscar._sync.worker import Worker
 from loscar._torch.patches import Patches
-
-log = logging.getLogger("loscar.worker")
+from loscar_core.split_work.micro_batches import ScriptSetting
+from loscar_core.split_work.script_comparison import UNSEEN_BATCHES_SETTING
 
 MAX_SCHEDULER_LAG = 3
 """Number of skipped steps after which a scheduler that has missed all of them is refused."""
@@ -52,6 +52,9 @@ class AskingLoop(LoopAdapter):
         patches.callback(self._interceptor.close)
         # If the loop skips the line with the optimizer's step, gradients must not be left over from a part of a step.
         self.loop.takes_whole_steps = True
+        if history.has_unseen_batches and (splitter := self.loop.splitter) is not None:
+            script = ScriptSetting(UNSEEN_BATCHES_SETTING, ""), *splitter.settings.script
+            splitter.settings = replace(splitter.settings, script=script)
         self._per_step: int = max(1, history.num_questions // (1 + history.num_omitted_steps))
         self._own_generators = ExitStack()  # Open from the answer to the end of the pass's last backward call.
         self._num_backward_calls = len(history.backward_sites) // self._per_step  # In the current pass.
@@ -80,11 +83,6 @@ class AskingLoop(LoopAdapter):
             self._end_step()
 
         data = self._history.loaded_batch if batch is None else batch
-        if not self._position.num_passes and data is None:
-            log.warning(
-                "should_compute() sees no batch, so the machines cannot check their data. If the script loads a batch "
-                "only after that call, they all train the same ones. Load it first, and call should_compute(batch)"
-            )
         self.loop.begin_pass(data, count_samples(data))
         if self._position.index == self._per_step:
             self._position.begin_step(self._position.step + 1)

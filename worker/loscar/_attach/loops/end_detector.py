@@ -215,7 +215,11 @@ class EndDetector(ModelUseWatcher):
         return self.is_between_passes
 
     def on_read(self, *, is_save: bool = False) -> None:
-        """End the run before the script uses its model, if no optimizer step can follow."""
+        """End the run before the script uses its model, if no optimizer step can follow.
+
+        Raises:
+            SystemExit: If the loop has ended early in the main worker's absence, so that there is no final model.
+        """
         if not self._may_have_ended or self._has_ranks or self._history.is_interrupted or self.is_own_use():
             return
         if not self._is_owner or self._expects_further_steps or self._awaits_constraints(is_save=is_save):
@@ -228,6 +232,8 @@ class EndDetector(ModelUseWatcher):
             self.is_between_passes = self.awaits_backward = False
             with torch.inference_mode(mode=False):
                 self._on_end()
+            if not self._worker.finished:  # The script would evaluate and save its local model as the result.
+                raise SystemExit
             self._history.on_training_end()
 
     @property

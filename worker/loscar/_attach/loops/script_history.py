@@ -26,6 +26,7 @@ class ScriptHistory:
         early_passes: Number of backward calls before joining, by the ID of their thread.
         num_further_losses: Number of the first step's `backward_sites` that have reused a retained graph.
         num_questions: Number of calls of `should_compute`.
+        has_unseen_batches: Whether the first of them had no batch, neither as an argument nor from a `DataLoader`.
         asks_if_catching_up: Whether the script has called `is_catching_up`.
         latest_dataset: The dataset that a `DataLoader` has read most recently, or None.
         loaded_batch: What a `DataLoader` has yielded since the last pass began, or None.
@@ -45,6 +46,7 @@ class ScriptHistory:
     early_passes: Counter[int] = field(default_factory=Counter)
     num_further_losses: int = 0
     num_questions: int = 0
+    has_unseen_batches: bool = False
     asks_if_catching_up: bool = False
     latest_dataset: object = None
     loaded_batch: object = None

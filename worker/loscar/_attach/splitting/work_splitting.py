@@ -9,7 +9,6 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable
-from contextlib import nullcontext
 from dataclasses import dataclass, replace
 from itertools import islice
 from typing import NamedTuple
@@ -452,16 +451,11 @@ class WorkSplitter:
         with self._mailbox.condition:
             self._cursor.pass_empty_ticks(self._step * TICKS_PER_STEP)
 
-        # The final model takes its constrained parameters from the main worker.
-        holds_constraints = self.is_main and self._worker.ranks is None
-        with (
-            self.optimizers.averaged_weights(),
-            self._worker.constraints.held() if holds_constraints else nullcontext(),
-        ):
+        with self.optimizers.averaged_weights():
             has_finished = self._worker.finish(should_leave=self._has_run_passed)
         self._worker.step_counter.keeps_edits = True  # The rest of the last step may apply a constraint.
         if not has_finished and self._has_run_passed():
-            log.warning("this script has ended at step %d, and the run continues on the other machines", self._step)
+            log.warning("this script ends at step %d without the final model, and the run waits for others", self._step)
             self.on_interrupt()
             self._worker.drain(DRAIN_TIMEOUT_S)
             self._worker.close()
