@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import _signal  # type: ignore[import-not-found]  # The public `signal` module is slow to import.
 import gc
+import sys
 
 
 def main() -> int:
@@ -19,5 +20,8 @@ def main() -> int:
     if has_default_handler:
         _signal.signal(_signal.SIGINT, _signal.default_int_handler)
     status = command()
-    gc.freeze()  # The interpreter would search all objects for cycles several times before it exits.
+    # The interpreter would search all objects for cycles several times before it exits. Triton, which PyTorch may have
+    # imported, reports the objects that are left as leaks.
+    if "triton" not in sys.modules:
+        gc.freeze()
     return status

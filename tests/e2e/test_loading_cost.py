@@ -54,6 +54,9 @@ def test_transforms_are_not_observed(
     assert worker.wait(150) == 0, worker.err
     seen = json.loads(worker.out)
     # The calls before the first step show which module is the model.
-    assert [batch["is_observed"] for batch in seen] == [start_method != "fork"] + [False] * 5
-    if start_method in ("spawn", "forkserver"):
+    # A newer Python's fork server imports the script first, so that its children are forks of an attached process.
+    is_observed = [batch["is_observed"] for batch in seen]
+    assert is_observed[1:] == [False] * 5
+    assert start_method == "forkserver" or is_observed[0] == (start_method != "fork")
+    if start_method == "spawn":
         assert not seen[-1]["is_attached"]

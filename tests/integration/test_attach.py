@@ -437,7 +437,7 @@ threading._register_atexit(lambda: print("failed" if watcher.find_failure() else
         ("1 / 0", ["failed"]),
         ("raise SystemExit(0)", ["succeeded"]),
         ("try: sys.exit(1)\nexcept SystemExit as error: assert error.code == 1", ["succeeded"]),
-        ("p = multiprocessing.Process(target=lambda: 1 / 0); p.start(); p.join()", ["failed", "succeeded"]),
+        ("p = multiprocessing.get_context('fork').Process(target=abs); p.start(); p.join()", ["failed", "succeeded"]),
     ],
 )
 def test_exit_handler_knows_whether_the_script_failed(ending: str, reports: list[str], processes: Processes) -> None:

@@ -75,7 +75,7 @@ if "REAL_DYNAMO" not in os.environ:
 if "FAST_START" in os.environ:
     # A short process that imports PyTorch spends a quarter of its time on collections, during imports and at its exit.
     gc.set_threshold(50_000)
-    atexit.register(gc.freeze)
+    atexit.register(lambda: "triton" in sys.modules or gc.freeze())  # Triton would report its objects as leaks.
 
 if "IMITATED_SYSTEM" in os.environ:
     importlib.import_module("imitated_system").imitate(os.environ["IMITATED_SYSTEM"])
