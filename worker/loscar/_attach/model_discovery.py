@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import atexit
 import gc
 import math
+import sys
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -43,6 +45,13 @@ def hide_existing_objects() -> None:
     """Leave PyTorch's own objects out of searches and collections. Call this before the script can have a model."""
     gc.freeze()
     _markers.append(_Marker())
+    atexit.register(_unfreeze_for_triton)
+
+
+def _unfreeze_for_triton() -> None:
+    """Let the interpreter free all objects at its exit, if Triton would otherwise report its own as leaks."""
+    if "triton" in sys.modules:
+        gc.unfreeze()
 
 
 def watch_optimizers(patches: Patches) -> None:
