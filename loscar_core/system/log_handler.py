@@ -67,7 +67,8 @@ class TqdmLogHandler(logging.StreamHandler):  # type: ignore[type-arg]
 
         self.stream = sys.stderr  # Notebooks and tests replace it at run time.
         tqdm = getattr(sys.modules.get("tqdm"), "tqdm", None)
-        with nullcontext() if tqdm is None else tqdm.external_write_mode(self.stream):
+        # Without a bar, this would create tqdm's semaphore, which Python 3.14 reports as a leak after a signal.
+        with tqdm.external_write_mode(self.stream) if tqdm and getattr(tqdm, "_instances", True) else nullcontext():
             super().emit(record)
 
 
