@@ -87,7 +87,7 @@ def join_first(server: str) -> None:
 def uneven(server: str) -> None:
     """Give either rank fewer batches in turn, from before the join until after the end of the run."""
     model = Ddp(model_of(0))
-    optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+    optimizer = torch.optim.Adam(model.parameters(), lr=0.01)
     with loscar.attach(server) as run:
         epoch = num_late_epochs = 0
         while num_late_epochs < 2:

@@ -167,7 +167,9 @@ class RankGroup:
     def describe_step(self) -> str:
         """Return the name of a step for `call`. After 0, 1, 2, 4, ... steps, it differs if the ranks' models do."""
         steps = self.status.steps
-        return f"step with model {self._checksum():08x}" if steps & (steps - 1) == 0 else "step"
+        # After uneven inputs, the ranks' optimizers have different states, so their models differ without LOSCAR too.
+        is_compared = steps & (steps - 1) == 0 and not self.uneven_inputs.is_possible
+        return f"step with model {self._checksum():08x}" if is_compared else "step"
 
     def call(self, description: str, function: Callable[[], T], get_status: Callable[[], SessionStatus]) -> T:
         """Call `function` and then `get_status` on the leader, and return or raise the function's result on every rank.
