@@ -176,7 +176,7 @@ class RankGroup:
 
         Raises:
             ConfigError: On a rank that passes another `description` than the leader, and thus makes another call.
-            UnevenInputsError: If another rank waits at the end of a `Join` block.
+                Also if another rank waits at the end of a `Join` block.
             SessionFailedError: If another rank has exited.
         """
         if self._is_in_call:  # The leader makes this call as a part of another.

@@ -20,12 +20,6 @@ if TYPE_CHECKING:
     from torch.distributed import ProcessGroup
 
 
-class UnevenInputsError(ConfigError):
-    """Some ranks make a call of the session while others wait at the end of a `Join` block."""
-
-    hint = f"give all ranks equally many batches, as DistributedSampler does, or {NO_SPLIT_REMEDY}"
-
-
 class UnevenInputs:
     """Follows the script's `Join` blocks on one rank.
 
@@ -34,12 +28,13 @@ class UnevenInputs:
 
     Attributes:
         is_possible: Whether the script has opened a `Join` block.
+        has_rank_ended: Whether a rank is known to wait at the end of the current block.
     """
 
     def __init__(self, group: ProcessGroup) -> None:
         self.is_possible = False
         self._group = group
-        self._has_rank_ended = False
+        self.has_rank_ended = False
         self._announcement: Any = None
         self._on_even: Callable[[], None] = lambda: None
 
@@ -61,23 +56,25 @@ class UnevenInputs:
         """Tell the other ranks once that this one has no more inputs. `Join` calls this until no rank has any."""
         if join._throw_on_early_termination:  # All ranks then stop at the same step.
             return count_active_ranks(join)
-        if not self._has_rank_ended:
-            self._has_rank_ended = self.is_possible = True
+        if not self.has_rank_ended:
+            self.has_rank_ended = self.is_possible = True
             self._announcement = dist.all_reduce(torch.ones(()), group=self._group, async_op=True)
         num_active = count_active_ranks(join)
         if not num_active:
             if self._announcement is not None:
                 self._announcement.wait()
             self._announcement = None
-            self._has_rank_ended = False
+            self.has_rank_ended = False
             self._on_even()
         return num_active
 
     def require_all_ranks(self, description: str) -> None:
-        """Raise UnevenInputsError if another rank will not reach the call with this description."""
-        if self.is_possible and not self._has_rank_ended:
+        """Raise ConfigError if another rank will not reach the call with this description."""
+        if self.is_possible and not self.has_rank_ended:
             num_ended = torch.zeros(())
             dist.all_reduce(num_ended, group=self._group)
-            self._has_rank_ended = bool(num_ended)
-        if self._has_rank_ended:
-            raise UnevenInputsError(f"all ranks must take part in {description}, but one has run out of inputs")
+            self.has_rank_ended = bool(num_ended)
+        if self.has_rank_ended:
+            raise ConfigError(f"all ranks must take part in {description}, but one has run out of inputs").with_hint(
+                f"give all ranks equally many batches, as DistributedSampler does, or {NO_SPLIT_REMEDY}"
+            )

@@ -28,7 +28,6 @@ from loscar._sync.server_group import ServerGroup
 from loscar._sync.status import SessionStatus
 from loscar._sync.step_counter import StepCounter
 from loscar._sync.synchronizer import Synchronizer
-from loscar._sync.uneven_inputs import UnevenInputsError
 from loscar._sync.wait_log import WaitLogger
 from loscar._torch.constraints import ConstraintObserver
 from loscar._torch.flat_model import FlatModel
@@ -255,9 +254,12 @@ class Worker:
             raise SessionFailedError(f"{method}() after the session was closed, or in a forked process")
 
     def _count_step_of_all_ranks(self) -> None:
-        # The steps that only some ranks take stay in the model, and the next common step sends them.
-        with contextlib.suppress(UnevenInputsError):
+        try:
             self._count_step()
+        except ConfigError:
+            # The steps that only some ranks take stay in the model, and the next common step sends them.
+            if self.ranks is None or not self.ranks.uneven_inputs.has_rank_ended:
+                raise
 
     def _undo_uneven_steps(self) -> None:
         if self.finished:
