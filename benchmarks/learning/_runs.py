@@ -173,6 +173,7 @@ def train(
                     address = commands.start_link(f"link{index}", fleet.link or fleet.describe_link(run_s), server)
                 join = ["join", url.replace(server, address), "--name", f"machine{index}"]
                 join += ["--metadata", f"{len(script) - 1}="]  # The last argument is the machine's duration.
+                join += ["--metadata", "limit="]  # This file holds each machine back by itself.
                 commands.start(str(index), _bench.loscar([*join, "--", *script, str(alone_s / speed)]))
         machines = [name for name in commands.processes if name.isdigit()]
         commands.wait_for_progress(machines, 0)
