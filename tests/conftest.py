@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import atexit
 import contextlib
 import faulthandler
@@ -13,6 +14,7 @@ import subprocess
 import sys
 import tempfile
 from collections.abc import Iterator
+from importlib.metadata import distributions
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -36,9 +38,18 @@ if TYPE_CHECKING:
 
 pytest.register_assert_rewrite("audited_workers")
 
+if sys.version_info < (3, 11):
+    from backports.asyncio.runner import Runner
+
+    asyncio.Runner = Runner
+
+# FSDP2 became public in PyTorch 2.6.
+if any(torch.version.startswith(("2.4.", "2.5.")) for torch in distributions(name="torch")):
+    collect_ignore = ["integration/test_sharded_sites.py", "integration/test_split_ranks.py"]
+
 # With PyTorch and all tests loaded, a full garbage collection takes half a second. Make those rare, and skip the last.
 gc.set_threshold(20_000)
-atexit.register(gc.freeze)
+atexit.register(lambda: "triton" in sys.modules or gc.freeze())  # Triton would report its objects as leaks.
 # A commit must get the same verdict every time. `make test-all` draws new examples in each run.
 settings.register_profile("reproducible", derandomize=True)
 settings.register_profile("random", derandomize=False)

@@ -545,6 +545,9 @@ def test_weights_equal_those_of_a_loop_over_the_computed_batches(variant: str, s
     if variant == "muon" and not hasattr(torch.optim, "Muon"):
         pytest.skip("this version of PyTorch has no Muon")
 
+    if variant == "muon" and not hasattr(torch.optim, "Muon"):
+        pytest.skip("this PyTorch has no Muon")
+
     def train(*, is_reference: bool) -> Any:
         torch.manual_seed(0)
         model: Any = nn.Sequential(nn.Linear(4, 4, bias=False), nn.Tanh(), nn.Linear(4, 4, bias=False))

@@ -29,7 +29,7 @@ class OmitsBuffer(nn.Linear):
     def __init__(self) -> None:
         super().__init__(4, 4)
         self.register_buffer("statistics", torch.rand(4))
-        self.register_state_dict_post_hook(lambda _, state, prefix, __: state.__delitem__(f"{prefix}statistics"))
+        self._register_state_dict_hook(lambda _, state, prefix, __: state.__delitem__(f"{prefix}statistics"))
 
     def _load_from_state_dict(self, state: Any, prefix: str, *args: Any) -> None:
         super()._load_from_state_dict(state, prefix, *args)
@@ -105,7 +105,7 @@ def test_layout_tells_the_server_that_model_files_are_incomplete(model: nn.Modul
 def test_trained_parameter_is_saved_although_state_dict_omits_it_at_first() -> None:
     """Brevitas 0.13.4 omits a scale until it is initialized (brevitas/core/scaling/standalone.py)."""
     model = nn.Linear(2, 2)
-    model.register_state_dict_post_hook(lambda _, state, *__: state.__delitem__("bias"))
+    model._register_state_dict_hook(lambda _, state, *__: state.__delitem__("bias"))
     assert [spec.saved_names for spec in FlatModel(model).layout.parameters] == [("weight",), ("bias",)]
 
 

@@ -58,7 +58,7 @@ def descend(make: Callable[..., optim.Optimizer], stride: float, first_step: int
         (optim.AdamW, 4, {"lr": 2e-4, "betas": (0.9**4, 0.999)}),
         (optim.AdamW, 100, {"lr": 2e-4, "betas": (0.9**8, 0.999)}),
         (partial(optim.SGD, momentum=0.5), 4, {"lr": 2e-4 * 15 / 8, "momentum": 1 / 16}),
-        (optim.Muon, 4, {"lr": 2e-4, "momentum": 0.95**4}),
+        *([(optim.Muon, 4, {"lr": 2e-4, "momentum": 0.95**4})] if hasattr(optim, "Muon") else []),
         (partial(optim.RMSprop, momentum=0.5), 4, {"lr": 3.75e-4, "momentum": 0.5**4, "alpha": 0.99**4}),
         (optim.RMSprop, 4, {"lr": 2e-4, "momentum": 0}),
         (optim.NAdam, 4, {"lr": 2e-4, "betas": (0.9**4, 0.999)}),
