@@ -256,9 +256,11 @@ def check_comparability(steps: CommonSteps) -> str | None:
             "its epochs have the same order and number of steps, samples are repeated and missed"
         )
 
+    if data.has_equal_probes and data.different_tensors:
+        return None  # The worker finds the cause by itself.
     if data.different_step is not None:
         reason = f"they have other values in step {data.different_step + 1}"
-    elif data.augmented_step is not None and not data.has_equal_probes:
+    elif data.augmented_step is not None:
         reason = f"they have other values in step {data.augmented_step + 1}, which may be due to random augmentation"
     elif data.has_equal_probes is False:
         reason = "its dataset has other samples, which may be due to starting at another step"

@@ -251,6 +251,23 @@ def test_machine_with_other_inputs_gets_no_work(machines: Machines) -> None:
     assert len(json.loads((machines.main / "results.json").read_bytes())["trained"]) > 140
 
 
+UNSEEN = """
+import loscar
+batches = itertools.cycle(zip(x.split(32), y.split(32)))
+for position in range(80):
+    if loscar.should_compute():
+        inputs, labels = next(batches)
+        step(cross_entropy(model(inputs), labels))
+model.eval()
+"""
+
+
+@pytest.mark.slow
+def test_machine_that_loads_its_batches_only_after_asking_gets_no_work(machines: Machines) -> None:
+    launch, _ = machines.train(UNSEEN)
+    assert "should_compute() sees no batch" in launch.err
+
+
 CARRIED_STATE = """
 class Recurrent(nn.Module):
     def __init__(self):

@@ -376,14 +376,12 @@ def augment(samples: Any) -> Any:
         ({"batch_size": 2}, "has 2 samples in a step instead of 4"),
     ],
 )
-def test_only_different_data_is_refused_and_only_a_different_order_is_reported(
-    change: dict[str, Any], error: str | None, address: str
-) -> None:
+def test_only_different_data_is_refused(change: dict[str, Any], error: str | None, address: str) -> None:
     options: dict[str, Any] = {"dataset": torch.randn(64, 4), "batch_size": 4}
     interrupt(address, DataLoader(**options))
     with pytest.raises(ConfigError, match=error) if error else nullcontext(), loscar.attach(address, name="w"):
         fit(nn.Linear(4, 1), DataLoader(**options | change))
-    assert ("about 16 of the 64 samples" in str(status_of(address).warnings)) == ("shuffle" in change)
+    assert error or status_of(address).phase == "finished"
 
 
 @pytest.mark.parametrize("is_same_model", [False, True])

@@ -230,7 +230,7 @@ class LoopGate:
         self.before_question()
         self._early_pass.close()
         if self.loop is None:
-            self.history.has_unseen_batches = batch is None and self.history.loaded_batch is None
+            self.history.has_unseen_batches = batch is None and not self.history.has_loaded_batches
             self._early_pass.enter_context(self._early_random_numbers)
             return True
         if not self.loop.has_ended:

@@ -398,6 +398,7 @@ class BatchLoading:
             with script_clock.paused:
                 request, batch = self._take_batch(load, iterator, epoch, loop)
             epoch.reader_id = threading.get_ident() if torch.is_grad_enabled() else None
+        history.has_loaded_batches |= torch.is_grad_enabled()
         if loop is not None and torch.is_grad_enabled():
             history.loaded_batch = batch
             history.loaded_samples = history.loader_position = None

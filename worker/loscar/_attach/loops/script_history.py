@@ -26,8 +26,9 @@ class ScriptHistory:
         early_passes: Number of backward calls before joining, by the ID of their thread.
         num_further_losses: Number of the first step's `backward_sites` that have reused a retained graph.
         num_questions: Number of calls of `should_compute`.
-        has_unseen_batches: Whether the first of them had no batch, neither as an argument nor from a `DataLoader`.
+        has_unseen_batches: Whether those before joining had no batch, neither as an argument nor from a `DataLoader`.
         asks_if_catching_up: Whether the script has called `is_catching_up`.
+        has_loaded_batches: Whether a `DataLoader` has yielded a batch outside of an evaluation.
         latest_dataset: The dataset that a `DataLoader` has read most recently, or None.
         loaded_batch: What a `DataLoader` has yielded since the last pass began, or None.
         loaded_samples: The samples of that batch, or None if they are unknown.
@@ -48,6 +49,7 @@ class ScriptHistory:
     num_questions: int = 0
     has_unseen_batches: bool = False
     asks_if_catching_up: bool = False
+    has_loaded_batches: bool = False
     latest_dataset: object = None
     loaded_batch: object = None
     loaded_samples: SampleSelection | None = None
