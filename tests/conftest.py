@@ -39,9 +39,11 @@ if TYPE_CHECKING:
 pytest.register_assert_rewrite("audited_workers")
 
 if sys.version_info < (3, 11):
+    from async_timeout import timeout  # aiohttp needs this package there.
     from backports.asyncio.runner import Runner
 
     asyncio.Runner = Runner
+    asyncio.timeout = timeout
 
 # FSDP2 became public in PyTorch 2.6.
 if any(torch.version.startswith(("2.4.", "2.5.")) for torch in distributions(name="torch")):
