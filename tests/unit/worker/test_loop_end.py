@@ -191,6 +191,79 @@ SCRIPTS = {
         "for e in range(2):\n    for _ in 'ab':\n        optimizer.step()\n        save()\n        break",
         "sws|w",
     ),
+    "best epoch that a method updates": (
+        """
+        class Trainer:
+            best_epoch = 0
+            def record(self, epoch):
+                self.best_epoch = epoch
+            def validate(self, epoch):
+                save()
+                self.record(epoch)
+            def fit(self):
+                for epoch in range(3):
+                    optimizer.step()
+                    self.validate(epoch)
+                    if epoch - self.best_epoch >= 1:
+                        break
+        Trainer().fit()
+        """,
+        "swsws|w",
+    ),
+    "best epoch in a global variable and in an argument": (
+        """
+        best, state = 0, {'best': 0}
+        def validate(results):
+            global best
+            save()
+            best = results['best'] = epoch
+        for epoch in range(3):
+            optimizer.step()
+            validate(state)
+            if epoch > best or epoch > state['best']:
+                break
+        """,
+        "swsws|w",
+    ),
+    "method that is named quit": (
+        "import types\nviewer = types.SimpleNamespace(quit=int)\n"
+        "for e in range(2):\n    optimizer.step()\n    save()\n    viewer.quit()",
+        "sws|w",
+    ),
+    "evaluation before the training in one statement": (
+        """
+        def train():
+            optimizer.step()
+        for epoch in range(2):
+            results = {
+                'before': save(),
+                'loss': train(),
+            }
+        save()
+        """,
+        "wsws|w",
+    ),
+    "continue that passes a finally": (
+        """
+        for n in range(9):
+            try:
+                optimizer.step()
+                if n == 0:
+                    continue
+            finally:
+                save()
+            break
+        """,
+        "swsw",
+    ),
+    "match": (
+        "match 'fit':\n    case 'fit':\n        for _ in 'ab':\n            optimizer.step()\n        save()",
+        "ss|w",
+    ),
+    "stages of different lengths": (
+        "for epochs in (1, 2):\n    for epoch in range(epochs):\n        optimizer.step()\n        save()",
+        "swsws|w",
+    ),
     "exception": (
         "try:\n    for _ in 'ab':\n        optimizer.step()\n        1 / 0\nexcept ZeroDivisionError:\n    save()",
         "sw",

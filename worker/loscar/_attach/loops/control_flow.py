@@ -18,15 +18,17 @@ from loscar._attach.loops.script_source import (
     callee_name,
     contains,
     find_assigned,
+    find_called_functions,
     find_scope,
+    list_source_files,
     read_scalar,
     read_variables,
     walk_scope,
 )
 
-EXIT_FUNCTIONS = "exit", "quit", "_exit"
+EXIT_FUNCTIONS = "exit", "quit", "sys.exit", "os._exit"
 
-_BLOCKS = "body", "handlers", "orelse", "finalbody", "cases"
+_BLOCKS = "body", "handlers", "orelse", "finalbody"
 _ENDS_FLOW = "RETURN_VALUE", "RETURN_CONST", "RAISE_VARARGS", "RERAISE"
 _ALWAYS_JUMPS = "JUMP_FORWARD", "JUMP_ABSOLUTE", "JUMP_BACKWARD", "JUMP_BACKWARD_NO_INTERRUPT"
 
@@ -45,7 +47,7 @@ class SourceFlow:
     """Runs the rest of a function's syntax tree in the abstract. An instance answers one question.
 
     Args:
-        targets: The lines to reach. A target in the frame's current statement counts only if a loop repeats it.
+        targets: The lines to reach. A target in the frame's current line counts only if a loop repeats it.
         may_repeat: Returns whether a loop around the current line may have a further iteration that counts.
     """
 
@@ -69,10 +71,13 @@ class SourceFlow:
     def _resume(self, statement: Any) -> _Flow:
         line = self._frame.f_lineno
         blocks = {name: block for name in _BLOCKS if (block := getattr(statement, name, None))}
+        blocks |= {f"case {index}": case.body for index, case in enumerate(getattr(statement, "cases", ()))}
         if not blocks:
+            if any(line < target <= statement.end_lineno for target in self._targets):
+                return _Flow.REACHES_TARGET
             self._passed.append((statement, False))
             return _Flow.LEAVES if isinstance(statement, ast.Return) else _Flow.FALLS_THROUGH
-        name = next((name for name, block in blocks.items() if name != "cases" and _spans(block, line)), None)
+        name = next((name for name, block in blocks.items() if _spans(block, line)), None)
         if name is None or line == statement.lineno:
             return self._run_unknown(statement)
 
@@ -81,7 +86,10 @@ class SourceFlow:
             return self._end_iteration(statement, flow)
         if "handlers" in blocks and name == "body":
             flow = self._run_block(statement.orelse, flow)
-        if "finalbody" in blocks and name != "finalbody":
+        if name == "finalbody":  # A jump may be waiting for the end of this block.
+            self._merge_paths()
+            flow |= _find_jumps(statement)
+        elif "finalbody" in blocks:
             flow |= self._run_block(statement.finalbody) & ~_Flow.FALLS_THROUGH
         return flow
 
@@ -142,9 +150,10 @@ class SourceFlow:
     def _decide(self, test: ast.expr) -> bool | None:
         """Return the value that a condition will have after the passed statements, or None if it is unknown."""
         variables = read_variables(self._frame)
+        filenames = list_source_files(self._frame)
         unknown: set[str] = set()
         for statement, has_run in self._passed:
-            changed = _find_changed(statement)
+            changed = _find_changed(statement) | _find_changed_by_calls(statement, filenames)
             with suppress(Exception):
                 name, value = _as_assignment(statement)
                 if has_run and name not in unknown and not _reads(value, unknown):
@@ -188,7 +197,7 @@ def _spans(block: Sequence[Any], line: int) -> bool:
 def _leaves(statement: ast.AST) -> bool:
     match statement:
         case ast.Expr(ast.Call() as call):
-            return callee_name(call) in EXIT_FUNCTIONS
+            return ast.unparse(call.func) in EXIT_FUNCTIONS
     return isinstance(statement, ast.Return)
 
 
@@ -198,8 +207,14 @@ def _reads(expression: ast.AST, texts: Collection[str]) -> bool:
 
 @functools.lru_cache(maxsize=1024)
 def _list_operands(expression: ast.AST) -> set[str]:
-    kinds = ast.Name, ast.Attribute, ast.Subscript
-    return {ast.unparse(node) for node in ast.walk(expression) if isinstance(node, kinds)}
+    nodes = [node for node in ast.walk(expression) if isinstance(node, ast.Name | ast.Attribute | ast.Subscript)]
+    return {*map(ast.unparse, nodes), *map(_name_without_owner, nodes)}
+
+
+def _name_without_owner(node: ast.AST) -> str:
+    """Return the text of a variable, attribute or item without its object, which may have several names."""
+    owner = getattr(node, "value", None)
+    return ast.unparse(node).removeprefix("" if owner is None else ast.unparse(owner))
 
 
 @functools.lru_cache(maxsize=1024)
@@ -212,8 +227,24 @@ def _find_changed(statement: ast.AST) -> set[str]:
     """Return what a statement assigns, and the objects that it calls, such as a helper for early stopping."""
     functions = [node.func for node in ast.walk(statement) if isinstance(node, ast.Call)]
     owners = [function.value for function in functions if isinstance(function, ast.Attribute)]
-    # Methods of the loop's own object may advance its counters, but do not set them back.
     return find_assigned([statement]) | set(map(ast.unparse, functions + owners)) - {"self", "len"}
+
+
+@functools.lru_cache(maxsize=1024)
+def _find_changed_by_calls(statement: ast.AST, filenames: frozenset[str]) -> set[str]:
+    """Return the attributes, items and shared variables that the functions which a statement calls may assign."""
+    changed: set[str] = set()
+    for function in find_called_functions(statement, filenames):
+        counters = []  # One that advances does not take back the end of a loop.
+        for node in ast.walk(function):
+            match node:
+                case ast.AugAssign(target, ast.Add(), ast.Constant()):
+                    counters.append(target)
+                case ast.Global(names) | ast.Nonlocal(names):
+                    changed.update(names)
+                case ast.Attribute(ctx=ast.Store()) | ast.Subscript(ctx=ast.Store()) if node not in counters:
+                    changed.add(_name_without_owner(node))
+    return changed
 
 
 @functools.lru_cache(maxsize=1024)

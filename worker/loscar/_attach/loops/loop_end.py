@@ -30,6 +30,7 @@ from loscar._attach.loops.script_source import (
     contains,
     enclosing_nodes,
     find_assigned,
+    find_shared_names,
     forget_sources,
     has_true_source,
     list_lines,
@@ -84,11 +85,19 @@ class TrainingLoop:
         values = self._read_bounds(frame) if self.is_counted else None
         if isinstance(values, range):
             # A called function may change the bounds, as in `range(max_steps - self.step)`, but not the running loop.
-            return values if values.stop == self._stop else None
+            return values if values.stop == self._stop or self._has_private_bounds(frame) else None
         with suppress(TypeError):
             if isinstance(self._bounds, ast.Tuple | ast.List) and len(set(values or ())) == len(self._bounds.elts):
                 return values
         return None
+
+    def _has_private_bounds(self, frame: FrameType) -> bool:
+        """Return whether the bounds consist of numbers in variables that no called function can change."""
+        shared_names = {"len", *find_shared_names(frame.f_code.co_filename)}
+        return not any(
+            isinstance(node, ast.Attribute | ast.Subscript) or getattr(node, "id", None) in shared_names
+            for node in ast.walk(self._bounds)
+        )
 
     def position(self, frame: FrameType) -> tuple[int, int] | None:
         """Return the index of the current iteration in `frame` and the number of iterations, or None if unknown."""

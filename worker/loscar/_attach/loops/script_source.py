@@ -17,7 +17,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from itertools import takewhile
 from pathlib import Path
-from types import CodeType, FrameType, NoneType
+from types import CodeType, FrameType, FunctionType, NoneType
 from typing import Any
 
 import torch
@@ -28,6 +28,7 @@ Line = tuple[CodeType, int]
 LoopNode = ast.For | ast.While | ast.ListComp | ast.GeneratorExp
 
 _IGNORED_DIRECTORIES = f"{Path(torch.__file__).parent}{os.sep}", f"{Path(__file__).parents[2]}{os.sep}"
+_STANDARD_LIBRARY = sysconfig.get_path("stdlib")
 _SCOPES = ast.FunctionDef, ast.AsyncFunctionDef, ast.Lambda, ast.ClassDef
 OPERATORS: dict[type, Any] = {ast.Add: operator.add, ast.Sub: operator.sub, ast.Mult: operator.mul, ast.Pow: pow}
 OPERATORS |= {ast.Div: operator.truediv, ast.FloorDiv: operator.floordiv, ast.Mod: operator.mod}
@@ -69,7 +70,7 @@ def list_lines(frames: list[FrameType]) -> list[Line]:
 
 def is_library_code(code: CodeType) -> bool:
     """Return whether `code` belongs to an installed package or to Python itself, so that the user cannot edit it."""
-    return "-packages" in code.co_filename or code.co_filename.startswith(sysconfig.get_path("stdlib"))
+    return "-packages" in code.co_filename or code.co_filename.startswith(_STANDARD_LIBRARY)
 
 
 def find_loop_library() -> str | None:
@@ -95,7 +96,7 @@ def parse(filename: str) -> ast.Module:
 
 def forget_sources() -> None:
     """Read each file again at its next use, because a notebook may run it again after a change."""
-    for function in (parse, find_scope, nodes_around):
+    for function in (parse, find_scope, nodes_around, find_called_functions, find_shared_names):
         function.cache_clear()
 
 
@@ -163,6 +164,44 @@ def find_assigned(nodes: list[Any]) -> set[str]:
     """Return the texts of the variables, attributes and items to which these nodes assign."""
     inner_nodes = (inner for node in nodes for inner in ast.walk(node))
     return {ast.unparse(inner) for inner in inner_nodes if isinstance(getattr(inner, "ctx", None), ast.Store)}
+
+
+@functools.lru_cache(maxsize=256)
+def find_shared_names(filename: str) -> set[str]:
+    """Return the variables of a file that one function may assign for another."""
+    statements = (node for node in ast.walk(parse(filename)) if isinstance(node, ast.Global | ast.Nonlocal))
+    return {name for statement in statements for name in statement.names}
+
+
+def list_source_files(frame: FrameType) -> frozenset[str]:
+    """Return the files that may define the functions which `frame` calls: the running ones, and those of its `self`."""
+    members = (member for cls in type(read_variables(frame).get("self")).__mro__ for member in vars(cls).values())
+    codes = [member.__code__ for member in members if isinstance(member, FunctionType)]
+    codes += [other.f_code for other in script_frames()]
+    return frozenset(code.co_filename for code in codes if not is_library_code(code)) | {frame.f_code.co_filename}
+
+
+@functools.lru_cache(maxsize=1024)
+def find_called_functions(statement: ast.AST, filenames: frozenset[str]) -> dict[ast.FunctionDef, str]:
+    """Return the functions that a statement may call, also through others, with their files. Only names are matched."""
+    definitions = {node: name for name in filenames for node in ast.walk(parse(name)) if type(node) is ast.FunctionDef}
+    called: dict[ast.FunctionDef, str] = {}
+    pending = [statement]
+    while pending:
+        calls = (node for node in ast.walk(pending.pop()) if isinstance(node, ast.Call))
+        names = {callee_name(call) for call in calls if not _is_torch_method(call.func)}
+        found = {node: name for node, name in definitions.items() if node.name in names and node not in called}
+        called |= found
+        pending += found
+    return called
+
+
+def _is_torch_method(function: ast.expr) -> bool:
+    """Return whether this is a method such as `model.train`, whose name many scripts also give to a function."""
+    match function:
+        case ast.Attribute(owner, "train" | "eval" | "step"):
+            return ast.unparse(owner) != "self"
+    return False
 
 
 # --- Values -------------------------------------------------------------------------------------------------
