@@ -35,6 +35,8 @@ ENDLESS = {
     "limit that is off": f"while True:{BODY}    if args.unlimited >= 0 and n >= args.unlimited:\n        break",
     "limit that was passed": f"while n != args.unlimited:{BODY}",
     "target loss": f"while loss > 0.01:{BODY}    loss = 0.5\n{SAVE}",
+    "check for NaN": f"while True:{BODY}    if math.isnan(loss):\n        raise ValueError\n{SAVE}",
+    "flag for a target": f"done = False\nwhile not done:{BODY}    done = loss < 0.01",
     "stream without later code": f"for x in stream:{BODY}",
 }
 FINITE = {
@@ -44,6 +46,16 @@ FINITE = {
     "break": f"while True:{BODY}    if args.limit >= 0 and n >= args.limit:\n        break",
     "rare counter": f"epoch = 0\nwhile epoch < 2:{BODY}    epoch += n % 500 == 0",
     "time limit": f"while time.time() < deadline:{BODY}",
+    "flag": f"done = False\nwhile not done:{BODY}    if n >= args.limit:\n        done = True",
+    "computed flag": f"while True:{BODY}    is_last = n == args.limit\n    if is_last:\n        break",
+    "rare check": f"while True:{BODY}    if n % 100 == 0:\n        if n >= args.limit:\n            break",
+    "fractional limit": f"epoch = 0\nwhile epoch < 2.0:{BODY}    epoch += n % 500 == 0\n{SAVE}",
+    "lowest rate": f"lr, min_lr = 0.1, 1e-5\nwhile lr > min_lr:{BODY}    lr /= 1 + 9 * (n % 100 == 0)\n{SAVE}",
+    "raise": f"while True:{BODY}    if n >= args.limit:\n        raise SystemExit",
+    "exit in a function": f"def check():\n    if n >= args.limit:\n        exit()\nwhile True:{BODY}    check()",
+    "exhausted iterator": f"def train(n):\n  while True:{BODY}    next(stream)\n"
+    f"try:\n    train(0)\nexcept StopIteration:\n    {SAVE}",
+    "repeated dataset": f"data = SimpleNamespace(repeat=range)\nfor x in data.repeat(500):{BODY}{SAVE}",
     "stream with later code": f"for x in stream:{BODY}{SAVE}",
     "unknown condition": f"while not str(n).isalpha():{BODY}{SAVE}",
 }

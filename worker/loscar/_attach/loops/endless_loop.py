@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import ast
 import math
+import re
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from enum import IntEnum
+from functools import partial
 from types import FrameType
 from typing import Any
 
@@ -23,7 +25,9 @@ from loscar._attach.loops.script_source import (
     contains,
     enclosing_nodes,
     find_assigned,
+    find_called_functions,
     is_library_code,
+    list_source_files,
     nodes_around,
     parse,
     read_scalar,
@@ -44,6 +48,9 @@ ENDLESS_LENGTH = 10**9
 ENDLESS_ITERATORS = "count", "cycle", "repeat"
 WRAPPERS = "enumerate", "tqdm", "zip", "iter", "reversed"
 
+LEARNING_RATE = re.compile(r"(?<![a-z])(lr|learning_rate)(?![a-z])", re.IGNORECASE)
+"""A scheduler lowers this number even though the model no longer changes."""
+
 
 class _Prospect(IntEnum):
     """Whether a loop will end. Of several exits, the best prospect counts."""
@@ -60,7 +67,8 @@ class EndlessLoopCheck:
         self._loops = loops
         self._num_steps = 0
         self._due_s = 0.0
-        self._operands: dict[ast.AST, tuple[Any, Any]] = {}  # Of the exits' comparisons, at the previous check.
+        self._operands: dict[ast.AST, tuple[Any, Any]] = {}  # Of the exits' comparisons.
+        self._earlier_operands: dict[ast.AST, tuple[Any, Any]] = {}  # The same, before the current check.
 
     def is_endless(self, gather: Callable[[bool], list[bool]]) -> bool:
         """Return whether the loops around the current step have come no closer to their end for `OBSERVATION_S`.
@@ -72,6 +80,7 @@ class EndlessLoopCheck:
         if self._num_steps % CHECK_INTERVAL_STEPS != 1 or not all(gather(time.monotonic() >= self._due_s)):
             return False
         self._due_s = time.monotonic() + OBSERVATION_S
+        self._earlier_operands = dict(self._operands)
         self._loops.record_step()
         loops = (pair for pair in self._loops.running_loops() if not is_library_code(pair[1].f_code))
         verdicts = [self._is_endless(loop.node, frame) for loop, frame in loops]
@@ -81,20 +90,41 @@ class EndlessLoopCheck:
         filename, variables = frame.f_code.co_filename, read_variables(frame)
         increments = (node.target for node in ast.walk(parse(filename)) if isinstance(node, ast.AugAssign))
         counters = find_assigned([loop, *increments])
+        called = find_called_functions(loop, list_source_files(frame))
+        scopes: dict[Any, str] = {loop: filename, **called}
+        assignments = [(node, scope) for scope in scopes for node in walk_scope(scope) if isinstance(node, ast.Assign)]
 
         def judge(test: ast.expr, *, wanted: bool) -> _Prospect:
-            return self._judge_condition(test, variables, counters, wanted=wanted)
+            return self._judge_condition(test, variables, counters, judge_flag, wanted=wanted)
+
+        def judge_guards(statement: Any, scope: Any) -> list[_Prospect]:
+            guards = (n for n in enclosing_nodes(scopes[scope], statement.lineno, ast.If) if n.lineno > scope.lineno)
+            return [judge(guard.test, wanted=statement.lineno <= guard.body[-1].end_lineno) for guard in guards]
+
+        flags: set[str] = set()  # That are being judged, because one may depend on itself.
+
+        def judge_flag(flag: str, wanted: bool) -> _Prospect:
+            if flag in flags:
+                return _Prospect.UNKNOWN
+            flags.add(flag)
+            prospects = [
+                min([judge(node.value, wanted=wanted), *judge_guards(node, scope)])
+                for node, scope in assignments
+                if flag in map(ast.unparse, node.targets)
+            ]
+            flags.remove(flag)
+            return max([_Prospect.UNKNOWN, *prospects])  # Other code may set it too.
 
         # A loop ends through its header, through a statement in its body, or through an exception that is caught.
         if isinstance(loop, ast.While):
             prospects = [judge(loop.test, wanted=False)]
         else:
             prospects = [_judge_iterable(getattr(loop, "iter", loop), variables)]
-        for statement in _iter_exits(loop):
-            guards = (n for n in enclosing_nodes(filename, statement.lineno, ast.If) if n.lineno > loop.lineno)
-            verdicts = [judge(guard.test, wanted=statement.lineno <= guard.body[-1].end_lineno) for guard in guards]
-            prospects.append(min(verdicts, default=_Prospect.UNKNOWN))
-        if _list_caught_exceptions(frame, loop.lineno) - {"KeyboardInterrupt"}:
+        exits = [(node, loop) for node in _iter_jumps_out(loop)]
+        exits += [(node, scope) for scope in scopes for node in walk_scope(scope) if _ends_script(node)]
+        prospects += [min(judge_guards(node, scope), default=_Prospect.UNKNOWN) for node, scope in exits]
+        caught = _list_caught_exceptions(frame, loop.lineno) - {"KeyboardInterrupt"}
+        if caught or _is_caught("StopIteration"):
             prospects.append(_Prospect.UNKNOWN)
 
         # A script's author puts code after a loop only if the loop ends.
@@ -102,14 +132,29 @@ class EndlessLoopCheck:
         return prospect is _Prospect.NEVER or (prospect is _Prospect.UNKNOWN and not _has_later_code(loop, frame))
 
     def _judge_condition(
-        self, test: ast.expr, variables: Mapping[str, Any], counters: set[str], *, wanted: bool
+        self,
+        test: ast.expr,
+        variables: Mapping[str, Any],
+        counters: set[str],
+        judge_flag: Callable[[str, bool], _Prospect],
+        *,
+        wanted: bool,
     ) -> _Prospect:
-        """Return whether a condition will have the value `wanted`, if the script goes on changing its `counters`."""
+        """Return whether a condition will have the value `wanted`, if the script goes on changing its `counters`.
+
+        Args:
+            judge_flag: Returns whether the script will assign a true or a false value to a variable.
+        """
+        judge = partial(self._judge_condition, variables=variables, counters=counters, judge_flag=judge_flag)
         match test:
             case ast.UnaryOp(ast.Not(), operand):
-                return self._judge_condition(operand, variables, counters, wanted=not wanted)
+                return judge(operand, wanted=not wanted)
+            case ast.Name() | ast.Attribute() if decide(test, variables) is not wanted:
+                return judge_flag(ast.unparse(test), wanted)
+            case ast.Compare(ast.BinOp(op=ast.Mod())):
+                return _Prospect.APPROACHING  # It comes around again.
             case ast.BoolOp(operation, operands):
-                prospects = [self._judge_condition(operand, variables, counters, wanted=wanted) for operand in operands]
+                prospects = [judge(operand, wanted=wanted) for operand in operands]
                 return max(prospects) if isinstance(operation, ast.Or) == wanted else min(prospects)
             case ast.Constant(value):
                 return _Prospect.APPROACHING if bool(value) == wanted else _Prospect.NEVER
@@ -122,10 +167,14 @@ class EndlessLoopCheck:
 
     def _judge_comparison(self, test: ast.expr, values: tuple[Any, Any], counters: set[str]) -> _Prospect:
         """Return whether a comparison, whose two sides have these values, will change its result."""
-        previous, self._operands[test] = self._operands.get(test, values), values
+        previous = self._earlier_operands.get(test)
+        self._operands[test] = values
         if math.inf in values or sys.maxsize in values:
             return _Prospect.NEVER
-        if not all(type(value) is int for value in values):
+        if previous is None or LEARNING_RATE.search(ast.unparse(test)):
+            return _Prospect.APPROACHING
+        is_whole = [type(value) is int or (type(value) is float and value.is_integer()) for value in values]
+        if not (all(is_whole) and int in map(type, values)):
             # The model does not change anymore, so neither does its loss. A clock goes on.
             return _Prospect.NEVER if values == previous else _Prospect.APPROACHING
 
@@ -142,21 +191,34 @@ def _judge_iterable(node: ast.AST, variables: Mapping[str, Any]) -> _Prospect:
             return max(_judge_iterable(iterable, variables) for iterable in iterables)
         case ast.Call() if callee_name(node) == "islice":
             return _Prospect.APPROACHING
-        case ast.Call(_, arguments) if callee_name(node) in ENDLESS_ITERATORS and len(arguments) < 2:
-            return _Prospect.NEVER
+        case ast.Call(ast.Attribute(_, "repeat"), [ast.Constant(int()) | ast.Name() | ast.Attribute()]):
+            return _Prospect.UNKNOWN  # A dataset's method takes the number of epochs.
+        case ast.Call(_, arguments, keywords) if callee_name(node) in ENDLESS_ITERATORS:
+            if callee_name(node) == "count" or len(arguments) + len(keywords) < 2:
+                return _Prospect.NEVER
     with suppress(Exception):
         return _Prospect.APPROACHING if len(read_value(node, variables)) < ENDLESS_LENGTH else _Prospect.NEVER
     return _Prospect.APPROACHING if isinstance(node, ast.Call) and callee_name(node) == "range" else _Prospect.UNKNOWN
 
 
-def _iter_exits(loop: ast.AST) -> Iterator[Any]:
-    """Yield the statements that leave a loop."""
+def _iter_jumps_out(loop: ast.AST) -> Iterator[Any]:
+    """Yield the `break` and `return` statements that leave a loop."""
     inner_loops = [node for node in walk_scope(loop) if isinstance(node, ast.For | ast.While)]
     for node in walk_scope(loop):
         is_own_break = isinstance(node, ast.Break) and not any(contains(inner, node.lineno) for inner in inner_loops)
-        is_exit = isinstance(node, ast.Call) and callee_name(node) in EXIT_FUNCTIONS
-        if is_own_break or is_exit or isinstance(node, ast.Return):
+        if is_own_break or isinstance(node, ast.Return):
             yield node
+
+
+def _ends_script(node: ast.AST) -> bool:
+    """Return whether a node exits or raises an exception on purpose, as opposed to reporting an error."""
+    match node:
+        case ast.Call(function, arguments) if ast.unparse(function) in EXIT_FUNCTIONS:
+            return list(map(ast.unparse, arguments)) in ([], ["0"])
+        case ast.Raise(ast.Call(kind) | (ast.Name() as kind)):
+            name = ast.unparse(kind)
+            return name != "Exception" and not name.endswith("Error") and not name.islower()
+    return False
 
 
 def _list_caught_exceptions(frame: FrameType, line: int) -> set[str]:
@@ -181,5 +243,10 @@ def _has_later_code(loop: Any, loop_frame: FrameType) -> bool:
 
 def expects_interrupt() -> bool:
     """Return whether the script catches the `KeyboardInterrupt` with which its user would end the current step."""
+    return _is_caught("KeyboardInterrupt")
+
+
+def _is_caught(exception: str) -> bool:
+    """Return whether the user's running code catches the exception with this name."""
     frames = (frame for frame in script_frames() if not is_library_code(frame.f_code))
-    return any("KeyboardInterrupt" in _list_caught_exceptions(frame, frame.f_lineno) for frame in frames)
+    return any(exception in _list_caught_exceptions(frame, frame.f_lineno) for frame in frames)
