@@ -6,8 +6,10 @@ weights, which lack the other workers' last updates. The training thread owns th
 
 from __future__ import annotations
 
+import filecmp
 import logging
 import os
+import zipfile
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -32,10 +34,12 @@ class _SavedFile(NamedTuple):
     inode: int
     is_pickle: bool
 
-    def locate(self) -> Path | None:
-        with suppress(OSError), os.scandir(self.directory) as entries:
-            return next((Path(entry) for entry in entries if entry.inode() == self.inode), None)
-        return None
+    def locate(self) -> list[Path]:
+        """Return the file's paths, with those of its copies in the directory, such as a best checkpoint."""
+        with os.scandir(self.directory) as entries:
+            inodes = {Path(entry): entry.inode() for entry in entries if entry.is_file(follow_symlinks=False)}
+        links = [path for path, inode in inodes.items() if inode == self.inode]
+        return [path for path in inodes if path in links or (links and _has_same_bytes(path, links[0]))]
 
 
 class LastSaves:
@@ -61,29 +65,53 @@ class LastSaves:
         updates = []
         for file in files:
             with suppress(Exception):  # Not everything that can be pickled can be loaded.
-                if (path := file.locate()) is not None:
-                    content, save = _load(path, is_pickle=file.is_pickle)
+                if paths := file.locate():
+                    content, save = _load(paths[0], is_pickle=file.is_pickle)
                     saved = _list_tensors(content)
                     pairs = [(old, live) for old in saved for live in live_tensors[old.shape] if _is_copy(old, live)]
-                    updates += [(path, save, pairs)] if pairs else []
+                    updates += [(paths, save, pairs)] if pairs else []
         yield
 
-        for path, save, pairs in updates:
+        for paths, save, pairs in updates:
             if not all(_is_copy(old, live) for old, live in pairs):
                 for old, live in pairs:
                     old.data.copy_(live.data)
-                temporary = path.with_name(f".{path.name}.final")
-                save(temporary)
-                temporary.chmod(path.stat().st_mode)
-                temporary.replace(path)
-                log.info("%s was saved after the last step, and now has the final model", path.name, extra=KEY_FACT)
+                for path in paths:
+                    _replace(path, save)
+                    log.info("%s was saved after the last step, and now has the final model", path.name, extra=KEY_FACT)
+
+
+def _has_same_bytes(path: Path, other: Path) -> bool:
+    with suppress(OSError):
+        return filecmp.cmp(path, other, shallow=False)
+    return False
+
+
+def _replace(path: Path, save: Callable[[Path], None]) -> None:
+    temporary = path.with_name(f".{path.name}.final")
+    try:
+        save(temporary)
+        temporary.chmod(path.stat().st_mode)
+        temporary.replace(path)
+    finally:
+        temporary.unlink(missing_ok=True)
 
 
 def _load(path: Path, *, is_pickle: bool) -> tuple[object, Callable[[Path], None]]:
-    """Return the content of a file that this process has written, and a function that saves it in the same format."""
+    """Return the content of a file that this process has written, and a function that saves it in the same format.
+
+    Raises:
+        ValueError: If the script has written more than one object to the file, so that saving would lose the others.
+    """
     if is_pickle:
-        content = torch.load(path, weights_only=False)
-        return content, lambda target: torch.save(content, target)
+        with path.open("rb") as stream:
+            is_zip = stream.read(2) == b"PK"
+            stream.seek(0)
+            content = torch.load(stream, weights_only=False)
+            has_more = zipfile.ZipFile(stream).infolist()[0].header_offset if is_zip else stream.read(1)
+        if has_more:
+            raise ValueError(f"{path} has several objects")
+        return content, lambda target: torch.save(content, target, _use_new_zipfile_serialization=is_zip)
     with safe_open(path, "pt") as file:
         tensors, metadata = {name: file.get_tensor(name).clone() for name in file.keys()}, file.metadata()  # noqa: SIM118
     return tensors, lambda target: save_file(tensors, target, metadata)
