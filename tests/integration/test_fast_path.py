@@ -114,6 +114,19 @@ def test_common_loop_takes_the_fast_path_in_most_steps(name: str, run: AttachCon
     assert len([step for step in script.fast_steps if step >= AUDIT_INTERVAL_STEPS]) >= 90  # Of 96.
 
 
+@pytest.mark.parametrize("kind", ["two modules", "detached target"])
+def test_two_calls_in_one_line_are_no_batch_that_the_loop_has_left_out(kind: str, run: AttachContext) -> None:
+    both = nn.ModuleList([nn.Linear(2, 2), nn.Linear(2, 2)])
+    body, head = both
+    optimizer = torch.optim.SGD(both.parameters(), 0.01)
+    for step, x in enumerate(torch.ones(12, 3, 2), 1):
+        output = head(body(x)) if kind == "two modules" else body(x + 1).detach() - body(x)
+        output.square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        assert run.loop.position.step == step
+
+
 def test_lone_worker_takes_the_fast_path(lone_run: AttachContext) -> None:
     script = Script()
     script.train(lone_run, Script.plain)

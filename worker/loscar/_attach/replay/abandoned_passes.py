@@ -8,11 +8,14 @@ owns these objects.
 from __future__ import annotations
 
 import ast
+import sys
 from collections.abc import Collection
+from types import FrameType
 
 from loscar._attach.loops.interception import CallSite
 from loscar._attach.loops.script_history import ScriptHistory
 from loscar._attach.loops.script_source import LoopNode, enclosing_nodes
+from loscar._torch.frames import iter_frames
 
 
 class IterationDetector:
@@ -30,21 +33,37 @@ class IterationDetector:
         self._backward_sites = backward_sites
         self._repeated_sites = repeated_sites
         self._first_site: CallSite | None = None  # Of the latest pass.
+        self._first_offsets: list[int] = []  # Of the instructions that have made that call.
         self._has_loaded = False  # Whether a data loader has yielded that pass's batch.
 
     def on_pass(self, site: CallSite | None) -> None:
         """Record the call of the model with which a pass is about to begin."""
         self._first_site = site
+        self._first_offsets = [frame.f_lasti for frame in _list_callers()]
         self._has_loaded = self._history.loaded_batch is not None
 
     def is_next_iteration(self, site: CallSite) -> bool:
         """Return whether a call of the model repeats the beginning of the latest pass with another batch."""
         if site != self._first_site or site in self._repeated_sites:
             return False
+        # One line may make several calls, as in `head(body(x))`.
+        if not all(map(_is_at_instruction, _list_callers(), self._first_offsets)):
+            return False
         if self._has_loaded:
             return self._history.loaded_batch is not None
         loops = _find_loops(site)
         return bool(loops) and any(loops <= _find_loops(other) for other in self._backward_sites)
+
+
+def _list_callers() -> list[FrameType]:
+    frames = iter_frames(sys._getframe(1))
+    return [frame for frame in frames if not frame.f_globals.get("__name__", "").startswith(("loscar.", "torch."))]
+
+
+def _is_at_instruction(frame: FrameType, offset: int) -> bool:
+    """Return whether `frame` runs the instruction at `offset`. Either may point to the zeros of its inline cache."""
+    start, end = sorted((frame.f_lasti, offset))
+    return start == end or not any(frame.f_code.co_code[start + 2 : end + 2 : 2])
 
 
 def _find_loops(site: CallSite) -> set[ast.AST]:
