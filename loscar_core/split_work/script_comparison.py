@@ -22,13 +22,21 @@ DATA_KEY = "data"
 CHECKSUM_SEPARATOR = " with checksum "
 
 MACHINE_ARGUMENT = re.compile(
-    r"\b(dir|directory|folder|root|out|output|outdir|logdir|cache|resume|device|gpus?|cuda|cpu|rank|workers|threads|port"
-    r"|host|addr|accum\w*|bs|compile|checkpointing|precision|dtype|amp|bf16|fp16|tf32|pin|prefetch|verbose|quiet|tqdm"
-    r"|logging|wandb)\b|batch ?size|micro ?batch|log (every|interval|freq|level)|report to|run name|^[bj]$"
+    r"\b((out|log|data|save|work)?dir|directory|folder|resume|devices?|n?gpus?|cuda|mps|accel|cpu|workers|n?threads"
+    r"|n?proc|port|host|addr|accum\w*|bs|compile|checkpointing|precision|dtype|bf16|fp16|tf32|pin|prefetch|verbose"
+    r"|quiet|tqdm|logging|wandb)\b|batch ?size|micro ?batch|log (every|interval|freq|level)|report to|run name|^[bj]$"
+    # These words have other meanings in names such as `drop_out`, `output_scale` and `noise_amp`.
+    r"|(\b|data)(root|output|cache)( (path|file|name|prefix|images|latents|data\w*))?$|^out(f| path| file)?$"
+    r"|^((local|node|global) )?rank$|^((use|no|native|apex|enable|disable) )?amp\b"
 )
 """Matches the words of an argument that suits a machine. The comparison of the loops checks the samples in a step."""
 
-PATH = re.compile(r"[/\\]|^[\w.-]+\.[a-zA-Z]\w*$")
+DATA_ARGUMENT = re.compile(r"\b(data|dataset|datapath|save|log)( path| file)?$")
+"""Matches the words of an argument for which one machine may need a path, and another none."""
+
+PATH = re.compile(r"^(?![\d./]*\d/[\d.]+$).*[/\\]|^[\w.-]+\.([a-z]\w*|[A-Z]+)$")
+"""Matches a path, but neither a fraction nor the name of a class."""
+
 CONFIG_SUFFIXES = ".py", ".yaml", ".yml", ".json", ".toml", ".ini", ".cfg", ".gin", ".ipynb"
 KERNEL_FILE_KEY = "f"
 """Jupyter starts its kernel with this argument."""
@@ -75,11 +83,14 @@ def _is_harmless(setting: ScriptSetting, ours: str, theirs: str) -> bool:
         return setting.name in (SEED_SETTING, AUGMENTATION_SETTING) or len(checksums) == 1
 
     key = _find_key(setting.name).lower()
-    if MACHINE_ARGUMENT.search(re.sub(r"[-_.]", " ", key)):
+    words = re.sub(r"[-_.]", " ", key)
+    if MACHINE_ARGUMENT.search(words):
         return True
 
     # Data and models may be anywhere, because their values are compared. Another file of settings is another training.
-    if not (PATH.search(ours) and PATH.search(theirs)):
+    num_paths = sum(bool(PATH.search(value)) for value in (ours, theirs))
+    if num_paths < (1 if DATA_ARGUMENT.search(words) else 2):
         return False
     file_names = {re.split(r"[/\\]", path)[-1] for path in (ours, theirs)}
-    return len(file_names) == 1 or not ours.endswith(CONFIG_SUFFIXES) or key == KERNEL_FILE_KEY
+    is_config = any(name.endswith(CONFIG_SUFFIXES) for name in file_names)
+    return len(file_names) == 1 or not is_config or key == KERNEL_FILE_KEY

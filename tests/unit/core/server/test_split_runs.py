@@ -282,6 +282,20 @@ def script(name: str, checksum: str) -> ScriptSetting:
         (argument("--config", "/a/small.yaml"), argument("--config", r"C:\b\small.yaml"), None),
         (argument("1", "/data/text.bin"), argument("1", "copy.bin"), None),
         (argument("-f", "/tmp/a.json"), argument("-f", "/tmp/b.json"), None),
+        (argument("--epsilon", "8/255"), argument("--epsilon", "4/255"), "epsilon"),
+        (argument("--loss", "torch.nn.L1Loss"), argument("--loss", "torch.nn.MSELoss"), "loss"),
+        (argument("--data", "/mnt/corpus"), argument("--data", "corpus"), None),
+        (argument("--data-path", "/mnt/corpus"), ScriptSetting("the seed", "1"), None),
+        (argument("--teacher", "/mnt/large.pt"), ScriptSetting("the seed", "1"), "teacher"),
+        (argument("--config-path", "large.yaml"), ScriptSetting("the seed", "1"), "config-path"),
+        *[
+            (argument(f"--{name}", "1"), argument(f"--{name}", "2"), name)
+            for name in ("drop_out", "output-dropout", "rank-loss-weight", "noise-amp", "cache-ratio", "root-weight")
+        ],
+        *[
+            (argument(name, "1"), argument(name, "2"), None)
+            for name in ("--out", "--local_rank", "--use-amp", "--no-mps", "--num_proc", "--ngpu", "--datadir")
+        ],
         *[
             (argument(name, "1"), argument(name, "2"), None)
             for name in ("--output_dir", "--num-workers", "--device", "data.root", "--per_device_train_batch_size")
