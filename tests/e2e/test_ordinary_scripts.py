@@ -324,6 +324,53 @@ def test_continued_run_keeps_the_rate_of_its_plateau_scheduler(machines: Machine
     assert json.loads((machines.main / "results.json").read_bytes())["rates"][-2] == 0.005
 
 
+TRAINER_HEAD = """
+scheduler, rates = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, factor=0.5, patience=0), set()
+def compute(inputs, labels):
+    rates.add(optimizer.param_groups[0]["lr"])
+    report(rates=sorted(rates))
+    return cross_entropy(model(inputs), labels)
+"""
+
+TRAINERS = {
+    "lightning": """
+import lightning
+class Module(lightning.LightningModule):
+    def __init__(self):
+        super().__init__()
+        self.model = model
+    def training_step(self, batch):
+        return compute(*batch[:2])
+    def validation_step(self, batch):
+        self.log("validation_loss", 1.0)
+    def configure_optimizers(self):
+        return {"optimizer": optimizer, "lr_scheduler": {"scheduler": scheduler, "monitor": "validation_loss"}}
+options = dict(logger=False, enable_checkpointing=False, enable_progress_bar=False, limit_val_batches=1)
+lightning.Trainer(max_epochs=4, **options).fit(Module(), loader, loader)
+""",
+    "transformers": """
+import transformers
+class Trainer(transformers.Trainer):
+    def compute_loss(self, _, batch, return_outputs=False, **options):
+        return (torch.tensor(1.0), {}) if return_outputs else compute(batch["x"], batch["labels"])
+samples = [{"x": row, "labels": label} for row, label in zip(x, y)]
+arguments = transformers.TrainingArguments(
+    "out", num_train_epochs=4, per_device_train_batch_size=32, eval_strategy="epoch", save_strategy="no", use_cpu=True,
+    remove_unused_columns=False, label_names=["labels"], prediction_loss_only=True, metric_for_best_model="loss",
+)
+Trainer(model, arguments, train_dataset=samples, eval_dataset=samples[:8], optimizers=(optimizer, scheduler)).train()
+""",
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("library", TRAINERS)
+def test_trainer_that_does_not_evaluate_follows_the_plateau_scheduler(library: str, machines: Machines) -> None:
+    pytest.importorskip(library)
+    for results in machines.train_together(TRAINER_HEAD + TRAINERS[library]):
+        assert results["rates"] == [0.0025, 0.005, 0.01]
+
+
 ENDLESS = """
 try:
     while True:
