@@ -38,8 +38,8 @@ class Machine:
         self._processes = processes
 
     def start(self, *arguments: str) -> None:
-        name = "--name", self.directory.name
-        self.process = self._processes.loscar(*arguments, *name, "--", *self.command, cwd=self.directory)
+        options = "--name", self.directory.name, "--metadata", "1=,2="  # Some tests vary the script's arguments.
+        self.process = self._processes.loscar(*arguments, *options, "--", *self.command, cwd=self.directory)
 
     def launch(self, *options: str) -> str:
         self.start("launch", "--listen", "127.0.0.1:0", "--dashboard", "127.0.0.1:0", *options)
