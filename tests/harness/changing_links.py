@@ -21,8 +21,8 @@ FAST_KBIT, SLOW_KBIT, HOPELESS_KBIT = 120_000, 120, 20
 """At the slow rate, a dense average takes 24 s and a top-k average 3 s. The download in float32 takes 114 s."""
 
 
-def link(upload_kbit: float) -> str:
-    return f"rtt=50ms,up={upload_kbit:g}kbit,down={3 * upload_kbit:g}kbit"
+def link(upload_kbit: float, download_factor: float = 3) -> str:
+    return f"rtt=50ms,up={upload_kbit:g}kbit,down={download_factor * upload_kbit:g}kbit"
 
 
 class RandomWalk(ProxyTask):
@@ -47,12 +47,14 @@ class ChangingLinks(InterruptedRun):
         choices: The successive ways in which each worker has taken part, with the time at which each began.
     """
 
-    def __init__(self, upload_kbit: Sequence[float], *, splits_work: bool, seed: int = 0) -> None:
+    def __init__(
+        self, upload_kbit: Sequence[float], *, splits_work: bool, seed: int = 0, download_factor: float = 3
+    ) -> None:
         count = 1 + len(upload_kbit)
         config = RunConfig(seed=seed, duration_s=RUN_S)
         if splits_work:
             config = RunConfig(seed=seed, steps=round(count * RUN_S / STEP_S), split_work=True, main_worker="w0")
-        links = ";".join(map(link, (10 * FAST_KBIT, *upload_kbit)))
+        links = ";".join(link(kbit, download_factor) for kbit in (10 * FAST_KBIT, *upload_kbit))
         plan = {"max_virtual_s": 20 * RUN_S, "payload_scale": PAYLOAD_SCALE}
         super().__init__(RandomWalk(), (STEP_S,) * count, config, links, **plan)
         self.choices: list[list[tuple[float, Participation]]] = [[] for _ in range(count)]

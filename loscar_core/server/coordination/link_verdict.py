@@ -371,7 +371,9 @@ def choose_catch_up_dtype(server: ServerState, name: str, speed: LinkSpeed | Non
 def estimate_download_s(server: ServerState, member: Member) -> float:
     """Return the seconds that a straggler needs for the global model, judged by its probe or else by its rounds."""
     record = ensure_record(server, member.hello)
-    rate = member.stats.min_link_rate if record.speed is None else record.speed.download_rate
+    rate = member.stats.min_link_rate
+    if record.speed is not None and record.speed.rate <= CHANGE_FACTOR * member.stats.link_rate:  # It is still valid.
+        rate = record.speed.download_rate
     assert server.replica is not None
     return payload_size(WireDtype.FLOAT32, server.replica.vector.size + server.replica.buffers.size) / rate
 
