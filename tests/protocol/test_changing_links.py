@@ -27,6 +27,15 @@ def finish(run: ChangingLinks, max_lost_steps: float = 0) -> None:
     assert run.server.split_run.scheduler.counts.never_trained <= max_lost_steps
 
 
+@pytest.mark.extended
+@pytest.mark.parametrize(("download_factor", "gets_model"), [(3, False), (100, True)], ids=["slow", "fast"])
+def test_top_k_worker_gets_the_final_model_if_its_download_is_quick(download_factor: float, gets_model: bool) -> None:
+    run = ChangingLinks([SLOW_KBIT], splits_work=True, download_factor=download_factor)
+    main, slow = run.run().vectors
+    assert run.choice_at(1, RUN_S - 10) is TOP_K
+    assert (main.tobytes() == slow.tobytes()) is gets_model
+
+
 @FLEETS
 def test_link_that_becomes_slow_changes_to_top_k_and_keeps_its_work(num_machines: int, splits_work: bool) -> None:
     run = ChangingLinks([FAST_KBIT] * (num_machines - 1), splits_work=splits_work)
@@ -62,7 +71,8 @@ def test_link_that_recovers_returns_and_gets_the_final_model(num_machines: int, 
     run.change_link(1, 10, link(SLOW_KBIT))
     run.change_link(1, 80, link(FAST_KBIT))
     result = run.run()
-    assert (run.choice_at(1, 80), run.choice_at(1, 100)) == (TOP_K, SYNC)
+    # Without split work, the first updates look like different data, and the gradients then queue on the slow link.
+    assert (run.choice_at(1, 80), run.choice_at(1, 100 if splits_work else 115)) == (TOP_K, SYNC)
     assert result.status.lost_progress == {}
     assert len({vector.tobytes() for vector in result.vectors}) == 1
 

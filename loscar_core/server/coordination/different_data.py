@@ -20,6 +20,9 @@ from loscar_core.server.state import ServerState
 SUSPICIOUS_DRIFT, HIGH_DRIFT = 0.33, 0.52
 """The server asks for gradients above the first of these drifts of the updates. A single window needs the second."""
 
+NEGLIGIBLE_DRIFT = 0.1
+"""Updates with less drift are noise, even if a first window has looked suspicious."""
+
 SUSPICION_MARGIN = 0.15
 """After the gradients have been alike, the drift of the updates must rise by this much, or another worker must join."""
 
@@ -82,7 +85,8 @@ class DifferentData:
             return
 
         names, drift = {member.name for member in training}, self._updates.drift
-        if aggregator.wants_gradients and self._gradients.are_alike:
+        is_noise = drift < NEGLIGIBLE_DRIFT and not self._gradients.differ
+        if aggregator.wants_gradients and (self._gradients.are_alike or is_noise):
             aggregator.wants_gradients = False
             self._gradients = GradientAverager(self._num_parameters)
             self._cleared_drift = drift

@@ -315,5 +315,6 @@ class _Exchange:
                 return ()
             self._awaits_first_window = False
             self._first_round = plan.round
-            return range(len(self._ranges))
+            is_link_slow = plan.top_k and plan.kind.is_async  # All blocks at once would be as large as a dense sweep.
+            return () if is_link_slow else range(len(self._ranges))
         return find_due_blocks(plan, self._round, self._size, len(self._ranges)) if has_swept else ()
