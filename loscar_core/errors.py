@@ -324,9 +324,9 @@ class ResourceError(LoscarError):
 
 
 class IncompleteRunError(LoscarError):
-    """More than 2% of a script's micro-batches are missing from the final model."""
+    """More than 2% of a script's micro-batches are missing from the final model, or it has ended without that model."""
 
-    summary = "the final model lacks a part of the script's training"
+    summary = "the final model lacks a part of the script's training, or the script ended without it"
     exit_code = 23
     hint = "the model is saved, but may be worse than the script's alone; the run's warnings name the workers concerned"
 

@@ -18,7 +18,8 @@ from continued_script import EPOCH_STEPS, EPOCHS, PATIENCE, STEPS
 from processes import Process, Processes, descendants, wait_until
 from safetensors.torch import load_file
 
-from loscar_core.errors import ConfigError, IncompleteRunError
+from loscar_core.errors import ConfigError, DivergedError, IncompleteRunError
+from loscar_core.system.script_report import SCRIPT_PENDING_FILE
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 
@@ -183,6 +184,31 @@ def test_joiner_whose_loop_ends_first_waits_for_the_final_model(processes: Proce
     main, other = first.result(IncompleteRunError.exit_code), second.result(IncompleteRunError.exit_code)
     assert (main["steps"], other["steps"]) == (STEPS, (1 + PATIENCE) * EPOCH_STEPS)
     torch.testing.assert_close(other["model"], main["model"], rtol=0, atol=0)
+
+
+def test_joiner_whose_loop_ends_early_without_the_main_worker_fails(processes: Processes, tmp_path: Path) -> None:
+    first, second = Machine(processes, tmp_path / "a"), Machine(processes, tmp_path / "b", "plain", "1")
+    for machine in (first, second):
+        machine.allow(7)
+    second.start("join", first.launch("--min-workers", "2", "--steps", str(STEPS)))
+    second.wait_at(7)
+    first.allow("no number, so the script fails")
+    first.process.wait_for_output("the other workers continue", WAIT_S)
+    second.allow()
+    assert second.process.wait(WAIT_S) == IncompleteRunError.exit_code, second.process.err
+    assert "ended without the run's final model" in second.process.err
+
+
+def test_diverged_run_offers_no_final_model(processes: Processes, tmp_path: Path) -> None:
+    machine = Machine(processes, tmp_path / "a")
+    script = "import torch\nm = torch.nn.Linear(4, 1)\no = torch.optim.SGD(m.parameters(), 10)\nfor _ in range(200):\n"
+    (machine.directory / "train.py").write_text(f"{script}    m(torch.randn(8, 4)).square().sum().backward(), o.step()")
+    machine.command = sys.executable, "train.py"
+    machine.launch()
+    assert machine.process.wait(WAIT_S) == DivergedError.exit_code
+    assert "there is no final model" in machine.process.err
+    assert "final model is" not in machine.process.err
+    assert not list(machine.directory.rglob(SCRIPT_PENDING_FILE))
 
 
 @pytest.mark.ci

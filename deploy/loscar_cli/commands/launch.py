@@ -425,13 +425,17 @@ def _announce_end(args: Namespace, run: RunStatus, status: int, run_dir: Path, f
     Raises:
         IncompleteRunError: If the script has succeeded, but the final model lacks too many micro-batches.
     """
+    from loscar_cli.monitor.run_state import find_run_state
     from loscar_cli.run_dir.integrity import read_saved_step
     from loscar_core.split_work.ledger import MicroBatchCounts
 
     advise = partial(_advise, args, run_dir, failure)
     if run.phase == "finished":
         announce(f"Report: {run_dir / 'report.html'}")
-        if (run_dir / SCRIPT_PENDING_FILE).exists():
+        if find_run_state(run).name == "diverged":
+            (run_dir / SCRIPT_PENDING_FILE).unlink(missing_ok=True)  # The same command must not continue this run.
+            announce("The training has diverged, so there is no final model. Correct the cause, and start a new run.")
+        elif (run_dir / SCRIPT_PENDING_FILE).exists():
             announce(
                 f"The script has not reached its end, but the final model is {run_dir / 'model.safetensors'}.",
                 advise(status, "To give it to the script without training again"),

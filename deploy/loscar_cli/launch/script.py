@@ -507,8 +507,8 @@ def _log_final_model(record: script_report.FinalModelRecord | None, *, succeeded
         ResourceError: If the final model could not be written to any file.
     """
     if record is None:
-        if succeeded:
-            log.warning("the run's final model did not reach this machine; download it with `loscar fetch`")
+        if succeeded:  # Its worker has only trained, or has left on purpose. Any other script fails without the model.
+            log.info("this machine has no final model; `loscar fetch` downloads it from a finished run", extra=KEY_FACT)
         return
     if not record.path:
         raise ResourceError(f"the final model was not saved: {record.error}").with_hint(

@@ -44,7 +44,7 @@ from loscar._torch.weight_files import watch_weight_files
 from loscar.client.early_link import EarlyLink
 from loscar.network_options import NetworkOptions
 from loscar.session import Session
-from loscar_core.errors import ConfigError, LoscarError, SessionFailedError
+from loscar_core.errors import ConfigError, IncompleteRunError, LoscarError, SessionFailedError
 from loscar_core.protocol.messages import LeaveReason
 from loscar_core.system.critical_section import is_in_critical_section
 from loscar_core.system.log_handler import KEY_FACT, JsonFormatter, TqdmLogHandler
@@ -269,12 +269,25 @@ class ScriptProcess:
             if session is not None:
                 signal.signal(signal.SIGINT, signal.SIG_DFL)  # Ctrl+C now ends any wait. Lightning has disabled it.
                 self._outer_block.exit_block(error)
+                if error is None:
+                    self._require_final_model(session._worker)
         except LoscarError as exit_error:
             self._on_uncaught(type(exit_error), exit_error, exit_error.__traceback__)
             return
         record = TrainingRecord.read(self._report_dir)
         if error is None and record is not None and record.pid == self._pid and self._has_finished:
             replace(record, has_succeeded=True).write(self._report_dir)
+
+    def _require_final_model(self, worker: Worker) -> None:
+        """Raise IncompleteRunError if the script has succeeded, although its results cannot have the final model."""
+        is_intended = self._script_owns_session or self._stop_signal or not worker.needs_final_model
+        servers = worker.servers
+        if is_intended or servers is None or self._settings["final_model"] is None:
+            return
+        if not worker.finished or servers.has_missed_final_model:
+            raise IncompleteRunError(
+                "the script has ended without the run's final model, so its files have only this machine's model"
+            ).with_hint("take the results from the main worker, or use `loscar fetch` once the run has finished")
 
     @property
     def _has_finished(self) -> bool:
