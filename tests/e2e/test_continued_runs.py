@@ -39,7 +39,9 @@ class Machine:
         self._processes = processes
 
     def start(self, *arguments: str) -> None:
-        options = "--name", self.directory.name, "--metadata", "1=,2="  # Some tests vary the script's arguments.
+        options = ["--name", self.directory.name]
+        if arguments[0] == "join":
+            options += "--metadata", "1=,2="  # Some tests vary the script's arguments.
         self.process = self._processes.loscar(*arguments, *options, "--", *self.command, cwd=self.directory)
 
     def launch(self, *options: str) -> str:
