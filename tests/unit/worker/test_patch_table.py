@@ -30,13 +30,13 @@ DATA_ATTRIBUTES = {
     "flat_model": "buffers is_enabled",
     "huggingface": "best_model_checkpoint callbacks eval_on_start gradient_accumulation_steps is_world_process_zero "
     "should_evaluate should_log should_save should_training_stop",
-    "lightning_hooks": "_current_fx_name dirpath should_stop",
+    "lightning_hooks": "_current_fx_name dirpath should_stop strict",
     "local_state": "param_groups",
     "loop_gate": "__notes__ broadcast_buffers",
     "model_pass": "__class__",
     "output_replay": "training",
     "plateau_schedule": "_last_lr",
-    "replayed_loop": "forward",
+    "replayed_loop": "forward index",
     "script_process": "daemon propagate",
     "sitecustomize": "__loader__ loader",  # The imported module gets its own loader back.
     "trackers": "rank",
