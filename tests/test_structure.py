@@ -180,7 +180,7 @@ def test_core_works_without_torch_and_grpc() -> None:
     names = [
         ".".join(["loscar_core", *p.relative_to(PACKAGES["loscar_core"]).with_suffix("").parts])
         for p in modules("loscar_core")
-        if p.stem != "__init__" and p.parent.name != "system"
+        if p.stem != "__init__" and p.parent.name not in ("project", "system")
     ]
     code = f"""
 import importlib, sys

@@ -22,7 +22,7 @@ from loscar_container.project import INCLUDE_VARIABLE, Project, is_empty, select
 from loscar_container.settings import CommandSettings, read_training_command
 from loscar_container.supervisor import STOPPED_STATUS, Supervisor
 from loscar_core.errors import ConfigError, SlowLinkError
-from loscar_core.system.script_report import STATE_DIR_ENV_VAR, FailureRecord
+from loscar_core.project.script_report import STATE_DIR_ENV_VAR, FailureRecord
 from loscar_proto.rpc.address import parse_server, parse_servers
 from loscar_proto.rpc.join_url import SCHEME, JoinUrl
 

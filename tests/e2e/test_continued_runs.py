@@ -19,7 +19,7 @@ from processes import Process, Processes, descendants, wait_until
 from safetensors.torch import load_file
 
 from loscar_core.errors import ConfigError, DivergedError, IncompleteRunError
-from loscar_core.system.script_report import SCRIPT_PENDING_FILE
+from loscar_core.project.script_report import SCRIPT_PENDING_FILE
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 

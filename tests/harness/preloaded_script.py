@@ -24,7 +24,7 @@ import numpy as np
 import torch
 
 from loscar_cli.launch import script
-from loscar_core.system.script_report import ATTACH_ENV_VAR
+from loscar_core.project.script_report import ATTACH_ENV_VAR
 
 
 class AdoptedChild(subprocess.Popen[bytes]):

@@ -15,8 +15,8 @@ from loscar_cli.hosts.fleet_record import FleetRecord
 from loscar_cli.hosts.host_files import SavedHost
 from loscar_cli.hosts.remote.workspace import JobSpec, JobState, Workspace
 from loscar_cli.launch.run_history import StoredHistory
+from loscar_core.project.script_report import FailureRecord
 from loscar_core.server.status import RunStatus
-from loscar_core.system.script_report import FailureRecord
 from loscar_proto._generated import parameter_server_pb2 as pb
 
 SUMMARY_SCHEMA = Path(__file__).parents[2] / "deploy/loscar_cli/schemas/summary.schema.json"

@@ -111,10 +111,10 @@ def run(args: Namespace) -> int:
         from loscar_cli.launch.run_monitor import monitor_run
         from loscar_cli.launch.script import ScriptOptions, ScriptWorkers
         from loscar_cli.launch.traffic_log import TrafficLog
+        from loscar_core.project.script_report import FailureRecord
         from loscar_core.protocol.config import run_id_from_name
         from loscar_core.system import event_loops
         from loscar_core.system.private_files import make_private_dir
-        from loscar_core.system.script_report import FailureRecord
         from loscar_proto.rpc.address import LAUNCH_DIR, find_default_server, parse_servers
 
     command = _read_command(args)

@@ -35,12 +35,12 @@ from loscar_cli.run_dir.writer import RunDirectory
 from loscar_cli.worker_options import WorkerOptions
 from loscar_core.errors import ConfigError, IncompleteRunError, LoscarError, PortInUseError
 from loscar_core.options import DEFAULT_SERVER
+from loscar_core.project.script_report import SCRIPT_PENDING_FILE, STATE_DIR_ENV_VAR, FailureRecord
 from loscar_core.protocol.config import RunConfig
 from loscar_core.redaction import PLACEHOLDER, redact_command
 from loscar_core.server.config import ServerLimits
 from loscar_core.system import event_loops
 from loscar_core.system.private_files import make_private_dir
-from loscar_core.system.script_report import SCRIPT_PENDING_FILE, STATE_DIR_ENV_VAR, FailureRecord
 from loscar_proto.rpc.address import (
     LAUNCH_DIR,
     check_port_free,

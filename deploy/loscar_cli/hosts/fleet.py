@@ -21,8 +21,8 @@ from loscar_cli.monitor.display import make_console
 from loscar_cli.monitor.status_text import format_host_problems
 from loscar_cli.run_dir.reader import read_hosts
 from loscar_core.errors import WorkerFailedError
+from loscar_core.project.script_report import FailureRecord
 from loscar_core.server.status import RunStatus
-from loscar_core.system.script_report import FailureRecord
 from loscar_core.system.signals import ShutdownSignalHandler
 
 if TYPE_CHECKING:

@@ -33,9 +33,9 @@ from loscar_cli.log_format import announce
 from loscar_cli.options import to_arguments
 from loscar_cli.run_dir.writer import RunDirectory
 from loscar_core.errors import ConfigError
+from loscar_core.project.used_files import UsedFiles
 from loscar_core.system.atomic_files import write_atomic
 from loscar_core.system.private_files import user_state_dir
-from loscar_core.system.used_files import UsedFiles
 from loscar_core.units import format_bytes
 
 log = logging.getLogger("loscar")

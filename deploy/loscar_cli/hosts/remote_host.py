@@ -31,9 +31,9 @@ from loscar_cli.launch.worker_names import find_machine
 from loscar_cli.log_format import WarningLine, announce
 from loscar_cli.run_dir.reader import HOSTS_DIR, read_hosts
 from loscar_core.errors import ConnectError, ServerLostError, WorkerFailedError
+from loscar_core.project.script_report import FailureRecord
+from loscar_core.project.used_files import RECORD_FILE, parse_entries
 from loscar_core.server.status import DepartureStatus, HostStatus, MemberStatus, RunStatus, ShareStatus
-from loscar_core.system.script_report import FailureRecord
-from loscar_core.system.used_files import RECORD_FILE, parse_entries
 from loscar_proto.rpc.address import format_address, parse_address
 from loscar_proto.rpc.join_url import JoinUrl
 

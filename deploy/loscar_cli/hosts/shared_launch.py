@@ -15,8 +15,8 @@ from loscar_cli.hosts.remote.workspace import (
     TUNNEL_PLACEHOLDER,
 )
 from loscar_cli.monitor.dashboard.link import LINK_FILE, format_dashboard_line, write_link
+from loscar_core.project.used_files import UsedFiles
 from loscar_core.system.atomic_files import write_atomic
-from loscar_core.system.used_files import UsedFiles
 from loscar_proto.rpc.address import is_loopback, parse_address
 from loscar_proto.rpc.join_url import JoinUrl, JoinUrlIssuer
 

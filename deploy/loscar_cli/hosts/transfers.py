@@ -28,8 +28,8 @@ from loscar_cli.hosts.ssh import SshSession
 from loscar_cli.log_format import announce
 from loscar_cli.run_dir.reader import HOSTS_DIR
 from loscar_cli.run_dir.writer import DISPLACED_PREFIX
-from loscar_core.system.script_report import SCRIPT_PENDING_FILE
-from loscar_core.system.used_files import BACKUP_DIR, RECORD_FILE, format_names
+from loscar_core.project.script_report import SCRIPT_PENDING_FILE
+from loscar_core.project.used_files import BACKUP_DIR, RECORD_FILE, format_names
 from loscar_core.units import format_bytes
 
 log = logging.getLogger("loscar")

@@ -1,8 +1,8 @@
 """A further worker's private copy of the project, which keeps its script from writing over the first worker's files.
 
 Small files are copied, so that even native code and shell commands change only the copy. The others become symbolic
-links, through which `loscar_core.system.redirected_files` lets no write of Python pass. The copy stays on this machine,
-so it also has the secrets and the files that Git ignores.
+links, through which `loscar_core.project.redirected_files` lets no write of Python pass. The copy stays on this
+machine, so it also has the secrets and the files that Git ignores.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ import psutil
 from typing_extensions import Self
 
 from loscar_core.errors import ResourceError
+from loscar_core.project.redirected_files import PrivateFiles
+from loscar_core.project.script_report import STATE_DIR_ENV_VAR
+from loscar_core.project.used_files import TOOL_DIRECTORIES, UsedFiles, format_names
 from loscar_core.system.claims import claiming
 from loscar_core.system.links import is_link, link_or_copy
 from loscar_core.system.log_handler import KEY_FACT
 from loscar_core.system.processes import list_process_tree
-from loscar_core.system.redirected_files import PrivateFiles
-from loscar_core.system.script_report import STATE_DIR_ENV_VAR
-from loscar_core.system.used_files import TOOL_DIRECTORIES, UsedFiles, format_names
 from loscar_proto.rpc.address import LAUNCH_DIR
 
 log = logging.getLogger("loscar")

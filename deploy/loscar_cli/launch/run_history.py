@@ -24,11 +24,11 @@ from loscar_cli.options import to_arguments
 from loscar_cli.run_dir.ownership import has_only_working_files, is_users_directory
 from loscar_cli.run_dir.writer import RunDirectory
 from loscar_core.errors import ConfigError, ModelChangedError, UnreadableFileError
+from loscar_core.project.script_report import SCRIPT_PENDING_FILE
+from loscar_core.project.used_files import UsedFiles, format_names
 from loscar_core.redaction import redact_command
 from loscar_core.system.atomic_files import explain_write_error, write_atomic
 from loscar_core.system.claims import claiming, try_claim
-from loscar_core.system.script_report import SCRIPT_PENDING_FILE
-from loscar_core.system.used_files import UsedFiles, format_names
 from loscar_proto.formats.stored_json import read_stored_json
 from loscar_proto.formats.version import record_format
 from loscar_proto.migration.directories import migrate_directory, require_known_format

@@ -41,17 +41,17 @@ from loscar_cli.options import to_arguments, to_settings
 from loscar_cli.run_dir.seed import NUM_GENERATOR_SEEDS, derive_hash_seed
 from loscar_cli.worker_options import TASK_SCRIPT, TaskOptions
 from loscar_core.errors import ConfigError, ResourceError, WorkerFailedError
-from loscar_core.system import script_report
+from loscar_core.project import script_report
+from loscar_core.project.earlier_files import keep_earlier_files
+from loscar_core.project.used_files import RECORD_FILE, UsedFiles
 from loscar_core.system.atomic_files import check_writable, explain_write_error
 from loscar_core.system.claims import try_claim
-from loscar_core.system.earlier_files import keep_earlier_files
 from loscar_core.system.file_search import find_modification_times
 from loscar_core.system.files import lock_exclusively
 from loscar_core.system.log_handler import KEY_FACT
 from loscar_core.system.log_rotation import rotate_if_large
 from loscar_core.system.processes import forward_signal, start_command, to_exit_status
 from loscar_core.system.signals import ShutdownSignalHandler
-from loscar_core.system.used_files import RECORD_FILE, UsedFiles
 from loscar_proto.migration.directories import migrate_directory
 from loscar_proto.rpc.address import LAUNCH_DIR
 

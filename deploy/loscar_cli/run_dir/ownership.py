@@ -8,8 +8,8 @@ from pathlib import Path
 
 from loscar_cli.run_dir.reader import load_options
 from loscar_core.errors import LoscarError
-from loscar_core.system.script_report import SCRIPT_PENDING_FILE
-from loscar_core.system.used_files import RECORD_FILE
+from loscar_core.project.script_report import SCRIPT_PENDING_FILE
+from loscar_core.project.used_files import RECORD_FILE
 from loscar_proto.migration.directories import require_known_format
 
 RESULT_FILES = "config.toml", "metrics.jsonl", "evaluations.jsonl", "model.safetensors", "report.html"

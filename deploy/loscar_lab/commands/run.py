@@ -21,10 +21,10 @@ from loscar_cli.stdio import best_effort_stream
 from loscar_cli.strict_json import print_json
 from loscar_cli.worker_options import TaskOptions
 from loscar_core.errors import WorkerFailedError
+from loscar_core.project.script_report import STATE_DIR_ENV_VAR
 from loscar_core.protocol.config import RunConfig
 from loscar_core.server.config import ServerLimits
 from loscar_core.system import event_loops
-from loscar_core.system.script_report import STATE_DIR_ENV_VAR
 from loscar_lab.emulated_machines import EmulatedMachines, read_machines
 
 if TYPE_CHECKING:

@@ -17,10 +17,10 @@ from typing import Any
 import msgspec
 
 from loscar_core.errors import ConfigError, UnreadableFileError
+from loscar_core.project.used_files import read_version
 from loscar_core.system.atomic_files import explain_write_error, write_atomic, write_json
 from loscar_core.system.claims import claiming
 from loscar_core.system.file_search import find_modification_times
-from loscar_core.system.used_files import read_version
 from loscar_proto.formats.version import FORMAT_FILE, find_format_problem
 
 FORMAT_HINT = "use the release that has written it, or choose another directory; nothing was changed"

@@ -13,11 +13,16 @@ import pytest
 from processes import wait_until
 
 from loscar_core.errors import ResourceError
-from loscar_core.system import earlier_files
-from loscar_core.system.earlier_files import ALIVE_MARKER, TRAINING_MARKER, record_training_start, restore_skipped_files
-from loscar_core.system.file_watcher import FileWatcher, watching
-from loscar_core.system.script_report import OUTPUT_DIRS_FILE
-from loscar_core.system.used_files import UsedFiles
+from loscar_core.project import earlier_files
+from loscar_core.project.earlier_files import (
+    ALIVE_MARKER,
+    TRAINING_MARKER,
+    record_training_start,
+    restore_skipped_files,
+)
+from loscar_core.project.file_watcher import FileWatcher, watching
+from loscar_core.project.script_report import OUTPUT_DIRS_FILE
+from loscar_core.project.used_files import UsedFiles
 
 EPOCH_FILES = "out/epoch-1.pt", "out/epoch-2.pt"
 TRAINED_AT = 20

@@ -22,9 +22,9 @@ from loscar_cli.launch.run_monitor import RunMonitor
 from loscar_cli.launch.script import ScriptOptions, ScriptWorkers
 from loscar_cli.tls import join_urls
 from loscar_core.errors import ConfigError, ModelChangedError, SlowLinkError, WorkerFailedError
+from loscar_core.project.script_report import FailureRecord
 from loscar_core.server.status import HostStatus, MemberStatus, RunStatus
 from loscar_core.system.log_rotation import MAX_FILE_BYTES
-from loscar_core.system.script_report import FailureRecord
 from loscar_proto.rpc.admin_client import AdminClient
 from loscar_proto.rpc.auth import ClientSecurity
 
@@ -195,7 +195,7 @@ def test_large_log_of_a_worker_is_rotated(tmp_path: Path) -> None:
 def run_two_copies(directory: Path, second: str) -> tuple[int, FailureRecord | None]:
     """Run a command of which only the second copy executes the code `second`, and return the status and the failure."""
     code = (
-        "import json, os, pathlib, sys, time; from loscar_core.system.script_report import FailureRecord\n"
+        "import json, os, pathlib, sys, time; from loscar_core.project.script_report import FailureRecord\n"
         "settings = json.loads(os.environ['LOSCAR_ATTACH']); report_dir = pathlib.Path(settings['report_dir'])\n"
         "(report_dir / 'joining').touch(); (report_dir / 'joined').touch()\n"
         f"while not os.path.exists({str(directory / 'worker-2.log')!r}): time.sleep(0.01)\n"

@@ -17,8 +17,8 @@ from loscar_cli.launch.project_copy import (
     ProjectCopy,
     remove_abandoned_copies,
 )
-from loscar_core.system.script_report import ATTACH_ENV_VAR
-from loscar_core.system.used_files import UsedFiles
+from loscar_core.project.script_report import ATTACH_ENV_VAR
+from loscar_core.project.used_files import UsedFiles
 
 KEPT_DIR = Path(".loscar/files-of-desktop#2-1")
 

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from loscar_core.system.script_report import ATTACH_ENV_VAR
-from loscar_core.system.used_files import MAX_FILES, MAX_HASHED_FILE_BYTES, RECORD_FILE, UsedFiles
+from loscar_core.project.script_report import ATTACH_ENV_VAR
+from loscar_core.project.used_files import MAX_FILES, MAX_HASHED_FILE_BYTES, RECORD_FILE, UsedFiles
 
 FILES = "src/tagger/model.py", "configs/base.yaml", "../shared/layers.py", "README.md"
 

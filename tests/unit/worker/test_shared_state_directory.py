@@ -12,9 +12,9 @@ import torch
 
 from loscar._attach.splitting.batch_fingerprint import digest_weights
 from loscar._attach.splitting.local_state import find_saved_position
-from loscar_core.system.earlier_files import keep_earlier_files, record_training_start
-from loscar_core.system.script_report import STATE_DIR_ENV_VAR
-from loscar_core.system.used_files import UsedFiles
+from loscar_core.project.earlier_files import keep_earlier_files, record_training_start
+from loscar_core.project.script_report import STATE_DIR_ENV_VAR
+from loscar_core.project.used_files import UsedFiles
 
 
 def delete_before_listing(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -60,11 +60,11 @@ from loscar._torch.shadow_weights import unwrap_optimizer
 from loscar._torch.weight_files import watch_weight_files
 from loscar.session import Session
 from loscar_core.errors import LoscarError
-from loscar_core.system.earlier_files import keep_earlier_files
-from loscar_core.system.file_watcher import FileWatcher, watching
+from loscar_core.project.earlier_files import keep_earlier_files
+from loscar_core.project.file_watcher import FileWatcher, watching
+from loscar_core.project.script_report import ATTACH_ENV_VAR, no_optimizer_step_error
+from loscar_core.project.used_files import UsedFiles
 from loscar_core.system.log_handler import KEY_FACT
-from loscar_core.system.script_report import ATTACH_ENV_VAR, no_optimizer_step_error
-from loscar_core.system.used_files import UsedFiles
 from loscar_proto.migration.directories import migrate_directory
 
 log = logging.getLogger("loscar.worker")

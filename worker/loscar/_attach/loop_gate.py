@@ -38,8 +38,8 @@ from loscar._torch.private_api import disable_dynamo, find_update_rule
 from loscar._torch.script_clock import script_clock
 from loscar._torch.shadow_weights import unwrap_optimizer
 from loscar_core.errors import ConfigError, LoscarError
+from loscar_core.project.script_report import no_optimizer_step_error
 from loscar_core.system.log_handler import KEY_FACT
-from loscar_core.system.script_report import no_optimizer_step_error
 
 log = logging.getLogger("loscar.worker")
 

@@ -18,9 +18,9 @@ from loscar._torch.flat_model import FlatModel
 from loscar._torch.host_copy import HostCopy, copy_to_host
 from loscar._torch.patches import Patches
 from loscar._torch.sharding import local_values
+from loscar_core.project.used_files import format_names
 from loscar_core.protocol.model_layout import tensor_offsets
 from loscar_core.split_work.ranges import Range, merge_ranges
-from loscar_core.system.used_files import format_names
 
 log = logging.getLogger("loscar.worker")
 

@@ -11,7 +11,7 @@ import torch
 from safetensors import torch as safetensors_torch  # Its import may still be ending, before it becomes an attribute.
 
 from loscar._torch.patches import Patches
-from loscar_core.system import file_watcher, redirected_files
+from loscar_core.project import file_watcher, redirected_files
 
 MODEL_WRITERS = (torch, "save"), (safetensors_torch, "serialize_file")
 """The functions through which scripts write their weights. The second argument is the file."""

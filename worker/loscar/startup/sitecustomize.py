@@ -131,7 +131,7 @@ def _read_seed() -> int | None:
         return None
     settings = json.loads(os.environ["LOSCAR_ATTACH"])
     with suppress(ImportError, SyntaxError):
-        from loscar_core.system.script_report import TrainingRecord
+        from loscar_core.project.script_report import TrainingRecord
 
         if TrainingRecord.precedes_this_process(Path(settings["report_dir"])):
             return None
@@ -143,9 +143,9 @@ def _watch_files() -> None:
     """Record the project's files that this process uses, and keep a further worker's writes private."""
     settings = json.loads(os.environ["LOSCAR_ATTACH"])["startup"]
     with suppress(ImportError, SyntaxError):  # A process without LOSCAR fails later, but only if it imports torch.
-        from loscar_core.system import redirected_files
-        from loscar_core.system.file_watcher import FileWatcher, start_watching
-        from loscar_core.system.used_files import UsedFiles
+        from loscar_core.project import redirected_files
+        from loscar_core.project.file_watcher import FileWatcher, start_watching
+        from loscar_core.project.used_files import UsedFiles
 
         project, state_root = Path(settings["project"]), Path(settings["state_root"])
         record = UsedFiles(project, state_root)

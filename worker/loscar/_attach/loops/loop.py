@@ -43,9 +43,9 @@ from loscar._torch.private_api import pytree
 from loscar._torch.script_clock import script_clock
 from loscar._torch.shadow_weights import is_schedule_free, unwrap_optimizer
 from loscar_core.errors import ConfigError
+from loscar_core.project import file_watcher
+from loscar_core.project.earlier_files import restore_skipped_files
 from loscar_core.split_work.micro_batches import NUM_FIRST_STEPS
-from loscar_core.system import file_watcher
-from loscar_core.system.earlier_files import restore_skipped_files
 from loscar_core.system.log_handler import KEY_FACT
 
 log = logging.getLogger("loscar.worker")

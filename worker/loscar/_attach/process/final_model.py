@@ -10,9 +10,9 @@ from contextlib import nullcontext, suppress
 from pathlib import Path
 
 from loscar._sync.server_group import ServerGroup
+from loscar_core.project.script_report import FinalModelRecord
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.system.new_files import reserving_new_file
-from loscar_core.system.script_report import FinalModelRecord
 from loscar_proto.formats.model_file import save_model
 
 DEFAULT_FILE_NAME = "loscar-model.safetensors"

@@ -45,11 +45,7 @@ from loscar.client.early_link import EarlyLink
 from loscar.network_options import NetworkOptions
 from loscar.session import Session
 from loscar_core.errors import ConfigError, IncompleteRunError, LoscarError, SessionFailedError
-from loscar_core.protocol.messages import LeaveReason
-from loscar_core.system.critical_section import is_in_critical_section
-from loscar_core.system.log_handler import KEY_FACT, JsonFormatter, TqdmLogHandler
-from loscar_core.system.processes import call_in_forked_children, terminate_when_unlocked
-from loscar_core.system.script_report import (
+from loscar_core.project.script_report import (
     ATTACH_ENV_VAR,
     FIRST_EXITED_FILE,
     HOLD_FILE,
@@ -63,6 +59,10 @@ from loscar_core.system.script_report import (
     TrainingRecord,
     list_arguments,
 )
+from loscar_core.protocol.messages import LeaveReason
+from loscar_core.system.critical_section import is_in_critical_section
+from loscar_core.system.log_handler import KEY_FACT, JsonFormatter, TqdmLogHandler
+from loscar_core.system.processes import call_in_forked_children, terminate_when_unlocked
 
 log = logging.getLogger("loscar.worker")
 

@@ -28,16 +28,16 @@ from loscar._torch.indexing import find_stride
 from loscar._torch.private_api import pytree
 from loscar._torch.shadow_weights import is_schedule_free
 from loscar_core.errors import UnreadableFileError
-from loscar_core.system.atomic_files import open_atomic
-from loscar_core.system.earlier_files import record_training_start
-from loscar_core.system.file_search import find_modification_times
-from loscar_core.system.log_handler import KEY_FACT
-from loscar_core.system.script_report import (
+from loscar_core.project.earlier_files import record_training_start
+from loscar_core.project.script_report import (
     OBSOLETE_STATE_FILE,
     OUTPUT_DIRS_FILE,
     SCRIPT_PENDING_FILE,
     STATE_DIR_ENV_VAR,
 )
+from loscar_core.system.atomic_files import open_atomic
+from loscar_core.system.file_search import find_modification_times
+from loscar_core.system.log_handler import KEY_FACT
 from loscar_proto.formats.version import record_format
 from loscar_proto.formats.worker_state import STATE_HINT, require_intact_archive
 from loscar_proto.migration.directories import find_format_2_stride

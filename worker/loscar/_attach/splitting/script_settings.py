@@ -17,11 +17,11 @@ import torch
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import CosineAnnealingLR, LambdaLR, LRScheduler, OneCycleLR, PolynomialLR
 
+from loscar_core.project import file_watcher
+from loscar_core.project.used_files import compute_checksum
 from loscar_core.redaction import PLACEHOLDER, redact_command
 from loscar_core.split_work.micro_batches import MAX_REPORTED_SETTINGS, ScriptSetting
 from loscar_core.split_work.script_comparison import ALLOWED_PREFIX, CHECKSUM_SEPARATOR, SCRIPT_SETTING, SEED_SETTING
-from loscar_core.system import file_watcher
-from loscar_core.system.used_files import compute_checksum
 
 MAX_VALUE_LENGTH, MAX_FILE_NAME_LENGTH = 100, 75
 

@@ -25,9 +25,9 @@ from loscar._torch.shadow_weights import unwrap_optimizer
 from loscar._torch.validation import log_validation_loss
 from loscar.session import Session
 from loscar_core.errors import ConfigError
+from loscar_core.project.script_report import ATTACH_ENV_VAR, no_optimizer_step_error
 from loscar_core.system.claims import try_claim
 from loscar_core.system.log_handler import KEY_FACT
-from loscar_core.system.script_report import ATTACH_ENV_VAR, no_optimizer_step_error
 
 log = logging.getLogger("loscar.worker")
 

@@ -17,8 +17,8 @@ from contextlib import contextmanager, suppress
 from importlib.util import source_from_cache
 from typing import Any
 
-from loscar_core.system import redirected_files
-from loscar_core.system.used_files import REMOVED, TOOL_DIRECTORIES, UsedFiles
+from loscar_core.project import redirected_files
+from loscar_core.project.used_files import REMOVED, TOOL_DIRECTORIES, UsedFiles
 
 _LOSCAR_SOURCE = re.compile(r"(^|/)(worker/loscar|loscar_(core|proto|cli|lab))/")
 _SYSTEM_DIRECTORIES = "/proc/", "/sys/", "/etc/", os.path.dirname(os.__file__)

@@ -27,11 +27,11 @@ from uuid import uuid4
 import psutil
 
 from loscar_core.errors import ResourceError
+from loscar_core.project.script_report import OUTPUT_DIRS_FILE
+from loscar_core.project.used_files import BACKUP_DIR, REMOVED, SEVERAL_STEPS, TOOL_DIRECTORIES, UsedFiles, format_names
 from loscar_core.system.atomic_files import write_json
 from loscar_core.system.claims import claiming
 from loscar_core.system.file_search import find_modification_times
-from loscar_core.system.script_report import OUTPUT_DIRS_FILE
-from loscar_core.system.used_files import BACKUP_DIR, REMOVED, SEVERAL_STEPS, TOOL_DIRECTORIES, UsedFiles, format_names
 
 log = logging.getLogger("loscar")
 

@@ -24,8 +24,8 @@ from pathlib import Path
 from stat import S_IFDIR, S_IFMT, S_IFREG
 from typing import Any
 
+from loscar_core.project.used_files import UsedFiles
 from loscar_core.system.links import link_or_copy
-from loscar_core.system.used_files import UsedFiles
 
 PARENT_LEVELS = 3
 """Number of directories above the project that the copy imitates, so that a path such as `../data` works."""
