@@ -63,7 +63,7 @@ needs.rotation := $(VENV)/dev.stamp
 suite.rotation = $(PYTEST) -m "(extended or slow) and not long" --rotation=$(COMMIT) $(ARGS)
 
 needs.scripts := $(VENV)/dev.stamp
-suite.scripts = $(BIN)/python tests/harness/generated_scripts --jobs $(JOBS) $(ARGS)
+suite.scripts = $(BIN)/python tests/harness/scripts/generated --jobs $(JOBS) $(ARGS)
 
 needs.deployment := $(VENV)/test.stamp
 suite.deployment = $(BIN)/python -m pytest tests/deployment/compose -m ci $(ARGS)
@@ -148,8 +148,6 @@ simulations-half:
 BENCHMARKS := fuzz $(filter-out _%,$(basename $(notdir $(wildcard benchmarks/*/*.py))))
 BENCH_SCRIPT = $(wildcard benchmarks/*/$(NAME).py)
 bench.fuzz = $(BIN)/python tests/protocol/fuzz --output benchmarks/results/fuzz.json
-bench.schedules = PYTHONPATH=tests/harness:tests/protocol $(BIN)/python $(BENCH_SCRIPT)
-bench.launch_time = PYTHONPATH=tests/harness $(BIN)/python $(BENCH_SCRIPT)
 bench-needs.fuzz := $(VENV)/fuzz.stamp
 # An invalid name installs nothing.
 BENCH_NEEDS = $(or $(bench-needs.$(NAME)),$(if $(filter $(BENCHMARKS),$(NAME)),$(VENV)/dev.stamp))

@@ -1,4 +1,4 @@
-"""Shared test setup: import paths, the `processes` fixture, and diagnostics for crashed test processes."""
+"""Shared test setup: the environment, the `processes` fixture, and diagnostics for crashed test processes."""
 
 from __future__ import annotations
 
@@ -27,16 +27,13 @@ os.environ["OMP_NUM_THREADS"] = "1"
 # Importing `loscar` would set this too late, because the harness imports gRPC first.
 os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
 
-sys.path.insert(0, str(Path(__file__).parent / "harness"))
-sys.path.insert(0, str(Path(__file__).parent / "protocol"))
-sys.path.insert(0, str(Path(__file__).parent / "protocol" / "fuzz"))
-
-from processes import Processes
+from tests.harness.paths import START
+from tests.harness.processes.commands import Processes
 
 if TYPE_CHECKING:
-    from audited_workers import AuditedWorkers
+    from tests.harness.processes.audited_workers import AuditedWorkers
 
-pytest.register_assert_rewrite("audited_workers")
+pytest.register_assert_rewrite("tests.harness.processes.audited_workers")
 
 if sys.version_info < (3, 11):
     from async_timeout import timeout  # aiohttp needs this package there.
@@ -68,10 +65,8 @@ for _file in Path(__file__).parents[1].glob("deploy/compose/options/*.env"):
 os.environ["LOSCAR_LOG_FORMAT"] = "text"
 # For the same reasons, keep the details on standard error. Without this variable, a test gets what a user sees.
 os.environ["LOSCAR_LOG_FILE"] = "-"
-# Give child processes tests/harness/start/sitecustomize.py. Keep the existing path, which may provide the emulated GPU.
-os.environ["PYTHONPATH"] = os.pathsep.join(
-    [str(Path(__file__).parent / "harness" / "start"), *filter(None, [os.environ.get("PYTHONPATH")])]
-)
+# Give child processes the sitecustomize.py in START. Keep the existing path, which may provide the emulated GPU.
+os.environ["PYTHONPATH"] = os.pathsep.join([str(START), *filter(None, [os.environ.get("PYTHONPATH")])])
 # The test processes of pytest-xdist inherit that path. Its stand-in for torch's compiler would make tests of
 # torch.compile depend on whether an earlier test has stepped an optimizer.
 with contextlib.suppress(KeyError, AttributeError, ValueError):
@@ -140,7 +135,9 @@ def processes(tmp_path: Path) -> Iterator[Processes]:
 @pytest.fixture
 def crew(tmp_path: Path) -> Iterator[AuditedWorkers]:
     """Audited workers in this process, whose sessions are closed when the test ends."""
-    from audited_workers import AuditedWorkers  # Tests that need no PyTorch should not wait for its import.
+    from tests.harness.processes.audited_workers import (
+        AuditedWorkers,  # Tests that need no PyTorch should not wait for its import.
+    )
 
     with contextlib.closing(AuditedWorkers(tmp_path)) as workers:
         yield workers

@@ -18,11 +18,11 @@ from pathlib import Path
 
 import psutil
 import pytest
-from paths import ROOT
-from processes import alive
 
 from loscar_core.errors import LoscarError, all_errors
 from loscar_proto import _generated
+from tests.harness.paths import ROOT
+from tests.harness.processes.commands import alive
 
 PACKAGES = {
     "loscar_core": ROOT / "loscar_core",

@@ -22,11 +22,8 @@ from typing import Any
 
 from benchmarks import _bench
 from loscar_core.errors import SlowLinkError
-
-HARNESS = _bench.ROOT / "tests" / "harness"
-sys.path.append(str(HARNESS))
-
-from preloaded_cli import ForkedCommand  # noqa: E402
+from tests.harness.paths import START
+from tests.harness.processes.preloaded_cli import ForkedCommand
 
 TIMEOUT_S = 1200.0
 REFERENCE_RUN_S = 20.0
@@ -85,7 +82,7 @@ class Commands(ExitStack):
         super().__init__()
         self.processes: dict[str, ForkedCommand] = {}
         self._directory = directory.absolute()
-        os.environ["PYTHONPATH"] = os.pathsep.join(map(str, (HARNESS / "start", _bench.ROOT)))
+        os.environ["PYTHONPATH"] = os.pathsep.join(map(str, (START, _bench.ROOT)))
         self._deadline_s = time.monotonic() + TIMEOUT_S
 
     def start(self, name: str, command: Sequence[str]) -> None:

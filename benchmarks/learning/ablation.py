@@ -37,7 +37,7 @@ from loscar_core.server.aggregation.gain_control import CAUTIOUS_SETTINGS, GainC
 from loscar_core.server.aggregation.outer_step import OuterStep
 from loscar_core.server.aggregation.step_tracker import WorkerStepTracker
 from loscar_core.server.aggregation.weighting import ContributionWeighting
-from tests.harness.fleets import FaultyFleet, Imitation
+from tests.harness.protocol.fleets import FaultyFleet, Imitation
 
 SCRIPTS = "lstm", "lenet", "short_lora"
 

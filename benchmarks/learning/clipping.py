@@ -30,7 +30,7 @@ from loscar_core.server.aggregation.update_rule import BucketWeights
 from loscar_core.server.aggregation.weighting import ContributionWeighting
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.rounds import sync_aggregator
-from tests.harness.fleets import FaultyFleet, Imitation
+from tests.harness.protocol.fleets import FaultyFleet, Imitation
 
 RateFactor = Callable[[int, float], float]
 

@@ -1,4 +1,4 @@
-"""Run `tests/harness/chaos_run`, which injects process and link failures into a run, with several seeds.
+"""Run `tests/harness/processes/chaos_run`, which injects process and link failures into a run, with several seeds.
 
 Targets for every seed: no contribution counts twice, only restarts lose any, and the final model contains all other
 progress. All models are bitwise identical, nothing is left behind, and the accuracy is within one point of a fault-free
@@ -15,7 +15,6 @@ its successor resumed it. The processes mostly wait for each other, so parallel 
 from __future__ import annotations
 
 import json
-import os
 import subprocess
 import sys
 import time
@@ -25,6 +24,7 @@ from typing import Any
 
 from benchmarks import _bench
 
+CHAOS_RUN = "tests.harness.processes.chaos_run"
 HEADINGS = (
     "seed",
     "faults",
@@ -50,10 +50,8 @@ CRASH_OPTIONS += ["server killed,server killed with one worker ahead,server and 
 
 def run(seed: int, options: list[str]) -> dict[str, Any]:
     """Execute one chaos run and return its verdict."""
-    command = [sys.executable, "-m", "chaos_run", "--json", "--log-level", "warning", "--seed", str(seed), *options]
-    paths = [str(_bench.ROOT / "tests" / "harness"), *filter(None, [os.environ.get("PYTHONPATH")])]
-    environment = {**os.environ, "PYTHONPATH": os.pathsep.join(paths)}
-    process = subprocess.run(command, stdout=subprocess.PIPE, text=True, env=environment, check=False)
+    command = [sys.executable, "-m", CHAOS_RUN, "--json", "--log-level", "warning", "--seed", str(seed), *options]
+    process = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=False)
     if not process.stdout:
         sys.exit(f"the chaos run with seed {seed} ended with status {process.returncode}")
     verdict: dict[str, Any] = json.loads(process.stdout)

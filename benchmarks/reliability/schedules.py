@@ -2,7 +2,7 @@
 
 Each schedule drives a server and several workers through the faults of its kind: lost, delayed and duplicated
 messages, broken streams, worker and server crashes, stale servers and clock jumps. The invariants in
-`tests/harness/invariants.py` are checked after every event. Round size and sync schedule are random, most often
+`tests/harness/protocol` are checked after every event. Round size and sync schedule are random, most often
 auto-tuned, and one kind uses only default settings. Target: no violation in 1,000 schedules that each have at least
 three broken streams or crashes. `make test-all` verifies that the schedules detect every disabled protocol rule.
 
@@ -17,12 +17,11 @@ import time
 from concurrent.futures import ProcessPoolExecutor
 from functools import partial
 
-from random_schedules import RandomSchedule
-from test_recovery import DEATHS
-from test_schedules import SCHEDULES
-
 from benchmarks import _bench
 from loscar_core.errors import LoscarError
+from tests.harness.protocol.random_schedules import RandomSchedule
+from tests.protocol.test_recovery import DEATHS
+from tests.protocol.test_schedules import SCHEDULES
 
 FIRST_SEED = 10_000
 """The seeds differ from those of the test suite."""

@@ -25,7 +25,7 @@ from loscar_core.split_work.micro_batches import (
     MicroBatchReport,
 )
 from loscar_proto.convert.fields import CONVERTER
-from tests.harness.scheduled_fleet import ScheduledFleet, SimulatedLoop
+from tests.harness.protocol.scheduled_fleet import ScheduledFleet, SimulatedLoop
 
 PASS_S, RTT_S, RUN_S = 0.1, 0.2, 40.0
 

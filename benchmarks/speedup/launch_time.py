@@ -17,10 +17,9 @@ import tempfile
 import time
 from pathlib import Path
 
-from processes import Process, Processes, wait_until
-from ssh_hosts import SshHosts, running_hosts
-
 from benchmarks import _bench
+from tests.harness.networks.ssh_hosts import SshHosts, running_hosts
+from tests.harness.processes.commands import Process, Processes, wait_until
 
 MAX_RATIO = 1.3
 WAIT_S = 300.0

@@ -14,10 +14,10 @@ import dns.message
 import dns.rrset
 import pytest
 import yaml
-from paths import ROOT
 
 from loscar_container.naming import container_name, shorten_container_name
 from loscar_core.backports import tomllib
+from tests.harness.paths import ROOT
 
 DEPLOY = ROOT / "deploy"
 DOCKERFILE = (DEPLOY / "docker/Dockerfile").read_text(encoding="utf-8")

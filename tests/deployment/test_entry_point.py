@@ -9,12 +9,12 @@ import sys
 from pathlib import Path
 
 import pytest
-from processes import Process, Processes, free_address
 
 from loscar_container.image_project import copy_project
 from loscar_container.project import Project
 from loscar_container.settings import read_training_command
 from loscar_core.errors import ConfigError, MetadataMismatchError
+from tests.harness.processes.commands import Process, Processes, free_address
 
 ENDLESS_SCRIPT = """
 import time, torch

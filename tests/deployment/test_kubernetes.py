@@ -14,9 +14,9 @@ from typing import Any
 
 import pytest
 import yaml
-from paths import ROOT
 
 from loscar_core import errors
+from tests.harness.paths import ROOT
 
 MANIFESTS = ROOT / "deploy" / "kubernetes"
 DOCKER = ROOT / "deploy" / "docker"

@@ -9,7 +9,8 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from doc_pages import PAGES, ROOT
+
+from tests.harness.doc_pages import PAGES, ROOT
 
 CPU_BUILDS = "--extra-index-url https://download.pytorch.org/whl/cpu"
 
@@ -79,7 +80,7 @@ def test_every_name_installs_and_runs_files_that_exist(target: str, tmp_path: Pa
         result = dry_run(target, f"NAME={name}", f"VENV={tmp_path}/venv")
         assert result.returncode == 0, result.stderr
         assert "pip install" in result.stdout, name
-        assert re.search(rf"-m pytest|mypy|generated_scripts|run\.sh|/{name}\.py|/fuzz ", result.stdout), name
+        assert re.search(rf"-m pytest|mypy|scripts/generated|run\.sh|/{name}\.py|/fuzz ", result.stdout), name
         for path in re.findall(r"(?<!--output) ((?:tests|benchmarks)/\S+)", result.stdout):
             assert (ROOT / path).exists(), name
 

@@ -20,13 +20,13 @@ from importlib import metadata
 from pathlib import Path
 
 import pytest
-from paths import HARNESS, ROOT
-from processes import DEADLINE_S
 
 import loscar
 from loscar_cli.main import SHELLS, build_parser, main
 from loscar_core import PROTOCOL_VERSION
 from loscar_core.errors import all_errors
+from tests.harness.paths import ROOT, SCRIPTS
+from tests.harness.processes.commands import DEADLINE_S
 
 PACKAGES = (
     "loscar_core",
@@ -296,7 +296,7 @@ def torch_env(built: tuple[Path, Path], tmp_path_factory: pytest.TempPathFactory
 @pytest.mark.long
 @pytest.mark.timeout(400)
 def test_training_runs_from_the_wheel(torch_env: Path, tmp_path: Path) -> None:
-    shutil.copy(HARNESS / "tiny_task.py", tmp_path)
+    shutil.copy(SCRIPTS / "tiny_task.py", tmp_path)
     flags = [
         "--task",
         "tiny_task:Tiny",

@@ -22,10 +22,10 @@ from pathlib import Path
 import numpy as np
 import psutil
 import pytest
-from doc_pages import ROOT
-from paths import HARNESS
-from processes import Process, Processes, wait_until
 from safetensors.numpy import load_file
+
+from tests.harness.doc_pages import ROOT
+from tests.harness.processes.commands import Process, Processes, wait_until
 
 pytestmark = [
     pytest.mark.long,
@@ -78,7 +78,7 @@ def cluster() -> Iterator[dict[str, str]]:
             "RAY_AUTH_TOKEN": secrets.token_hex(32),  # Otherwise Ray creates a token in the home directory.
             "LOSCAR_TEST_CLUSTER": directory,  # Marks all processes of the cluster and its jobs.
         }
-        command = [sys.executable, str(HARNESS / "ray_nodes.py"), "0", "1", "1"]
+        command = [sys.executable, "-m", "tests.harness.processes.ray_nodes", "0", "1", "1"]
         with subprocess.Popen(
             command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, env=os.environ | environment, text=True
         ) as nodes:

@@ -13,16 +13,15 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-import ssh_hosts
 import torch
-import two_homes
-from paths import ROOT
-from processes import Process, Processes, wait_until
 from safetensors.torch import load_file
-from ssh_hosts import PYTHON, PYTHON_310, Machine, SshHosts, make_key
-from user_project import COMMAND, write_project
 
 from loscar_core.errors import ConfigError, ConnectError, WorkerFailedError
+from tests.harness.networks import ssh_hosts, two_homes
+from tests.harness.networks.ssh_hosts import PYTHON, PYTHON_310, Machine, SshHosts, make_key
+from tests.harness.paths import ROOT
+from tests.harness.processes.commands import Process, Processes, wait_until
+from tests.harness.scripts.user_project import COMMAND, write_project
 
 WAIT_S = 400.0
 

@@ -15,14 +15,14 @@ from pathlib import Path
 from types import ModuleType
 
 import pytest
-from doc_pages import FENCE, PAGES, ROOT, fences, shown_commands
-from processes import Processes
 
 from benchmarks import _bench, figures
 from loscar_cli import options
 from loscar_cli.link_spec import parse_links
 from loscar_cli.main import build_parser
 from loscar_core.errors import ConfigError
+from tests.harness.doc_pages import FENCE, PAGES, ROOT, fences, shown_commands
+from tests.harness.processes.commands import Processes
 
 
 def load(path: Path) -> ModuleType:

@@ -11,10 +11,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import pytest
-from doc_pages import PAGES, ROOT, fences, shown_commands
-from processes import Process, Processes, free_port, status_of, wait_until
 
 from loscar_core.errors import InvalidLoadTestError
+from tests.harness.doc_pages import PAGES, ROOT, fences, shown_commands
+from tests.harness.processes.commands import Process, Processes, free_port, status_of, wait_until
 
 FOREGROUND_S = 200.0
 Changes = dict[str, str]

@@ -28,9 +28,9 @@ from typing import Any
 
 import pytest
 import torch
-from processes import Processes, Server
 
 import loscar
+from tests.harness.processes.commands import Processes, Server
 
 INTERNAL_MODULES = re.compile(r".*\._.*|loscar\.optim\..*|loscar\.(client|devices|simulation|startup).*")
 """Modules that users do not import. Their public names are exported by a parent package."""

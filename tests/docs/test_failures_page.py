@@ -9,11 +9,11 @@ from functools import cache
 from pathlib import Path
 
 import pytest
-from paths import ROOT
 
 from loscar.client.connection import RECONNECT_REASONS
 from loscar_core.errors import all_errors
 from loscar_core.protocol.messages import LeaveReason
+from tests.harness.paths import ROOT
 
 FAILURE_MATRIX = ROOT / "tests" / "FAILURES.md"
 TROUBLESHOOTING = ROOT / "docs" / "troubleshooting.md"

@@ -11,12 +11,12 @@ from typing import Any
 
 import numpy as np
 import pytest
-from paths import ROOT
 
 from loscar_cli.main import main
 from loscar_core.errors import ConfigError
 from loscar_core.methods import METHODS, MergeInput
 from loscar_core.system.plugins import load_method
+from tests.harness.paths import ROOT
 
 Capture = pytest.CaptureFixture[str]
 PAGE = (ROOT / "docs" / "concepts" / "algorithm.md").read_text(encoding="utf-8")

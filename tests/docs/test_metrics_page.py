@@ -5,13 +5,13 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 
-from paths import ROOT
 from prometheus_client import CollectorRegistry, Metric, ProcessCollector
 
 from loscar_core.errors import LoscarError
 from loscar_core.server.status import MemberStatus, RunStatus, numeric_fields
 from loscar_core.system.log_handler import EXTRA_FIELDS, JsonFormatter
 from loscar_server.metrics import ServerMetrics, _metric_name
+from tests.harness.paths import ROOT
 
 PAGE = (ROOT / "docs" / "reference" / "metrics.md").read_text(encoding="utf-8")
 ROW = re.compile(r"^\| `(\w+)` \| (counter|gauge|histogram) \|(.*?)\|(.+)\|$", re.MULTILINE)

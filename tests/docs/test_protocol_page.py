@@ -6,7 +6,6 @@ import re
 
 import numpy as np
 import torch
-from doc_pages import ROOT
 
 from loscar._torch.flat_model import FlatModel
 from loscar.client.retry_policy import may_retry
@@ -20,6 +19,7 @@ from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.protocol.shard import Shard
 from loscar_core.selection.selectors import SelectionKind, indexer_size
 from loscar_proto.rpc.join_url import compute_fingerprint, sign_token
+from tests.harness.doc_pages import ROOT
 
 PAGE = (ROOT / "proto" / "SPEC.md").read_text(encoding="utf-8")
 
@@ -80,7 +80,7 @@ def test_names_and_checksums() -> None:
 
 def test_the_rules_are_those_that_can_be_switched_off() -> None:
     numbers = re.findall(r"^\| R(\d+) \| ", PAGE, re.MULTILINE)
-    source = (ROOT / "tests" / "harness" / "rules.py").read_text(encoding="utf-8")
+    source = (ROOT / "tests" / "harness" / "protocol" / "rules.py").read_text(encoding="utf-8")
     rules = source.partition("RULES: ")[2].partition("\n}")[0]
     assert numbers == [str(i + 1) for i in range(len(re.findall(r"^ {8}\w+,$", rules, re.MULTILINE)))]
 

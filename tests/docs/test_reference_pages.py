@@ -5,10 +5,9 @@ from __future__ import annotations
 import ast
 import re
 
-from doc_pages import ROOT
-
 from loscar_cli.environment import to_variable
 from loscar_cli.main import build_parser
+from tests.harness.doc_pages import ROOT
 
 REFERENCE = ROOT / "docs" / "reference"
 VARIABLE = re.compile(r"\bLOSCAR_[A-Z_]*[A-Z]\b")

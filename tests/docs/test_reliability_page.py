@@ -5,7 +5,8 @@ from __future__ import annotations
 import re
 
 import pytest
-from doc_pages import ROOT
+
+from tests.harness.doc_pages import ROOT
 
 PAGE = ROOT / "tests" / "FAILURES.md"
 ROW = re.compile(r"^\| (.+) \| .+ \| \[`(\w+)`\]\((.+)\) \|$", re.MULTILINE)

@@ -11,7 +11,8 @@ from html.parser import HTMLParser
 from pathlib import Path
 
 import pytest
-from doc_pages import ROOT
+
+from tests.harness.doc_pages import ROOT
 
 pytest.importorskip("mkdocs", reason="no site generator: pip install '.[docs]'")
 pytestmark = pytest.mark.slow

@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from doc_pages import ROOT, fences
+
+from tests.harness.doc_pages import ROOT, fences
 
 pytestmark = pytest.mark.long
 

@@ -8,7 +8,6 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from chaos_run.audit_log import AuditLog, read_sent, write_sent
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 from loscar_core.compression.dtypes import WireDtype
@@ -18,6 +17,7 @@ from loscar_core.selection.selectors import SelectionKind
 from loscar_core.worker.contribution_log import ContributionRecord
 from loscar_core.worker.effects import AggregateUpdate, CatchUpUpdate, ModelUpdate
 from loscar_lab.tasks.models import mlp
+from tests.harness.processes.chaos_run.audit_log import AuditLog, read_sent, write_sent
 
 SIZE = 4 * 2 + 2
 EMPTY = np.empty(0, np.float32)

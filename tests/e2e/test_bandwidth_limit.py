@@ -7,14 +7,14 @@ import time
 
 import pytest
 import torch
-from paths import HARNESS
-from processes import Processes, status_of, wait_until
 from torch import nn
 
 import loscar
 from loscar_core.errors import ConfigError
 from loscar_proto.rpc.admin_client import AdminClient
 from loscar_proto.rpc.auth import ClientSecurity
+from tests.harness.paths import SCRIPTS
+from tests.harness.processes.commands import Processes, status_of, wait_until
 
 pytestmark = pytest.mark.slow
 
@@ -89,10 +89,10 @@ def test_limit_of_the_server_applies_to_fetch(processes: Processes) -> None:
 def test_command_line_passes_the_limit_to_a_task(processes: Processes) -> None:
     server = processes.server("--min-workers", "1", "--rounds", "3")
     arguments = ("join", server.address, "--task", "tiny_task:Tiny", "--max-bandwidth")
-    invalid = processes.loscar(*arguments, "5", cwd=HARNESS)
+    invalid = processes.loscar(*arguments, "5", cwd=SCRIPTS)
     assert invalid.wait() == ConfigError.exit_code
     assert "--max-bandwidth: a bandwidth limit must be a rate such as 20mbit" in invalid.err
-    assert processes.loscar(*arguments, "5mbit", cwd=HARNESS).wait() == 0
+    assert processes.loscar(*arguments, "5mbit", cwd=SCRIPTS).wait() == 0
 
 
 def test_upload_through_a_buffering_relay_does_not_lose_the_connection(processes: Processes) -> None:

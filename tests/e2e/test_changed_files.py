@@ -9,8 +9,9 @@ from pathlib import Path
 import psutil
 import pytest
 import torch
-from processes import Process, Processes, descendants, wait_until
 from safetensors.torch import save_file
+
+from tests.harness.processes.commands import Process, Processes, descendants, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 

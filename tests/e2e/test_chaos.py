@@ -6,8 +6,10 @@ import json
 from pathlib import Path
 
 import pytest
-from paths import HARNESS
-from processes import Processes
+
+from tests.harness.processes.commands import Processes
+
+CHAOS_RUN = "tests.harness.processes.chaos_run"
 
 
 @pytest.mark.slow
@@ -17,9 +19,7 @@ def test_short_chaos_run_loses_no_contributions(
     processes: Processes, tmp_path: Path, settings: tuple[str, ...]
 ) -> None:
     options = ("--workers", "4", "--seconds", "8", "--faults", "1.5", "--seed", "2", "--no-baseline", "--json")
-    run = processes.python(
-        "-m", "chaos_run", *options, *settings, "--output", str(tmp_path / "run"), PYTHONPATH=str(HARNESS)
-    )
+    run = processes.python("-m", CHAOS_RUN, *options, *settings, "--output", str(tmp_path / "run"))
     assert run.wait(180) == 0, run.err + run.out
     verdict = json.loads(run.out)
     assert verdict["failures"] == []
@@ -37,6 +37,6 @@ def test_short_chaos_run_loses_no_contributions(
     [("--seconds=-1", "--seconds must be at least 0, got '-1'"), ("--faults=0", "--faults must be in (0, ∞), got 0")],
 )
 def test_invalid_option_is_rejected(processes: Processes, option: str, message: str) -> None:
-    run = processes.python("-m", "chaos_run", option, PYTHONPATH=str(HARNESS))
+    run = processes.python("-m", CHAOS_RUN, option)
     assert run.wait() == 3
     assert message in run.err

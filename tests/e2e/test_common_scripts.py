@@ -11,16 +11,16 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import staged_script
 import torch
-from cutting_relay import cutting_relay
-from doc_pages import ROOT
-from processes import Process, Processes
 from safetensors.torch import load_file
-from staged_script import NUM_SAMPLES
 
 from loscar_cli.run_dir.reader import read_statuses
 from loscar_core.errors import ConfigError, ModelChangedError
+from tests.harness.doc_pages import ROOT
+from tests.harness.networks.cutting_relay import cutting_relay
+from tests.harness.processes.commands import Process, Processes
+from tests.harness.scripts import staged_script
+from tests.harness.scripts.staged_script import NUM_SAMPLES
 
 WAIT_S = 150.0
 RUN_MODEL = "a/.loscar/run-1/model.safetensors"

@@ -10,16 +10,16 @@ import sys
 from pathlib import Path
 from typing import Any
 
-import continued_script
 import psutil
 import pytest
 import torch
-from continued_script import EPOCH_STEPS, EPOCHS, PATIENCE, STEPS
-from processes import Process, Processes, descendants, wait_until
 from safetensors.torch import load_file
 
 from loscar_core.errors import ConfigError, DivergedError, IncompleteRunError
 from loscar_core.project.script_report import SCRIPT_PENDING_FILE
+from tests.harness.processes.commands import Process, Processes, descendants, wait_until
+from tests.harness.scripts import continued_script
+from tests.harness.scripts.continued_script import EPOCH_STEPS, EPOCHS, PATIENCE, STEPS
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 
@@ -167,9 +167,8 @@ def test_crashed_main_trainer_returns_and_compares_the_final_model_with_its_earl
 
 def test_joiner_validates_after_all_if_its_hook_fails_without_that(processes: Processes, tmp_path: Path) -> None:
     first, second = (Machine(processes, tmp_path / name, "lightning") for name in "ab")
-    path = str(Path(continued_script.__file__).parent)
-    script = "import continued_script as s; s.Script(reads_own_history=True).lightning()"
-    second.command = sys.executable, "-c", f"import sys; sys.path.append({path!r}); {script}"
+    script = f"import {continued_script.__name__} as s; s.Script(reads_own_history=True).lightning()"
+    second.command = sys.executable, "-c", script
     second.start("join", first.launch("--min-workers", "2"))
     assert second.process.wait(WAIT_S) == 0, second.process.err
     assert second.process.err.count("has failed without a validation") == 1
@@ -217,8 +216,7 @@ def test_diverged_run_offers_no_final_model(processes: Processes, tmp_path: Path
 def test_mistyped_joiner_is_refused_although_it_is_ready_first(processes: Processes, tmp_path: Path) -> None:
     first, second = (Machine(processes, tmp_path / name) for name in "ab")
     (first.directory / "asyncio.py").write_text("raise ImportError('the server must not import this file')")
-    path = str(Path(continued_script.__file__).parent)
-    mistyped = f"import sys; sys.path.append({path!r}); import continued_script as s; s.Script(rate=2.0).plain()"
+    mistyped = f"import {continued_script.__name__} as s; s.Script(rate=2.0).plain()"
     second.command = sys.executable, "-c", mistyped
     first.allow(0)
     second.start("join", first.launch())

@@ -17,8 +17,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from paths import HARNESS
-from processes import DEADLINE_S, Process, Processes, Server, token_flags, wait_until
 
 from loscar_cli.monitor.dashboard.assets import CONTENT_TYPES
 from loscar_cli.run_dir.report import write_report
@@ -28,6 +26,8 @@ from loscar_lab.loadtest.options import LoadTestOptions
 from loscar_lab.loadtest.report import LoadTestResult, render_page
 from loscar_lab.loadtest.stage import AbandonedStage
 from loscar_proto.convert.status_json import to_json
+from tests.harness.paths import SCRIPTS
+from tests.harness.processes.commands import DEADLINE_S, Process, Processes, Server, token_flags, wait_until
 
 playwright = pytest.importorskip("playwright.sync_api", reason="no browser driver: pip install '.[browser]'")
 axe = pytest.importorskip("axe_playwright_python.sync_playwright", reason="pip install '.[browser]'")
@@ -56,7 +56,7 @@ class DashboardRun:
     processes: Processes
 
     def join(self, name: str) -> Any:
-        return self.processes.loscar(*WORKER, self.server.address, "--name", name, cwd=HARNESS)
+        return self.processes.loscar(*WORKER, self.server.address, "--name", name, cwd=SCRIPTS)
 
 
 @dataclass
@@ -605,7 +605,7 @@ def test_saved_report_shows_the_run_without_a_server(
 ) -> None:
     flags = ["--task", "tiny_task:Tiny", "--workers", "2", "--step-time", "100ms", "--duration", "8s"]
     simulation = processes.loscar(
-        "simulate", *flags, "--eval-every", "5", "--output", str(tmp_path / "run"), cwd=HARNESS
+        "simulate", *flags, "--eval-every", "5", "--output", str(tmp_path / "run"), cwd=SCRIPTS
     )
     assert simulation.wait() == 0
     assert processes.loscar("report", str(tmp_path / "run")).wait() == 0

@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 
 import pytest
-from processes import Processes
 
 from loscar_cli.link_spec import LinkSpec
 from loscar_cli.netem.proxy import LinkProxyGroup
 from loscar_proto.rpc.address import parse_address
 from loscar_proto.rpc.admin_client import AdminClient
 from loscar_proto.rpc.auth import ClientSecurity
+from tests.harness.processes.commands import Processes
 
 
 @pytest.mark.slow

@@ -12,9 +12,6 @@ from typing import Any
 
 import grpc
 import pytest
-from certificates import make_certificates
-from paths import HARNESS
-from processes import DEADLINE_S, Process, Processes, descendants
 from torch import nn
 
 import loscar
@@ -32,8 +29,10 @@ from loscar_core.errors import (
 from loscar_core.server.status import RunStatus
 from loscar_proto.rpc.address import check_port_free, parse_address
 from loscar_proto.rpc.errors import from_status
+from tests.harness.networks.certificates import make_certificates
+from tests.harness.processes.commands import DEADLINE_S, Process, Processes, descendants
 
-TINY = ["--task", "tiny_task:Tiny"]
+TINY = ["--task", "tests.harness.scripts.tiny_task:Tiny"]
 
 
 def error_cause(process: Process, code: int) -> str:
@@ -147,7 +146,7 @@ def test_port_in_use_has_the_same_exit_code_for_every_option(
 
 
 def test_run_exits_with_the_code_of_its_failed_server(busy_address: str, processes: Processes, tmp_path: Path) -> None:
-    run = processes.loscar("run", *TINY, "--dashboard", busy_address, "--output", str(tmp_path / "out"), cwd=HARNESS)
+    run = processes.loscar("run", *TINY, "--dashboard", busy_address, "--output", str(tmp_path / "out"))
     assert error_cause(run, 10).startswith(f"the server did not start: --dashboard: cannot listen on {busy_address}: ")
 
 
@@ -252,8 +251,8 @@ sys.exit(main())
     [
         ("loscar_cli.netem.proxy", "run"),
         ("uvloop", "run"),
-        ("torch", "run --task tiny_task:Tiny"),
-        ("torch", "simulate --task tiny_task:Tiny"),
+        ("torch", "run --task tests.harness.scripts.tiny_task:Tiny"),
+        ("torch", "simulate --task tests.harness.scripts.tiny_task:Tiny"),
         ("uvloop", "server --listen 127.0.0.1:0"),
         ("grpc", "join --task digits 127.0.0.1:1 --connect-timeout 1s"),
     ],
@@ -261,8 +260,7 @@ sys.exit(main())
 def test_ctrl_c_during_a_lazy_import_is_not_lost(
     module: str, command: str, processes: Processes, tmp_path: Path
 ) -> None:
-    environment = {"PYTHONPATH": str(HARNESS)}
-    process = processes.python("-c", IMPORTING.replace("MODULE", module), *command.split(), cwd=tmp_path, **environment)
+    process = processes.python("-c", IMPORTING.replace("MODULE", module), *command.split(), cwd=tmp_path)
     assert process.wait() == 130, process.err
     assert (process.out.split(), process.err) == ([module], "")
     assert not descendants(process.pid)

@@ -10,10 +10,10 @@ from typing import Any
 
 import pytest
 import torch
-from processes import Processes
 from torch import Tensor
 
 from loscar_cli.main import build_parser
+from tests.harness.processes.commands import Processes
 
 pytestmark = pytest.mark.timeout(240)
 

@@ -7,10 +7,10 @@ import sys
 from pathlib import Path
 
 import pytest
-from processes import Process, Processes, status_of
 from safetensors.torch import load_file
 
 from loscar_core.errors import ConfigError
+from tests.harness.processes.commands import Process, Processes, status_of
 
 PRELUDE = """
 from loscar import attach, join  # Before torch, whose import attaches the process.

@@ -12,10 +12,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from event_log_reader import read_events
-from paths import HARNESS
 from PIL import Image
-from processes import Processes, free_port
 from safetensors.numpy import load_file
 
 from loscar_cli.run_dir.writer import RunDirectory
@@ -31,6 +28,9 @@ from loscar_proto.rpc.join_url import JoinUrlIssuer
 from loscar_server.config import ServerOptions
 from loscar_server.event_log import EventLog
 from loscar_server.process import ServerProcess
+from tests.harness.paths import SCRIPTS
+from tests.harness.processes.commands import Processes, free_port
+from tests.harness.processes.event_log_reader import read_events
 
 
 @contextmanager
@@ -109,7 +109,7 @@ def test_unwritable_logs_do_not_end_the_run(processes: Processes, tmp_path: Path
     worker = processes.shell(
         f"{limited} join {address} --task tiny_task:Tiny --name w0 --output {out}",
         cwd=tmp_path,
-        PYTHONPATH=str(HARNESS),
+        PYTHONPATH=str(SCRIPTS),
     )
     assert [worker.wait(), run.wait()] == [0, 0], worker.err + run.err
     assert load_file(out / "model.safetensors")

@@ -7,8 +7,9 @@ from pathlib import Path
 
 import pytest
 import torch
-from processes import Processes, wait_until
 from safetensors.torch import load_file
+
+from tests.harness.processes.commands import Processes, wait_until
 
 pytestmark = pytest.mark.timeout(300)
 

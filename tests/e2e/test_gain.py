@@ -9,14 +9,14 @@ import sys
 from pathlib import Path
 
 import pytest
-from paths import HARNESS
-from processes import Process, Processes, free_address, read_dashboard, status_of, wait_until
 
 from loscar_cli.run_dir.reader import read_statuses
+from tests.harness.paths import SCRIPTS
+from tests.harness.processes.commands import Process, Processes, free_address, read_dashboard, status_of, wait_until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
-SCRIPT = str(HARNESS / "timed_script.py")
+SCRIPT = str(SCRIPTS / "timed_script.py")
 STEPS = 160
 
 

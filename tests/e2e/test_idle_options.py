@@ -6,10 +6,10 @@ import sys
 from pathlib import Path
 
 import pytest
-from processes import Processes
 
 from loscar_cli.launch.run_history import Invocation, RunHistory
 from loscar_core.errors import ConfigError, ResourceError
+from tests.harness.processes.commands import Processes
 
 JOIN_URL = "@join-url"
 

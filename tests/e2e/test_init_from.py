@@ -10,7 +10,6 @@ from typing import Any
 
 import pytest
 import torch
-from processes import Processes, Server, free_address, status_of, wait_until
 from safetensors.torch import load_file, save_file, save_model
 from torch import nn
 
@@ -18,6 +17,7 @@ import loscar
 from loscar_cli.main import main
 from loscar_core.errors import ConfigError, ModelMismatchError
 from loscar_server.checkpoint import read_checkpoint
+from tests.harness.processes.commands import Processes, Server, free_address, status_of, wait_until
 
 pytestmark = pytest.mark.timeout(120)
 

@@ -16,9 +16,6 @@ from pathlib import Path
 
 import psutil
 import pytest
-from certificates import make_certificates
-from paths import HARNESS
-from processes import DEADLINE_S, Processes, Server, status_of, token_flags
 
 import loscar
 from loscar_cli.main import build_parser, main
@@ -30,6 +27,9 @@ from loscar_core.worker import state_machine as worker_engine
 from loscar_lab import train_task
 from loscar_lab.tasks import load_task
 from loscar_proto.rpc.errors import UNTRUSTED_HINT
+from tests.harness.networks.certificates import make_certificates
+from tests.harness.paths import SCRIPTS
+from tests.harness.processes.commands import DEADLINE_S, Processes, Server, status_of, token_flags
 
 UNUSED_ADDRESS = "127.0.0.1:1"
 """An address without a server. The commands should fail before they connect to it."""
@@ -49,7 +49,7 @@ SPECIFIC_HINTS = {
 @pytest.fixture(autouse=True)
 def _restore_process_state(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """Restore the signal handlers, working directory and environment, because the commands run in this process."""
-    monkeypatch.chdir(HARNESS)
+    monkeypatch.chdir(SCRIPTS)
     for name in ("LOSCAR_TOKEN", "LOSCAR_JOIN", "LOSCAR_DATA_DIR"):
         monkeypatch.delenv(name, raising=False)
     before = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM)}
@@ -288,13 +288,13 @@ def test_unloadable_task_is_rejected(
     run_failing: RunFailing, capsys: pytest.CaptureFixture[str], command: str, task: str, message: str
 ) -> None:
     """Commands that launch a run fail before they start a process or write a file."""
-    before = list(HARNESS.glob("runs/*"))
+    before = list(SCRIPTS.glob("runs/*"))
     if command.startswith("doctor"):  # This command prints its findings to standard output.
         assert main([*command.split(), "--task", task]) == 8
         assert message in capsys.readouterr().out
     else:
         assert message in run_failing(8, *command.split(), "--task", task)
-    assert list(HARNESS.glob("runs/*")) == before
+    assert list(SCRIPTS.glob("runs/*")) == before
 
 
 @pytest.mark.parametrize(

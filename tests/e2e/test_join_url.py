@@ -18,10 +18,7 @@ from typing import Any
 
 import pytest
 import torch
-from audited_workers import SwitchableProxy
-from processes import Process, Processes, free_address, wait_until
 from safetensors.torch import load_file
-from session_engine import engine_of
 
 import loscar
 from loscar_cli.main import main
@@ -40,6 +37,9 @@ from loscar_proto.rpc.address import parse_server
 from loscar_proto.rpc.admin_client import AdminClient
 from loscar_proto.rpc.auth import ClientSecurity
 from loscar_proto.rpc.join_url import JoinUrl, JoinUrlIssuer
+from tests.harness.processes.audited_workers import SwitchableProxy
+from tests.harness.processes.commands import Process, Processes, free_address, wait_until
+from tests.harness.protocol.session_engine import engine_of
 
 FLAGS = ["--min-workers", "1", "--density", "1", "--local-steps", "1", "--worker-timeout", "10m"]
 

@@ -6,9 +6,8 @@ import re
 import sys
 from pathlib import Path
 
-from processes import Processes, wait_until
-
 from loscar_cli.run_dir.reader import read_statuses
+from tests.harness.processes.commands import Processes, wait_until
 
 SCRIPT = """
 import os, signal, time, torch

@@ -9,7 +9,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from paths import ROOT
+
+from tests.harness.paths import ROOT
 
 
 def run_benchmark(out: Path, *flags: str) -> dict[str, Any]:

@@ -15,13 +15,13 @@ from typing import Any
 import psutil
 import pytest
 import torch
-from paths import ROOT
-from processes import Process, Processes, alive, descendants, wait_until
 from safetensors.torch import load_file
 
 from loscar_cli.run_dir.reader import read_statuses
 from loscar_core.errors import ConfigError, ConnectError, PortInUseError, ResourceError
 from loscar_server.checkpoint import read_checkpoint
+from tests.harness.paths import ROOT
+from tests.harness.processes.commands import Process, Processes, alive, descendants, wait_until
 
 pytestmark = pytest.mark.timeout(300)
 
@@ -39,7 +39,7 @@ class Machine:
         self.slow = directory / "slow"
         self._processes = processes
         directory.mkdir()
-        shutil.copy(ROOT / "tests/harness/launch_script.py", directory / "train.py")
+        shutil.copy(ROOT / "tests/harness/scripts/launch_script.py", directory / "train.py")
 
     def loscar(self, *arguments: str, **environment: str) -> Process:
         (self.directory / "progress").unlink(missing_ok=True)
@@ -311,7 +311,7 @@ def test_checkpoints_of_a_large_model_hold_one_step_and_the_run_trains_the_rest(
             assert replica.vector.min() == replica.vector.max() == replica.steps
         return [replica.steps for replica in replicas]
 
-    shutil.copy(ROOT / "tests/harness/counting_script.py", desktop.directory / "train.py")
+    shutil.copy(ROOT / "tests/harness/scripts/counting_script.py", desktop.directory / "train.py")
     launch = start_slowly(desktop, "--checkpoint-every", "1s", "--keep-checkpoints", "99")
     family = [psutil.Process(launch.pid), *descendants(launch.pid)]
     if how == "closed terminal":

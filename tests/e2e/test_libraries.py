@@ -8,8 +8,9 @@ from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
-from doc_pages import ROOT
-from processes import Processes
+
+from tests.harness.doc_pages import ROOT
+from tests.harness.processes.commands import Processes
 
 EXAMPLES_DIR = ROOT / "examples" / "libraries"
 SCRIPTS = sorted(path.stem for path in EXAMPLES_DIR.glob("*.py"))

@@ -8,7 +8,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from processes import Processes
+
+from tests.harness.processes.commands import Processes
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(200)]
 

@@ -9,12 +9,12 @@ from typing import Any
 
 import grpc
 import pytest
-from event_log_reader import read_events
-from processes import DEADLINE_S, Processes, Server, authenticate, status_of, wait_until
-from scraping import Scrape, check_conventions, scrape
 
 from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.rpc.channel import STOP_METHOD
+from tests.harness.processes.commands import DEADLINE_S, Processes, Server, authenticate, status_of, wait_until
+from tests.harness.processes.event_log_reader import read_events
+from tests.harness.processes.scraping import Scrape, check_conventions, scrape
 
 METRICS = ["--metrics", "127.0.0.1:0"]
 RUN = ["--min-workers", "2", "--local-steps", "3", "--density", "0.1", "--seed", "5", "--linger", "5m"]

@@ -16,10 +16,10 @@ from typing import Any
 
 import grpc
 import pytest
-from processes import DEADLINE_S, Process, Processes, Server, free_port, status_of, wait_until
-from raw_client import RawStream
 
 from loscar_server.metrics import ServerMetrics
+from tests.harness.networks.raw_client import RawStream
+from tests.harness.processes.commands import DEADLINE_S, Process, Processes, Server, free_port, status_of, wait_until
 
 MONITORING = Path(__file__).parents[2] / "deploy" / "compose" / "monitoring"
 DASHBOARD = MONITORING / "grafana" / "boards" / "loscar.json"

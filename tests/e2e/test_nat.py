@@ -6,7 +6,7 @@ The tests rely on these properties of iroh 1.2.0 for Python, which contains the 
 - Without a relay URL, `connect` looks the key up in DNS, where each endpoint publishes its relay (endpoint/presets.rs).
 - An endpoint asks its router for its public address by UPnP (the crate portmapper).
 
-The relay and the other services are the stand-ins of tests/harness/nat_services.py.
+The relay and the other services are the stand-ins of tests/harness/networks/nat_services.py.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
-import two_homes
-from processes import Process, Processes, alive, descendants, free_address, free_port, wait_until
-from two_homes import INTERNET_IP, RELAY_URL, TwoHomes
 
 from loscar_core.errors import AuthenticationError, ConfigError, ConnectError
 from loscar_core.server.status import RunStatus
 from loscar_proto.convert.status_json import from_json
+from tests.harness.networks import two_homes
+from tests.harness.networks.two_homes import INTERNET_IP, RELAY_URL, TwoHomes
+from tests.harness.processes.commands import Process, Processes, alive, descendants, free_address, free_port, wait_until
 
 needs_iroh = pytest.mark.skipif(importlib.util.find_spec("iroh") is None, reason="needs the extra `nat`")
 

@@ -7,11 +7,11 @@ import re
 from typing import Any
 
 import pytest
-from paths import ROOT
-from processes import Processes, status_of
 
 from loscar_cli.environment import reject_misspellings
 from loscar_cli.main import build_parser
+from tests.harness.paths import ROOT
+from tests.harness.processes.commands import Processes, status_of
 
 
 def parse(*arguments: str) -> dict[str, Any]:
@@ -49,7 +49,7 @@ def test_launch_and_its_server_ignore_the_variables(monkeypatch: pytest.MonkeyPa
 @pytest.mark.smoke
 def test_server_and_worker_train_with_variables_alone(processes: Processes) -> None:
     settings = {"LISTEN": "127.0.0.1:0", "JSON": "yes", "ROUNDS": "3", "MIN_WORKERS": "1", "SELECTION": "topk"}
-    settings |= {"RUN_NAME": "mine", "NAME": "box", "TASK": "tiny_task:Tiny"}
+    settings |= {"RUN_NAME": "mine", "NAME": "box", "TASK": "tests.harness.scripts.tiny_task:Tiny"}
     variables = {f"LOSCAR_{name}": value for name, value in settings.items()}
     server = processes.loscar("server", **variables)
     server.wait_for_output('"listening"')

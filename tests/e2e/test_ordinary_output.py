@@ -8,9 +8,10 @@ import sys
 from pathlib import Path
 
 import pytest
-from processes import Process, Processes, descendants, kill_tree, wait_until
 
 from loscar_core.errors import ConnectError
+from tests.harness.paths import SCRIPTS
+from tests.harness.processes.commands import Process, Processes, descendants, kill_tree, wait_until
 
 INTERNAL_TERMS = re.compile(
     r"\b(terms?|slots?|lease|projection|beta|memory policy|replicas?|incarnation|snapshot|digest|stream-closed"
@@ -95,7 +96,7 @@ def test_run_with_failures_prints_no_internal_terms(processes: Processes, tmp_pa
 
 @pytest.mark.parametrize("command", ["doctor", "status", "join --connect-timeout 0s --task tiny_task:Tiny"])
 def test_unanswered_loopback_address_asks_for_the_join_url(processes: Processes, command: str) -> None:
-    client = processes.loscar(*command.split(), "127.0.0.1:1", cwd=Path(__file__).parents[1] / "harness")
+    client = processes.loscar(*command.split(), "127.0.0.1:1", cwd=SCRIPTS)
     assert client.wait() == ConnectError.exit_code
     assert "127.0.0.1:1 is this machine" in client.out + client.err
     assert "pass its join URL" in client.out + client.err

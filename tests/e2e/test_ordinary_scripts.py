@@ -9,10 +9,10 @@ from typing import Any
 
 import pytest
 import torch
-from processes import Process, Processes
 from safetensors.torch import load_file
 
 from loscar_core.errors import ConfigError
+from tests.harness.processes.commands import Process, Processes
 
 pytestmark = pytest.mark.timeout(200)
 

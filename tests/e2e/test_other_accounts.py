@@ -18,18 +18,6 @@ import grpc
 import psutil
 import pytest
 import torch
-from processes import (
-    DEADLINE_S,
-    Process,
-    Processes,
-    authenticate,
-    descendants,
-    free_address,
-    read_dashboard,
-    status_of,
-    wait_until,
-)
-from pseudo_terminal import Terminal
 
 import loscar
 from loscar_cli.main import main
@@ -40,6 +28,18 @@ from loscar_proto.rpc.admin_client import AdminClient
 from loscar_proto.rpc.auth import ClientSecurity
 from loscar_proto.rpc.channel import STATUS_METHOD
 from loscar_proto.rpc.join_url import JoinUrl
+from tests.harness.processes.commands import (
+    DEADLINE_S,
+    Process,
+    Processes,
+    authenticate,
+    descendants,
+    free_address,
+    read_dashboard,
+    status_of,
+    wait_until,
+)
+from tests.harness.processes.pseudo_terminal import Terminal
 
 NOBODY = 65534
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can use a second account")

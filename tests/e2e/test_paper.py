@@ -17,13 +17,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from mixvr_reference import mixvr_iterates
 from numpy.typing import NDArray
-from paths import HARNESS
-from processes import Processes
 from safetensors.numpy import load_file
-from selections import select
-from tiny_task import Tiny
 from torch.nn.utils import parameters_to_vector, vector_to_parameters
 
 from loscar_core.methods import parse_method
@@ -32,6 +27,11 @@ from loscar_core.selection.selectors import SelectionKind
 from loscar_lab.tasks import load_task
 from loscar_lab.tasks.base import Task
 from loscar_lab.tasks.partition import BatchIterator, partition
+from tests.harness.paths import SCRIPTS
+from tests.harness.processes.commands import Processes
+from tests.harness.protocol.mixvr_reference import mixvr_iterates
+from tests.harness.protocol.selections import select
+from tests.harness.scripts.tiny_task import Tiny
 
 ROUNDS = 20
 SEED = 5
@@ -187,7 +187,7 @@ def runs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[Case, Vector
                 for number, (case, server) in enumerate(zip(cases, servers, strict=True))
             ]
             (directory / f"jobs-{i}.json").write_text(json.dumps(jobs))
-            workers.append(processes.python(str(HARNESS / "paper_worker.py"), str(directory / f"jobs-{i}.json")))
+            workers.append(processes.python(str(SCRIPTS / "paper_worker.py"), str(directory / f"jobs-{i}.json")))
         for worker in workers:
             assert worker.wait(120) == 0, worker.err
         yield {case: [np.load(directory / f"{number}-{i}.npy") for i in range(3)] for number, case in enumerate(cases)}
@@ -234,7 +234,7 @@ def test_cli_workers_match_the_reference(processes: Processes, tmp_path: Path) -
         flags = [server.address, "--name", f"w{i}", "--slot", str(i), "--num-partitions", "3"]
         flags += ["--local-steps", str(case.local[i]), "--overlap-steps", str(case.overlap[i]), "--seed", str(SEED)]
         flags += ["--threads", "1", "--save-model", str(tmp_path / f"{i}.safetensors")]
-        workers.append(processes.loscar("join", "--task", "tiny_task:Tiny", *flags, cwd=HARNESS))
+        workers.append(processes.loscar("join", "--task", "tiny_task:Tiny", *flags, cwd=SCRIPTS))
     for worker in workers:
         assert worker.wait() == 0, worker.err
     names = [name for name, _ in task.make_model(0).named_parameters()]

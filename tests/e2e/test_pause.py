@@ -6,11 +6,11 @@ import signal
 from pathlib import Path
 
 import pytest
-from audited_workers import AuditedWorkers
-from processes import Processes, Server, free_address, status_of, token_flags, wait_until
 
 import loscar
 from loscar_server.checkpoint import CheckpointStore
+from tests.harness.processes.audited_workers import AuditedWorkers
+from tests.harness.processes.commands import Processes, Server, free_address, status_of, token_flags, wait_until
 
 pytestmark = pytest.mark.timeout(180)
 

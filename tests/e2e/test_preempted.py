@@ -6,8 +6,9 @@ import signal
 import sys
 from pathlib import Path
 
-from processes import Processes, departures
 from safetensors.numpy import load_file
+
+from tests.harness.processes.commands import Processes, departures
 
 NAMES = ("SIGINT", "SIGTERM", "SIGHUP", "SIGXCPU", "SIGPWR")
 SIGNALS = [getattr(signal, name) for name in NAMES if hasattr(signal, name)]

@@ -13,25 +13,34 @@ from typing import Any
 
 import psutil
 import pytest
-from audited_workers import SwitchableProxy
-from paths import HARNESS
-from processes import Process, Processes, alive, departures, descendants, free_address, status_of, wait_until
 
 import loscar
 from loscar_cli.run_dir.reader import read_statuses
 from loscar_lab.tasks import load_task
+from tests.harness.paths import SCRIPTS
+from tests.harness.processes.audited_workers import SwitchableProxy
+from tests.harness.processes.commands import (
+    Process,
+    Processes,
+    alive,
+    departures,
+    descendants,
+    free_address,
+    status_of,
+    wait_until,
+)
 
 pytestmark = pytest.mark.timeout(120)
 
 
 @pytest.fixture(autouse=True)
 def _in_harness_directory(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.chdir(HARNESS)
+    monkeypatch.chdir(SCRIPTS)
 
 
 def worker(processes: Processes, address: str, *options: str, task: str = "tiny_task:Tiny") -> Process:
     flags = [address, "--task", task, "--step-time", "2ms", "--threads", "1"]
-    return processes.loscar("join", *flags, *options, cwd=HARNESS)
+    return processes.loscar("join", *flags, *options, cwd=SCRIPTS)
 
 
 def wait_for_rounds(address: str, rounds: int = 3) -> None:
@@ -100,7 +109,7 @@ def test_worker_retries_until_its_server_starts_or_it_times_out(
 
 def start_run(processes: Processes, out: Path, *options: str, task: str = "tiny_task:Tiny", **env: str) -> Process:
     flags = ["--link", "none", "--step-time", "2ms", "--sync-interval", "40ms", "--json", "--output", str(out)]
-    return processes.loscar("run", *flags, "--task", task, *options, cwd=HARNESS, **env)
+    return processes.loscar("run", *flags, "--task", task, *options, cwd=SCRIPTS, **env)
 
 
 def wait_for_children(run: Process, count: int) -> list[psutil.Process]:

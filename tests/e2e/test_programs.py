@@ -13,8 +13,9 @@ from pathlib import Path
 from statistics import mean
 
 import pytest
-from processes import Process, Processes
-from programs import (
+
+from tests.harness.processes.commands import Process, Processes
+from tests.harness.scripts.programs import (
     ACCUMULATION,
     PROGRAMS,
     STEPS,

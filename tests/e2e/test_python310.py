@@ -9,9 +9,10 @@ from pathlib import Path
 
 import pytest
 import torch
-from paths import HARNESS, ROOT
-from processes import Process, Processes, wait_until
 from safetensors.torch import load_file
+
+from tests.harness.paths import ROOT, SCRIPTS
+from tests.harness.processes.commands import Process, Processes, wait_until
 
 PYTHON_310 = ROOT / ".venv-python310" / "bin" / "python"
 
@@ -28,7 +29,7 @@ import sys
 import loscar
 import torch
 from safetensors.torch import save_file
-from tiny_task import Tiny
+from tests.harness.scripts.tiny_task import Tiny
 
 assert sys.version_info[:2] == (3, 10)
 task = Tiny()
@@ -45,7 +46,7 @@ save_file({name: tensor.clone() for name, tensor in model.state_dict().items()},
 
 
 def start_python310(processes: Processes, *arguments: str) -> Process:
-    return processes.shell(f"exec {shlex.join([str(PYTHON_310), *arguments])}", cwd=HARNESS)
+    return processes.shell(f"exec {shlex.join([str(PYTHON_310), *arguments])}", cwd=SCRIPTS)
 
 
 @pytest.mark.timeout(300)
@@ -59,7 +60,7 @@ def test_workers_of_two_pythons_end_with_equal_models_after_a_server_crash(
     worker = ["join", join_url, "--task", "tiny_task:Tiny", "--save-model"]
     model_files = [tmp_path / f"{name}.safetensors" for name in ("new", "old", "joined", "fetched")]
     workers = [
-        processes.loscar(*worker, str(model_files[0]), "--name", "worker-new", cwd=HARNESS),
+        processes.loscar(*worker, str(model_files[0]), "--name", "worker-new", cwd=SCRIPTS),
         start_python310(processes, "-m", "loscar_cli", *worker, str(model_files[1]), "--name", "worker-3.10"),
         start_python310(processes, "-c", JOINING_SCRIPT, join_url, str(model_files[2])),
     ]

@@ -12,14 +12,14 @@ from typing import Any
 
 import pytest
 import torch
-from audited_workers import AuditedWorkers
-from processes import Processes, Server, free_address, token_flags
-from real_proxies import HIDDEN_HOST, NGINX_DIRECTIVES, RealProxies, RealProxy
-from session_engine import engine_of
 from torch import nn
 
 import loscar
 from loscar_proto.rpc.errors import UNTRUSTED_HINT
+from tests.harness.networks.real_proxies import HIDDEN_HOST, NGINX_DIRECTIVES, RealProxies, RealProxy
+from tests.harness.processes.audited_workers import AuditedWorkers
+from tests.harness.processes.commands import Processes, Server, free_address, token_flags
+from tests.harness.protocol.session_engine import engine_of
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 

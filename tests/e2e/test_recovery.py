@@ -9,14 +9,13 @@ from contextlib import closing
 
 import numpy as np
 import pytest
-from audited_workers import CONFIG, AuditedWorkers, SwitchableProxy
-from paths import HARNESS
-from processes import DEADLINE_S, Processes, Server, status_of
-from session_engine import engine_of
 from torch import nn
 
 import loscar
 from loscar_core.errors import ReplicaDivergedError
+from tests.harness.processes.audited_workers import CONFIG, AuditedWorkers, SwitchableProxy
+from tests.harness.processes.commands import DEADLINE_S, Processes, Server, status_of
+from tests.harness.protocol.session_engine import engine_of
 
 pytestmark = pytest.mark.timeout(120)
 
@@ -97,10 +96,19 @@ def test_stalled_worker_is_suspended_removed_and_can_return(processes: Processes
     server = processes.server(
         *crew.server_flags, "--min-workers", "3", "--worker-timeout", "3s", "--round-timeout", "1s"
     )
-    command = ["-m", "chaos_run.worker", "--server", server.address, "--name", "stalling", "--slot", "2"]
+    command = [
+        "-m",
+        "tests.harness.processes.chaos_run.worker",
+        "--server",
+        server.address,
+        "--name",
+        "stalling",
+        "--slot",
+        "2",
+    ]
     command += ["--num-partitions", "3", "--folder", str(crew.directory)]
     command += ["--seed", str(CONFIG.seed), "--step-time", "0.01"]
-    process = processes.python(*command, PYTHONPATH=str(HARNESS))
+    process = processes.python(*command)
     crew.join(dict.fromkeys(("w0", "w1"), server.address))
     crew.wait_for_rounds(server)
 
@@ -123,7 +131,7 @@ def test_stalled_worker_is_suspended_removed_and_can_return(processes: Processes
     crew.train_until(lambda: state() == "active", "the worker rejoins")
     crew.wait_for_rounds(server)
     process.signal(signal.SIGSTOP)
-    again = processes.python(*command, PYTHONPATH=str(HARNESS))
+    again = processes.python(*command)
     crew.train_until(lambda: len(crew.events("gone")) == 2, "the old process is removed")
     process.signal(signal.SIGKILL)
     crew.train_until(lambda: state() == "active", "the new process is active")

@@ -6,11 +6,11 @@ import signal
 from pathlib import Path
 
 import pytest
-from paths import HARNESS
-from processes import Process, Processes, Server, free_address
 from safetensors.numpy import load_file
 
 from loscar_core.errors import RunFinishedError
+from tests.harness.paths import SCRIPTS
+from tests.harness.processes.commands import Process, Processes, Server, free_address
 
 
 class Deployment:
@@ -26,7 +26,7 @@ class Deployment:
         return self._processes.server(*common, *options, listen=self.listen)
 
     def worker(self, *options: str) -> Process:
-        return self._processes.loscar("join", *self._options, *options, cwd=HARNESS)
+        return self._processes.loscar("join", *self._options, *options, cwd=SCRIPTS)
 
 
 @pytest.mark.slow

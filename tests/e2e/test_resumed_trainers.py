@@ -13,10 +13,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import resuming_script
-from processes import Process, Processes, wait_until
-from resuming_script import EPOCH_STEPS, NUM_EPOCHS
-from staged_script import NUM_SAMPLES
+
+from tests.harness.processes.commands import Process, Processes, wait_until
+from tests.harness.scripts import resuming_script
+from tests.harness.scripts.resuming_script import EPOCH_STEPS, NUM_EPOCHS
+from tests.harness.scripts.staged_script import NUM_SAMPLES
 
 WAIT_S = 150.0
 

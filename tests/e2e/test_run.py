@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import re
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -13,11 +12,7 @@ from typing import Any
 
 import jsonschema
 import numpy as np
-import pseudo_terminal
 import pytest
-import selections
-from paths import HARNESS
-from processes import Process, Processes, token_flags
 from safetensors.numpy import load_file
 
 import loscar
@@ -28,6 +23,9 @@ from loscar_core.backports import tomllib
 from loscar_core.errors import ConfigError
 from loscar_core.selection.selectors import SelectionKind, num_coordinates_for_density
 from loscar_lab.tasks import load_task
+from tests.harness.processes import pseudo_terminal
+from tests.harness.processes.commands import Process, Processes, token_flags
+from tests.harness.protocol import selections
 
 SCHEMA = Path(loscar_cli.__file__).parent / "schemas" / "summary.schema.json"
 SUMMARY = (
@@ -59,11 +57,20 @@ def run(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Run]:
     """Run with batch normalization, bfloat16 on the wire, workers of unequal speed and emulated links."""
     directory = tmp_path_factory.mktemp("run")
     processes = Processes(directory / "logs")
-    flags = ["--task", "tiny_task:Normalised", "--workers", "2", "--rounds", "10", "--slowdown", "1,2"]
+    flags = [
+        "--task",
+        "tests.harness.scripts.tiny_task:Normalised",
+        "--workers",
+        "2",
+        "--rounds",
+        "10",
+        "--slowdown",
+        "1,2",
+    ]
     flags += ["--link", "rtt=4ms", "--step-time", "2ms", "--sync-interval", "40ms", "--density", "0.2"]
     flags += ["--wire-dtype", "bfloat16", "--seed", "3", "--json", "--output", str(directory / "out")]
     try:
-        process = processes.loscar("run", *flags, cwd=HARNESS)
+        process = processes.loscar("run", *flags)
         assert process.wait() == 0, process.err
         yield Run(process, directory / "out")
     finally:
@@ -78,7 +85,7 @@ def test_run_directory_is_complete(run: Run) -> None:
     expected |= {f"workers/w{i}{suffix}" for i in (0, 1) for suffix in (".json", ".rounds.jsonl")}
     assert names == expected
     config = tomllib.loads((run.directory / "config.toml").read_text())
-    assert config["task"] == "tiny_task:Normalised"
+    assert config["task"] == "tests.harness.scripts.tiny_task:Normalised"
     assert config["density"] == "0.2"
     for line in (run.directory / "metrics.jsonl").read_text().splitlines():
         assert {"elapsed_s", "term", "round", "members"} <= json.loads(line).keys()
@@ -89,7 +96,12 @@ def test_run_directory_is_complete(run: Run) -> None:
 def test_summary_has_the_expected_keys_and_values(run: Run) -> None:
     summary = run.summary
     assert list(summary) == SUMMARY.split() + ADDED
-    given = {"task": "tiny_task:Normalised", "method": "loscar", "merge": "delay-corrected", "workers": 2}
+    given = {
+        "task": "tests.harness.scripts.tiny_task:Normalised",
+        "method": "loscar",
+        "merge": "delay-corrected",
+        "workers": 2,
+    }
     given |= {"density": 0.2, "selection": "range", "overlap_steps": "auto", "local_steps": "auto"}
     given |= {"wire_dtype": "bfloat16", "seed": 3, "term": 1, "first_round": 1, "rounds": 10, "final": "dense"}
     given |= {"target_loss": None, "seconds_to_target": None, "reconnects": 0}
@@ -151,31 +163,31 @@ def test_payload_bytes_are_counted_exactly(run: Run) -> None:
         assert sent in {down - 2 * size for down in possible_totals for size in without}
 
 
-def test_evaluating_the_saved_model_matches_the_summary(
-    run: Run, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    monkeypatch.chdir(HARNESS)
+def test_evaluating_the_saved_model_matches_the_summary(run: Run, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["evaluate", str(run.directory), "--json"]) == 0
     printed = json.loads(capsys.readouterr().out)
     assert printed == {"loss": run.summary["loss"], "accuracy": run.summary["accuracy"]}
     assert np.isfinite(printed["loss"])
     file = str(run.directory / "model.safetensors")
-    assert main(["evaluate", file, "--task", "tiny_task:Normalised", "--json"]) == 0
+    assert main(["evaluate", file, "--task", "tests.harness.scripts.tiny_task:Normalised", "--json"]) == 0
     assert json.loads(capsys.readouterr().out) == printed
     assert main(["evaluate", file]) == 3
     assert "--task is required" in capsys.readouterr().err
-    assert main(["evaluate", file, "--task", "tiny_task:Tiny"]) == 3
+    assert main(["evaluate", file, "--task", "tests.harness.scripts.tiny_task:Tiny"]) == 3
     assert "which this task's model does not have" in capsys.readouterr().err
     (run.directory / "broken").mkdir()
     assert main(["evaluate", str(run.directory / "broken")]) == 9
     (run.directory / "broken" / "config.toml").write_text("task = ")
     assert main(["evaluate", str(run.directory / "broken")]) == 3
-    assert main(["evaluate", str(run.directory / "nowhere.safetensors"), "--task", "tiny_task:Tiny"]) == 9
+    assert (
+        main(["evaluate", str(run.directory / "nowhere.safetensors"), "--task", "tests.harness.scripts.tiny_task:Tiny"])
+        == 9
+    )
 
 
 def test_buffers_are_averaged(run: Run) -> None:
     tensors = load_file(run.directory / "model.safetensors")
-    fresh = load_task("tiny_task:Normalised").make_model(3).state_dict()
+    fresh = load_task("tests.harness.scripts.tiny_task:Normalised").make_model(3).state_dict()
     assert set(tensors) == set(fresh)
     variance = tensors["1.running_var"]
     assert (variance > 0).all()
@@ -196,9 +208,9 @@ def test_standalone_server_and_workers_write_a_run_directory(processes: Processe
     server = processes.server(
         "--min-workers", "2", "--rounds", "4", "--linger", "0s", "--output", directory, *token_flags("s3cret")
     )
-    task = ["--task", "tiny_task:Normalised", "--output", directory, *token_flags("s3cret")]
+    task = ["--task", "tests.harness.scripts.tiny_task:Normalised", "--output", directory, *token_flags("s3cret")]
     task += [server.address]
-    workers = [processes.loscar("join", "--name", name, *task, cwd=HARNESS) for name in ("w0", "w1")]
+    workers = [processes.loscar("join", "--name", name, *task) for name in ("w0", "w1")]
     for process in (*workers, server):
         assert process.wait() == 0, process.err
     run_dir = tmp_path / "run"
@@ -221,7 +233,7 @@ def test_standalone_server_and_workers_write_a_run_directory(processes: Processe
 def test_run_works_in_a_small_ascii_terminal(tmp_path: Path) -> None:
     flags = [
         "--task",
-        "tiny_task:Tiny",
+        "tests.harness.scripts.tiny_task:Tiny",
         "--workers",
         "2",
         "--rounds",
@@ -231,8 +243,7 @@ def test_run_works_in_a_small_ascii_terminal(tmp_path: Path) -> None:
         "--output",
         str(tmp_path),
     ]
-    path = f"{HARNESS}{os.pathsep}{os.environ['PYTHONPATH']}"
-    plain = {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONIOENCODING": "ascii", "PYTHONPATH": path}
+    plain = {"LC_ALL": "C", "PYTHONUTF8": "0", "PYTHONIOENCODING": "ascii"}
     with pseudo_terminal.Terminal("run", *flags, columns=80, lines=24, **plain) as terminal:
         terminal.read_until("Global model: test accuracy")
         terminal.read_until("Report: .*report.html")
@@ -241,7 +252,7 @@ def test_run_works_in_a_small_ascii_terminal(tmp_path: Path) -> None:
 
 def test_status_of_a_live_server(processes: Processes) -> None:
     server = processes.server("--min-workers", "1", "--density", "0.5", *token_flags("secret"), "--rounds", "5")
-    task = load_task("tiny_task:Tiny")
+    task = load_task("tests.harness.scripts.tiny_task:Tiny")
     with loscar.join(server.address, task.make_model(0), name="me", network=loscar.NetworkOptions(token="secret")):
         as_json = processes.loscar("status", server.address, "--json", LOSCAR_TOKEN="secret")
         plain = processes.loscar("status", server.address, *token_flags("secret"))

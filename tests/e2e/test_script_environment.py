@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 import torch
-from processes import Processes, status_of, wait_until
 
 from loscar_core.errors import ConfigError
+from tests.harness.processes.commands import Processes, status_of, wait_until
 
 pytestmark = pytest.mark.cold_start
 

@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 import torch
-from processes import Process, Processes, Server, status_of
 from safetensors.torch import load_file
 from torch import nn
 
 from loscar_core.errors import ConfigError
+from tests.harness.processes.commands import Process, Processes, Server, status_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(200)]
 

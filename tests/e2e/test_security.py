@@ -13,10 +13,6 @@ import grpc
 import psutil
 import pytest
 import torch
-from certificates import make_certificates
-from doc_pages import ROOT, shown_commands
-from processes import DEADLINE_S, Processes, Server, free_address, token_flags
-from stepped_worker import SteppedWorker
 
 import loscar
 from loscar_cli.main import main
@@ -28,6 +24,10 @@ from loscar_proto.rpc.auth import ClientSecurity, ServerSecurity
 from loscar_proto.rpc.channel import SERVICE_NAME
 from loscar_server.config import ServerOptions
 from loscar_server.process import ServerProcess
+from tests.harness.doc_pages import ROOT, shown_commands
+from tests.harness.networks.certificates import make_certificates
+from tests.harness.processes.commands import DEADLINE_S, Processes, Server, free_address, token_flags
+from tests.harness.processes.stepped_worker import SteppedWorker
 
 HOST = "localhost,127.0.0.1"
 FLAGS = ["--min-workers", "1", "--density", "1", "--local-steps", "1", "--worker-timeout", "10m"]

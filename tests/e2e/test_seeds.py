@@ -7,11 +7,11 @@ import sys
 from pathlib import Path
 
 import pytest
-from processes import Processes, status_of
 
 from loscar_cli.run_dir.reader import load_options
 from loscar_cli.run_dir.seed import DRAWN_SEEDS, choose_seed, derive_hash_seed
 from loscar_core.errors import ConfigError
+from tests.harness.processes.commands import Processes, status_of
 
 pytestmark = pytest.mark.timeout(300)
 

@@ -10,10 +10,10 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from paths import HARNESS
-from processes import DEADLINE_S, Processes, departures, status_of, wait_until
 
 from loscar_core.system.signals import ShutdownSignalHandler
+from tests.harness.paths import SCRIPTS
+from tests.harness.processes.commands import DEADLINE_S, Processes, departures, status_of, wait_until
 
 TINY = ["--task", "tiny_task:Tiny", "--step-time", "2ms"]
 
@@ -40,7 +40,7 @@ def test_processes_survive_a_closed_log_pipe(processes: Processes, tmp_path: Pat
     """This happens with `2>&1 | tee log` after tee has exited, or when the terminal is closed."""
     directory = tmp_path / "run"
     server = processes.server("--min-workers", "1", "--density", "0.5")
-    common = {"cwd": HARNESS, "stdin": subprocess.DEVNULL, "stdout": broken_pipe, "stderr": broken_pipe}
+    common = {"cwd": SCRIPTS, "stdin": subprocess.DEVNULL, "stdout": broken_pipe, "stderr": broken_pipe}
     loscar = [sys.executable, "-m", "loscar_cli"]
     worker = subprocess.Popen(
         [*loscar, "join", server.address, *TINY, "--name", "w"],

@@ -10,7 +10,6 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from observed_simulation import ObservedSimulation, SimulatedMerge
 from safetensors.numpy import load_file
 
 from loscar_cli.link_spec import parse_links
@@ -23,6 +22,7 @@ from loscar_lab.simulator.cpu import CpuCosts
 from loscar_lab.simulator.result import WorkerChurn
 from loscar_lab.simulator.simulator import Simulation, SimulationPlan, SimulationResult, summarize
 from loscar_lab.tasks import ArrayDataset, load_task
+from tests.harness.protocol.observed_simulation import ObservedSimulation, SimulatedMerge
 
 
 def _plan(workers: int = 3, link: str = "none", eval_every: int = 0, **changes: object) -> SimulationPlan:

@@ -12,14 +12,14 @@ from pathlib import Path
 import numpy as np
 import pytest
 import torch
-from processes import Processes, status_of, wait_until
-from selections import select
 
 import loscar
 from loscar_core.compression.dtypes import WireDtype, decode, encode
 from loscar_core.compression.encoded_vector import SparseVector
 from loscar_core.compression.sparse import encode_payload
 from loscar_core.selection.selectors import SelectionKind
+from tests.harness.processes.commands import Processes, status_of, wait_until
+from tests.harness.protocol.selections import select
 
 SCRIPT = Path(__file__).resolve().parents[2] / "examples" / "smallest_worker.py"
 RUN = ["--run-name", "mixed", "--min-workers", "2", "--recovery-timeout", "2s"]

@@ -9,8 +9,9 @@ import subprocess
 from pathlib import Path
 
 import pytest
-from paths import HARNESS
-from processes import Processes, free_address
+
+from tests.harness.paths import SCRIPTS
+from tests.harness.processes.commands import Processes, free_address
 
 SSHD = shutil.which("sshd", path="/usr/sbin:/usr/local/sbin:/usr/bin")
 
@@ -45,5 +46,5 @@ def test_worker_joins_through_an_ssh_relay(processes: Processes, tmp_path: Path)
     join_url = json.loads(server.out)["join"]
     assert outside in join_url
     assert server.address not in join_url
-    worker = processes.loscar("join", join_url, "--task", "tiny_task:Tiny", cwd=HARNESS)
+    worker = processes.loscar("join", join_url, "--task", "tiny_task:Tiny", cwd=SCRIPTS)
     assert worker.wait() == 0, worker.err

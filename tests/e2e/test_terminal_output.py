@@ -9,7 +9,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from processes import Process, Processes
+
+from tests.harness.processes.commands import Process, Processes
 
 SCRIPT = """
 import os, time, torch

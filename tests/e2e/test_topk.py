@@ -8,11 +8,11 @@ from concurrent.futures import ThreadPoolExecutor
 import numpy as np
 import pytest
 import torch
-from processes import DEADLINE_S, Processes, status_of, wait_until
-from session_engine import engine_of
 
 import loscar
 from loscar.session import Session
+from tests.harness.processes.commands import DEADLINE_S, Processes, status_of, wait_until
+from tests.harness.protocol.session_engine import engine_of
 
 pytestmark = pytest.mark.timeout(150)
 

@@ -10,12 +10,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from paths import HARNESS
-from processes import Process, Processes, status_of
-from trainer_script import Net, Samples
 
 import loscar
 from loscar_core.errors import ConfigError
+from tests.harness.paths import SCRIPTS
+from tests.harness.processes.commands import Process, Processes, status_of
+from tests.harness.scripts.trainer_script import Net, Samples
 
 pytestmark = [
     pytest.mark.slow,
@@ -26,7 +26,7 @@ pytestmark = [
     ),
 ]
 
-SCRIPT = str(HARNESS / "ordinary_trainers.py")
+SCRIPT = str(SCRIPTS / "ordinary_trainers.py")
 WAIT_S = 120
 EVALUATIONS = {"trainer": 6, "lightning": 5}
 """The number of evaluations of each script alone, including the one before its first step."""

@@ -7,7 +7,8 @@ from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
-from processes import Process, Processes, status_of, wait_until
+
+from tests.harness.processes.commands import Process, Processes, status_of, wait_until
 
 pytestmark = [
     pytest.mark.slow,

@@ -9,9 +9,10 @@ from pathlib import Path
 
 import pytest
 import torch
-from doc_pages import ROOT, fences, shown_commands
-from processes import Process, Processes
 from safetensors.torch import load_file
+
+from tests.harness.doc_pages import ROOT, fences, shown_commands
+from tests.harness.processes.commands import Process, Processes
 
 QUICKSTART = ROOT / "docs" / "quickstart.md"
 GUIDES = ROOT / "docs" / "guides"

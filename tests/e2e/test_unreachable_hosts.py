@@ -7,9 +7,9 @@ import sys
 from pathlib import Path
 
 import pytest
-from processes import Processes, free_address
 
 from loscar_core.errors import WorkerFailedError
+from tests.harness.processes.commands import Processes, free_address
 
 SCRIPT = """
 import torch

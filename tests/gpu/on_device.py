@@ -17,10 +17,6 @@ import numpy as np
 import pretend
 import pytest
 import torch
-from lone_worker import LoneWorker
-from processes import Process, Processes, status_of, wait_until
-from session_engine import merge_pending
-from split_loop import assign_odd_steps
 from torch import Tensor, nn
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import CPUOffloadPolicy, fully_shard
@@ -40,9 +36,13 @@ from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.protocol.transfer_sizes import MemoryLimits, TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.split_work.micro_batches import MicroBatchCursor
+from tests.harness.paths import SCRIPTS
+from tests.harness.processes.commands import Process, Processes, status_of, wait_until
+from tests.harness.protocol.lone_worker import LoneWorker
+from tests.harness.protocol.session_engine import merge_pending
+from tests.harness.protocol.split_loop import assign_odd_steps
 
 SELECTION_KINDS = SelectionKind.SWEEP, SelectionKind.RANDOM
-HARNESS = Path(__file__).parents[1] / "harness"
 ACCELERATOR = torch.accelerator.current_accelerator()
 FIRST, SECOND = (torch.device(str(ACCELERATOR), index) for index in range(2))
 
@@ -250,7 +250,7 @@ def test_workers_choose_the_device_and_rejoin_on_it(processes: Processes, tmp_pa
     def start(name: str) -> Process:
         flags = {"task": "tiny_task:Normalised", "name": name, "save-model": tmp_path / f"{name}.save-model"}
         arguments = [f"--{option}={value}" for option, value in flags.items()]
-        return processes.loscar("join", server.address, *arguments, cwd=HARNESS, PRETEND_REPORTS=str(reports_file))
+        return processes.loscar("join", server.address, *arguments, cwd=SCRIPTS, PRETEND_REPORTS=str(reports_file))
 
     def wait_for_rounds() -> None:
         last = status_of(server.address).round + 3

@@ -17,6 +17,8 @@ if [ "$device" = cpu ]; then
     echo "PyTorch finds no GPU here" >&2
     exit 2
 fi
+# The wheel contains neither the tests' harness nor the benchmarks.
+export PYTHONPATH="$PWD${PYTHONPATH:+:$PYTHONPATH}"
 mkdir -p runs
 status=0
 "$python" -m pytest -W default tests/unit/worker/test_devices.py || status=1
@@ -25,7 +27,7 @@ if "$python" -c 'import sys, torch; sys.exit(torch.cuda.device_count() < 2 or no
     "$python" -m pytest -W default tests/integration/test_sharded_sites.py tests/integration/test_split_ranks.py \
         -k "nccl or rank_dies or (each_sample_once and plain)" || status=1
 fi
-PYTHONPATH="$PWD${PYTHONPATH:+:$PYTHONPATH}" "$python" benchmarks/speedup/language_model.py --size large \
+"$python" benchmarks/speedup/language_model.py --size large \
     --device "$device" --workers 2 --batch 8 --steps 200 --megabytes 20 \
     --link rtt=50ms,rate=1gbit --output runs/gpu.json "$@" || status=1
 exit $status

@@ -18,7 +18,8 @@ from pathlib import Path
 
 import pytest
 from filelock import FileLock
-from processes import Processes
+
+from tests.harness.processes.commands import Processes
 
 DIRECTORY = Path(__file__).parent
 TESTS = DIRECTORY.parent

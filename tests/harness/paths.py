@@ -2,5 +2,7 @@
 
 from pathlib import Path
 
-HARNESS = Path(__file__).resolve().parent
-ROOT = HARNESS.parents[1]
+ROOT = Path(__file__).resolve().parents[2]
+SCRIPTS = ROOT / "tests" / "harness" / "scripts"
+START = ROOT / "tests" / "harness" / "processes" / "start"
+"""The directory whose `sitecustomize.py` every process of a test imports."""

@@ -6,9 +6,8 @@ import runpy
 import subprocess
 from pathlib import Path
 
-from paths import ROOT
-
 from loscar_proto.formats.version import FORMAT_VERSION
+from tests.harness.paths import ROOT
 
 FIXTURES = ROOT / "tests/stored_runs"
 LAUNCH_FORMATS = range(2, FORMAT_VERSION + 1)

@@ -15,7 +15,6 @@ from typing import Any
 
 import pytest
 import torch
-from processes import Process, Processes, Server, status_of, wait_until
 from torch import Tensor, nn
 from torch.optim import SGD, Adagrad, Optimizer
 from torch.utils.data import DataLoader, TensorDataset
@@ -25,6 +24,7 @@ from loscar import startup
 from loscar._attach.model_discovery import live_instances
 from loscar._attach.process.script_process import ExitWatcher
 from loscar_core.errors import ConfigError, ModelMismatchError
+from tests.harness.processes.commands import Process, Processes, Server, status_of, wait_until
 
 pytestmark = [pytest.mark.timeout(150), pytest.mark.usefixtures("no_earlier_optimizers")]
 

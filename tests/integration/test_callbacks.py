@@ -15,7 +15,6 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from processes import Processes, Server, departures
 from safetensors.numpy import load_file
 from torch import Tensor, nn
 from torch.utils.data import DataLoader, Dataset
@@ -27,6 +26,7 @@ from loscar._torch.patch_table import warn_if_untested
 from loscar.session import Session
 from loscar_core.errors import ConfigError, ConnectError
 from loscar_proto.formats.model_file import save_model
+from tests.harness.processes.commands import Processes, Server, departures
 
 pytestmark = [
     pytest.mark.slow,

@@ -6,10 +6,10 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import torch
-from processes import Processes
 from torch import nn
 
 import loscar
+from tests.harness.processes.commands import Processes
 
 
 def train(address: str, slot: int) -> torch.Tensor:

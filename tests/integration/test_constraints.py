@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 import torch
-from processes import Processes
 from torch import Tensor, nn
 
 import loscar
+from tests.harness.processes.commands import Processes
 
 pytestmark = pytest.mark.timeout(100)
 

@@ -14,14 +14,14 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from continued_script import EPOCH_STEPS, STEPS, Script
-from processes import Processes, status_of
 from torch import nn
 from torch.optim import SGD, Adam
 from torch.utils.data import DataLoader, default_collate
 
 import loscar
 from loscar_core.errors import ConfigError, UnreadableFileError
+from tests.harness.processes.commands import Processes, status_of
+from tests.harness.scripts.continued_script import EPOCH_STEPS, STEPS, Script
 
 pytestmark = [pytest.mark.timeout(150), pytest.mark.usefixtures("no_earlier_optimizers")]
 

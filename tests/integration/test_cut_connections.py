@@ -16,10 +16,6 @@ import grpc
 import numpy as np
 import psutil
 import pytest
-from cutting_relay import cutting_relay
-from paths import HARNESS
-from processes import Processes
-from raw_client import NO_BUFFERS, make_engine, make_layout
 
 from loscar.client import retry_policy
 from loscar.client.connection import Connection, ConnectionOptions
@@ -42,6 +38,10 @@ from loscar_proto.rpc.auth import ClientSecurity
 from loscar_proto.rpc.call_status import CallStatus
 from loscar_proto.rpc.channel import FETCH_MODEL_METHOD, SERVER_OPTIONS
 from loscar_server.service import ParameterService
+from tests.harness.networks.cutting_relay import cutting_relay
+from tests.harness.networks.raw_client import NO_BUFFERS, make_engine, make_layout
+from tests.harness.paths import SCRIPTS
+from tests.harness.processes.commands import Processes
 
 SIZE = 100_000
 LIMIT = 100_000
@@ -248,7 +248,7 @@ def test_fetch_from_a_stuck_server_fails(monkeypatch: pytest.MonkeyPatch) -> Non
 
 RECONNECTING_WORKER = """
 import asyncio, threading
-from raw_client import make_engine
+from tests.harness.networks.raw_client import make_engine
 from loscar.client.connection import Connection, ConnectionOptions
 from loscar_core.protocol.messages import LeaveReason, WorkerReport
 
@@ -273,7 +273,7 @@ asyncio.run(Counting(make_engine("w", 8), ConnectionOptions("127.0.0.1:1"), Work
 @pytest.mark.slow
 def test_grpc_does_not_shut_down_between_two_attempts(processes: Processes) -> None:
     """Its shutdown joins the poller thread, which waits for any write that is stuck on an abandoned connection."""
-    worker = processes.python("-c", RECONNECTING_WORKER, cwd=HARNESS)
+    worker = processes.python("-c", RECONNECTING_WORKER, cwd=SCRIPTS)
     assert worker.wait() == 0, worker.err
     assert "pollers: 1" in worker.out
 

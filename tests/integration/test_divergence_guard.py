@@ -9,7 +9,6 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
-from processes import Processes
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
@@ -17,6 +16,7 @@ import loscar
 from loscar.session import Session
 from loscar_core.errors import ModelChangedError, NonFiniteError
 from loscar_core.protocol.messages import LOSS_WINDOW_STEPS
+from tests.harness.processes.commands import Processes
 
 TARGET = torch.randn(32, 32, generator=torch.Generator().manual_seed(1)) / 6
 

@@ -8,15 +8,15 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-import opposing_script
 import pytest
 import torch
-from opposing_script import OpposingLoop
-from processes import DEADLINE_S, Processes, free_address
 
 import loscar
 from loscar_cli.main import main
 from loscar_core.errors import ConfigError
+from tests.harness.processes.commands import DEADLINE_S, Processes, free_address
+from tests.harness.scripts import opposing_script
+from tests.harness.scripts.opposing_script import OpposingLoop
 
 FLAGS = "--drift-correction", "--min-workers", "1"
 

@@ -9,9 +9,6 @@ from typing import Any
 
 import pytest
 import torch
-from generated_scripts.runtime import OptimizerWrapper
-from processes import Processes
-from split_loop import assign_odd_steps
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
@@ -20,6 +17,9 @@ from loscar._attach.attach import AttachContext
 from loscar._sync.loop_reporter import LoopReporter
 from loscar_core.errors import ConfigError, ModelChangedError
 from loscar_core.split_work.micro_batches import AUDIT_INTERVAL_STEPS
+from tests.harness.processes.commands import Processes
+from tests.harness.protocol.split_loop import assign_odd_steps
+from tests.harness.scripts.generated.runtime import OptimizerWrapper
 
 pytestmark = [pytest.mark.usefixtures("no_earlier_optimizers"), pytest.mark.timeout(150)]
 

@@ -7,9 +7,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from generated_scripts.combinations import AXES, PARTS, Combination, generate, pair_coverage
-from generated_scripts.comparison import Verdict, compare_records, run_combination
-from paths import ROOT
+
+from tests.harness.paths import ROOT
+from tests.harness.scripts.generated.combinations import AXES, PARTS, Combination, generate, pair_coverage
+from tests.harness.scripts.generated.comparison import Verdict, compare_records, run_combination
 
 VERDICTS = {
     "rare_length-dict-forked-moved-loss_inside-adamw-cosine-every_third-scaler-saliency-sizes": Verdict.TRAINED,

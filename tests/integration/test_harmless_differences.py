@@ -10,11 +10,11 @@ from typing import Any
 
 import pytest
 import torch
-from processes import Processes, wait_until
 from torch import Tensor, nn
 
 import loscar
 from loscar_core.errors import MetadataMismatchError, ModelMismatchError
+from tests.harness.processes.commands import Processes, wait_until
 
 
 def with_buffers(**buffers: Tensor) -> nn.Module:

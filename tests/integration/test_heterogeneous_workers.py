@@ -9,13 +9,13 @@ from typing import Any
 
 import pytest
 import torch
-from processes import Processes, status_of, wait_until
 from safetensors.torch import load_file
 from torch import Tensor, nn
 from torch.nn.utils.parametrizations import spectral_norm
 
 import loscar
 from loscar_core.errors import ModelMismatchError
+from tests.harness.processes.commands import Processes, status_of, wait_until
 
 pytestmark = pytest.mark.timeout(100)
 

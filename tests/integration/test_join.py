@@ -12,7 +12,6 @@ from typing import Any
 
 import pytest
 import torch
-from processes import Processes, status_of
 from torch import nn
 from torch.utils.data import DataLoader, Subset, TensorDataset
 
@@ -22,6 +21,7 @@ from loscar._torch.flat_model import FlatModel
 from loscar._torch.model_metadata import encode_metadata, model_metadata, tokenizer_metadata
 from loscar_core.errors import ConfigError, ModelMismatchError, RunMismatchError
 from loscar_core.system import memory
+from tests.harness.processes.commands import Processes, status_of
 
 pytestmark = pytest.mark.timeout(100)
 

@@ -9,13 +9,13 @@ from typing import Any
 
 import pytest
 import torch
-from processes import Processes
 from torch import Tensor, nn
 
 import loscar
 from loscar._attach.splitting.work_splitting import WorkSplitter
 from loscar_core.errors import ConfigError
 from loscar_core.split_work.micro_batches import MicroBatchCursor
+from tests.harness.processes.commands import Processes
 
 pytestmark = [
     pytest.mark.usefixtures("no_earlier_optimizers"),

@@ -14,7 +14,6 @@ from typing import Any
 
 import pytest
 import torch
-from processes import Processes
 from torch import Tensor, nn
 from torch.nn.utils import clip_grad_norm_
 from torch.utils.data import DataLoader
@@ -23,6 +22,7 @@ import loscar
 from loscar._attach.splitting.work_splitting import WorkSplitter
 from loscar_core.errors import ConfigError
 from loscar_core.split_work.micro_batches import MicroBatchCursor
+from tests.harness.processes.commands import Processes
 
 pytestmark = [
     pytest.mark.slow,

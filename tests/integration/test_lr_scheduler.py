@@ -12,8 +12,6 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from observed_simulation import ObservedSimulation, SimulatedMerge
-from processes import Processes
 from torch import nn
 
 import loscar
@@ -28,6 +26,8 @@ from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_lab.simulator.result import WorkerChurn
 from loscar_lab.simulator.simulator import SimulationPlan
 from loscar_lab.tasks import load_task
+from tests.harness.processes.commands import Processes
+from tests.harness.protocol.observed_simulation import ObservedSimulation, SimulatedMerge
 
 HEARTBEAT_INTERVAL_S = 2.0
 """Interval between the heartbeats of a simulated worker."""
@@ -53,7 +53,7 @@ def test_all_workers_see_the_same_progress(end: dict[str, Any]) -> None:
         spread.append(max(latest) - min(latest))
 
     simulation = ObservedSimulation(
-        SimulationPlan(load_task("tiny_task:Tiny"), config, 3, links, step_s, **options), on_merge
+        SimulationPlan(load_task("tests.harness.scripts.tiny_task:Tiny"), config, 3, links, step_s, **options), on_merge
     )
     before = [worker.session for worker in simulation._workers]
     assert [session.stats.progress for session in before] == [0, 0, 0]

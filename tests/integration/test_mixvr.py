@@ -12,10 +12,6 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from mixvr_reference import mixvr_iterates
-from paths import HARNESS
-from processes import Processes, status_of, wait_until
-from session_engine import merge_pending
 from torch import nn
 
 import loscar
@@ -33,6 +29,10 @@ from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_lab.simulator.result import SimulationPlan, WorkerChurn
 from loscar_lab.simulator.simulator import Simulation
 from loscar_lab.tasks import load_task
+from tests.harness.paths import SCRIPTS
+from tests.harness.processes.commands import Processes, status_of, wait_until
+from tests.harness.protocol.mixvr_reference import mixvr_iterates
+from tests.harness.protocol.session_engine import merge_pending
 
 
 @pytest.mark.parametrize(
@@ -273,7 +273,7 @@ def test_real_workers_lose_one_and_end_with_one_model(processes: Processes, tmp_
     workers = []
     for i in range(3):
         flags = ("--name", f"w{i}", "--step-time", "10ms", "--threads", "1", "--save-model", str(tmp_path / f"{i}"))
-        workers.append(processes.loscar("join", *arguments, *flags, cwd=HARNESS))
+        workers.append(processes.loscar("join", *arguments, *flags, cwd=SCRIPTS))
     wait_until(lambda: status_of(servers[0].address).round >= 5, "rounds advance")
     workers[2].signal_group(signal.SIGKILL)
     assert [worker.wait() for worker in workers[:2]] == [0, 0]
@@ -287,7 +287,7 @@ def test_terminated_task_worker_can_join_again(processes: Processes) -> None:
     flags = ("--task", "tiny_task:Tiny", "--name", "w", "--step-time", "10ms")
     for _ in range(2):
         goal = status_of(server.address).round + 10
-        worker = processes.loscar("join", server.address, *flags, cwd=HARNESS)
+        worker = processes.loscar("join", server.address, *flags, cwd=SCRIPTS)
         wait_until(lambda goal=goal: status_of(server.address).round >= goal, "rounds advance")
         worker.signal(signal.SIGTERM)
         assert worker.wait() == 128 + signal.SIGTERM, worker.err

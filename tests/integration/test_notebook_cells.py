@@ -10,12 +10,12 @@ from typing import Any
 
 import pytest
 import torch
-from processes import Processes, status_of
 from torch import Tensor, nn
 from torch.optim.lr_scheduler import CosineAnnealingLR, LinearLR, SequentialLR
 from torch.utils.data import DataLoader
 
 import loscar
+from tests.harness.processes.commands import Processes, status_of
 
 pytestmark = [pytest.mark.timeout(150), pytest.mark.usefixtures("no_earlier_optimizers")]
 

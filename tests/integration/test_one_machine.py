@@ -8,10 +8,8 @@ import subprocess
 import sys
 from pathlib import Path
 
-import lone_script
 import pytest
 import torch
-from processes import Process, Processes, Server, descendants, status_of, wait_until
 from torch import Tensor
 
 from loscar_core.protocol.checkpoint import SavedState
@@ -19,6 +17,8 @@ from loscar_core.split_work.ledger import Ledger
 from loscar_core.split_work.micro_batches import TICKS_PER_STEP
 from loscar_core.system.processes import INTERRUPT_GRACE_S
 from loscar_server.checkpoint import CheckpointStore
+from tests.harness.processes.commands import Process, Processes, Server, descendants, status_of, wait_until
+from tests.harness.scripts import lone_script
 
 pytestmark = pytest.mark.timeout(300)
 

@@ -10,7 +10,6 @@ from typing import Any
 
 import pytest
 import torch
-from processes import Processes
 from torch import nn
 
 import loscar
@@ -19,6 +18,7 @@ from loscar._torch.flat_model import FlatModel
 from loscar._torch.merge_check import MergeCheck
 from loscar._torch.patches import Patches
 from loscar_core.errors import ConfigError
+from tests.harness.processes.commands import Processes
 
 pytestmark = [
     pytest.mark.timeout(150),

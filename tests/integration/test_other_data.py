@@ -11,13 +11,13 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from processes import Processes, status_of, wait_until
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, Dataset, Subset
 
 import loscar
 from loscar_core.errors import ConfigError
+from tests.harness.processes.commands import Processes, status_of, wait_until
 
 pytestmark = [
     pytest.mark.timeout(150),

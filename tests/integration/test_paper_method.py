@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 import torch
-from processes import Processes
 
 import loscar
 from loscar_core.protocol.training_policy import TrainingPolicy
+from tests.harness.processes.commands import Processes
 
 
 @pytest.mark.usefixtures("no_earlier_optimizers")

@@ -20,7 +20,6 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from processes import Processes
 from torch import Tensor, nn
 from torch.nn import functional
 from torch.utils.data import DataLoader, Dataset, RandomSampler
@@ -33,6 +32,7 @@ from loscar._attach.splitting.batch_fingerprint import DataComparison
 from loscar._attach.splitting.work_splitting import WorkSplitter
 from loscar._sync.training_stats import TrainingStats
 from loscar_core.split_work.micro_batches import MicroBatchCursor
+from tests.harness.processes.commands import Processes
 
 pytestmark = pytest.mark.usefixtures("no_earlier_optimizers")
 

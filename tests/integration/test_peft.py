@@ -7,12 +7,12 @@ from typing import Any
 
 import pytest
 import torch
-from processes import Processes, Server
 from torch import nn
 
 import loscar
 from loscar._torch.flat_model import FlatModel
 from loscar_core.errors import ConfigError
+from tests.harness.processes.commands import Processes, Server
 
 pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.timeout(200)]
 

@@ -8,15 +8,15 @@ import zlib
 from dataclasses import fields
 from pathlib import Path
 
-import opposing_script
 import psutil
 import pytest
-from doc_pages import ROOT
-from processes import Process, Processes, descendants, status_of, wait_until
-from rank_script import model_of
 
 import loscar
 from loscar.session import Session
+from tests.harness.paths import ROOT, SCRIPTS
+from tests.harness.processes.commands import Process, Processes, descendants, status_of, wait_until
+from tests.harness.scripts import opposing_script
+from tests.harness.scripts.rank_script import model_of
 
 pytestmark = pytest.mark.timeout(200)
 
@@ -26,7 +26,7 @@ WAIT_S = 100.0
 
 def start_ranks(processes: Processes, tmp_path: Path, scenario: str, server: str) -> list[Process]:
     """Start the two ranks of one worker."""
-    script, store = str(ROOT / "tests" / "harness" / "rank_script.py"), str(tmp_path / scenario)
+    script, store = str(SCRIPTS / "rank_script.py"), str(tmp_path / scenario)
     return [processes.python(script, scenario, server, RANK=str(rank), LOSCAR_STORE=store) for rank in range(2)]
 
 
@@ -144,7 +144,7 @@ def test_a_trainer_of_two_processes_is_one_worker(
 ) -> None:
     pytest.importorskip({"huggingface": "accelerate"}.get(framework, framework))
     server = processes.server(*SERVER_FLAGS, "--min-workers", "1", *end)
-    script = ROOT / "tests" / "harness" / "trainer_script.py"
+    script = SCRIPTS / "trainer_script.py"
     run = torchrun(processes, script, framework, server.address, str(tmp_path / "saved"))
     assert run.wait(WAIT_S) == 0, run.err
     models = dict(re.findall(r"rank (\d) has (\d+)", run.out))

@@ -9,13 +9,13 @@ from typing import Any
 
 import pytest
 import torch
-from processes import Processes, status_of, wait_until
 from torch import Tensor, nn
 from torch.utils.data import DataLoader
 
 import loscar
 from loscar_core.server.status import RunStatus
 from loscar_core.split_work.micro_batches import MicroBatchCursor
+from tests.harness.processes.commands import Processes, status_of, wait_until
 
 pytestmark = [
     pytest.mark.slow,

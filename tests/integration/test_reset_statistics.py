@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 import torch
-from processes import Processes
 from torch import nn
 
 import loscar
+from tests.harness.processes.commands import Processes
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.usefixtures("no_earlier_optimizers")]
 

@@ -6,10 +6,10 @@ import random
 import signal
 
 import torch
-from processes import Processes, free_address, status_of, wait_until
 from torch import nn
 
 import loscar
+from tests.harness.processes.commands import Processes, free_address, status_of, wait_until
 
 
 def test_seed_differs_for_each_worker_and_start_of_a_seeded_script(processes: Processes) -> None:

@@ -5,10 +5,9 @@ from __future__ import annotations
 import asyncio
 import signal
 
-from processes import Processes
-
 from loscar_cli.launch.run_monitor import monitor_run
 from loscar_proto.rpc.auth import ClientSecurity
+from tests.harness.processes.commands import Processes
 
 
 def test_poll_that_fails_does_not_cancel_the_summary(processes: Processes) -> None:

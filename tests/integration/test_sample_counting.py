@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 import torch
-from processes import Processes
 from torch import nn
 from torch.optim import SGD
 from torch.utils.checkpoint import checkpoint
@@ -16,6 +15,7 @@ from torch.utils.checkpoint import checkpoint
 import loscar
 from loscar._sync.sample_counter import OBSERVATION_INTERVAL, SampleCounter
 from loscar_core.errors import ConfigError
+from tests.harness.processes.commands import Processes
 
 pytestmark = pytest.mark.usefixtures("no_earlier_optimizers")
 

@@ -7,12 +7,12 @@ from typing import Any
 
 import pytest
 import torch
-from processes import Processes, Server
 from torch import Tensor, nn
 from torch.optim import SGD
 
 import loscar
 from loscar._torch import module_calls
+from tests.harness.processes.commands import Processes, Server
 
 pytestmark = pytest.mark.usefixtures("no_earlier_optimizers")
 

@@ -20,8 +20,6 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from processes import DEADLINE_S, Processes, Server, departures, status_of, wait_until
-from session_engine import engine_of
 from torch import Tensor, nn
 
 import loscar
@@ -41,6 +39,8 @@ from loscar_core.errors import (
 )
 from loscar_core.worker.effects import RoundOpened, RunEnded, WorkerEffect
 from loscar_core.worker.state_machine import WorkerStateMachine
+from tests.harness.processes.commands import DEADLINE_S, Processes, Server, departures, status_of, wait_until
+from tests.harness.protocol.session_engine import engine_of
 
 pytestmark = pytest.mark.timeout(100)
 

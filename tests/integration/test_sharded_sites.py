@@ -6,17 +6,16 @@ import signal
 import sys
 from pathlib import Path
 
-import fsdp_behaviors
 import pytest
-import sharded_script
 import torch
-from paths import HARNESS
-from processes import Process, Processes, Server, status_of, wait_until
 from safetensors.torch import load_file
-from sharded_script import Model
 
 import loscar
 from loscar_core.errors import ConfigError
+from tests.harness.paths import SCRIPTS
+from tests.harness.processes.commands import Process, Processes, Server, status_of, wait_until
+from tests.harness.scripts import fsdp_behaviors, sharded_script
+from tests.harness.scripts.sharded_script import Model
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(400)]
 
@@ -164,7 +163,7 @@ def test_unchanged_trainer_ends_with_one_model_on_a_sharded_and_a_plain_site(
 ) -> None:
     pytest.importorskip("transformers")
     server = processes.server("--min-workers", "2")
-    script = str(HARNESS / "sharded_trainer_script.py")
+    script = str(SCRIPTS / "sharded_trainer_script.py")
     commands = {"sharded": (*TORCHRUN, "--nproc-per-node=2", script), "plain": (sys.executable, script)}
     started = [
         processes.loscar("join", server.address, "--name", name, "--", *command, name, cwd=tmp_path)

@@ -12,7 +12,6 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from processes import DEADLINE_S, Processes, Server, status_of, wait_until
 from safetensors.numpy import load_file
 from torch import nn
 
@@ -21,6 +20,7 @@ from loscar.round_record import RoundRecord
 from loscar.session import Session
 from loscar_core.errors import ConfigError, ConnectError, RunMismatchError
 from loscar_core.protocol.shard import concat_shard_layouts
+from tests.harness.processes.commands import DEADLINE_S, Processes, Server, status_of, wait_until
 
 pytestmark = pytest.mark.timeout(100)
 

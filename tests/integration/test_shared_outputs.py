@@ -8,11 +8,11 @@ from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
-from paths import HARNESS
-from processes import Processes, descendants
 
 from loscar_core.system import claims
 from loscar_core.system.atomic_files import open_atomic
+from tests.harness.paths import SCRIPTS
+from tests.harness.processes.commands import Processes, descendants
 
 
 def test_simultaneous_writers_of_a_shared_file_both_succeed(tmp_path: Path) -> None:
@@ -67,7 +67,7 @@ def test_second_trainer_that_would_save_in_the_same_directory_is_refused(
     if find_spec(package) is None:
         pytest.skip(f"{package} is not installed")
     server = processes.server("--min-workers", "1")
-    script = sys.executable, str(HARNESS / "shared_output_script.py"), library, str(tmp_path / "output")
+    script = sys.executable, str(SCRIPTS / "shared_output_script.py"), library, str(tmp_path / "output")
     processes.loscar("join", server.address, "--", *script).wait_for_output("has saved", 120)
     second = processes.loscar("join", server.address, "--", *script)
     assert second.wait(120) == 3

@@ -9,13 +9,13 @@ from typing import Any
 
 import pytest
 import torch
-from processes import Processes
 from safetensors.torch import load_file
 from torch import nn
 from torch.optim import SGD
 from torch.utils.data import DataLoader
 
 import loscar
+from tests.harness.processes.commands import Processes
 
 SITE = """
 import sys, time, torch

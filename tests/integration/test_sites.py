@@ -9,10 +9,10 @@ from contextlib import ExitStack
 
 import pytest
 import torch
-from processes import Processes, status_of
 
 import loscar
 from loscar_lab.tasks import load_task
+from tests.harness.processes.commands import Processes, status_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(150)]
 

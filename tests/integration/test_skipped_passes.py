@@ -16,7 +16,6 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from processes import Processes
 from torch import Tensor, nn
 from torch.nn import functional
 from torch.optim import SGD, Adam, SparseAdam
@@ -27,6 +26,7 @@ from torch.utils.data import DataLoader
 import loscar
 from loscar._attach.splitting.work_splitting import WorkSplitter
 from loscar_core.errors import ConfigError
+from tests.harness.processes.commands import Processes
 
 pytestmark = [
     pytest.mark.slow,

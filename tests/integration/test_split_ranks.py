@@ -11,12 +11,13 @@ from collections import Counter
 from pathlib import Path
 
 import pytest
-import split_ranks_script
 import torch
-from paths import HARNESS, ROOT
-from processes import Process, Processes, Server, status_of, wait_until
 from safetensors.torch import load_file
-from split_ranks_script import NUM_EPOCHS, NUM_SAMPLES, SAMPLES_PER_STEP
+
+from tests.harness.paths import ROOT, SCRIPTS
+from tests.harness.processes.commands import Process, Processes, Server, status_of, wait_until
+from tests.harness.scripts import split_ranks_script
+from tests.harness.scripts.split_ranks_script import NUM_EPOCHS, NUM_SAMPLES, SAMPLES_PER_STEP
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(500)]
 
@@ -99,7 +100,6 @@ def test_ranks_whose_loop_hides_its_last_step_need_the_number_of_steps(
 ) -> None:
     source = Path(SCRIPT).read_text().replace("12, 20, 4", "12, 20, 2")
     (tmp_path / "script.py").write_text(source.replace("enumerate(loader)", "enumerate(iter(loader))"))
-    shutil.copy(HARNESS / "sharded_script.py", tmp_path)
     server = processes.server("--min-workers", "2", *options)
     [main] = start_ranks(processes, server, tmp_path, "ddp", 2, script="script.py")[:1]
     wait_until(lambda: status_of(server.address).main_worker, "the main worker joins", WAIT_S)
@@ -178,7 +178,7 @@ def test_example_trainer_ends_with_one_model_under_torchrun_and_accelerate(
     processes: Processes, tmp_path: Path
 ) -> None:
     pytest.importorskip("transformers")
-    script = [str(HARNESS / "fsdp_on_cpu.py"), "fsdp_trainer.py"]
+    script = [str(SCRIPTS / "fsdp_on_cpu.py"), "fsdp_trainer.py"]
     # On CPUs, Accelerate's launcher starts several processes only in its mode for GPUs.
     accelerate = [sys.executable, "-m", "accelerate.commands.launch", "--multi_gpu", "--main_process_port=0"]
     sites = launch_two_sites(

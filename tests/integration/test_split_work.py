@@ -12,10 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-import split_work_script
 import torch
-from processes import Process, Processes, Server, descendants, status_of, wait_until
-from split_work_script import ACCUMULATION, STEPS
 from torch import Tensor, nn
 from torch.optim import LBFGS, SGD, Adam
 from torch.optim.lr_scheduler import CosineAnnealingLR
@@ -23,6 +20,9 @@ from torch.utils.data import DataLoader, Dataset
 
 import loscar
 from loscar_core.errors import ConfigError
+from tests.harness.processes.commands import Process, Processes, Server, descendants, status_of, wait_until
+from tests.harness.scripts import split_work_script
+from tests.harness.scripts.split_work_script import ACCUMULATION, STEPS
 
 pytestmark = [pytest.mark.timeout(150), pytest.mark.usefixtures("no_earlier_optimizers")]
 

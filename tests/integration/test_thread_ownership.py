@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 import torch
-from processes import Processes
 from torch import nn
 
 import loscar
 from loscar_core.protocol.model_layout import Layout, TensorSpec
 from loscar_core.worker.state_machine import WorkerStateMachine
+from tests.harness.processes.commands import Processes
 
 
 def engine_classes() -> set[type]:

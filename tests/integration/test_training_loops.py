@@ -19,13 +19,13 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from processes import Processes, Server, status_of
 from torch import Tensor, nn
 from torch.nn import functional
 from torch.utils.data import DataLoader, TensorDataset
 
 import loscar
 from loscar.session import Session
+from tests.harness.processes.commands import Processes, Server, status_of
 
 pytestmark = pytest.mark.timeout(150)
 

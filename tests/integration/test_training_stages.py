@@ -9,13 +9,13 @@ from typing import Any
 
 import pytest
 import torch
-from processes import Processes
 from torch import Tensor, nn
 from torch.optim import SGD, Optimizer
 from torch.utils.data import DataLoader
 
 import loscar
 from loscar_core.errors import ConfigError
+from tests.harness.processes.commands import Processes
 
 pytestmark = [
     pytest.mark.slow,

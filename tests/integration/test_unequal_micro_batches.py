@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 import torch
-from processes import Processes
 
 from loscar_core.errors import ConfigError
+from tests.harness.processes.commands import Processes
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 

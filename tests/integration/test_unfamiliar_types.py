@@ -15,7 +15,6 @@ from typing import Any
 
 import pytest
 import torch
-from processes import Processes
 from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, default_collate
@@ -23,6 +22,7 @@ from torch.utils.data import DataLoader, default_collate
 import loscar
 from loscar._attach.splitting.work_splitting import WorkSplitter
 from loscar_core.split_work.micro_batches import MicroBatchCursor
+from tests.harness.processes.commands import Processes
 
 pytestmark = [
     pytest.mark.slow,

@@ -6,12 +6,12 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
-from processes import Processes
 from torch import Tensor, nn
 from torch.optim import SGD
 
 import loscar
 from loscar_core.errors import ModelMismatchError
+from tests.harness.processes.commands import Processes
 
 
 class Adapted(nn.Module):

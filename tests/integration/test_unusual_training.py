@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 import torch
-from processes import Processes
 from torch import Tensor, nn
 from torch.optim import SGD, Optimizer
 from torch.utils.checkpoint import checkpoint
@@ -19,6 +18,7 @@ from loscar._torch.backward_pass import after_backward
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.patches import Patches
 from loscar_core.errors import ConfigError
+from tests.harness.processes.commands import Processes
 
 
 class Scaled(nn.Module):

@@ -17,12 +17,12 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from paths import HARNESS, ROOT
-from processes import Process, Processes, Server
 from safetensors.numpy import load_file
 
 from loscar_cli.commands import COMMAND_GROUPS, UNIX_COMMANDS
 from loscar_core.errors import ConfigError
+from tests.harness.paths import ROOT, SCRIPTS
+from tests.harness.processes.commands import Process, Processes, Server
 
 pytestmark = [pytest.mark.slow, pytest.mark.cold_start, pytest.mark.timeout(600)]
 
@@ -70,7 +70,7 @@ LINUX_SYSTEMS = ["win32-imitated", "darwin-imitated", pytest.param("wine", marks
 def machine(request: pytest.FixtureRequest, processes: Processes, tmp_path: Path) -> Iterator[Machine]:
     directory = tmp_path / "My Documents é"
     directory.mkdir()
-    (directory / "tiny_task.py").write_bytes((HARNESS / "tiny_task.py").read_bytes())
+    (directory / "tiny_task.py").write_bytes((SCRIPTS / "tiny_task.py").read_bytes())
     if request.param == "native":
         yield Machine(processes, directory, is_windows=sys.platform == "win32")
     elif request.param == "wine":

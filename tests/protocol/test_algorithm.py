@@ -6,10 +6,6 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from cluster import Cluster, make_cluster
-from scripted_server import ScriptedServer
-from selections import select
-from small_sizes import POLICY_SIZES
 
 from loscar_core.compression.dtypes import WireDtype, decode, encode
 from loscar_core.methods.loscar_sgd import MergeKind, merge
@@ -17,6 +13,10 @@ from loscar_core.protocol.config import Aggregation, RunConfig
 from loscar_core.selection.selectors import SelectionKind, as_indices
 from loscar_core.system.memory import allocate_file_backed
 from loscar_core.worker.effects import AggregateUpdate
+from tests.harness.protocol.cluster import Cluster, make_cluster
+from tests.harness.protocol.scripted_server import ScriptedServer
+from tests.harness.protocol.selections import select
+from tests.harness.protocol.small_sizes import POLICY_SIZES
 
 LOW_PRECISION_DTYPES = [kind for kind in WireDtype if kind is not WireDtype.FLOAT32]
 

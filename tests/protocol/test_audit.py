@@ -8,14 +8,6 @@ from typing import Any
 
 import numpy as np
 import pytest
-from audit_records import AuditRecords
-from chaos_run.audit import RunRecords
-from cluster import Cluster
-from oracle import Oracle
-from random_schedules import RandomSchedule
-from slow_link import FAST_S
-from small_sizes import SMALL
-from unstable_links import CHANGES, CHANGES_WITH_CRASHES, LinkSchedule, UnstableLinks
 
 from loscar_core.protocol.config import FinalRound
 from loscar_core.protocol.transfer_sizes import TransferSizes
@@ -24,6 +16,14 @@ from loscar_core.server.rounds.sync_aggregator import SyncAggregator
 from loscar_core.worker import state_machine
 from loscar_core.worker.contribution_log import ContributionLog
 from loscar_core.worker.effects import AggregateUpdate
+from tests.harness.processes.chaos_run.audit import RunRecords
+from tests.harness.protocol.audit_records import AuditRecords
+from tests.harness.protocol.cluster import Cluster
+from tests.harness.protocol.oracle import Oracle
+from tests.harness.protocol.random_schedules import RandomSchedule
+from tests.harness.protocol.slow_link import FAST_S
+from tests.harness.protocol.small_sizes import SMALL
+from tests.harness.protocol.unstable_links import CHANGES, CHANGES_WITH_CRASHES, LinkSchedule, UnstableLinks
 
 UPDATE_THEN_COMMIT = [fx.AsyncUpdateApplied, fx.RoundCommitted]
 MINORITIES = RandomSchedule(

@@ -7,9 +7,6 @@ from typing import Any
 
 import numpy as np
 import pytest
-from cluster import make_cluster
-from scripted_server import RUN_ID, ScriptedServer, layout
-from small_sizes import SMALL
 
 from loscar_core.errors import (
     ConfigError,
@@ -30,6 +27,9 @@ from loscar_core.protocol.model_layout import Layout
 from loscar_core.protocol.position import Position
 from loscar_core.server.effects import StreamRejected
 from loscar_core.server.state import ServerPhase
+from tests.harness.protocol.cluster import make_cluster
+from tests.harness.protocol.scripted_server import RUN_ID, ScriptedServer, layout
+from tests.harness.protocol.small_sizes import SMALL
 
 HELLOS: dict[str, tuple[dict[str, Any], type[LoscarError], str]] = {
     "version": ({"protocol_version": 99}, VersionMismatchError, "protocol 99"),

@@ -6,8 +6,6 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from cluster import Cluster
-from scripted_server import ScriptedServer
 
 from loscar_core.errors import NonFiniteError
 from loscar_core.protocol.buckets import make_buckets
@@ -16,6 +14,8 @@ from loscar_core.protocol.messages import AggregateChunk, CatchUp
 from loscar_core.protocol.model_buffers import average_buffers, diff_buffers
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import SelectionKind
+from tests.harness.protocol.cluster import Cluster
+from tests.harness.protocol.scripted_server import ScriptedServer
 
 SPECIAL_VALUES = np.array([np.inf, -np.inf, np.nan, -0.0, 3.4e38, 1e-45, 0.1], np.float32)
 

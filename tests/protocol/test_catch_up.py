@@ -6,10 +6,6 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from cluster import Cluster, SimWorker, make_cluster
-from random_schedules import RandomSchedule
-from scripted_server import ScriptedServer, incarnation
-from small_sizes import SMALL
 
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import MalformedMessageError
@@ -24,6 +20,10 @@ from loscar_core.server.membership.member import MemberState
 from loscar_core.worker.catch_up import IncomingSnapshot
 from loscar_core.worker.effects import CatchUpUpdate, RoundOpened, SendMessage
 from loscar_core.worker.state_machine import WorkerStateMachine
+from tests.harness.protocol.cluster import Cluster, SimWorker, make_cluster
+from tests.harness.protocol.random_schedules import RandomSchedule
+from tests.harness.protocol.scripted_server import ScriptedServer, incarnation
+from tests.harness.protocol.small_sizes import SMALL
 
 
 @pytest.mark.parametrize(

@@ -5,10 +5,18 @@ from __future__ import annotations
 import random
 
 import pytest
-from changing_links import FAST_KBIT, HOPELESS_KBIT, RUN_S, SLOW_KBIT, STEP_S, ChangingLinks, link
 
 from loscar_core.server.membership.participation import Participation
 from loscar_core.server.state import ServerState
+from tests.harness.protocol.changing_links import (
+    FAST_KBIT,
+    HOPELESS_KBIT,
+    RUN_S,
+    SLOW_KBIT,
+    STEP_S,
+    ChangingLinks,
+    link,
+)
 
 SYNC, TOP_K, NONE = Participation.SYNCHRONOUS, Participation.ASYNCHRONOUS_TOP_K, Participation.NONE
 

@@ -13,8 +13,6 @@ from dataclasses import replace
 
 import pytest
 import torch
-from small_sizes import POLICY_SIZES, SMALL
-from split_loop import PER_STEP, SplitLoop
 from torch import nn
 
 from loscar._sync.model_sync import SyncScheduleOverrides
@@ -32,6 +30,8 @@ from loscar_core.server.state_machine import ServerStateMachine
 from loscar_core.split_work.ledger import Ledger
 from loscar_core.split_work.micro_batches import TICKS_PER_STEP
 from loscar_core.worker.state_machine import WorkerStateMachine
+from tests.harness.protocol.small_sizes import POLICY_SIZES, SMALL
+from tests.harness.protocol.split_loop import PER_STEP, SplitLoop
 
 STEPS, MAX_EVENTS = 300, 50_000
 SIZES = *POLICY_SIZES.values(), SMALL, replace(POLICY_SIZES["large"], min_bucket_size=4)

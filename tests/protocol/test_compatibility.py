@@ -9,8 +9,6 @@ from typing import Any
 
 import numpy as np
 import pytest
-from cluster import Cluster, SimWorker
-from doc_pages import ROOT
 
 from loscar_core import PROTOCOL_VERSION
 from loscar_core.compression.dtypes import WireDtype, decode, encode
@@ -20,6 +18,8 @@ from loscar_core.protocol.messages import Goodbye
 from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.selection.selectors import SelectionKind, as_indices
 from loscar_proto._generated import parameter_server_pb2 as pb
+from tests.harness.doc_pages import ROOT
+from tests.harness.protocol.cluster import Cluster, SimWorker
 
 RECORDED = {
     "messages": "e4a9ef17",

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-from recovery_scenarios import replica_report
-from scripted_server import ScriptedServer
 
 from loscar_core.protocol.global_model_replica import state_checksum
 from loscar_core.protocol.messages import (
@@ -15,6 +13,8 @@ from loscar_core.protocol.messages import (
     SnapshotRequest,
 )
 from loscar_core.server.state import ServerPhase
+from tests.harness.protocol.recovery_scenarios import replica_report
+from tests.harness.protocol.scripted_server import ScriptedServer
 
 INITIAL = SnapshotKind.INITIAL_MODEL
 

@@ -8,7 +8,6 @@ from functools import cache
 
 import numpy as np
 import pytest
-from scripted_server import ScriptedServer
 
 from loscar.simulation import DriftCorrection
 from loscar_cli.main import build_parser
@@ -24,6 +23,7 @@ from loscar_lab.commands.simulate import simulation_plan
 from loscar_lab.simulator.result import summarize
 from loscar_lab.simulator.simulator import Simulation
 from loscar_lab.simulator.worker_state import SimulatedWorker
+from tests.harness.protocol.scripted_server import ScriptedServer
 
 
 class Run(Simulation):

@@ -10,13 +10,13 @@ from typing import Any
 
 import pytest
 import torch
-from fleets import FaultyFleet, Imitation
 from torch import Tensor, nn
 
 from benchmarks._fleet import Fleet
 from loscar_core.protocol.messages import Contribution
 from loscar_core.server.aggregation import divergence_guard as guard
 from loscar_core.server.aggregation.divergence_guard import DivergenceGuard
+from tests.harness.protocol.fleets import FaultyFleet, Imitation
 
 ALARM = "may be diverging"
 task = cache(Imitation)

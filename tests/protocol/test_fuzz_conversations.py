@@ -6,10 +6,11 @@ import random
 from pathlib import Path
 
 import pytest
-from conversation import MESSAGE, SERVERS, WorkerTarget, drive, frames
-from honest import honest_runs
-from mutations import mutated
-from processes import Processes
+
+from tests.harness.processes.commands import Processes
+from tests.protocol.fuzz.conversation import MESSAGE, SERVERS, WorkerTarget, drive, frames
+from tests.protocol.fuzz.honest import honest_runs
+from tests.protocol.fuzz.mutations import mutated
 
 FUZZ = Path(__file__).parent / "fuzz"
 

@@ -21,10 +21,6 @@ import pytest
 from google.protobuf.message import DecodeError
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
-from limit_overrides import with_limits
-from mutations import mutate_field
-from processes import DEADLINE_S, Processes, Server, token_flags
-from raw_client import ManualWorker, RawStream, RoundOutcome, make_engine
 
 from loscar_core.errors import LoscarError, all_errors
 from loscar_core.protocol.bitmaps import encode_bitmap
@@ -48,6 +44,10 @@ from loscar_proto.convert.messages import decode_worker_message, encode_worker_m
 from loscar_proto.convert.status_json import from_json
 from loscar_proto.rpc.channel import FETCH_MODEL_METHOD, STATUS_METHOD, STOP_METHOD, TRAIN_METHOD
 from loscar_proto.rpc.errors import from_status
+from tests.harness.networks.raw_client import ManualWorker, RawStream, RoundOutcome, make_engine
+from tests.harness.processes.commands import DEADLINE_S, Processes, Server, token_flags
+from tests.harness.processes.limit_overrides import with_limits
+from tests.protocol.fuzz.mutations import mutate_field
 
 pytestmark = pytest.mark.timeout(200)
 

@@ -14,12 +14,7 @@ from typing import Any
 
 import pytest
 import torch
-from audit_records import AuditRecords
-from observed_simulation import ObservedSimulation, SimulatedMerge
-from rules import no_inclusion
-from small_sizes import POLICY_SIZES
 from torch.nn.utils import parameters_to_vector
-from unstable_links import UnstableLinks
 
 from loscar._sync import model_sync
 from loscar._sync.communicator import Communicator
@@ -41,6 +36,11 @@ from loscar_lab.commands.simulate import simulation_plan
 from loscar_lab.simulator.simulator import Simulation, SimulationPlan, SimulationResult
 from loscar_lab.tasks.partition import BatchIterator, partition
 from loscar_lab.trainer import Trainer
+from tests.harness.protocol.audit_records import AuditRecords
+from tests.harness.protocol.observed_simulation import ObservedSimulation, SimulatedMerge
+from tests.harness.protocol.rules import no_inclusion
+from tests.harness.protocol.small_sizes import POLICY_SIZES
+from tests.harness.protocol.unstable_links import UnstableLinks
 
 Patch = pytest.MonkeyPatch
 MAX_SEEDS = 12
@@ -54,7 +54,16 @@ SIZES = TransferSizes()
 
 def make_plan(seed: int, workers: int, duration: str, slowdown: str, links: str) -> SimulationPlan:
     """Return the plan of a simulation with a small model whose steps take 0.1 s."""
-    flags = ["--task", "tiny_task:Tiny", "--step-time", "100ms", "--seed", str(seed), "--duration", duration]
+    flags = [
+        "--task",
+        "tests.harness.scripts.tiny_task:Tiny",
+        "--step-time",
+        "100ms",
+        "--seed",
+        str(seed),
+        "--duration",
+        duration,
+    ]
     flags += ["--workers", str(workers), "--slowdown", slowdown, "--link", links]
     plan = simulation_plan(build_parser().parse_args(["simulate", *flags]))
     if TransferSizes() == SIZES:

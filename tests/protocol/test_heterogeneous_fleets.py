@@ -7,7 +7,6 @@ from functools import cache
 from typing import Any
 
 import pytest
-from fleets import LINK, SLOW_LINK, STEP_S, FaultyFleet, Imitation
 
 from benchmarks._fleet import Fleet
 from loscar_core.errors import DivergedError
@@ -15,6 +14,7 @@ from loscar_core.protocol.config import Aggregation, OuterStepMode
 from loscar_core.protocol.transfer_sizes import MemoryLimits, TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits
+from tests.harness.protocol.fleets import LINK, SLOW_LINK, STEP_S, FaultyFleet, Imitation
 
 LrFactor = Callable[[int, float], float]
 ALARM = "may be diverging"

@@ -5,7 +5,8 @@ from __future__ import annotations
 import runpy
 
 import pytest
-from doc_pages import ROOT, fences
+
+from tests.harness.doc_pages import ROOT, fences
 
 
 def test_in_memory_example_ends_with_identical_models() -> None:

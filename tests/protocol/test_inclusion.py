@@ -4,9 +4,6 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-from cluster import Cluster
-from scripted_server import ScriptedServer, incarnation
-from sim_worker import SimWorker
 
 from loscar_core.protocol.config import Aggregation, FinalRound, RunConfig
 from loscar_core.protocol.messages import Leave, LeaveReason
@@ -14,6 +11,9 @@ from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.inclusion_table import MIN_REMEMBERED_WORKERS
 from loscar_core.worker.effects import CorrectionUpdate
+from tests.harness.protocol.cluster import Cluster
+from tests.harness.protocol.scripted_server import ScriptedServer, incarnation
+from tests.harness.protocol.sim_worker import SimWorker
 
 
 def test_full_table_keeps_the_members_and_the_participants_of_the_open_round() -> None:

@@ -7,10 +7,10 @@ from functools import cache
 from typing import Any
 
 import pytest
-from fleets import Imitation
-from interrupted_run import InterruptedRun
 
 from loscar_core.protocol.config import Aggregation, RunConfig
+from tests.harness.protocol.fleets import Imitation
+from tests.harness.protocol.interrupted_run import InterruptedRun
 
 task = cache(Imitation)
 

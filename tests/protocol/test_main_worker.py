@@ -11,13 +11,13 @@ from typing import Any
 
 import numpy as np
 import pytest
-from cluster import Cluster, SimWorker
-from split_loop import PER_STEP
 
 from loscar_core.protocol.config import RunConfig
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.membership.member import MemberState
 from loscar_core.split_work.micro_batches import TICKS_PER_STEP
+from tests.harness.protocol.cluster import Cluster, SimWorker
+from tests.harness.protocol.split_loop import PER_STEP
 
 STEPS = 80
 COMPUTE_S = 0.3

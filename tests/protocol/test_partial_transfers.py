@@ -5,9 +5,6 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-from cluster import make_cluster
-from recovery_scenarios import replica_report
-from scripted_server import ScriptedServer
 
 from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol.global_model_replica import state_checksum
@@ -15,6 +12,9 @@ from loscar_core.protocol.messages import SnapshotRequest
 from loscar_core.protocol.round_plan import RoundKind
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import SelectionKind
+from tests.harness.protocol.cluster import make_cluster
+from tests.harness.protocol.recovery_scenarios import replica_report
+from tests.harness.protocol.scripted_server import ScriptedServer
 
 
 def test_worker_does_not_report_the_checksum_of_a_partly_overwritten_model() -> None:

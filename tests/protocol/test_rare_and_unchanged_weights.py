@@ -7,7 +7,6 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from fleets import LINK, SLOW_LINK, FaultyFleet, Imitation
 from torch import Tensor, nn
 
 from loscar_core.compression.dtypes import WireDtype
@@ -17,6 +16,7 @@ from loscar_core.server.aggregation.accumulator import BucketSum
 from loscar_core.server.rounds.straggler_aggregator import _AsyncAccumulator
 from loscar_lab.tasks.base import ArrayDataset, Task
 from loscar_lab.tasks.partition import BatchIterator
+from tests.harness.protocol.fleets import LINK, SLOW_LINK, FaultyFleet, Imitation
 
 NUM_ROWS = 384
 STRAGGLING = f"{LINK};{LINK};{SLOW_LINK}"

@@ -5,12 +5,12 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-from random_schedules import DEFAULTS, RandomSchedule
-from rules import ATTACKERS, MINORITY_COMMITS, RULES, TRAINING_MUTATIONS
-from small_sizes import SMALL
 
 from loscar_core.errors import LoscarError
 from loscar_core.selection.selectors import SelectionKind
+from tests.harness.protocol.random_schedules import DEFAULTS, RandomSchedule
+from tests.harness.protocol.rules import ATTACKERS, MINORITY_COMMITS, RULES, TRAINING_MUTATIONS
+from tests.harness.protocol.small_sizes import SMALL
 
 DEATHS = {
     "default settings": replace(DEFAULTS, kill=0.001, crash=0.0005, saves=0.003),

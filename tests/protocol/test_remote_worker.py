@@ -5,9 +5,6 @@ from __future__ import annotations
 from functools import partial
 
 import pytest
-from cluster import Cluster
-from observed_simulation import ObservedSimulation, SimulatedMerge
-from proxy_task import PROXY_SIZE, ProxyTask
 
 from loscar_cli.link_spec import LinkSpec
 from loscar_core.compression.dtypes import WireDtype
@@ -17,6 +14,9 @@ from loscar_core.server.coordination.loop_reports import on_micro_batch_report
 from loscar_core.split_work.micro_batches import MicroBatchReport
 from loscar_lab.simulator.result import SimulationPlan
 from loscar_lab.simulator.worker_state import SimulatedWorker
+from tests.harness.protocol.cluster import Cluster
+from tests.harness.protocol.observed_simulation import ObservedSimulation, SimulatedMerge
+from tests.harness.protocol.proxy_task import PROXY_SIZE, ProxyTask
 
 
 @pytest.mark.extended

@@ -6,9 +6,6 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from random_schedules import RandomSchedule
-from scripted_server import ScriptedServer, incarnation
-from small_sizes import SMALL
 
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import MalformedMessageError
@@ -20,6 +17,9 @@ from loscar_core.server.aggregation.aggregate_log import AggregateLog
 from loscar_core.worker.catch_up import IncomingSnapshot
 from loscar_core.worker.effects import CatchUpUpdate, WorkerEffect
 from loscar_core.worker.state_machine import WorkerStateMachine
+from tests.harness.protocol.random_schedules import RandomSchedule
+from tests.harness.protocol.scripted_server import ScriptedServer, incarnation
+from tests.harness.protocol.small_sizes import SMALL
 
 SIZE, SWEEP_LENGTH = 1 << 13, 16
 SIZES = TransferSizes(memory=MemoryLimits(large_model_size=1 << 10, very_large_model_size=1))

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-from cluster import Cluster, SimWorker
-from scripted_server import ScriptedServer
 
 from loscar_core.errors import ReplicaDivergedError
 from loscar_core.protocol.blocks import Block
@@ -13,6 +11,8 @@ from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.messages import CatchUp, ResyncRequest
 from loscar_core.server import effects as fx
 from loscar_core.server.membership.member import MemberState
+from tests.harness.protocol.cluster import Cluster, SimWorker
+from tests.harness.protocol.scripted_server import ScriptedServer
 
 
 def one_round(run: Cluster) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import numpy as np
 import pytest
-from scripted_server import ScriptedServer, incarnation, layout
 
 from loscar_core.errors import ModelMismatchError, RejectedError
 from loscar_core.protocol.blocks import Block
@@ -13,6 +12,7 @@ from loscar_core.protocol.model_layout import require_same_layout
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server import effects as fx
 from loscar_core.server.membership.member_table import SPARE_WORKER_SLOTS
+from tests.harness.protocol.scripted_server import ScriptedServer, incarnation, layout
 
 
 def test_slots_of_departed_workers_are_reused() -> None:

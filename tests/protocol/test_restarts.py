@@ -7,9 +7,6 @@ from typing import Any
 
 import numpy as np
 import pytest
-from cluster import Cluster, make_cluster
-from recovery_scenarios import RecoveryScenario, replica_report, server_after_rounds
-from scripted_server import RUN_ID, ScriptedServer, incarnation
 
 from loscar_core.errors import MalformedMessageError, RoundMismatchError
 from loscar_core.protocol.config import RunConfig
@@ -28,6 +25,9 @@ from loscar_core.server.config import ServerLimits
 from loscar_core.server.state import ServerPhase
 from loscar_core.server.state_machine import ServerStateMachine
 from loscar_core.split_work.micro_batches import TICKS_PER_STEP, MicroBatchReport, Watermark
+from tests.harness.protocol.cluster import Cluster, make_cluster
+from tests.harness.protocol.recovery_scenarios import RecoveryScenario, replica_report, server_after_rounds
+from tests.harness.protocol.scripted_server import RUN_ID, ScriptedServer, incarnation
 
 TIMEOUT_S = ServerLimits().recovery_timeout_s
 

@@ -6,10 +6,6 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from cluster import Cluster, SimWorker, make_cluster
-from scripted_server import RUN_ID, ScriptedServer
-from slow_link import FAST_S, ConstantSteps, SlowLink
-from small_sizes import POLICY_SIZES
 
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.protocol.config import PROTOCOL_VERSION, FinalRound, RunConfig
@@ -26,6 +22,10 @@ from loscar_core.server import effects as fx
 from loscar_core.server.membership.member import CallerIdentity, MemberState
 from loscar_core.server.state_machine import ServerStateMachine
 from loscar_core.server.status import build_status
+from tests.harness.protocol.cluster import Cluster, SimWorker, make_cluster
+from tests.harness.protocol.scripted_server import RUN_ID, ScriptedServer
+from tests.harness.protocol.slow_link import FAST_S, ConstantSteps, SlowLink
+from tests.harness.protocol.small_sizes import POLICY_SIZES
 
 
 @pytest.mark.parametrize("download_s", [50, 70])

@@ -5,18 +5,18 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from fleets import LINK, SLOW_LINK
-from interrupted_run import InterruptedRun
 
 from loscar_core.protocol.config import RunConfig
 from loscar_lab.tasks.registry import load_task
+from tests.harness.protocol.fleets import LINK, SLOW_LINK
+from tests.harness.protocol.interrupted_run import InterruptedRun
 
 LIMITS = pytest.mark.parametrize("limit", [{"max_steps": 100}, {"duration_s": 50.0}], ids=str)
 """At 0.5 s per step, both limits allow 100 steps."""
 
 
 def make_run(*step_s: float, link: str = LINK, **config: Any) -> InterruptedRun:
-    return InterruptedRun(load_task("tiny_task:Tiny"), step_s, RunConfig(**config), link)
+    return InterruptedRun(load_task("tests.harness.scripts.tiny_task:Tiny"), step_s, RunConfig(**config), link)
 
 
 def record_progress(run: InterruptedRun, time_s: float) -> list[float | None]:

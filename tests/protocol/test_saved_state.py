@@ -8,7 +8,6 @@ from typing import Any
 
 import numpy as np
 import pytest
-from cluster import Cluster
 from google.protobuf.message import Message
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -31,6 +30,7 @@ from loscar_proto.formats.checkpoint import (
     decode_server_state,
     encode_server_state,
 )
+from tests.harness.protocol.cluster import Cluster
 
 Arrays = dict[str, NDArray[Any]]
 

@@ -5,14 +5,14 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-from cluster import make_cluster
-from random_schedules import DEFAULTS, RandomSchedule
-from small_sizes import SMALL
 
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import SelectionMismatchError
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits
+from tests.harness.protocol.cluster import make_cluster
+from tests.harness.protocol.random_schedules import DEFAULTS, RandomSchedule
+from tests.harness.protocol.small_sizes import SMALL
 
 SCHEDULES = {
     "default settings": DEFAULTS,

@@ -6,7 +6,6 @@ import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from scripted_server import ScriptedServer, incarnation
 
 from loscar_core.errors import ConfigError, MalformedMessageError, RunMismatchError
 from loscar_core.protocol.checkpoint import SavedState
@@ -18,6 +17,7 @@ from loscar_core.protocol.shard import Shard, concat_shard_layouts, parse_shard
 from loscar_core.server.effects import StreamRejected
 from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_proto.formats.checkpoint import decode_server_state, encode_server_state
+from tests.harness.protocol.scripted_server import ScriptedServer, incarnation
 
 DIMENSIONS = st.integers(0, 7)
 SHAPES = st.lists(st.lists(DIMENSIONS, max_size=3).map(tuple), min_size=1, max_size=8)

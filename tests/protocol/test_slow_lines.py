@@ -5,15 +5,15 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-from recovery_scenarios import replica_report, server_after_rounds
-from scripted_server import ScriptedServer
-from small_sizes import SMALL
 
 from loscar_core.protocol.messages import SnapshotChunk, SnapshotKind, SnapshotRequest
 from loscar_core.protocol.round_plan import RoundKind
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.server import effects as fx
 from loscar_core.server.membership.member import MemberState
+from tests.harness.protocol.recovery_scenarios import replica_report, server_after_rounds
+from tests.harness.protocol.scripted_server import ScriptedServer
+from tests.harness.protocol.small_sizes import SMALL
 
 ROUND_TIMEOUT_S = 120.0
 

@@ -3,10 +3,6 @@
 from __future__ import annotations
 
 import pytest
-from cluster import Cluster
-from recovery_scenarios import replica_report, server_after_rounds
-from scripted_server import ScriptedServer, layout
-from small_sizes import SMALL
 
 from loscar_core.errors import ConfigError, RunMismatchError
 from loscar_core.protocol.config import RunConfig
@@ -32,6 +28,10 @@ from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.effects import LogLine
 from loscar_core.server.state import ServerPhase
+from tests.harness.protocol.cluster import Cluster
+from tests.harness.protocol.recovery_scenarios import replica_report, server_after_rounds
+from tests.harness.protocol.scripted_server import ScriptedServer, layout
+from tests.harness.protocol.small_sizes import SMALL
 
 
 def pending_workers(server: ScriptedServer) -> int:

@@ -8,10 +8,6 @@ from typing import Any
 
 import numpy as np
 import pytest
-from audit_records import AuditRecords
-from scripted_server import ScriptedServer
-from slow_link import FAST_S, LEASE_S, SLOW_S, ConstantSteps, SlowLink
-from small_sizes import SMALL
 
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.protocol.blocks import count_values
@@ -29,6 +25,10 @@ from loscar_core.server.effects import AsyncUpdateApplied, LogLine
 from loscar_core.server.membership.member import MemberState
 from loscar_core.server.state import ServerPhase
 from loscar_core.system.memory import allocate_file_backed
+from tests.harness.protocol.audit_records import AuditRecords
+from tests.harness.protocol.scripted_server import ScriptedServer
+from tests.harness.protocol.slow_link import FAST_S, LEASE_S, SLOW_S, ConstantSteps, SlowLink
+from tests.harness.protocol.small_sizes import SMALL
 
 
 @pytest.mark.extended

@@ -5,10 +5,10 @@ from __future__ import annotations
 import re
 
 import pytest
-from cluster import Cluster
 
 from loscar_core.protocol.config import RunConfig
 from loscar_core.server.config import ServerLimits
+from tests.harness.protocol.cluster import Cluster
 
 
 @pytest.mark.parametrize(

@@ -6,9 +6,6 @@ import math
 
 import numpy as np
 import pytest
-from cluster import Cluster, make_cluster
-from scripted_server import RUN_ID, ScriptedServer, layout
-from small_sizes import SMALL
 
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import ModelMismatchError, RoundMismatchError
@@ -33,6 +30,9 @@ from loscar_core.server.config import ServerLimits
 from loscar_core.server.membership.member import Member
 from loscar_core.server.state import ServerPhase
 from loscar_core.split_work.micro_batches import MicroBatchReport
+from tests.harness.protocol.cluster import Cluster, make_cluster
+from tests.harness.protocol.scripted_server import RUN_ID, ScriptedServer, layout
+from tests.harness.protocol.small_sizes import SMALL
 
 
 @pytest.mark.extended

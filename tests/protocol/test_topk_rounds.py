@@ -7,7 +7,6 @@ from typing import Any
 
 import numpy as np
 import pytest
-from scripted_server import ScriptedServer
 
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.compression.sparse import SparseValues, encode_sparse
@@ -29,6 +28,7 @@ from loscar_core.protocol.round_plan import plan_round
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.worker.current_round import WorkerRound
+from tests.harness.protocol.scripted_server import ScriptedServer
 
 D, K = 40, 10
 TOPK: dict[str, Any] = {"selection": SelectionKind.TOPK, "density": K / D}

@@ -17,15 +17,12 @@ import tarfile
 import tempfile
 from pathlib import Path
 
+from loscar_proto.formats.version import FORMAT_VERSION
+from tests.harness.networks.ssh_hosts import Machine, SshHosts, running_hosts
+from tests.harness.processes.commands import Process, Processes, wait_until
+from tests.stored_runs.structure import describe_paused_run, describe_types
+
 HERE = Path(__file__).absolute().parent
-sys.path.insert(0, str(HERE.parent / "harness"))
-
-from processes import Process, Processes, wait_until  # noqa: E402
-from ssh_hosts import Machine, SshHosts, running_hosts  # noqa: E402
-from structure import describe_paused_run, describe_types  # noqa: E402
-
-from loscar_proto.formats.version import FORMAT_VERSION  # noqa: E402
-
 WAIT_S = 400.0
 CODE_PATH = ":".join(f"/home/me/code/{directory}" for directory in ("", "proto", "server", "worker", "deploy"))
 

@@ -12,7 +12,6 @@ from pathlib import Path
 import pytest
 from safetensors import safe_open
 from safetensors.numpy import load_file, save_file
-from stored_formats import read_tree, unpack
 
 from loscar_cli.launch.run_history import Invocation, RunHistory, SelectedRun
 from loscar_core.errors import ConfigError
@@ -23,6 +22,7 @@ from loscar_proto.migration.directories import migrate_directory
 from loscar_server.checkpoint import CheckpointStore, read_checkpoint
 from loscar_server.config import ServerOptions
 from loscar_server.resume import load_start_state
+from tests.harness.stored_formats import read_tree, unpack
 
 COMMAND = ["python", "train.py"]
 LAUNCH_DIR = Path(".loscar")

@@ -6,14 +6,14 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-import ssh_hosts
 import torch
-from processes import Processes
 from safetensors.torch import load_file
-from ssh_hosts import SshHosts
-from stored_formats import LAUNCH_FORMATS, read_tree, unpack
 
 from loscar_proto.formats.version import FORMAT_FILE, FORMAT_VERSION
+from tests.harness.networks import ssh_hosts
+from tests.harness.networks.ssh_hosts import SshHosts
+from tests.harness.processes.commands import Processes
+from tests.harness.stored_formats import LAUNCH_FORMATS, read_tree, unpack
 
 WAIT_S = 400.0
 COMMAND = "--hosts gpu1 --main-worker gpu1 -- python train.py"

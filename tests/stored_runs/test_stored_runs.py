@@ -13,14 +13,14 @@ from pathlib import Path
 
 import pytest
 import torch
-from processes import Process, Processes, free_address, status_of, wait_until
 from safetensors.torch import load_file
-from stored_formats import FIXTURES, LAUNCH_FORMATS, build_model, read_tree, unpack
 
 import loscar
 from loscar_core.errors import ConfigError
 from loscar_proto.formats.version import FORMAT_FILE, FORMAT_VERSION
 from loscar_server.checkpoint import read_checkpoint
+from tests.harness.processes.commands import Process, Processes, free_address, status_of, wait_until
+from tests.harness.stored_formats import FIXTURES, LAUNCH_FORMATS, build_model, read_tree, unpack
 
 pytestmark = pytest.mark.extended
 

@@ -20,10 +20,11 @@ from typing import Any
 
 import pytest
 import torch
-from doc_pages import guide_scripts
-from paths import ROOT
 from safetensors.torch import load_file
-from user_project import COMMAND, write_project
+
+from tests.harness.doc_pages import guide_scripts
+from tests.harness.paths import ROOT
+from tests.harness.scripts.user_project import COMMAND, write_project
 
 pytestmark = pytest.mark.timeout(1800, method="signal")
 

@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 import os
-import sys
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
 
-sys.path.insert(0, str(Path(__file__).parent))
-
-from engine import Engine, EngineUnavailableError, remove_orphans
-from stack import Stack
+from tests.deployment.compose.engine import Engine, EngineUnavailableError, remove_orphans
+from tests.deployment.compose.stack import Stack
 
 HERE = Path(__file__).parent
 TIME_BUDGET_VARIABLE = "LOSCAR_TEST_MINUTES"

@@ -13,10 +13,11 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import psutil
-from engine import BUILD_TIMEOUT_S, ROOT, call, wait_until
-from processes import Process, Processes
-from stack import Deployment
-from tun_network import Network
+
+from tests.deployment.compose.engine import BUILD_TIMEOUT_S, ROOT, call, wait_until
+from tests.deployment.compose.stack import Deployment
+from tests.harness.networks.tun_network import Network
+from tests.harness.processes.commands import Process, Processes
 
 SUBNET = "10.78.0"
 HOME = "/mnt"

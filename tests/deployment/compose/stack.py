@@ -14,8 +14,18 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from engine import COMMAND_TIMEOUT_S, DEADLINE_S, ROOT, SERVER_IMAGE, WORKER_IMAGE, Engine, call, new_name, wait_until
-from processes import Process, free_port, kill_tree
+from tests.deployment.compose.engine import (
+    COMMAND_TIMEOUT_S,
+    DEADLINE_S,
+    ROOT,
+    SERVER_IMAGE,
+    WORKER_IMAGE,
+    Engine,
+    call,
+    new_name,
+    wait_until,
+)
+from tests.harness.processes.commands import Process, free_port, kill_tree
 
 STATUS_TIMEOUT_S = 5.0
 

@@ -10,8 +10,9 @@ from typing import Any
 
 import pytest
 import yaml
-from engine import ROOT, SERVER_IMAGE, Engine
-from stack import Stack
+
+from tests.deployment.compose.engine import ROOT, SERVER_IMAGE, Engine
+from tests.deployment.compose.stack import Stack
 
 pytestmark = pytest.mark.timeout(1800, method="signal")
 

@@ -9,9 +9,10 @@ import tarfile
 from pathlib import Path
 
 import pytest
-from engine import ROOT, SERVER_IMAGE, WORKER_IMAGE, Engine, call, new_name, wait_until
 from packaging.requirements import Requirement
-from stack import inspect, run
+
+from tests.deployment.compose.engine import ROOT, SERVER_IMAGE, WORKER_IMAGE, Engine, call, new_name, wait_until
+from tests.deployment.compose.stack import inspect, run
 
 pytestmark = pytest.mark.timeout(1800, method="signal")
 

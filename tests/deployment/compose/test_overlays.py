@@ -6,7 +6,8 @@ import json
 from collections.abc import Callable
 
 import pytest
-from stack import Stack, kill_process
+
+from tests.deployment.compose.stack import Stack, kill_process
 
 pytestmark = pytest.mark.timeout(1500, method="signal")
 

@@ -13,14 +13,15 @@ from typing import Any
 
 import pytest
 import torch
-from doc_pages import guide_scripts
-from engine import DEADLINE_S, SERVER_IMAGE, WORKER_IMAGE, Engine, call, wait_until
-from hosts import Host, Hosts
-from processes import Process, Processes
 from safetensors.torch import load_file
-from stack import output_of
-from tun_network import ROUND_TRIP_S
-from user_project import COMMAND, NUM_BATCHES, write_project
+
+from tests.deployment.compose.engine import DEADLINE_S, SERVER_IMAGE, WORKER_IMAGE, Engine, call, wait_until
+from tests.deployment.compose.hosts import Host, Hosts
+from tests.deployment.compose.stack import output_of
+from tests.harness.doc_pages import guide_scripts
+from tests.harness.networks.tun_network import ROUND_TRIP_S
+from tests.harness.processes.commands import Process, Processes
+from tests.harness.scripts.user_project import COMMAND, NUM_BATCHES, write_project
 
 pytestmark = pytest.mark.timeout(1500, method="signal")
 

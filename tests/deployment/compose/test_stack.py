@@ -11,8 +11,9 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from engine import call, wait_until
-from stack import USER_ID, Stack, inspect, kill_process, member, name_of
+
+from tests.deployment.compose.engine import call, wait_until
+from tests.deployment.compose.stack import USER_ID, Stack, inspect, kill_process, member, name_of
 
 pytestmark = pytest.mark.timeout(1500, method="signal")
 

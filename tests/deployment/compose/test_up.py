@@ -14,11 +14,12 @@ from pathlib import Path
 
 import pytest
 import torch
-from engine import DEADLINE_S, SERVER_IMAGE, WORKER_IMAGE, Engine, call, wait_until
-from processes import Process, Processes
 from safetensors.torch import load_file
-from stack import USER_ID, Stack, inspect, output_of
-from user_project import COMMAND, write_project
+
+from tests.deployment.compose.engine import DEADLINE_S, SERVER_IMAGE, WORKER_IMAGE, Engine, call, wait_until
+from tests.deployment.compose.stack import USER_ID, Stack, inspect, output_of
+from tests.harness.processes.commands import Process, Processes
+from tests.harness.scripts.user_project import COMMAND, write_project
 
 pytestmark = pytest.mark.timeout(1800, method="signal")
 

@@ -32,15 +32,12 @@ from importlib.util import find_spec
 from pathlib import Path
 from types import FunctionType, ModuleType
 
-sys.path.append(str(Path(__file__).parents[2] / "harness"))  # Only pytest adds this directory by itself.
-
-from conversation import drive
-from honest import honest_runs
-from mutations import mutated, structured
-from progress import Progress
-
 from benchmarks import _bench
 from loscar_core.protocol import round_plan
+from tests.protocol.fuzz.conversation import drive
+from tests.protocol.fuzz.honest import honest_runs
+from tests.protocol.fuzz.mutations import mutated, structured
+from tests.protocol.fuzz.progress import Progress
 
 HANG_S = 20.0
 """An input that takes longer counts as a hang. Most take about a millisecond."""

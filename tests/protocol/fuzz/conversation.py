@@ -13,7 +13,6 @@ from collections import Counter, deque
 from collections.abc import Iterable, Iterator
 
 import numpy as np
-from single_message import decode_server_message
 
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import LoscarError, NonFiniteError
@@ -31,6 +30,7 @@ from loscar_proto.convert.messages import (
     encode_server_message,
     encode_worker_message,
 )
+from tests.harness.protocol.single_message import decode_server_message
 
 RUN_ID = b"r" * 16
 PEERS = 4

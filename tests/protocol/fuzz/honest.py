@@ -5,13 +5,23 @@ from __future__ import annotations
 import struct
 
 import numpy as np
-from conversation import DISCONNECT, DRAINED, MESSAGE, RECORDED_PEER, RUN_ID, SERVERS, STOP, TICK, ServerTarget
-from single_message import decode_server_message
 
 from loscar_core.protocol.messages import ServerMessage, WorkerReport
 from loscar_core.worker import effects as we
 from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_proto.convert.messages import encode_worker_message as encode
+from tests.harness.protocol.single_message import decode_server_message
+from tests.protocol.fuzz.conversation import (
+    DISCONNECT,
+    DRAINED,
+    MESSAGE,
+    RECORDED_PEER,
+    RUN_ID,
+    SERVERS,
+    STOP,
+    TICK,
+    ServerTarget,
+)
 
 
 def _write(data: bytearray, operation: int, argument: int, payload: bytes) -> None:

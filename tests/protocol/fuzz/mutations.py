@@ -8,10 +8,10 @@ import random
 import struct
 from typing import Any
 
-from conversation import DISCONNECT, MESSAGE, PEERS, STOP, TICK, frames, targets_worker
 from google.protobuf.message import DecodeError
 
 from loscar_proto._generated import parameter_server_pb2 as pb
+from tests.protocol.fuzz.conversation import DISCONNECT, MESSAGE, PEERS, STOP, TICK, frames, targets_worker
 
 EXTREMES = {
     "int": (0, 1, 2, 3, 7, 36, 40, 64, 255, 1 << 16, (1 << 31) - 1, 1 << 31, (1 << 32) - 1, 1 << 40, (1 << 63) - 1),

@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from cluster import Cluster, SimWorker, Stream
 
 from loscar_core.protocol.bitmaps import decode_bitmap
 from loscar_core.protocol.config import RunConfig
@@ -21,6 +20,7 @@ from loscar_core.server import effects as fx
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.membership.member_table import Departure
 from loscar_core.server.state_machine import ServerStateMachine
+from tests.harness.protocol.cluster import Cluster, SimWorker, Stream
 
 HERE = Path(__file__).parent
 TICK_S, SLOW_LINK_S = 0.1, 1.0

@@ -19,9 +19,6 @@ from urllib.parse import urlsplit
 
 import aiohttp
 import pytest
-from certificates import make_certificates
-from paths import HARNESS
-from processes import DEADLINE_S, Processes, wait_until
 
 from loscar_cli.monitor.dashboard import app
 from loscar_cli.monitor.dashboard import http as pages
@@ -35,6 +32,9 @@ from loscar_proto.rpc.address import parse_address
 from loscar_proto.rpc.auth import ServerSecurity
 from loscar_proto.rpc.join_url import JoinUrl, JoinUrlIssuer
 from loscar_server.process import ServerOptions, ServerProcess
+from tests.harness.networks.certificates import make_certificates
+from tests.harness.paths import SCRIPTS
+from tests.harness.processes.commands import DEADLINE_S, Processes, wait_until
 
 WORKER = ["join", "--task", "tiny_task:Tiny", "--step-time", "2ms"]
 LINKED_FILES = sorted(CONTENT_TYPES.keys() - {"page.html"})
@@ -123,7 +123,7 @@ def test_dashboard_reports_worker_crash_and_closes_connections_on_shutdown(proce
     server = processes.server(*flags, "--dashboard", "127.0.0.1:0")
     url = Path(json.loads(server.out)["dashboard_file"]).read_text(encoding="utf-8").strip()
     assert get_state(url)["summary"]["workers"] == "none; training starts with 2"
-    workers = [processes.loscar(*WORKER, server.address, "--name", f"w{i}", cwd=HARNESS) for i in (0, 1)]
+    workers = [processes.loscar(*WORKER, server.address, "--name", f"w{i}", cwd=SCRIPTS) for i in (0, 1)]
 
     def reported() -> dict[str, Any] | None:
         state = get_state(url)

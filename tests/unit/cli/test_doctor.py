@@ -12,8 +12,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from certificates import make_certificates
-from processes import Processes, token_flags
 
 from loscar_cli.main import main
 from loscar_core import PROTOCOL_VERSION
@@ -21,6 +19,8 @@ from loscar_core.errors import ConfigError, all_errors
 from loscar_lab.commands import doctor
 from loscar_lab.commands.doctor import CheckWarning
 from loscar_proto.rpc.errors import TLS_HINT, UNTRUSTED_HINT
+from tests.harness.networks.certificates import make_certificates
+from tests.harness.processes.commands import Processes, token_flags
 
 EXTRA_HINTS = ["give an address of this machine, or 0.0.0.0 for all interfaces", TLS_HINT, UNTRUSTED_HINT]
 LOOPBACK_HINT = (
@@ -147,7 +147,10 @@ def test_server_check_reports_status_or_cause_of_failure(
 
 
 def test_task_and_output_directory_checks(run_check: RunCheck, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    assert "300 training samples, 100 for testing" in run_check("task", "--task", "tiny_task:Tiny")["text"]
+    assert (
+        "300 training samples, 100 for testing"
+        in run_check("task", "--task", "tests.harness.scripts.tiny_task:Tiny")["text"]
+    )
     assert run_check("task", "--task", "nothing")["exit_code"] == 8
     assert run_check("task", "--task", "a9a", "--data-dir", tmp_path)["exit_code"] == 9
     finding = run_check("out", "--output", tmp_path / "new" / "folder")

@@ -10,7 +10,6 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from processes import wait_until
 
 from loscar_core.errors import ResourceError
 from loscar_core.project import earlier_files
@@ -23,6 +22,7 @@ from loscar_core.project.earlier_files import (
 from loscar_core.project.file_watcher import FileWatcher, watching
 from loscar_core.project.script_report import OUTPUT_DIRS_FILE
 from loscar_core.project.used_files import UsedFiles
+from tests.harness.processes.commands import wait_until
 
 EPOCH_FILES = "out/epoch-1.pt", "out/epoch-2.pt"
 TRAINED_AT = 20

@@ -10,22 +10,29 @@ from pathlib import Path
 import grpc
 import pytest
 import torch
-from paths import HARNESS
-from processes import Process, Processes, Server, authenticate, status_of, token_flags, wait_until
 from safetensors import safe_open
 from safetensors.numpy import load_file, save_file
 
 import loscar
 from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.rpc.channel import FETCH_MODEL_METHOD, NO_PROXY_OPTION
+from tests.harness.processes.commands import (
+    Process,
+    Processes,
+    Server,
+    authenticate,
+    status_of,
+    token_flags,
+    wait_until,
+)
 
-TASK = "tiny_task:Normalised"
+TASK = "tests.harness.scripts.tiny_task:Normalised"
 
 pytestmark = pytest.mark.timeout(180)
 
 
 def train(processes: Processes, server: Server, *flags: str) -> Process:
-    return processes.loscar("join", server.address, "--task", TASK, "--step-time", "2ms", *flags, cwd=HARNESS)
+    return processes.loscar("join", server.address, "--task", TASK, "--step-time", "2ms", *flags)
 
 
 def fetch(processes: Processes, *arguments: str) -> Process:
@@ -89,9 +96,7 @@ def test_final_model_matches_worker_model_and_can_be_evaluated(processes: Proces
     assert (tmp_path / "model.safetensors").read_bytes() == worker_model.read_bytes()
     fetched = load_file(worker_model)
     assert json.loads(process.out)["bytes"] == sum(values.nbytes for values in fetched.values())
-    evaluation = processes.loscar(
-        "evaluate", str(tmp_path / "model.safetensors"), "--task", TASK, "--json", cwd=HARNESS
-    )
+    evaluation = processes.loscar("evaluate", str(tmp_path / "model.safetensors"), "--task", TASK, "--json")
     assert evaluation.wait() == 0, evaluation.err
     assert 0 <= json.loads(evaluation.out)["accuracy"] <= 1
 

@@ -12,13 +12,13 @@ import subprocess
 import sys
 
 import pytest
-from processes import DEADLINE_S
 
 from loscar.client.retry_policy import RetryPolicy
 from loscar_cli.commands import COMMAND_GROUPS
 from loscar_cli.main import build_parser, main
 from loscar_cli.tls.join_urls import format_join_help
 from loscar_core.errors import ConfigError, ConnectError
+from tests.harness.processes.commands import DEADLINE_S
 
 COMMANDS = {name: command for group in COMMAND_GROUPS.values() for name, command in group.items()}
 SCREEN_LINES = 36

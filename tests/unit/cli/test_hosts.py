@@ -11,8 +11,6 @@ import time
 from pathlib import Path
 
 import pytest
-from paths import ROOT
-from processes import wait_until
 
 from loscar_cli.hosts import ssh
 from loscar_cli.hosts.config import read_fleet_config
@@ -27,6 +25,8 @@ from loscar_cli.main import build_parser
 from loscar_cli.monitor.status_text import format_summary
 from loscar_core.errors import ConfigError
 from loscar_core.server.status import RunStatus, ShareStatus
+from tests.harness.paths import ROOT
+from tests.harness.processes.commands import wait_until
 
 
 @pytest.fixture(autouse=True)

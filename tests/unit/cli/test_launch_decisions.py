@@ -14,7 +14,6 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
-from processes import wait_until
 
 from loscar_cli.launch.gpus import VISIBLE_DEVICES, count_gpu_shares, plan_worker_environments
 from loscar_cli.launch.run_history import Invocation, RunHistory, SelectedRun, advise_restart
@@ -27,6 +26,7 @@ from loscar_core.server.status import HostStatus, MemberStatus, RunStatus
 from loscar_core.system.log_rotation import MAX_FILE_BYTES
 from loscar_proto.rpc.admin_client import AdminClient
 from loscar_proto.rpc.auth import ClientSecurity
+from tests.harness.processes.commands import wait_until
 
 COMMAND = ["python", "train.py", "--config=run.yaml", "--out", "result.json"]
 

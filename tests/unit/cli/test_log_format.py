@@ -13,10 +13,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from paths import HARNESS
-from processes import DEADLINE_S, Process, Processes, status_of, wait_until
 
 from loscar_core.errors import ConfigError, ConnectError
+from tests.harness.paths import SCRIPTS
+from tests.harness.processes.commands import DEADLINE_S, Process, Processes, status_of, wait_until
 
 FIELDS = {"time", "level", "logger", "message", "role", "run", "run_id", "worker"}
 NO_SERVER_FLAGS = [
@@ -54,7 +54,7 @@ def test_every_log_line_names_run_and_worker(processes: Processes) -> None:
         "--min-workers", "1", "--run-name", "logged", "--log-format", "json", "--log-level", "debug"
     )
     flags = [server.address, "--task", "tiny_task:Tiny", "--name", "w0", "--step-time", "2ms", "--log-format", "auto"]
-    worker = processes.loscar("join", *flags, "--log-format", "json", cwd=HARNESS)
+    worker = processes.loscar("join", *flags, "--log-format", "json", cwd=SCRIPTS)
     worker.wait_for_output("joined run")
     wait_until(lambda: status_of(server.address).round >= 2, "rounds are committed")
     worker.signal(signal.SIGTERM)
@@ -92,7 +92,7 @@ def test_container_log_is_all_json_and_contains_no_join_url(processes: Processes
 
 def test_last_log_line_is_the_fatal_error(processes: Processes) -> None:
     run_id = "ab" * 16
-    worker = processes.loscar("join", *NO_SERVER_FLAGS, "--run-name", run_id, "--log-format", "json", cwd=HARNESS)
+    worker = processes.loscar("join", *NO_SERVER_FLAGS, "--run-name", run_id, "--log-format", "json", cwd=SCRIPTS)
     assert worker.wait() == ConnectError.exit_code
     last = log_records(worker)[-1]
     assert last["level"] == "error"
@@ -109,12 +109,12 @@ def test_last_log_line_is_the_fatal_error(processes: Processes) -> None:
 
 @pytest.mark.slow
 def test_auto_format_is_text_on_terminal_and_json_elsewhere(processes: Processes) -> None:
-    elsewhere = processes.loscar("join", *NO_SERVER_FLAGS, "--log-format", "auto", cwd=HARNESS)
+    elsewhere = processes.loscar("join", *NO_SERVER_FLAGS, "--log-format", "auto", cwd=SCRIPTS)
     master, slave = pty.openpty()
     try:
         on_terminal = subprocess.Popen(
             [sys.executable, "-m", "loscar_cli", "join", *NO_SERVER_FLAGS, "--log-format", "auto"],
-            cwd=HARNESS,
+            cwd=SCRIPTS,
             stdin=subprocess.DEVNULL,
             stderr=slave,
         )
@@ -137,13 +137,13 @@ def test_default_format_is_json_when_piped_and_invalid_format_is_rejected(proces
     piped = processes.loscar("server", "--density", "0", LOSCAR_LOG_FORMAT="")
     assert piped.wait() == ConfigError.exit_code
     assert json.loads(piped.err.splitlines()[-1])["exit_code"] == ConfigError.exit_code
-    wrong = processes.loscar("join", *NO_SERVER_FLAGS, cwd=HARNESS, LOSCAR_LOG_FORMAT="yaml")
+    wrong = processes.loscar("join", *NO_SERVER_FLAGS, cwd=SCRIPTS, LOSCAR_LOG_FORMAT="yaml")
     assert wrong.wait() == 2, "the variable must be rejected like the option that it sets"
     assert "got 'yaml' (set by LOSCAR_LOG_FORMAT)" in wrong.err
 
 
 def test_text_format_prints_error_and_hint(processes: Processes) -> None:
-    worker = processes.loscar("join", *NO_SERVER_FLAGS, cwd=HARNESS, LOSCAR_LOG_FORMAT="text")
+    worker = processes.loscar("join", *NO_SERVER_FLAGS, cwd=SCRIPTS, LOSCAR_LOG_FORMAT="text")
     assert worker.wait() == ConnectError.exit_code
     first, error, hint = worker.err.splitlines()
     assert " no server at 127.0.0.1:1 yet (" in first

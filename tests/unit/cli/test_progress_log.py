@@ -7,7 +7,6 @@ import logging
 from dataclasses import replace
 
 import pytest
-from slow_link import SlowLink
 
 from loscar_cli.log_format import WarningLine
 from loscar_cli.monitor import progress_log
@@ -15,6 +14,7 @@ from loscar_cli.monitor.progress_log import ProgressLog
 from loscar_cli.monitor.status_text import format_progress, format_summary, format_title
 from loscar_core.server.status import DepartureStatus, MemberStatus, RunStatus, ShareStatus
 from loscar_server.process import format_effect
+from tests.harness.protocol.slow_link import SlowLink
 
 DESKTOP, OLD_PC = MemberStatus(name="desktop", elapsed_s=1.0), MemberStatus(name="old-pc", elapsed_s=1.0)
 ALONE = RunStatus(

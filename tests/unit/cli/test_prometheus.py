@@ -11,15 +11,15 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
-from processes import DEADLINE_S
 from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.registry import Collector
-from scraping import scrape
 
 from loscar_core.errors import ConfigError, PortInUseError
 from loscar_proto.rpc.address import parse_address
 from loscar_server import prometheus
 from loscar_server.prometheus import open_metrics_endpoint
+from tests.harness.processes.commands import DEADLINE_S
+from tests.harness.processes.scraping import scrape
 
 
 class GaugeCollector(Collector):

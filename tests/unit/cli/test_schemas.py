@@ -13,9 +13,6 @@ from typing import Any
 import psutil
 import pytest
 from jsonschema import Draft202012Validator
-from paths import HARNESS, ROOT
-from processes import Processes, wait_until
-from status_schema import build_json_schema
 
 from loscar_cli.main import main
 from loscar_cli.options import DefaultOptionValue
@@ -23,9 +20,12 @@ from loscar_cli.run_dir.reader import load_options
 from loscar_cli.strict_json import dumps
 from loscar_core.errors import MalformedMessageError
 from loscar_proto.convert.status_json import from_json
+from tests.harness.paths import ROOT
+from tests.harness.processes.commands import Processes, wait_until
+from tests.harness.status_schema import build_json_schema
 
 PAGE = ROOT / "docs" / "reference" / "output-files.md"
-TINY = ["--task", "tiny_task:Tiny", "--workers", "2", "--step-time", "2ms", "--seed", "4"]
+TINY = ["--task", "tests.harness.scripts.tiny_task:Tiny", "--workers", "2", "--step-time", "2ms", "--seed", "4"]
 REAL = {
     # The second heartbeat, 4 s after joining, is the first that reports a round-trip time.
     "overlapped": ["--link", "rtt=4ms", "--sync-interval", "20ms", "--duration", "5s"],
@@ -65,10 +65,8 @@ class RunOutput:
 def runs(tmp_path_factory: pytest.TempPathFactory) -> list[RunOutput]:
     """Outputs of simulated runs, which are faster than the real runs of `real_runs`."""
     directory = tmp_path_factory.mktemp("schemas")
-    with pytest.MonkeyPatch.context() as patch:
-        patch.chdir(HARNESS)
-        for kind, flags in SIMULATED.items():
-            assert main(["simulate", *TINY, *flags, "--json", "--output", str(directory / kind)]) == 0
+    for kind, flags in SIMULATED.items():
+        assert main(["simulate", *TINY, *flags, "--json", "--output", str(directory / kind)]) == 0
     return [_read(kind, directory / kind) for kind in SIMULATED]
 
 
@@ -86,13 +84,13 @@ def real_runs(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[RunOutp
 
 
 def _run_real(processes: Processes, kind: str, out: Path) -> RunOutput:
-    process = processes.loscar("run", *TINY, *REAL[kind], "--output", str(out), cwd=HARNESS)
+    process = processes.loscar("run", *TINY, *REAL[kind], "--output", str(out))
     assert process.wait(150) == 0, process.err
     return _read(kind, out)
 
 
 def _run_with_killed_worker(processes: Processes, out: Path) -> RunOutput:
-    process = processes.loscar("run", *TINY, *BLOCKING, "--output", str(out), cwd=HARNESS)
+    process = processes.loscar("run", *TINY, *BLOCKING, "--output", str(out))
 
     def reported() -> bool:
         metrics = out / "metrics.jsonl"

@@ -11,9 +11,6 @@ from dataclasses import fields, replace
 from itertools import pairwise
 
 import pytest
-from paths import HARNESS
-from processes import Processes, status_of, wait_until
-from pseudo_terminal import Terminal
 from rich.console import Console
 
 from loscar_cli import stdio  # noqa: F401  # registers "ascii_fallback"
@@ -32,6 +29,9 @@ from loscar_core.protocol.messages import LeaveReason
 from loscar_core.server.status import DepartureStatus, MemberStatus, RunStatus, ShareStatus
 from loscar_proto.rpc.admin_client import AdminClient
 from loscar_proto.rpc.auth import ClientSecurity
+from tests.harness.paths import SCRIPTS
+from tests.harness.processes.commands import Processes, status_of, wait_until
+from tests.harness.processes.pseudo_terminal import Terminal
 
 WORKER = ["join", "--task", "tiny_task:Tiny", "--step-time", "2ms"]
 RUN = RunStatus(run_name="mine", phase="running", term=1, elapsed_s=0.0, num_parameters=1000, coordinates=50)
@@ -304,7 +304,7 @@ def test_watch_reports_worker_crash_and_end_of_run(processes: Processes) -> None
         *run, "--linger", "5m", "--recovery-timeout", "0s"
     )  # The final round does not wait for the dead worker.
     names = ("w0", "w1")
-    workers = [processes.loscar(*WORKER, server.address, "--name", n, cwd=HARNESS) for n in names]
+    workers = [processes.loscar(*WORKER, server.address, "--name", n, cwd=SCRIPTS) for n in names]
     plain = processes.loscar("status", server.address, "--watch")
     with Terminal("status", server.address, "--watch", "--verbose", columns=160, lines=50) as terminal:
         terminal.read_until(r"w0 +active .* \d+(\.\d+)? ms ")

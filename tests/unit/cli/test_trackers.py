@@ -12,14 +12,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from paths import HARNESS
-from processes import Processes
 
 from loscar_cli.main import main
 from loscar_cli.monitor.trackers import ExperimentTrackerGroup, status_scalars
 from loscar_core.server.status import MemberStatus, RunStatus
+from tests.harness.processes.commands import Processes
 
-TINY = ["--task", "tiny_task:Tiny", "--step-time", "2ms"]
+TINY = ["--task", "tests.harness.scripts.tiny_task:Tiny", "--step-time", "2ms"]
 OFFLINE = {"WANDB_MODE": "offline", "WANDB_API_KEY": "", "WANDB_PROJECT": "", "WANDB_NAME": "", "WANDB_DIR": ""}
 BOTH = ["--report-to", "tensorboard", "--report-to", "wandb"]
 
@@ -109,7 +108,7 @@ def test_both_trackers_record_metrics_of_local_run(processes: Processes, tmp_pat
     out = tmp_path / "out"
     flags = ["--workers", "2", "--link", "none", "--sync-interval", "20ms", "--duration", "3s", "--json"]
     flags += ["--output", str(out), *BOTH]
-    run = processes.loscar("run", *TINY, *flags, cwd=HARNESS, **OFFLINE)
+    run = processes.loscar("run", *TINY, *flags, **OFFLINE)
     assert run.wait(150) == 0, run.err
     assert "the run continues without it" not in run.err
     assert json.loads(run.out) == json.loads((out / "summary.json").read_text()), "wandb must not write to stdout"
@@ -130,7 +129,7 @@ def test_both_trackers_record_metrics_of_local_run(processes: Processes, tmp_pat
 def test_wandb_without_login_fails_before_run_starts(processes: Processes, tmp_path: Path) -> None:
     online = {**OFFLINE, "WANDB_MODE": "online", "HOME": str(tmp_path), "NETRC": str(tmp_path / "none")}
     flags = ["--workers", "1", "--output", str(tmp_path / "out"), "--report-to", "wandb"]
-    run = processes.loscar("run", *TINY, *flags, cwd=HARNESS, **online)
+    run = processes.loscar("run", *TINY, *flags, **online)
     assert run.wait() == 3, run.err
     last = run.err.strip().splitlines()[-2]
     assert "--report-to wandb cannot start: " in last

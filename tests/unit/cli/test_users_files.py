@@ -7,7 +7,6 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from processes import Processes
 
 from loscar_cli.launch.run_history import Invocation, RunHistory
 from loscar_cli.main import main
@@ -17,6 +16,7 @@ from loscar_core.system.atomic_files import write_atomic
 from loscar_core.system.log_rotation import rotate_if_large
 from loscar_core.system.new_files import reserving_new_file
 from loscar_server.checkpoint import CheckpointStore
+from tests.harness.processes.commands import Processes
 
 CONTENT = 'method = "adam"\nseed = 1'
 INVOCATION = Invocation.describe(["python", "train.py"], {})

@@ -8,12 +8,12 @@ from typing import Any
 
 import numpy as np
 import pytest
-from random_schedules import RandomSchedule
 
 from loscar_core.array_pool import ArrayPool
 from loscar_core.compression.dtypes import WireDtype, encode
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.worker import state_machine as worker_engine
+from tests.harness.protocol.random_schedules import RandomSchedule
 
 VIEW_FACTORIES: dict[str, Callable[[np.ndarray], Any]] = {
     "slice": lambda a: a[5:9],

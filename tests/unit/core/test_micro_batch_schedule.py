@@ -11,7 +11,6 @@ from functools import partial
 from itertools import pairwise
 
 import pytest
-from scheduled_fleet import ScheduledFleet, SimulatedLoop
 
 from loscar_core.errors import MalformedMessageError
 from loscar_core.split_work.ledger import MAX_OLD_GAPS, MicroBatchCounts
@@ -34,6 +33,7 @@ from loscar_core.split_work.ranges import (
     subtract_ranges,
     total_length,
 )
+from tests.harness.protocol.scheduled_fleet import ScheduledFleet, SimulatedLoop
 
 STEPS = 400
 EVALUATION_STEPS = 50

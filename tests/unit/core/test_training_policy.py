@@ -7,7 +7,6 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from scripted_server import ScriptedServer
 
 from loscar_cli.main import build_parser, main
 from loscar_cli.options import read_run_config
@@ -16,6 +15,7 @@ from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.training_policy import TrainingPolicy
 from loscar_core.server.effects import LogLine
 from loscar_core.worker.current_round import WorkerRound
+from tests.harness.protocol.scripted_server import ScriptedServer
 
 SIZE = 1000
 

@@ -8,8 +8,6 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from paths import HARNESS
-from processes import Processes
 from safetensors.numpy import load_file
 
 from loscar_cli.main import build_parser, main
@@ -22,8 +20,9 @@ from loscar_lab.lr_search import MAX_GRID_SIZE, LrSearch, initial_grid
 from loscar_lab.tasks import load_task
 from loscar_lab.tasks.partition import BatchIterator, partition
 from loscar_lab.trainer import Trainer
+from tests.harness.processes.commands import Processes
 
-TINY = ["--task", "tiny_task:Tiny", "--workers", "2", "--slowdown", "2,1"]
+TINY = ["--task", "tests.harness.scripts.tiny_task:Tiny", "--workers", "2", "--slowdown", "2,1"]
 UNTUNED = ["--lr", "0.1", "--seeds", "1"]
 ONLY_RUN = "lr-0.1-seed-0"
 
@@ -135,9 +134,7 @@ def test_every_method_trains_with_its_defaults(tmp_path: Path, capsys: pytest.Ca
 @pytest.mark.extended
 def test_each_worker_takes_its_own_step_counts(tmp_path: Path, processes: Processes) -> None:
     flags = ["--method", "paper,local-sgd", "--local-steps", "3,6", "--overlap-steps", "1,2", "--rounds", "10"]
-    process = processes.loscar(
-        "compare", *TINY, *UNTUNED, *flags, "--output", "out", cwd=tmp_path, PYTHONPATH=str(HARNESS)
-    )
+    process = processes.loscar("compare", *TINY, *UNTUNED, *flags, "--output", "out", cwd=tmp_path)
     assert process.wait(100) == 0, process.err
     assert "--overlap-steps does not apply to local-sgd" in process.err
     steps = [(read_summary(tmp_path / "out" / name / ONLY_RUN) or {})["steps"] for name in ("paper", "local-sgd")]
@@ -217,7 +214,7 @@ def test_baseline_is_plain_training_whatever_the_fleet_uses(tmp_path: Path, caps
     assert alone["steps"][0] == pytest.approx(40, abs=2)
     assert result["dppf"]["speedup"] == result["alone"]["seconds"] / result["dppf"]["seconds"]
 
-    task = load_task("tiny_task:Tiny")
+    task = load_task("tests.harness.scripts.tiny_task:Tiny")
     model = task.make_model(0)
     samples = partition(task.labels(), "iid", 1, 0, 0)
     batches = BatchIterator(task.train, samples, task.batch_size, seed=0, slot=0, incarnation=0)

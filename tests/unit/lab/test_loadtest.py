@@ -11,8 +11,6 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from processes import Process, Processes, status_of, wait_until
-from pseudo_terminal import Terminal
 from torch import nn
 
 import loscar
@@ -30,6 +28,8 @@ from loscar_lab.loadtest.report import LoadTestResult, describe_details, format_
 from loscar_lab.loadtest.runner import LoadTest, check_private_address
 from loscar_lab.loadtest.stage import AbandonedStage, Counters, Stage, explain_starvation, measure_stage
 from loscar_lab.loadtest.synthetic_worker import RoundSample
+from tests.harness.processes.commands import Process, Processes, status_of, wait_until
+from tests.harness.processes.pseudo_terminal import Terminal
 
 Start = Callable[..., Process]
 

@@ -23,7 +23,16 @@ NAME = '</script><script>alert("1")'
 @pytest.fixture(scope="module")
 def recorded(tmp_path_factory: pytest.TempPathFactory) -> Path:
     directory = tmp_path_factory.mktemp("recorded")
-    flags = ["--task", "tiny_task:Tiny", "--workers", "2", "--step-time", "500ms", "--sync-interval", "1s"]
+    flags = [
+        "--task",
+        "tests.harness.scripts.tiny_task:Tiny",
+        "--workers",
+        "2",
+        "--step-time",
+        "500ms",
+        "--sync-interval",
+        "1s",
+    ]
     assert main(["simulate", *flags, "--rounds", "9", "--eval-every", "3", "--output", str(directory)]) == 0
     return directory
 

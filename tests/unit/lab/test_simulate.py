@@ -17,7 +17,7 @@ from loscar_lab.commands.simulate import simulation_plan
 from loscar_lab.simulator.result import WorkerChurn
 from loscar_lab.simulator.simulator import Simulation, execute
 
-TINY = ["simulate", "--task", "tiny_task:Tiny", "--workers", "2"]
+TINY = ["simulate", "--task", "tests.harness.scripts.tiny_task:Tiny", "--workers", "2"]
 DIGITS = ["simulate", "--workers", "2"]
 """Split work needs a real optimizer, which the tiny task lacks."""
 
@@ -163,7 +163,16 @@ def test_worker_on_slow_link_takes_no_steps_after_run_ends(capsys: pytest.Captur
 
 
 def test_regression_task_reports_no_accuracy(capsys: pytest.CaptureFixture[str]) -> None:
-    flags = ["--task", "tiny_task:Regression", "--workers", "2", "--rounds", "2", "--eval-every", "1"]
+    flags = [
+        "--task",
+        "tests.harness.scripts.tiny_task:Regression",
+        "--workers",
+        "2",
+        "--rounds",
+        "2",
+        "--eval-every",
+        "1",
+    ]
     assert main(["simulate", *flags]) == 0
     printed = capsys.readouterr().out
     assert printed.count("test loss") == 3

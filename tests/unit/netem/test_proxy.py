@@ -22,16 +22,16 @@ from typing import Any, TypeVar
 
 import pytest
 import uvloop
-from controlled_link import ControlledLink
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from processes import free_port
-from virtual_time import run_in_virtual_time
 
 from loscar_cli.link_spec import LinkSpec, OneWayLinkSpec
 from loscar_cli.netem.link_model import OneWayLinkModel
 from loscar_cli.netem.proxy import LinkProxyGroup
 from loscar_core.errors import PortInUseError
+from tests.harness.networks.controlled_link import ControlledLink
+from tests.harness.networks.virtual_time import run_in_virtual_time
+from tests.harness.processes.commands import free_port
 
 T = TypeVar("T")
 Loop = Callable[[], asyncio.AbstractEventLoop]

@@ -7,7 +7,6 @@ from collections.abc import Callable
 from typing import Any
 
 import pytest
-from single_message import decode_server_message
 
 from loscar_core.errors import MalformedMessageError
 from loscar_core.protocol.config import PROTOCOL_VERSION, RunConfig
@@ -15,6 +14,7 @@ from loscar_core.protocol.messages import Goodbye, Leave, StopRun
 from loscar_proto._generated import parameter_server_pb2 as pb
 from loscar_proto.convert.fields import CONVERTER
 from loscar_proto.convert.messages import decode_worker_message
+from tests.harness.protocol.single_message import decode_server_message
 
 HUGE = (1 << 64) - 1
 

@@ -6,13 +6,12 @@ import json
 from itertools import pairwise
 from pathlib import Path
 
-from event_log_reader import read_events
-
 from loscar_cli.run_dir.writer import RunDirectory
 from loscar_core.server.status import RunStatus
 from loscar_core.system.log_rotation import MAX_FILE_BYTES, append_to_series, rotate_if_large
 from loscar_proto.convert.status_json import to_json
 from loscar_server.event_log import EventLog
+from tests.harness.processes.event_log_reader import read_events
 
 LIMIT = 8000
 

@@ -15,7 +15,6 @@ import numpy as np
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
-from single_message import decode_server_message
 
 from loscar_core.compression.dtypes import WireDtype, payload_size
 from loscar_core.errors import MalformedMessageError, VersionMismatchError
@@ -55,6 +54,7 @@ from loscar_proto.convert.messages import (
     encode_server_message,
     encode_worker_message,
 )
+from tests.harness.protocol.single_message import decode_server_message
 
 WORKER_MESSAGES = typing.get_args(m.WorkerMessage)
 SERVER_MESSAGES = typing.get_args(m.ServerMessage)

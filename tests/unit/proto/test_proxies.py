@@ -18,8 +18,6 @@ from typing import Any
 
 import grpc
 import pytest
-from certificates import make_certificates
-from processes import DEADLINE_S, Processes, token_flags, wait_until
 from torch import nn
 
 import loscar
@@ -37,6 +35,8 @@ from loscar_proto.rpc.channel import TERMINATING_PROXY_HINT
 from loscar_proto.rpc.errors import UNTRUSTED_HINT, from_status
 from loscar_proto.rpc.http_proxy import HttpProxy, find_proxy
 from loscar_proto.rpc.join_url import JoinUrl
+from tests.harness.networks.certificates import make_certificates
+from tests.harness.processes.commands import DEADLINE_S, Processes, token_flags, wait_until
 
 FOREIGN = "something other than the server answered"
 

@@ -23,12 +23,7 @@ from typing import Any
 
 import numpy as np
 import pytest
-from processes import DEADLINE_S, Processes, free_port, status_of, wait_until
 from safetensors.numpy import save
-from scripted_server import ScriptedServer
-from slow_link import SLOW_S, SlowLink
-from small_sizes import SMALL
-from stepped_worker import SteppedWorker
 
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import ConfigError, LoscarError, ResourceError, RunMismatchError
@@ -49,6 +44,11 @@ from loscar_server.checkpoint import CheckpointStore, read_checkpoint
 from loscar_server.config import ServerOptions
 from loscar_server.process import ServerProcess
 from loscar_server.service import ParameterService
+from tests.harness.processes.commands import DEADLINE_S, Processes, free_port, status_of, wait_until
+from tests.harness.processes.stepped_worker import SteppedWorker
+from tests.harness.protocol.scripted_server import ScriptedServer
+from tests.harness.protocol.slow_link import SLOW_S, SlowLink
+from tests.harness.protocol.small_sizes import SMALL
 
 SPARSE: dict[str, Any] = {
     "selection": SelectionKind.SWEEP,

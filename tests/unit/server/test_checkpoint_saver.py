@@ -6,12 +6,12 @@ import asyncio
 from pathlib import Path
 
 import pytest
-from scripted_server import ScriptedServer
-from small_sizes import POLICY_SIZES
 
 from loscar_core.server.membership.member import CallerIdentity
 from loscar_server import checkpoint_saver
 from loscar_server.checkpoint import CheckpointStore
+from tests.harness.protocol.scripted_server import ScriptedServer
+from tests.harness.protocol.small_sizes import POLICY_SIZES
 
 
 def test_checkpoint_and_its_warning_wait_for_the_end_of_a_sweep(

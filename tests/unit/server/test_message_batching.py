@@ -10,8 +10,6 @@ from pathlib import Path
 import grpc
 import numpy as np
 import pytest
-from processes import Processes, Server
-from raw_client import ManualWorker, RawStream, make_engine
 
 from loscar_core.protocol.messages import AggregateChunk, LogMessage
 from loscar_core.server.effects import SendToPeers
@@ -19,6 +17,8 @@ from loscar_core.server.membership.member import CallerIdentity
 from loscar_proto.convert.messages import batch_server_messages, decode_server_messages
 from loscar_proto.rpc.outbox import Outbox
 from loscar_server import worker_streams
+from tests.harness.networks.raw_client import ManualWorker, RawStream, make_engine
+from tests.harness.processes.commands import Processes, Server
 
 
 @pytest.fixture

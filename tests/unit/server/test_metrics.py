@@ -15,8 +15,6 @@ import pytest
 from prometheus_client.exposition import generate_latest
 from prometheus_client.parser import text_string_to_metric_families
 from prometheus_client.registry import CollectorRegistry
-from scraping import Scrape, check_conventions
-from scripted_server import ScriptedServer
 
 from loscar_core.errors import MalformedMessageError, RejectedError
 from loscar_core.protocol.messages import Heartbeat, Leave, LeaveReason, WorkerReport
@@ -25,6 +23,8 @@ from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server import effects as fx
 from loscar_server.metrics import ERROR_LABELS, ServerMetrics
 from loscar_server.service import ParameterService
+from tests.harness.processes.scraping import Scrape, check_conventions
+from tests.harness.protocol.scripted_server import ScriptedServer
 
 
 class MeteredServer(ScriptedServer):

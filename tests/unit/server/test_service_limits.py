@@ -14,10 +14,6 @@ from typing import Any
 import grpc
 import psutil
 import pytest
-from limit_overrides import with_limits
-from processes import DEADLINE_S, Processes, Server, authenticate, status_of, token_flags, wait_until
-from raw_client import PREFACE, Http2, ManualWorker, RawStream, make_engine
-from short_timeouts import FETCHES
 
 from loscar_core.errors import RejectedError
 from loscar_core.protocol.messages import Goodbye, Heartbeat, LeaveReason, Welcome
@@ -29,8 +25,21 @@ from loscar_proto.rpc.outbox import encode_frame
 from loscar_server import admission
 from loscar_server.admission import MAX_HEALTH_CHECKS_PER_HOST, AdmissionInterceptor
 from loscar_server.config import StreamLimits
+from tests.harness.networks.raw_client import PREFACE, Http2, ManualWorker, RawStream, make_engine
+from tests.harness.paths import ROOT
+from tests.harness.processes.commands import (
+    DEADLINE_S,
+    Processes,
+    Server,
+    authenticate,
+    status_of,
+    token_flags,
+    wait_until,
+)
+from tests.harness.processes.limit_overrides import with_limits
+from tests.harness.processes.short_timeouts import FETCHES
 
-SHORT_TIMEOUTS_SCRIPT = Path(__file__).resolve().parents[2] / "harness" / "short_timeouts.py"
+SHORT_TIMEOUTS_SCRIPT = ROOT / "tests/harness/processes/short_timeouts.py"
 DIMENSION = 6_000_000
 """A model of 24 MB, which is more than a connection buffers for a peer that does not read."""
 
@@ -187,8 +196,7 @@ def test_server_does_not_buffer_unauthenticated_calls(processes: Processes) -> N
 
 
 LIMITED = """
-import os, resource, runpy, sys
-sys.path.insert(0, os.path.dirname(sys.argv[1]))
+import resource, runpy, sys
 resource.setrlimit(resource.RLIMIT_NOFILE, (100, 100))
 runpy.run_path(sys.argv.pop(1), run_name="__main__")
 """

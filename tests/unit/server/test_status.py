@@ -6,7 +6,6 @@ import io
 from dataclasses import fields
 
 import pytest
-from scripted_server import ScriptedServer
 
 from loscar_cli.monitor.dashboard.history import StatusHistory
 from loscar_cli.monitor.display import StatusDisplay
@@ -16,6 +15,7 @@ from loscar_core.protocol.messages import Heartbeat, Leave, LeaveReason, WorkerR
 from loscar_core.protocol.timeline import MAX_TIMELINE_BYTES, Activity, encode_span
 from loscar_core.server.status import MAX_TIMELINES, MemberStatus, RunStatus, build_status
 from loscar_proto.convert.status_json import from_json, to_json
+from tests.harness.protocol.scripted_server import ScriptedServer
 
 
 def test_status_reflects_server_state_and_round_trips_through_json() -> None:

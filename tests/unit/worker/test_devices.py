@@ -13,7 +13,6 @@ from importlib.util import find_spec
 import numpy as np
 import pytest
 import torch
-from processes import Processes
 from torch import Tensor, nn
 from torch.nn import functional
 
@@ -24,6 +23,7 @@ from loscar_core.protocol.round_plan import RoundKind, RoundPlan
 from loscar_core.protocol.shard import Shard
 from loscar_core.selection.selectors import SelectionKind, as_indices
 from loscar_lab.trainer import choose_device
+from tests.harness.processes.commands import Processes
 
 pytestmark = pytest.mark.timeout(150)
 

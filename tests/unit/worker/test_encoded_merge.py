@@ -8,8 +8,6 @@ from itertools import combinations
 import numpy as np
 import pytest
 import torch
-from lone_worker import SIZES, LoneWorker
-from session_engine import merge_pending
 from torch import nn
 
 from loscar._torch.device_decoding import decode_on_device
@@ -20,6 +18,8 @@ from loscar_core.errors import NonFiniteError
 from loscar_core.protocol.messages import AggregateChunk, Commit, ResyncRequest
 from loscar_core.protocol.transfer_sizes import MemoryLimits
 from loscar_core.worker.effects import SendMessage
+from tests.harness.protocol.lone_worker import SIZES, LoneWorker
+from tests.harness.protocol.session_engine import merge_pending
 
 QUANTIZED = [dtype for dtype in WireDtype if dtype.itemsize <= 1]
 DECODING_SIZES = replace(SIZES, memory=MemoryLimits())

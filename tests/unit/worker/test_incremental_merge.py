@@ -9,7 +9,6 @@ from itertools import count
 import numpy as np
 import pytest
 import torch
-from session_engine import merge_pending
 from torch import nn
 
 from loscar._sync.model_sync import MIN_MERGE_TIME_BUDGET_S
@@ -24,6 +23,7 @@ from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.worker.effects import AggregateUpdate, CatchUpUpdate, CorrectionUpdate, ModelUpdate
 from loscar_core.worker.state_machine import WorkerStateMachine
+from tests.harness.protocol.session_engine import merge_pending
 
 SIZE = 200
 BLOCK_SIZE, BLOCKS_PER_SLICE = 8, 4

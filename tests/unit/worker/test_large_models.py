@@ -14,8 +14,6 @@ import numpy as np
 import pytest
 import torch
 from safetensors.torch import load_file
-from scripted_server import RUN_ID, ScriptedServer
-from session_engine import merge_pending
 from torch import nn
 
 from loscar._torch.flat_model import FlatModel
@@ -32,6 +30,8 @@ from loscar_core.worker.replica import UnreadParameters, WorkerReplica
 from loscar_core.worker.state_machine import WorkerStateMachine
 from loscar_proto.formats.model_file import model_file_bytes, save_model
 from loscar_server.checkpoint import CheckpointStore, read_checkpoint
+from tests.harness.protocol.scripted_server import RUN_ID, ScriptedServer
+from tests.harness.protocol.session_engine import merge_pending
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="spilling to disk needs Linux")
 

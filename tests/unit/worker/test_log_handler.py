@@ -5,7 +5,8 @@ from __future__ import annotations
 import signal
 
 import pytest
-from processes import Processes
+
+from tests.harness.processes.commands import Processes
 
 SCRIPT = """
 import sys, loscar, torch

@@ -14,7 +14,6 @@ import numpy as np
 import pytest
 import torch
 from numpy.typing import NDArray
-from small_sizes import SMALL
 from torch import nn
 
 from loscar._sync import communicator
@@ -43,6 +42,7 @@ from loscar_core.server.effects import CloseStream, SendToPeers
 from loscar_core.server.state_machine import ServerStateMachine
 from loscar_core.system.memory import allocate_in_temp_file_or_warn
 from loscar_core.worker.state_machine import WorkerStateMachine
+from tests.harness.protocol.small_sizes import SMALL
 
 RUN_ID = b"r" * 16
 

@@ -12,11 +12,11 @@ from functools import cache
 
 import pytest
 import torch
-from paths import ROOT
 
 from loscar._attach.attach import TRAINERS
 from loscar._attach.loops.end_detector import MODEL_READERS
 from loscar._torch.patch_table import PATCHES, TESTED_VERSIONS, Patch
+from tests.harness.paths import ROOT
 
 MAX_PATCHES = 50
 

@@ -7,7 +7,6 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from session_engine import merge_pending
 from torch import nn
 
 from loscar._sync.server_group import ServerGroup
@@ -23,6 +22,7 @@ from loscar_core.protocol.shard import Shard
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.worker.effects import AggregateUpdate, CorrectionUpdate
 from loscar_core.worker.state_machine import WorkerStateMachine
+from tests.harness.protocol.session_engine import merge_pending
 
 SIZE, SWEEP_LENGTH = 40, 4
 

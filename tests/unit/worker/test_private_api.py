@@ -7,10 +7,10 @@ from collections.abc import Iterator
 
 import pytest
 import torch
-from paths import ROOT
 
 import loscar
 from loscar._torch import private_api
+from tests.harness.paths import ROOT
 
 
 @pytest.fixture

@@ -9,7 +9,6 @@ from typing import Any
 
 import pytest
 import torch
-from processes import Processes
 from torch import Tensor, nn
 from torch.optim import LBFGS, SGD, AdamW, Optimizer
 from torch.optim.optimizer import register_optimizer_step_post_hook
@@ -18,6 +17,7 @@ import loscar
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.patches import Patches
 from loscar_core.errors import ConfigError
+from tests.harness.processes.commands import Processes
 
 
 class WithoutOptions(Optimizer):

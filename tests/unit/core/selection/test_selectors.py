@@ -14,7 +14,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from numpy.typing import NDArray
-from selections import select
 
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import ConfigError
@@ -29,6 +28,7 @@ from loscar_core.selection.selectors import (
     selection_checksum,
     sweep_indices,
 )
+from tests.harness.protocol.selections import select
 
 DOCUMENT = Path(__file__).resolve().parents[4] / "proto" / "SPEC.md"
 SHARED_KINDS = [SelectionKind.RANDOM, SelectionKind.SWEEP, SelectionKind.RANGE, SelectionKind.ALL]

@@ -6,7 +6,6 @@ import math
 from dataclasses import replace
 
 import pytest
-from scripted_server import ScriptedServer
 
 from loscar_core.protocol.checkpoint import RunAccount
 from loscar_core.protocol.messages import Heartbeat, Leave, LeaveReason, Validation, WorkerReport, WorkReport
@@ -14,6 +13,7 @@ from loscar_core.server.accounting import MAX_WARNINGS, Accountant
 from loscar_core.server.status import build_status
 from loscar_core.split_work.micro_batches import TICKS_PER_STEP, MicroBatchReport
 from loscar_proto.convert.fields import CONVERTER
+from tests.harness.protocol.scripted_server import ScriptedServer
 
 
 def record(accountant: Accountant, name: str, batches: int, pace_s: float, at_s: float = 0.0, process: int = 0) -> None:

@@ -6,7 +6,6 @@ import random
 from dataclasses import dataclass, field, replace
 
 import pytest
-from cluster import make_cluster
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
@@ -25,6 +24,7 @@ from loscar_core.server.aggregation.autotune import (
     WorkerSpeedEstimator,
 )
 from loscar_core.server.aggregation.encodings import Encoding
+from tests.harness.protocol.cluster import make_cluster
 
 HEARTBEAT_S = 2.0
 

@@ -6,7 +6,6 @@ from dataclasses import dataclass, field
 
 import numpy as np
 import pytest
-from scripted_server import incarnation, layout
 
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.protocol.config import PROTOCOL_VERSION
@@ -27,6 +26,7 @@ from loscar_core.server.rounds.barrier import (
     RoundTiming,
     WaitForWorkers,
 )
+from tests.harness.protocol.scripted_server import incarnation, layout
 
 LIMITS = ServerLimits(round_timeout_s=100.0, recovery_timeout_s=60.0)
 

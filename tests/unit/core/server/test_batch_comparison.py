@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from scripted_server import ScriptedServer
-
 from loscar_core.protocol.messages import Heartbeat, LogMessage, WorkerReport
 from loscar_core.server import effects as fx
+from tests.harness.protocol.scripted_server import ScriptedServer
 
 
 def report(server: ScriptedServer, fingerprints: dict[int, int]) -> None:

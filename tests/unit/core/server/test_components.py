@@ -7,7 +7,6 @@ from typing import Any
 
 import numpy as np
 import pytest
-from scripted_server import incarnation, layout
 
 from loscar_core.protocol.blocks import Block
 from loscar_core.protocol.config import PROTOCOL_VERSION
@@ -18,6 +17,7 @@ from loscar_core.server.membership.member import Member, MemberState, SnapshotTr
 from loscar_core.server.membership.member_table import MemberTable
 from loscar_core.server.run_clock import RunClock
 from loscar_core.server.state import PHASE_TRANSITIONS, ServerPhase
+from tests.harness.protocol.scripted_server import incarnation, layout
 
 LIMITS = ServerLimits(recovery_timeout_s=60.0, heartbeat_s=2.0, worker_timeout_s=15.0)
 

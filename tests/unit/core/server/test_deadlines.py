@@ -6,8 +6,6 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from scripted_server import ScriptedServer, incarnation
-from small_sizes import SMALL
 
 from loscar_core.protocol.bitmaps import decode_bitmap
 from loscar_core.protocol.messages import Commit, OpenRound
@@ -16,6 +14,8 @@ from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server import effects as fx
 from loscar_core.server.config import ServerLimits
 from loscar_core.server.membership.member import Member, MemberState
+from tests.harness.protocol.scripted_server import ScriptedServer, incarnation
+from tests.harness.protocol.small_sizes import SMALL
 
 
 def test_worker_is_suspended_after_a_missed_round_and_reactivated_when_ready() -> None:

@@ -6,7 +6,6 @@ import random
 from typing import Any
 
 import pytest
-from scripted_server import ScriptedServer, incarnation
 
 from loscar_core.errors import LinkPendingError, SlowLinkError
 from loscar_core.protocol.link_speed import LinkSpeed
@@ -19,6 +18,7 @@ from loscar_core.server.state import ServerPhase
 from loscar_core.server.state_machine import ServerStateMachine
 from loscar_core.split_work.micro_batches import TICKS_PER_STEP, MicroBatchReport
 from loscar_proto.convert.fields import CONVERTER
+from tests.harness.protocol.scripted_server import ScriptedServer, incarnation
 
 NUM_PARAMETERS = 40_000
 FAST, SLOW = 1e7, 1000.0

@@ -6,8 +6,6 @@ from dataclasses import replace
 
 import numpy as np
 import pytest
-from cluster import make_cluster
-from scripted_server import ScriptedServer, incarnation
 
 from loscar_core.errors import ConfigError, RejectedError, SupersededError
 from loscar_core.protocol.messages import (
@@ -22,6 +20,8 @@ from loscar_core.protocol.messages import (
     make_incarnation_id,
 )
 from loscar_core.server.membership.member_table import Departure
+from tests.harness.protocol.cluster import make_cluster
+from tests.harness.protocol.scripted_server import ScriptedServer, incarnation
 
 
 def test_a_worker_gets_the_smallest_free_slot() -> None:

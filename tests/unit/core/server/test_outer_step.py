@@ -9,7 +9,6 @@ from typing import Any
 
 import numpy as np
 import pytest
-from scripted_server import ScriptedServer
 
 from loscar_core.protocol.config import Aggregation, OuterStepMode, RunConfig
 from loscar_core.protocol.global_model_replica import Floats
@@ -22,6 +21,7 @@ from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server import effects as fx
 from loscar_core.server.aggregation.gain_control import GainController
 from loscar_core.server.aggregation.outer_step import MAX_GAIN, WARMUP_SWEEPS, MatrixIndex, MatrixSpan, OuterStep
+from tests.harness.protocol.scripted_server import ScriptedServer
 
 
 def typical_update(rows: int = 32, width: int = 256, seed: int = 0) -> Floats:

@@ -6,14 +6,13 @@ import ast
 from collections.abc import Iterator
 from pathlib import Path
 
-from paths import ROOT
-
 from loscar_core.server.membership.member import (
     MEMBER_TRANSITIONS,
     REPLICATION_TRANSITIONS,
     MemberState,
     ReplicationState,
 )
+from tests.harness.paths import ROOT
 
 CORE_SERVER = ROOT / "loscar_core" / "server"
 SERVER_MODULES = {*CORE_SERVER.rglob("*.py"), *(ROOT / "server").rglob("*.py")}

@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-from scripted_server import ScriptedServer
 
 from loscar_core.protocol.messages import Heartbeat, HeartbeatReply, WorkerReport, WorkReport
+from tests.harness.protocol.scripted_server import ScriptedServer
 
 STEP_S = {1: 0.01, 2: 0.04}
 

@@ -8,8 +8,6 @@ from typing import Any
 
 import numpy as np
 import pytest
-from recovery_scenarios import RecoveryScenario
-from scripted_server import RUN_ID, ScriptedServer
 
 from loscar_cli.monitor.status_text import format_summary
 from loscar_core.compression.dtypes import WireDtype
@@ -49,6 +47,8 @@ from loscar_core.split_work.micro_batches import (
 from loscar_core.split_work.rate_decisions import RateChange, RateDecisions
 from loscar_core.split_work.script_comparison import AUGMENTATION_SETTING, NO_AUGMENTATION, UNSEEN_BATCHES_SETTING
 from loscar_core.split_work.sketches import sketch_values
+from tests.harness.protocol.recovery_scenarios import RecoveryScenario
+from tests.harness.protocol.scripted_server import RUN_ID, ScriptedServer
 
 
 def start(*peers: int) -> ScriptedServer:

@@ -5,9 +5,9 @@ from __future__ import annotations
 from typing import Any
 
 import numpy as np
-from scripted_server import ScriptedServer
 
 from loscar_core.compression.dtypes import WireDtype, block_norms, encode
+from tests.harness.protocol.scripted_server import ScriptedServer
 
 EAST, NORTH, ZERO = (np.array(direction, np.float32) for direction in ([3, 0], [0, 3], [0, 0]))
 

@@ -7,12 +7,12 @@ from typing import Any
 
 import numpy as np
 import pytest
-from scripted_server import ScriptedServer
 
 from loscar_core.protocol.config import Aggregation, OuterStepMode
 from loscar_core.server import effects as fx
 from loscar_core.server.status import build_status
 from loscar_core.worker.contribution_builder import UnsentSteps
+from tests.harness.protocol.scripted_server import ScriptedServer
 
 
 class Workers(ScriptedServer):

@@ -7,9 +7,6 @@ from typing import Any
 
 import numpy as np
 import pytest
-from cluster import Cluster, make_cluster
-from scripted_server import incarnation, layout
-from small_sizes import SMALL
 
 from loscar_core.compression.dtypes import WireDtype
 from loscar_core.errors import MalformedMessageError, NonFiniteError, ProtocolError
@@ -30,6 +27,9 @@ from loscar_core.selection.selectors import SelectionKind
 from loscar_core.worker.current_round import WorkerRound
 from loscar_core.worker.effects import AggregateUpdate, CatchUpUpdate
 from loscar_core.worker.state_machine import WorkerStateMachine
+from tests.harness.protocol.cluster import Cluster, make_cluster
+from tests.harness.protocol.scripted_server import incarnation, layout
+from tests.harness.protocol.small_sizes import SMALL
 
 
 def joined_worker() -> tuple[WorkerStateMachine, Cluster]:

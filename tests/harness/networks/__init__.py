@@ -1,0 +1,1 @@
+"""Links, proxies, certificates, raw clients, and hosts in network namespaces."""

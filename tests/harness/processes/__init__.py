@@ -1,0 +1,1 @@
+"""Real processes: starting and observing commands, and the chaos test."""

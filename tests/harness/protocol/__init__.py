@@ -1,0 +1,1 @@
+"""In-memory runs and simulations of the protocol, with their oracle, invariants and schedules."""

@@ -1,0 +1,1 @@
+"""Training scripts, tasks and projects that the tests run as a user's code."""
