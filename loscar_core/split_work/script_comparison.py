@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 from loscar_core.split_work.micro_batches import ScriptSetting
@@ -48,6 +48,28 @@ class SettingDifference(NamedTuple):
     key: str
     text: str
     must_match: bool
+
+
+def group_arguments(arguments: Iterable[str]) -> dict[str, list[str]]:
+    """Return the values of each option of a command line, and each positional argument by its number."""
+    values: dict[str, list[str]] = {}
+    option = None
+    for number, argument in enumerate(arguments, 1):
+        name, equals, value = argument.partition("=")
+        if equals and re.fullmatch(r"[\w.+~-]+", name):
+            values.setdefault(name, []).append(value)
+            option = None
+        elif re.match("--?[a-zA-Z]", argument):
+            option = argument
+            values.setdefault(option, [])
+        else:
+            values.setdefault(option or str(number), []).append(argument)
+    return values
+
+
+def list_option_keys(arguments: Iterable[str]) -> list[str]:
+    """Return the keys that allow the options among `arguments` to differ between machines."""
+    return [_find_key(name) for name in group_arguments(arguments) if not name.isdigit()]
 
 
 def list_allowed_keys(*scripts: Mapping[str, ScriptSetting]) -> set[str]:

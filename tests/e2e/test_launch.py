@@ -446,9 +446,9 @@ def test_join_does_not_start_the_command_without_a_server(desktop: Machine) -> N
 
 
 @pytest.mark.slow
-def test_extra_buffers_reach_the_script_and_the_printed_join_command(desktop: Machine) -> None:
-    launch = desktop.launch("--extra-buffers", "queue,scale")
-    assert " --extra-buffers queue,scale -- " in join_line(launch)
+def test_extra_buffers_and_metadata_reach_the_script_and_the_printed_join_command(desktop: Machine) -> None:
+    launch = desktop.launch("--extra-buffers", "queue,scale", "--metadata", "fold=")
+    assert " --extra-buffers queue,scale --metadata fold= -- " in join_line(launch)
     assert launch.wait(WAIT_S) == ConfigError.exit_code
     assert "the model has no buffer 'queue' to average" in launch.err
 

@@ -324,6 +324,27 @@ def test_continued_run_keeps_the_rate_of_its_plateau_scheduler(machines: Machine
     assert json.loads((machines.main / "results.json").read_bytes())["rates"][-2] == 0.005
 
 
+EARLY_STOP = """
+for epoch in range(4):
+    for inputs, labels, _ in loader:
+        step(cross_entropy(model(inputs), labels))
+    if not is_main:
+        break
+torch.save(model.state_dict(), "model.pt")
+"""
+
+
+@pytest.mark.slow
+def test_machine_that_stops_before_the_given_steps_saves_no_local_model(machines: Machines) -> None:
+    launch = machines.launch(EARLY_STOP, "--min-workers", "2", "--steps", "160")
+    join = machines.join(launch, EARLY_STOP)
+    assert launch.wait(WAIT_S) == 0, launch.err
+    if join.wait(WAIT_S) == 0:
+        assert_equal(torch.load(machines.other / "model.pt"), machines.final_model)
+    else:  # The run had passed this machine's last step.
+        assert not (machines.other / "model.pt").exists()
+
+
 TRAINER_HEAD = """
 scheduler, rates = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, factor=0.5, patience=0), set()
 def compute(inputs, labels):

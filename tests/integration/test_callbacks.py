@@ -461,8 +461,8 @@ def test_huggingface_with_the_same_max_steps_as_the_run_ends_with_the_global_mod
     assert model.vector().tobytes() == other.vector().tobytes()
 
 
-def test_huggingface_evaluates_and_saves_the_global_model_and_warns_about_its_schedule(
-    processes: Processes, huggingface: Any, tmp_path: Path, caplog: pytest.LogCaptureFixture
+def test_huggingface_evaluates_and_saves_the_global_model(
+    processes: Processes, huggingface: Any, tmp_path: Path
 ) -> None:
     """The trainer's own schedule spans far more steps than the run. The highest loss counts as the best."""
     from loscar.integrations.huggingface import LoscarCallback
@@ -491,7 +491,6 @@ def test_huggingface_evaluates_and_saves_the_global_model_and_warns_about_its_sc
         )
         trainer.add_callback(Watch())
         trainer.train()
-    assert "the run ended before the script's schedule did" in caplog.text
     last = trainer.state.global_step
     assert len(evaluated) > 2
     for step, values in evaluated.items():

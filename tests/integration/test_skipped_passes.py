@@ -21,7 +21,7 @@ from torch.nn import functional
 from torch.optim import SGD, Adam, SparseAdam
 from torch.optim.lr_scheduler import CosineAnnealingLR
 from torch.utils.checkpoint import checkpoint
-from torch.utils.data import DataLoader
+from torch.utils.data import DataLoader, IterableDataset
 
 import loscar
 from loscar._attach.splitting.work_splitting import WorkSplitter
@@ -303,6 +303,17 @@ def test_forward_pass_that_changes_the_model_is_computed_for_every_batch(kind: s
             assert kind == "buffer" or total.item() == step + 1  # The run's averages of a buffer arrive late.
             optimizer.step()
         assert split_run.gate.adapter._replay.num_computed_calls == STEPS - 1
+
+
+def test_counter_that_rests_in_some_passes_advances_in_all_others(split_run: Any) -> None:
+    model = Annealed("resting counter")
+    optimizer = SGD(model.parameters(), 1e-6)
+    increments = [int(step % 4 < 2) for step in range(STEPS)]
+    with split_run:
+        for increment in increments:
+            model(torch.full([2], float(increment)))["loss"].backward()
+            optimizer.step()
+    assert model.helper.count == sum(increments)
 
 
 def test_hidden_state_that_the_script_carries_is_that_of_the_previous_batch(split_run: Any) -> None:
@@ -732,6 +743,16 @@ def test_training_step_whose_loss_depends_on_the_previous_one_is_refused(state: 
         lightning.Trainer(max_epochs=STEPS // 2, barebones=True).fit(Module(), DataLoader(torch.ones(2, 2)))
 
 
+class Stream(IterableDataset[Any]):
+    """Samples that no trainer shuffles."""
+
+    def __init__(self, samples: list[Any]) -> None:
+        self.samples = samples
+
+    def __iter__(self) -> Any:
+        return iter(self.samples)
+
+
 class Annealed(nn.Linear):
     """Scales its loss by the number of its calls, and records that factor for each backward pass."""
 
@@ -745,6 +766,8 @@ class Annealed(nn.Linear):
     def forward(self, x: Tensor) -> Any:
         if self.kind == "nested counter":
             self.helper.count += 1
+        elif self.kind == "resting counter":
+            self.helper.count += int(x.max())
         else:
             self.table.data += 1
         output, factor = super().forward(x), self.helper.count + self.table[0].item()
@@ -754,11 +777,13 @@ class Annealed(nn.Linear):
 
 @pytest.mark.filterwarnings("ignore")
 @pytest.mark.parametrize("library", ["transformers", "lightning"])
-@pytest.mark.parametrize("kind", ["nested counter", "buffer that is not averaged"])
+@pytest.mark.parametrize("kind", ["nested counter", "resting counter", "buffer that is not averaged"])
 def test_trainer_computes_all_forward_passes_of_a_model_with_a_state(
     library: str, kind: str, split_run: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    package, model, samples = pytest.importorskip(library), Annealed(kind), [{"x": torch.ones(2)}] * STEPS
+    package, model = pytest.importorskip(library), Annealed(kind)
+    increments = [int(kind != "resting counter" or step % 4 < 2) for step in range(STEPS)]
+    samples = Stream([{"x": torch.full([2], float(increment))} for increment in increments])
     weights = itertools.cycle([0.0, 0.0, 1.0])
     monkeypatch.setattr(WorkSplitter, "begin_pass", lambda *_: next(weights))
     monkeypatch.chdir(tmp_path)
@@ -772,4 +797,4 @@ def test_trainer_computes_all_forward_passes_of_a_model_with_a_state(
             module.training_step = lambda batch: model(**batch)
             module.configure_optimizers = lambda: SGD(model.parameters(), 0.01)
             package.Trainer(max_epochs=1, barebones=True).fit(module, DataLoader(samples))
-    assert model.factors == list(range(3, STEPS + 1, 3))
+    assert model.factors == list(itertools.accumulate(increments))[2::3]

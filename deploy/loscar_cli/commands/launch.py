@@ -32,7 +32,7 @@ from loscar_cli.run_dir.ownership import has_run_config
 from loscar_cli.run_dir.reader import HOSTS_DIR, load_options
 from loscar_cli.run_dir.seed import choose_seed
 from loscar_cli.run_dir.writer import RunDirectory
-from loscar_cli.worker_options import WorkerOptions
+from loscar_cli.worker_options import WorkerOptions, parse_metadata
 from loscar_core.errors import ConfigError, IncompleteRunError, LoscarError, PortInUseError
 from loscar_core.options import DEFAULT_SERVER
 from loscar_core.project.script_report import SCRIPT_PENDING_FILE, STATE_DIR_ENV_VAR, FailureRecord
@@ -71,6 +71,7 @@ _OWN_OPTIONS = frozenset(
         "name",
         "link",
         "extra_buffers",
+        "metadata",
         "workers",
         "output",
         "no_split_work",
@@ -107,7 +108,7 @@ def add_arguments(parser: ArgumentParser) -> None:
     parser.add_argument("--unattended", action="store_true", help=SUPPRESS)
     parser.add_argument("--failure-dir", type=Path, help=SUPPRESS)
     options.add_training_command(parser)
-    options.add_dataclass_options(parser, WorkerOptions, "name", "link")
+    options.add_dataclass_options(parser, WorkerOptions, "name", "link", "metadata")
     options.add_extra_buffers_option(parser)
     options.add_script_seed_option(parser)
     options.add_dataclass_options(parser, ServerLimits, "min_workers", "accumulation_factor")
@@ -363,7 +364,7 @@ async def _launch(args: Namespace, selected: SelectedRun, settings: dict[str, An
         log_dir=run_dir / "logs",
         log_level=args.log_level,
         environment={"LOSCAR_JOIN": local_url, STATE_DIR_ENV_VAR: str(run_dir.absolute())},
-        join={"extra_buffers": args.extra_buffers or []},
+        join={"extra_buffers": args.extra_buffers or [], "metadata": parse_metadata(args.metadata)},
         link=args.link,
         failure_dir=args.failure_dir,
     )
@@ -472,6 +473,8 @@ def _announce_start(args: Namespace, selected: SelectedRun, addresses: dict[str,
         announce(f"{selected.action} {selected.name}. To add a machine that has the same script and data, run there:")
     if args.extra_buffers:
         arguments += ["--extra-buffers", ",".join(args.extra_buffers)]
+    if args.metadata:
+        arguments += ["--metadata", args.metadata]
     command = redact_command(args.command)
     arguments += ["--", *command]
     if announces_to_terminal():

@@ -34,6 +34,7 @@ from loscar_cli.options import to_arguments
 from loscar_cli.run_dir.writer import RunDirectory
 from loscar_core.errors import ConfigError
 from loscar_core.project.used_files import UsedFiles
+from loscar_core.split_work.script_comparison import list_option_keys
 from loscar_core.system.atomic_files import write_atomic
 from loscar_core.system.private_files import user_state_dir
 from loscar_core.units import format_bytes
@@ -170,12 +171,15 @@ class FleetPlan:
 
     def _make_spec(self, name: str, run_dir: Path, wheels: list[str], server_arguments: list[str]) -> JobSpec:
         args, host, is_main = self._args, self._config.hosts[name], name == self.main_host
+        # The user has chosen a host's own arguments, so their difference is no mistake.
+        entries = [*(f"{key}=" for key in list_option_keys(host.args)), *filter(None, [args.metadata])]
         options = {
             "name": name,
             "run_name": run_dir.name,
             "log_level": args.log_level,
             "workers": host.workers or False,
             "extra_buffers": ",".join(args.extra_buffers or []) or False,
+            "metadata": ",".join(entries) or False,
         }
         extras = ["worker", *["nat"] * bool(args.nat), *(args.report_to or []) * is_main]
         return JobSpec(

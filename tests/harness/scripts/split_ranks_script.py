@@ -98,7 +98,8 @@ def train(kind: str, variants: list[str]) -> None:
 if __name__ == "__main__":
     start_process_group()
     try:
-        with loscar.attach(sys.argv[2]) if "LOSCAR_STORE" in os.environ else nullcontext():
+        own_arguments = dict.fromkeys("1345")  # The positions of the kind and the variants.
+        with loscar.attach(sys.argv[2], metadata=own_arguments) if "LOSCAR_STORE" in os.environ else nullcontext():
             train(sys.argv[1], sys.argv[2:])
     finally:
         dist.destroy_process_group()

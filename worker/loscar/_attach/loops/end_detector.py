@@ -222,7 +222,11 @@ class EndDetector(ModelUseWatcher):
         """
         if not self._may_have_ended or self._has_ranks or self._history.is_interrupted or self.is_own_use():
             return
-        if not self._is_owner or self._expects_further_steps or self._awaits_constraints(is_save=is_save):
+        if not self._is_owner or self._awaits_constraints(is_save=is_save):
+            return
+
+        # The user's number of steps outweighs the source code, except where another worker would save its local model.
+        if self._expects_further_steps and (self._splitter.is_main or not is_save):
             return
 
         # A loop that counts from 0 to its limit inclusive, as in nanoGPT, saves before a last step that nothing uses.

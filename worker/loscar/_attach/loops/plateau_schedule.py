@@ -46,6 +46,7 @@ class PlateauSchedule:
         self._changes: list[RateChange] = []  # That this worker has published or adopted.
         self._followed: tuple[RateChange, ...] = ()  # The received changes, if all of them have been adopted.
         self._has_published = False
+        self._common_rates: dict[int, tuple[float, ...]] = {}  # Before this worker's steps of its own schedulers.
 
     def watch(self, patches: Patches, schedulers: Iterable[object]) -> None:
         """Intercept the steps of these and of all later schedulers until `patches` is closed."""
@@ -88,8 +89,8 @@ class PlateauSchedule:
         if not splitter.is_behind(self._position.steps_taken) and not math.isnan(float(metric)):
             step(scheduler, *args, **kwargs)
             splitter.wait_for_rates(self._position.steps_taken)
+        self._common_rates.setdefault(key, old_rates)
         if splitter.rate_decisions is not None:
-            _write_rates(scheduler, old_rates)
             self._follow(splitter.rate_decisions.changes)
 
     def on_pass(self) -> None:
@@ -116,6 +117,10 @@ class PlateauSchedule:
         self._splitter.publish_rates(RateDecisions(step, tuple(self._changes[-MAX_RATE_CHANGES:])))
 
     def _follow(self, changes: tuple[RateChange, ...]) -> None:
+        """Undo this worker's own decisions, also those from the main worker's absence, and adopt `changes`."""
+        while self._common_rates:
+            key, rates = self._common_rates.popitem()
+            _write_rates(self._schedulers[key], rates)
         if changes == self._followed:
             return
         due = [change for change in changes if change.step <= self._position.steps_taken]

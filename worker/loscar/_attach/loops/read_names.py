@@ -17,7 +17,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from itertools import dropwhile
-from types import CodeType, FunctionType
+from types import CodeType, FrameType, FunctionType
 
 from torch import nn
 
@@ -141,8 +141,7 @@ def _find_loop_flows(code: CodeType, line: int) -> Flows | None:
 
 def iter_loop_flows() -> Iterator[Flows]:
     """Yield the flows of the script's loops around the caller, and of the script's functions that they name."""
-    frames = [frame for frame in iter_frames(sys._getframe()) if is_script_scope(frame.f_globals)]
-    located = [(frame, _find_loop_flows(frame.f_code, frame.f_lineno)) for frame in reversed(frames)]
+    located = [(frame, _find_loop_flows(frame.f_code, frame.f_lineno)) for frame in _iter_script_frames()][::-1]
     for frame, loop_flows in dropwhile(lambda item: item[1] is None, located):
         flows = loop_flows or find_function_flows(frame.f_code)
         yield flows
@@ -151,6 +150,17 @@ def iter_loop_flows() -> Iterator[Flows]:
                 yield find_function_flows(value.__code__)
             elif is_script_class(type(value)):
                 yield from iter_class_flows(type(value))
+
+
+def _iter_script_frames() -> Iterator[FrameType]:
+    """Yield the script's running frames, innermost first, without those of a program that runs the script."""
+    for frame in iter_frames(sys._getframe()):
+        # A library may execute its own file with new global variables, which then look like those of a script.
+        is_main = frame.f_globals.get("__name__") == "__main__"
+        if is_main or (is_script_scope(frame.f_globals) and not is_library_code(frame.f_code)):
+            yield frame
+        if is_main and frame.f_code.co_name == "<module>":
+            return
 
 
 def is_script_scope(variables: Mapping[str, object]) -> bool:

@@ -93,6 +93,15 @@ class Change(NamedTuple):
     constant_ids: frozenset[int]
 
 
+def find_counter(changes: Mapping[str, Change]) -> str | None:
+    """Return a number or a flag that a pass has changed and that is read, unless it only describes a cache's tensors.
+
+    A cache is right once it has stopped growing, whereas a counter that rests in one pass may advance in the next.
+    """
+    read = {name: change for name, change in changes.items() if change.is_read}
+    return None if any(change.has_arrays for change in read.values()) else next(iter(read), None)
+
+
 class ModuleState:
     """The variables that a module can reach at one moment, without trained parameters and normalization statistics.
 

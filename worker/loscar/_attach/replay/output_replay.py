@@ -31,7 +31,7 @@ from loscar._attach.deferred.safe_types import (
 from loscar._attach.deferred.stand_in import Call, StandIn, TrackedTensor, as_plain, identify, load_stand_ins, peek
 from loscar._attach.loops.call_record import CallRecord
 from loscar._attach.loops.interception import CallSite, call_site, module_depth
-from loscar._attach.loops.side_effects import ModuleState
+from loscar._attach.loops.side_effects import ModuleState, find_counter
 from loscar._attach.random_numbers import unless_checkpointed
 from loscar._attach.replay.model_pass import DeferredObject, Metric, ModelPass, PassPhase, Prediction, ReplayContext
 from loscar._attach.replay.recording import Arguments, Recording, ValueProbe, first_length
@@ -63,7 +63,8 @@ class ModelCall:
         is_training: Whether the output has reached a training loss.
         output_shapes: The shapes of the floating-point tensors in its latest output.
         obstacle: Why the call is never replayed, or an empty string.
-        changed_attribute: An attribute that the last checked computation has changed, or None.
+        changed_attribute: An attribute that the last checked computation has changed, or else `counter`.
+        counter: A number that any checked computation after the first has changed, or None.
     """
 
     def __init__(self, module: nn.Module, function: Callable[..., Any]) -> None:
@@ -75,6 +76,7 @@ class ModelCall:
         self.output_shapes: set[tuple[int, ...]] = set()
         self.obstacle = ""
         self.changed_attribute: str | None = None
+        self.counter: str | None = None
         self.num_checks = 0
         self.num_changing_calls = 0  # Since `changed_attribute` was last None.
         self._input_sizes: defaultdict[int, set[int]] = defaultdict(set)  # Of the first tensor, by dimension.
@@ -326,7 +328,9 @@ class OutputReplay:
         with ValueProbe(known.recording) if needs_probe else nullcontext():
             output = known.compute(call.args, call.kwargs)
         changes = ModuleState(known.module, with_buffers=True).changed_since(before)
-        known.changed_attribute = next(iter(changes), None)
+        if known.num_checks > 1:  # The first pass may initialize the module.
+            known.counter = known.counter or find_counter(changes)
+        known.changed_attribute = next(iter(changes), known.counter)
         return output
 
 

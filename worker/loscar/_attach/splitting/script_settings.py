@@ -21,7 +21,13 @@ from loscar_core.project import file_watcher
 from loscar_core.project.used_files import compute_checksum
 from loscar_core.redaction import PLACEHOLDER, redact_command
 from loscar_core.split_work.micro_batches import MAX_REPORTED_SETTINGS, ScriptSetting
-from loscar_core.split_work.script_comparison import ALLOWED_PREFIX, CHECKSUM_SEPARATOR, SCRIPT_SETTING, SEED_SETTING
+from loscar_core.split_work.script_comparison import (
+    ALLOWED_PREFIX,
+    CHECKSUM_SEPARATOR,
+    SCRIPT_SETTING,
+    SEED_SETTING,
+    group_arguments,
+)
 
 MAX_VALUE_LENGTH, MAX_FILE_NAME_LENGTH = 100, 75
 
@@ -108,19 +114,7 @@ def _normalize(value: object) -> object:
 
 def _iter_arguments(arguments: Iterable[str]) -> Iterator[tuple[str, object]]:
     """Yield each option with its values, and each positional argument with its number."""
-    values: dict[str, list[str]] = {}
-    option = None
-    for number, argument in enumerate(arguments, 1):
-        name, equals, value = argument.partition("=")
-        if equals and re.fullmatch(r"[\w.+~-]+", name):
-            values.setdefault(name, []).append(value)
-            option = None
-        elif re.match("--?[a-zA-Z]", argument):
-            option = argument
-            values.setdefault(option, [])
-        else:
-            values.setdefault(option or str(number), []).append(argument)
-    for name, words in values.items():
+    for name, words in group_arguments(arguments).items():
         text = URL_SECRETS.sub(r"://\1", " ".join(words))
         yield f"argument {name}", "given" if text == PLACEHOLDER or not words else text
 

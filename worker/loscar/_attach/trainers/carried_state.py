@@ -9,7 +9,7 @@ from typing import Any
 from torch import nn
 
 from loscar._attach.loops.loop import Loop
-from loscar._attach.loops.side_effects import Change, DataFlowTracker, ModuleState
+from loscar._attach.loops.side_effects import Change, DataFlowTracker, ModuleState, find_counter
 from loscar._attach.loops.skipping_cost import Obstacle
 
 NUM_CHECKED_PASSES = 3
@@ -44,6 +44,7 @@ class CarriedState:
         self._changes: dict[str, Change] = {}  # By the previous computed pass, if it was checked.
         self._states: list[ModuleState] = []  # Before and after the forward pass that is being checked.
         self._has_new_state = False
+        self._counter: str | None = None  # A number that any checked pass after the first has changed.
         self.has_skipped = False
         self.needs_all_passes = can_repeat and self._read_state().may_keep_state()
         flat_model.unshared_state.follows_all_passes = can_repeat
@@ -95,8 +96,11 @@ class CarriedState:
                 reason = f"`training_step` changes and reads `{name}`, which would then differ between machines"
                 self._loop.refuse(reason, REMEDY)
         self._has_new_state = not all(name in earlier for name in names)
-        self.needs_all_passes = self._can_repeat and bool(names)
-        obstacle = Obstacle(f"`training_step` changes and reads `{names[0]}`", REMEDY) if names else None
+        if self._num_passes > 1:  # The first pass may initialize the model.
+            self._counter = self._counter or find_counter(self._changes)
+        name = next(iter(names), self._counter or "")
+        self.needs_all_passes = self._can_repeat and bool(name)
+        obstacle = Obstacle(f"`training_step` changes and reads `{name}`", REMEDY)
         self._loop.skipping_cost.forward = obstacle if self.needs_all_passes else None
         return output
 
