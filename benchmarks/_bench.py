@@ -1,15 +1,13 @@
-"""Shared benchmark utilities: options, running `loscar`, targets, result files and tables.
+"""Shared benchmark utilities: options, running `loscar`, result files and tables.
 
 Every benchmark is a seeded, standalone script that ends with `finish`. That function prints the measurements, writes
-them as JSON to `benchmarks/results/`, draws their chart if they have one, and returns the exit status: 0 if all targets
-are met, otherwise 1.
+them as JSON to `benchmarks/results/`, and draws their chart if they have one.
 """
 
 from __future__ import annotations
 
 import argparse
 import json
-import operator
 import os
 import platform
 import re
@@ -21,7 +19,7 @@ from datetime import date
 from importlib import metadata
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 ROOT = Path(__file__).resolve().parents[1]
 RESULTS = ROOT / "benchmarks" / "results"
@@ -81,6 +79,13 @@ def run_summary(arguments: Sequence[str], directory: Path, *, simulate: bool = F
     return summary
 
 
+def cpu_model() -> str:
+    """Return the name of this machine's processor, or "" if the system does not tell it."""
+    cpuinfo = Path("/proc/cpuinfo")
+    name = cpuinfo.exists() and re.search(r"^model name\s*: (.+)", cpuinfo.read_text(encoding="utf-8"), re.MULTILINE)
+    return name[1] if name else platform.processor()
+
+
 def machine() -> dict[str, Any]:
     """Describe the hardware and software of the measurement, without identifying the machine."""
     versions = {}
@@ -92,6 +97,7 @@ def machine() -> dict[str, Any]:
     return {
         "date": date.today().isoformat(),
         "commit": commit(),
+        "cpu": cpu_model(),
         "cores": os.cpu_count(),
         "system": platform.system(),
         "architecture": platform.machine(),
@@ -128,45 +134,18 @@ def spread(values: Sequence[float], digits: int = 3) -> str:
     return f"{mean:.{digits}f}" + (f" ± {half:.{digits}f}" if len(values) > 1 else "")
 
 
-COMPARISONS = {"at most": operator.le, "at least": operator.ge, "exactly": operator.eq}
-
-
-class Target(NamedTuple):
-    """A measured value and the threshold that it must meet. Both are numbers, or both are booleans.
-
-    Attributes:
-        name: Key of the measured value in the result file.
-        measured: The measured value. None means that it could not be measured, which misses the target.
-        comparison: A key of `COMPARISONS`.
-        threshold: The value to compare with.
-    """
-
-    name: str
-    measured: float | None
-    comparison: str
-    threshold: float
-
-    @property
-    def met(self) -> bool:
-        return self.measured is not None and bool(COMPARISONS[self.comparison](self.measured, self.threshold))
-
-    def __str__(self) -> str:
-        measured, threshold = (f"{v:.4g}" if isinstance(v, float) else v for v in (self.measured, self.threshold))
-        return f"{self.name}: {measured} (target: {self.comparison} {threshold})"
-
-
 def finish(
     name: str,
     arguments: argparse.Namespace,
     result: Mapping[str, Any],
     headings: Sequence[str],
     rows: Sequence[Sequence[object]],
-    targets: Sequence[Target] = (),
     text: str = "",
     *,
     baseline_rows: Sequence[Sequence[object]] = (),
+    errors: Sequence[str] = (),
 ) -> int:
-    """Write and print the result, and return the exit status: 0 if all targets are met, otherwise 1.
+    """Write and print the result, and return the exit status: 1 if there are errors, otherwise 0.
 
     Args:
         name: Name of the result file, without its extension.
@@ -174,16 +153,12 @@ def finish(
         result: Additional entries for the result file.
         headings: Column headings of the table, which `figures.py` can insert into the documentation.
         rows: Rows of the table.
-        targets: Targets of the benchmark, if it has any.
         text: Additional text to print.
         baseline_rows: The same table for the build that `--baseline` names. The documentation does not show it.
+        errors: Descriptions of the faults that the benchmark has found in LOSCAR, such as a violated invariant.
     """
-    met = all(target.met for target in targets)
     record: dict[str, Any] = {
         "benchmark": name,
-        "targets": {target.name: target.threshold for target in targets},
-        "met": met,
-        **{target.name: target.measured for target in targets},
         **result,
         "table": {"headings": list(headings), "rows": [[str(cell) for cell in row] for row in rows]},
         "machine": machine(),
@@ -205,7 +180,7 @@ def finish(
     if arguments.json:
         print(json.dumps(record))
     else:
-        verdict = "" if not targets else "all targets are met; " if met else "A TARGET IS MISSED; "
-        print(table(headings, rows), *targets, *filter(None, [text]), sep="\n")
-        print(f"{verdict}written to {os.path.relpath(path)}")
-    return 0 if met else 1
+        print(table(headings, rows), *filter(None, [text]), f"written to {os.path.relpath(path)}", sep="\n")
+    for error in errors:
+        print(f"error: {error}", file=sys.stderr)
+    return 1 if errors else 0

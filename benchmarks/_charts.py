@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import statistics
 from collections.abc import Callable, Sequence
-from itertools import pairwise
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -27,14 +26,6 @@ LOSCAR: dict[str, Any] = {"color": _plots.BLUE, "linewidth": 2.4, "zorder": 3}
 SINGLE_MACHINE: dict[str, Any] = {"color": GRAY, "linewidth": 2.4, "label": "Single machine"}
 STREAMING_DILOCO: dict[str, Any] = {"color": _plots.VERMILLION, "linewidth": 1.3, "linestyle": "-."}
 OTHER_SYSTEM: dict[str, Any] = {"color": _plots.ORANGE, "linewidth": 1.3, "linestyle": "--"}
-
-
-def time_to_loss(curve: Curve, level: float) -> float | None:
-    """Return the interpolated time at which a curve of (seconds, loss) reaches `level`, or None if it never does."""
-    for (before_s, before), (after_s, after) in pairwise(curve):
-        if after <= level:
-            return before_s + (after_s - before_s) * max(0.0, before - level) / max(1e-9, before - after)
-    return None
 
 
 def mean_curve(curves: Sequence[Curve]) -> Curve:
@@ -57,22 +48,6 @@ def label_axes(axes: Axes, title: str) -> None:
     axes.set_xlabel("Training time (s)")
     axes.set_ylabel("Test loss (lower is better)")
     axes.legend(loc="upper right")
-
-
-def mark_time_saved(
-    axes: Axes, curve: Curve, baseline: Curve, template: str = "Same loss after {:.0f} s\ninstead of {:.0f} s"
-) -> None:
-    """Mark the point at which `curve` reaches the final loss of `baseline`, if it does.
-
-    `template` formats the times of `curve` and `baseline` in seconds.
-    """
-    end_s, level = baseline[-1]
-    reached_s = time_to_loss(curve, level)
-    if reached_s is None:
-        return
-    axes.plot([reached_s, end_s], [level, level], "o-", color="black", linewidth=0.8, zorder=4)
-    text = template.format(reached_s, end_s)
-    axes.annotate(text, (reached_s, level), (-8, -4), textcoords="offset points", ha="right", va="top")
 
 
 def headline(result: Result) -> Figure:
@@ -149,54 +124,11 @@ def quality(result: Result) -> Figure:
     return figure
 
 
-def drift(result: Result) -> Figure:
-    """Draw Adam's test losses with data split by label, by default and with the other settings."""
-    cases = [case for case in result["cases"] if (case["optimizer"], case["partition"]) == ("Adam", "By label")]
-    tasks = dict.fromkeys(case["task"] for case in cases)
-    bars = {
-        "adaptive": ("Weights by speed", _plots.ORANGE),
-        "equal": ("Equal weights", _plots.SKY),
-        "corrected": ("Correction from the start", GRAY),
-        "default": ("Default", _plots.BLUE),
-    }
-    figure = _plots.new_figure(3.2)
-    for axes, task in zip(figure.subplots(1, len(tasks)), tasks, strict=True):
-        fleets = [case for case in cases if case["task"] == task]
-        for offset, (key, (label, color)) in enumerate(bars.items()):
-            # At equal speeds, weights by speed are equal weights.
-            results = (case["runs"].get(key, case["runs"]["adaptive"]) for case in fleets)
-            losses = [statistics.fmean(run["loss"] for run in runs) for runs in results]
-            positions = [index + 0.23 * (offset - 1.5) for index in range(len(fleets))]
-            axes.bar_label(axes.bar(positions, losses, 0.21, color=color, label=label), fmt="%.2f", fontsize=6)
-        axes.set_xticks(range(len(fleets)), [case["fleet"].replace(", ", ",\n") for case in fleets], fontsize=8)
-        axes.set_title(task, loc="left", fontsize=10, fontweight="bold")
-        axes.grid(visible=False)
-    figure.axes[0].set_ylabel("Test loss (four workers, Adam)")
-    _plots.legend_above(figure)
-    return figure
-
-
-def bandwidth(result: Result) -> Figure:
-    figure = _plots.new_figure(3.0)
-    axes = figure.subplots()
-    axes.axhline(1, **SINGLE_MACHINE)
-    for (label, speedups), style in zip(result["curves"].items(), (STREAMING_DILOCO, LOSCAR), strict=True):
-        axes.plot(result["bits"], speedups, label=label, marker="o", **style)
-    axes.set_xscale("log", base=2)
-    axes.set_xticks(result["bits"], map(str, result["bits"]))
-    axes.set_xlabel("Upload that the second machine's link allows in the whole run (bits per parameter)")
-    axes.set_ylabel("Speedup to an equal loss")
-    _plots.legend_above(figure)
-    return figure
-
-
 CHARTS: dict[str, Callable[[Result], Figure]] = {
     "headline_lora": headline,
     "race": race,
-    "bandwidth": bandwidth,
     "claim_mixvr": claim_mixvr,
     "quality": quality,
-    "drift": drift,
 }
 """The chart of each result that has one, by the name of the result."""
 

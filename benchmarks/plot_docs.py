@@ -1,13 +1,12 @@
 """Draw the plots of the documentation in docs/pictures/.
 
     python benchmarks/plot_docs.py --recorded       redraw the charts of the recorded results; a few seconds
-    python benchmarks/plot_docs.py                  also draw the plots that need a run; about a minute
+    python benchmarks/plot_docs.py                  also draw the timeline, which needs two runs
     python benchmarks/plot_docs.py --only timeline  draw one plot
 
 The charts of the recorded results are defined in `_charts.py`. The other plots are:
 
     timeline.png     training thread activity and messages in flight, for LOSCAR and a blocking run
-    losses.png       loss over time for overlapped, overwriting and blocking runs, at two densities
     paper.png        the results of `paper.py`, together with the paper's values
 """
 
@@ -20,9 +19,9 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from benchmarks import _bench, _charts, _plots, figures
+from benchmarks import _bench, _charts, _plots, _tables
 from benchmarks.papers.paper import FIGURES, MERGES
-from loscar_cli.run_dir.reader import read_json_lines, read_loss_curve
+from loscar_cli.run_dir.reader import read_json_lines
 
 if TYPE_CHECKING:
     from matplotlib.figure import Figure
@@ -32,14 +31,9 @@ COMMON_OPTIONS = ["--task", "digits", "--workers", "4", "--slowdown", "1,1,1,2",
 SLOW_WORKER = "w3"
 BLOCKING = ["--local-steps", "25", "--overlap-steps", "0"]
 """A blocking run with as many steps per round as a fast worker takes in 250 ms."""
-OVERLAPPED = ["--sync-interval", "250ms"]
-"""As much time for local steps as in `BLOCKING`. A tuned interval can fall to zero, so overwriting keeps no step."""
 
 TIMELINE_LINK = "rtt=400ms,rate=2mbit"
 WINDOW_S = 1.7, 7.3
-LOSSES_LINK = "rtt=200ms,rate=1mbit"
-DENSITIES = ("1", "0.05")
-LOSSES_S = 15
 MERGE_LABELS = ("LOSCAR", "Overwriting merge", "Blocking")
 
 
@@ -47,10 +41,10 @@ Rounds = list[dict[str, Any]]
 """The records of one worker's log of rounds."""
 
 
-def run(directory: Path, *flags: str, simulate: bool = False) -> Path:
-    """Execute or simulate a run with `directory` as its output, and return that directory."""
+def run(directory: Path, *flags: str) -> Path:
+    """Execute a run with `directory` as its output, and return that directory."""
     print(" ".join(flags), file=sys.stderr, flush=True)
-    _bench.run_summary([*COMMON_OPTIONS, *flags], directory, simulate=simulate)
+    _bench.run_summary([*COMMON_OPTIONS, *flags], directory)
     return directory
 
 
@@ -119,33 +113,8 @@ def draw_timeline(runs: dict[str, dict[str, Rounds]]) -> Figure:
     return figure
 
 
-def losses(scratch: Path) -> Figure:
-    """Plot the test loss of three ways to merge, and mark when LOSCAR reaches the blocking run's final loss."""
-    variants = {
-        "LOSCAR": (OVERLAPPED, _charts.LOSCAR),
-        "Overwriting merge": ([*OVERLAPPED, "--merge", "overwrite"], _plots.style(1) | {"marker": "", "zorder": 4}),
-        "Blocking": (BLOCKING, _plots.style(2) | {"marker": ""}),
-    }
-    figure = _plots.new_figure(3.3)
-    panels = figure.subplots(1, len(DENSITIES), sharey=True)
-    for density, axes in zip(DENSITIES, panels, strict=True):
-        common = ["--link", LOSSES_LINK, "--density", density, "--duration", f"{LOSSES_S}s", "--eval-every", "1"]
-        curves: dict[str, _charts.Curve] = {}
-        for number, (label, (flags, style)) in enumerate(variants.items()):
-            # Only a simulation evaluates the mean of the local models, which the merges change.
-            directory = run(scratch / f"{density}-{number}", *common, *flags, simulate=True)
-            curves[label] = [point for point in read_loss_curve(directory) if point.elapsed_s <= LOSSES_S]
-            _charts.plot_curve(axes, curves[label], style, label=label)
-        _charts.mark_time_saved(axes, curves["LOSCAR"], curves["Blocking"], "Same loss\nafter {:.0f} s,\nnot {:.0f} s")
-        _plots.loss_axis(axes, [loss for curve in curves.values() for _, loss in curve], "")
-        _charts.label_axes(axes, f"Digits, {float(density):.0%} of the weights per round")
-        axes.set_xlim(left=0)
-        axes.label_outer()
-    return figure
-
-
 def paper(_: Path) -> Figure:
-    measured = figures.load("paper")["mean_loss"]
+    measured = _tables.load("paper")["mean_loss"]
     figure = _plots.new_figure(3.2)
     panels = figure.subplots(1, 2, sharey=True)
     for setting, axes in zip((FIGURES["main"][0], FIGURES["delay"][1]), panels, strict=True):
@@ -169,7 +138,7 @@ def paper(_: Path) -> Figure:
     return figure
 
 
-PLOTS = {"timeline": timeline, "losses": losses, "paper": paper}
+PLOTS = {"timeline": timeline, "paper": paper}
 
 
 def main() -> int:
@@ -181,9 +150,9 @@ def main() -> int:
     arguments.output.mkdir(parents=True, exist_ok=True)
     for name in _charts.CHARTS:
         if arguments.only in (None, name):
-            print(_charts.draw(name, figures.load(name), arguments.output / f"{name}.png"))
+            print(_charts.draw(name, _tables.load(name), arguments.output / f"{name}.png"))
     for name, draw in PLOTS.items():
-        needs_run = name in ("timeline", "losses")
+        needs_run = name == "timeline"
         if arguments.only in (None, name) and not (needs_run and arguments.recorded):
             with tempfile.TemporaryDirectory(prefix="loscar-pictures-") as scratch:
                 print(_plots.save(draw(Path(scratch)), arguments.output / f"{name}.png"))

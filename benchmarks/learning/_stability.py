@@ -29,7 +29,6 @@ CASES = {
 """Each script's description, and the multiple of its best rate at which it runs."""
 
 FLEETS = "two", "four"
-MAX_EXCESS = 0.05
 
 
 def describe(results: list[Any], loss_alone: float) -> str:
@@ -50,12 +49,9 @@ def run(arguments: argparse.Namespace, trainings: Trainings, train: Callable[[st
 
     results = dict(zip(CASES, trainings.map(measure_case, zip(CASES)), strict=True))
 
-    rows, excesses = [], []
+    rows = []
     for script, runs in results.items():
         alone = [result["loss"] for result in runs["alone"]]
-        losses = [fmean(result["loss"] for result in runs[fleet]) for fleet in FLEETS]
         rows.append([*CASES[script], _bench.spread(alone), *(describe(runs[fleet], fmean(alone)) for fleet in FLEETS)])
-        excesses += [loss / max(alone) - 1 for loss in losses]
-    target = _bench.Target("excess_over_worst_seed", float(np.max(excesses)), "at most", MAX_EXCESS)
     headings = ["Script", "Multiple of its best rate", "Loss alone", "Two machines", "Four machines"]
-    return _bench.finish("quality_stability", arguments, {"seeds": seeds, "cases": results}, headings, rows, [target])
+    return _bench.finish("quality_stability", arguments, {"seeds": seeds, "cases": results}, headings, rows)

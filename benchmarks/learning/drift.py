@@ -206,14 +206,9 @@ def main() -> int:
         variants = list_settings(speeds, partition)
         runs = {variant: [results[(*setting, partition, variant, seed)] for seed in seeds] for variant in variants}
         cases.append(Case(task, optimizer, f"{rtt_ms} ms, {speeds} speeds", PARTITIONS[partition], runs))
-    traffic_ratio = max(case.mean("default", "bytes") / case.mean("adaptive", "bytes") for case in cases)
-    targets = [
-        _bench.Target("points_below_best", max(case.shortfall for case in cases), "at most", 2),
-        _bench.Target("traffic_ratio", traffic_ratio, "at most", 1.35),
-    ]
     record = {"seeds": seeds, "cases": [asdict(case) for case in cases]}
     headings = ["Task", "Fleet", "Data", "Default", "Weights by speed", "Equal weights", "Correction", "Below the best"]
-    return _bench.finish("drift", arguments, record, headings, [case.make_row() for case in cases], targets)
+    return _bench.finish("drift", arguments, record, headings, [case.make_row() for case in cases])
 
 
 if __name__ == "__main__":

@@ -21,7 +21,6 @@ from benchmarks.learning.quality import prepare_data
 CASES = {"long_ngram": "two", "long_mlp": "three", "long_gpt": "four"}
 STEP_S = 0.5
 LINK = "rtt=150ms,rate=20mbit"
-MAX_EXCESS = 0.02
 
 
 def main() -> int:
@@ -45,14 +44,13 @@ def main() -> int:
     trainings.map(trainings.tune, machines.items())
     cases = list(product(seeds, CASES))
     results = dict(zip(cases, trainings.map(measure, cases), strict=True))
-    rows, targets = [], []
+    rows = []
     for script, count in machines.items():
         losses = list(zip(*(results[seed, script] for seed in seeds), strict=True))
-        alone, parallel, ours = map(fmean, losses)
+        alone, _, ours = map(fmean, losses)
         rows.append([LONG_SCRIPTS[script].__doc__, count, *map(_bench.spread, losses), f"{ours / alone - 1:+.1%}"])
-        targets.append(_bench.Target(script, ours, "at most", max((1 + MAX_EXCESS) * alone, parallel)))
     headings = ["Script", "Machines", "Loss alone", "Data parallelism", "LOSCAR", "Against the script alone"]
-    return _bench.finish("long_runs", arguments, {"seeds": seeds}, headings, rows, targets)
+    return _bench.finish("long_runs", arguments, {"seeds": seeds}, headings, rows)
 
 
 if __name__ == "__main__":

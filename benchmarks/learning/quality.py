@@ -39,7 +39,7 @@ import numpy as np
 import torch
 from torch.nn import functional
 
-from benchmarks import _bench, figures
+from benchmarks import _bench, _tables
 from benchmarks.learning import _stability, _trainings
 from benchmarks.learning._runs import FLEETS, Fleet
 from benchmarks.learning._scripts import HELD_OUT, SCRIPTS, VOCABULARY
@@ -150,7 +150,7 @@ class Case:
 
 def load_recorded_cases() -> dict[tuple[str, bool], Case]:
     """Return the cases in `benchmarks/results/quality.json`, by their script and whether their rate is low."""
-    cases = [Case(**fields) for fields in figures.load("quality")["cases"]]
+    cases = [Case(**fields) for fields in _tables.load("quality")["cases"]]
     return {(case.script, case.is_low_rate): case for case in cases}
 
 

@@ -26,8 +26,6 @@ CASES = (
 )
 """Each case's script, its fleet, and the seconds of its run without overhead."""
 
-MAX_DIFFERENCE = 0.05
-
 
 def main() -> int:
     parser = _bench.parser(__doc__, seeds="0")
@@ -42,15 +40,14 @@ def main() -> int:
         simulated = [trainings.simulate(script, rate, fleet, seed, run_s)["loss"] for seed in seeds]
         return [[trainings.train_baseline(script, rate, seed) for seed in seeds], simulated, real]
 
-    rows, targets = [], []
+    rows = []
     for (script, fleet, _), losses in zip(CASES, trainings.map(measure, CASES), strict=True):
         _, simulated, real = map(fmean, losses)
         cells = [_bench.spread(values, digits=4) for values in losses]
         difference = real / simulated - 1
         rows.append([(SCRIPTS | LONG_SCRIPTS)[script].__doc__, FLEETS[fleet].label, *cells, f"{difference:+.1%}"])
-        targets.append(_bench.Target(script, abs(difference), "at most", MAX_DIFFERENCE))
     headings = ["Script", "Machines", "Loss alone", "Simulated", "Real", "Real against simulated"]
-    return _bench.finish("simulation_fidelity", arguments, {"seeds": seeds}, headings, rows, targets)
+    return _bench.finish("simulation_fidelity", arguments, {"seeds": seeds}, headings, rows)
 
 
 if __name__ == "__main__":

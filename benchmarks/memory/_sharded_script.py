@@ -1,4 +1,4 @@
-"""One rank of a site for `sharded_sites.py`. Usage: `_sharded_script.py KIND SEED STEPS RESULT_DIR [SERVER]`.
+"""One rank for `sharded_workers.py`. Usage: `_sharded_script.py KIND SEED STEPS RESULT_DIR [SERVER]`.
 
 KIND is `plain`, `ddp` or `fsdp`. The site's batches depend only on SEED, however many ranks divide them.
 """

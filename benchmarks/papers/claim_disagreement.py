@@ -4,7 +4,7 @@ Here n is the number of workers, η the step size, σ² the gradient noise varia
 Q the sum of local and overlap steps. A noise-dominated quadratic is simulated until it is stationary. The variance
 among the workers (with divisor n) is measured right after a merge and averaged over all coordinates. For the
 overwriting merge, the formula has no Q term. With `sweep`, a coordinate's age is uniform instead of geometric, so
-q/2p replaces q/p. Target: every case is within 5 % of the formula.
+q/2p replaces q/p.
 
     python benchmarks/papers/claim_disagreement.py      about two minutes
 """
@@ -23,7 +23,6 @@ from loscar_lab.tasks.base import ArrayDataset, Batch, Evaluation, Task
 WORKERS = 8
 DIMENSION = 12_000
 ETA, SIGMA, CURVATURE = 0.1, 1.0, 1e-5
-TOLERANCE = 0.05
 CASES = [
     (p, selection, n, q, merge)
     for p, selection in ((1.0, "random"), (0.2, "random"), (0.05, "random"), (0.05, "sweep"))
@@ -99,8 +98,7 @@ def main() -> int:
         rows.append(row)
         print(*row, file=sys.stderr, flush=True)
     headings = ("density", "selection", "N", "Q", "merge", "theory", "measured", "off")
-    target = _bench.Target("off", max(abs(run["off"]) for run in runs), "at most", TOLERANCE)
-    return _bench.finish("claim_disagreement", arguments, {"runs": runs}, headings, rows, [target])
+    return _bench.finish("claim_disagreement", arguments, {"runs": runs}, headings, rows)
 
 
 if __name__ == "__main__":

@@ -2,7 +2,7 @@
 
 Four simulated workers train a two-layer CNN with batches of 4, in one pass over 32,000 MNIST images with 32
 synchronizations. In the authors' earlier code, a momentum of 0.9 is β itself, and γ = 0.1 is the weight of the new w.
-The first seed chooses each method's learning rate. There is no target.
+The first seed chooses each method's learning rate.
 
     python benchmarks/papers/claim_mixvr_mnist.py --data-dir DIR      about ten minutes
 """

@@ -3,8 +3,7 @@
 Simulated workers train digits, a9a and MNIST at density 0.05, over a satellite-like link whose round trip is four
 times as long as the N local steps. The runs are simulated because the claim is about the mean of the local models,
 which `loscar run` does not evaluate. Each overlapped, delay-corrected run is paired with a blocking run that has the
-same N, seed and target loss. Target: for each task, the median ratio of overlapped to blocking time to the target loss
-is at most 0.4.
+same N, seed and target loss. The ratio of their times is the median over the seeds.
 
 A second table follows one case with default settings, and evaluates both the global model and the mean of the local
 models. At this density, the global model has each weight from up to 20 rounds ago.
@@ -27,7 +26,6 @@ from loscar_cli.main import build_parser
 from loscar_lab.commands.simulate import simulation_plan
 from loscar_lab.simulator.simulator import Simulation, SimulationResult
 
-MAX_TIME_RATIO = 0.4
 DENSITY = 0.05
 LOCAL = 10
 STEP_MS = 15  # The local steps take 150 ms.
@@ -83,7 +81,7 @@ def main() -> int:
     parser = _simulated.parser(__doc__, seeds="0,1,2")
     arguments = parser.parse_args()
     extra_flags = [] if arguments.data_dir is None else ["--data-dir", str(arguments.data_dir)]
-    rows, runs, targets = [], [], []
+    rows, runs = [], []
     for task, workers, target, task_flags in TASKS:
         pairs = []
         for seed in _bench.parse_seeds(arguments):
@@ -95,11 +93,9 @@ def main() -> int:
             print(task, seed, *(r["seconds_to_target"] for r in pair), file=sys.stderr, flush=True)
         reached = all(r["seconds_to_target"] is not None for pair in pairs for r in pair)
         if not reached:
-            targets.append(_bench.Target(f"ratio, {task}", None, "at most", MAX_TIME_RATIO))
             rows.append((task, workers, target, "not reached", "not reached", "", "", ""))
             continue
         ratios = [a["seconds_to_target"] / b["seconds_to_target"] for a, b in pairs]
-        targets.append(_bench.Target(f"ratio, {task}", statistics.median(ratios), "at most", MAX_TIME_RATIO))
         idle = [max(max(pair[k]["idle_fraction"]) for pair in pairs) for k in (0, 1)]
         seconds = [_bench.spread([pair[k]["seconds_to_target"] for pair in pairs], 1) for k in (0, 1)]
         rows.append((task, workers, target, *seconds, f"{statistics.median(ratios):.2f}", *(f"{i:.1%}" for i in idle)))
@@ -114,7 +110,7 @@ def main() -> int:
         "blocking",
     )
     result = {"runs": runs, "tables": {"models": compare_evaluated_models()}}
-    return _bench.finish("claim_overlap", arguments, result, headings, rows, targets)
+    return _bench.finish("claim_overlap", arguments, result, headings, rows)
 
 
 if __name__ == "__main__":

@@ -4,7 +4,7 @@ Four workers need τ = 1, 2, 3 and 6 time units per step, and T is the least com
 takes N = M·T/τ steps, sends K = ⌈p·d⌉ coordinates, and takes Q = ζ/τ more steps until the average arrives. A
 blocking worker waits instead, so rounds are equally long for all merges. Selection and merges use LOSCAR's code. The
 average of the local models is evaluated on the training data. The paper has no tables; its values were read from its
-figures, to about 0.003, by https://github.com/nnvt/asynchronous-training. There is no target.
+figures, to about 0.003, by https://github.com/nnvt/asynchronous-training.
 
 Overwriting loses most in the rounds that select the bias.
 

@@ -2,7 +2,7 @@
 
 The setup is that of `paper.py`, with the paper's batch size 256, learning rate 0.05 and weight decay 0.0005. All
 workers sample from the whole training set. The network has two convolutions (the paper does not describe its own),
-and a run lasts 720 time units instead of about 35,000. The metric is test accuracy. There is no target.
+and a run lasts 720 time units instead of about 35,000. The metric is test accuracy.
 
     python benchmarks/papers/paper_cifar10.py --data-dir DIR      about eight minutes
 """

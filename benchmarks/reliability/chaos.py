@@ -1,8 +1,8 @@
 """Run `tests/harness/processes/chaos_run`, which injects process and link failures into a run, with several seeds.
 
-Targets for every seed: no contribution counts twice, only restarts lose any, and the final model contains all other
-progress. All models are bitwise identical, nothing is left behind, and the accuracy is within one point of a fault-free
-run of the same duration. Each seed takes about three minutes.
+A seed fails unless no contribution counts twice, only restarts lose any, and the final model contains all other
+progress. All models must be bitwise identical, nothing may be left behind, and the accuracy must be within one point
+of a fault-free run of the same duration. Each seed takes about three minutes.
 
     python benchmarks/reliability/chaos.py
     python benchmarks/reliability/chaos.py --seeds 1
@@ -128,8 +128,8 @@ def main() -> int:
         },
         "runs": verdicts,
     }
-    target = _bench.Target("failed audits", sum(not v["passed"] for v in verdicts), "exactly", 0)
-    return _bench.finish(name, arguments, result, HEADINGS, rows, [target])
+    errors = [f"seed {verdict['seed']} failed its checks" for verdict in verdicts if not verdict["passed"]]
+    return _bench.finish(name, arguments, result, HEADINGS, rows, errors=errors)
 
 
 if __name__ == "__main__":

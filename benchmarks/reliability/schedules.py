@@ -3,8 +3,9 @@
 Each schedule drives a server and several workers through the faults of its kind: lost, delayed and duplicated
 messages, broken streams, worker and server crashes, stale servers and clock jumps. The invariants in
 `tests/harness/protocol` are checked after every event. Round size and sync schedule are random, most often
-auto-tuned, and one kind uses only default settings. Target: no violation in 1,000 schedules that each have at least
-three broken streams or crashes. `make test-all` verifies that the schedules detect every disabled protocol rule.
+auto-tuned, and one kind uses only default settings. The benchmark runs until 1,000 schedules have each had at
+least three broken streams or crashes, and fails after any violation. `make test-all` verifies that the schedules detect
+every disabled protocol rule.
 
     make bench NAME=schedules      ten minutes of CPU time, on all cores
     make bench NAME=schedules ARGS="--schedules 10000"
@@ -27,7 +28,7 @@ FIRST_SEED = 10_000
 """The seeds differ from those of the test suite."""
 
 MIN_FAULTS = 3
-"""Only schedules with at least this many faults count toward the target."""
+"""Only schedules with at least this many faults count toward `--schedules`."""
 
 KINDS: dict[str, RandomSchedule] = {
     **{name: chaos for name, chaos in SCHEDULES.items() if chaos.cut},
@@ -80,11 +81,7 @@ def main() -> int:
         "seeds": [arguments.seed, seed - 1],
         "failures": failures,
     }
-    targets = [
-        _bench.Target("violations", len(failures), "exactly", 0),
-        _bench.Target(f"schedules with {MIN_FAULTS} faults", num_counted, "at least", arguments.schedules),
-    ]
-    return _bench.finish("schedules", arguments, result, HEADINGS, rows, targets)
+    return _bench.finish("schedules", arguments, result, HEADINGS, rows, errors=failures)
 
 
 if __name__ == "__main__":

@@ -6,14 +6,13 @@ interval and reports steps in its heartbeats, so the server auto-tunes as in a r
 a worker departs in one of three equally likely ways: it leaves gracefully, it is disconnected and resumes with its
 state, or it is disconnected and loses its state. Its replacement has the same name or a new one.
 
-Targets: the server's resident memory never exceeds its peak in the first tenth of the run by more than 3 %. The
-median, 95th and 99th percentile of the latency from contribution to commit change by at most 20 % from the first
-tenth to the last.
+The test fails after any error, and if the server's resident memory exceeds its peak in the first tenth of the run by
+more than 3 %. It also fails if the median, 95th or 99th percentile of the latency from contribution to commit changes
+by more than 20 % from the first tenth to the last.
 
 Other processes on the machine can change latencies by far more than that. Therefore, every 40 rounds, the workers
-hold their contributions while 32 streams measure a plain gRPC echo as a reference. If the raw percentiles miss the
-target, it still counts as met when their ratios to the reference are within 20 %. The result records which test
-passed, and the server's CPU time per round.
+hold their contributions while 32 streams measure a plain gRPC echo as a reference. A change of the percentiles is
+accepted if their ratios to the reference stay within 20 %.
 
     python benchmarks/reliability/soak.py                   an hour
     python benchmarks/reliability/soak.py --seconds 60      a quick check
@@ -291,7 +290,8 @@ class Soak:
             )
         return tenths
 
-    def result(self) -> tuple[dict[str, Any], list[_bench.Target]]:
+    def result(self) -> tuple[dict[str, Any], list[str]]:
+        """Return the measurements, and a description of each check that has failed."""
         tenths = self.tenths()
         first, last = tenths[0], tenths[-1]
         memory = max(t["server_rss_bytes_max"] for t in tenths[1:]) / first["server_rss_bytes_max"] - 1
@@ -301,12 +301,11 @@ class Soak:
             - 1
             for p in map(str, PERCENTILES)
         }
-        met_by = "plain" if _within(plain) else "reference" if _within(relative) else None
-        targets = [
-            _bench.Target("memory_growth", round(memory, 4), "at most", MAX_MEMORY_GROWTH),
-            _bench.Target(f"latencies within {MAX_LATENCY_CHANGE:.0%}", met_by is not None, "exactly", True),
-            _bench.Target("no errors", not self.errors, "exactly", True),
-        ]
+        failures = [f"{len(self.errors)} errors occurred"] if self.errors else []
+        if memory > MAX_MEMORY_GROWTH:
+            failures.append(f"the server's memory grew by {memory:.1%}")
+        if not (_within(plain) or _within(relative)):
+            failures.append(f"the latencies changed by more than {MAX_LATENCY_CHANGE:.0%}")
         result = {
             "workers": WORKERS,
             "dimension": DIMENSION,
@@ -316,12 +315,12 @@ class Soak:
             "departures": self.departures,
             "latency_change": {p: round(v, 4) for p, v in plain.items()},
             "latency_change_by_reference": {p: round(v, 4) for p, v in relative.items()},
-            "latency_met_by": met_by,
+            "memory_growth": round(memory, 4),
             "server_cpu_change": round(last["server_cpu_ms_a_round"] / first["server_cpu_ms_a_round"] - 1, 4),
             "errors": self.errors[:20],
             "tenths": tenths,
         }
-        return result, targets
+        return result, failures
 
 
 def _within(changes: dict[str, float]) -> bool:
@@ -370,9 +369,9 @@ def main() -> int:
     logging.basicConfig(level=logging.WARNING)
     soak = Soak(arguments.seconds, arguments.seed)
     uvloop.run(soak.run())
-    result, targets = soak.result()
+    result, failures = soak.result()
     return _bench.finish(
-        "soak", arguments, result, HEADINGS, table_rows(result["tenths"]), targets, summary_text(result)
+        "soak", arguments, result, HEADINGS, table_rows(result["tenths"]), summary_text(result), errors=failures
     )
 
 

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks import _bench
-from benchmarks.server.load import run_load_test
+from benchmarks.server._load_test import run_load_test
 
 STAGES = "24,32,48,64,96,128,160,192,256,384,512"
 HEADINGS = "Workers", "Median round (ms)", "95th percentile (ms)", "Server CPU", "CPU ms per contribution"

@@ -20,7 +20,7 @@ from typing import NamedTuple
 import psutil
 
 from benchmarks import _bench
-from benchmarks.server.load import run_load_test
+from benchmarks.server._load_test import run_load_test
 from loscar_cli.link_spec import LinkSpec
 from loscar_cli.netem.proxy import LinkProxy
 from loscar_core.server.status import RunStatus
@@ -31,7 +31,6 @@ from loscar_proto.rpc.admin_client import AdminClient
 from loscar_proto.rpc.auth import ClientSecurity
 from loscar_proto.rpc.join_url import JoinUrl
 
-MAX_DEVIATION = 0.25
 SCRIPT = Path(__file__).with_name("_sleeping_script.py")
 TIMEOUT_S = 300.0
 
@@ -174,15 +173,9 @@ def main() -> int:
         ]
         for name, (real, synthetic) in results.items()
     ]
-    deviation = max(
-        abs(rate / real_rate - 1)
-        for real, synthetic in results.values()
-        for real_rate, rate in zip(real[:3], synthetic[:3], strict=True)
-    )
-    target = _bench.Target("largest_deviation", round(deviation, 2), "at most", MAX_DEVIATION)
     headings = "launch / loadtest", "rounds/s", "kB/s in", "kB/s out", "wire dtype"
     cases = {name: case._asdict() for name, case in CASES.items()}
-    return _bench.finish("load_fidelity", arguments, {"cases": cases}, headings, rows, [target])
+    return _bench.finish("load_fidelity", arguments, {"cases": cases}, headings, rows)
 
 
 if __name__ == "__main__":

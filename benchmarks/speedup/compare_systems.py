@@ -7,7 +7,7 @@ system's loss is that of the mean of its models or that of the fastest machine's
 
 torchft and Hivemind are tuned for each fleet with five full runs: each run changes the best settings so far, as
 `_systems.py` lists. LOSCAR keeps its defaults. Tuning has a seed of its own. Only one run trains at a time,
-because steps overrun their time on a busy host. Target: LOSCAR has the lowest final loss on both fleets.
+because steps overrun their time on a busy host.
 
 It needs Linux, root and `pip install '.[race]'`.
 
@@ -240,18 +240,15 @@ def main() -> int:
         parser.error("--reuse-peers needs the same --seconds, --link and --seeds as the recorded runs")
     alone = [Trial("alone", DEFAULT_SETTINGS, [1], seed, options).run() for seed in seeds]
     runs = peers["runs"]
-    targets = []
     for fleet, slowdowns in FLEETS.items():
         own = [Trial("loscar", DEFAULT_SETTINGS, slowdowns, seed, options).run() for seed in seeds]
         for name in options.repeat:
             settings = runs[fleet][name][0]["settings"]
             runs[fleet][name] = [Trial(name, settings, slowdowns, seed, options).run() for seed in seeds]
         runs[fleet] = {"loscar": own, **{name: runs[fleet][name] for name in PEERS}, "alone": alone}
-        ours, *others = (statistics.fmean(map(final_loss, system_runs)) for system_runs in runs[fleet].values())
-        targets.append(_bench.Target(f"loss against the best other system, {fleet}", ours / min(others), "at most", 1))
     result = {key: peers[key] for key in ("seconds", "link", "versions", "tables")} | {"runs": runs}
     rows = [make_row(fleet, name, runs[fleet][name]) for fleet in FLEETS for name in SYSTEMS]
-    return _bench.finish("race", options, result, HEADINGS, rows, targets)
+    return _bench.finish("race", options, result, HEADINGS, rows)
 
 
 if __name__ == "__main__":

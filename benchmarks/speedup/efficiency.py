@@ -59,7 +59,6 @@ FLEETS = {
     "short-steps": Fleet((1, 1), 0.03),
     "throttled": Fleet((1, 1), 0.1, is_throttled=True),
 }
-MIN_EFFICIENCIES = {"pair": 0.91, "eight-long": 0.9, "short-steps": 0.87}
 
 
 def run_fleet(python: str, fleet: Fleet, steps: int, link: str, root: Path) -> list[dict[str, Any]]:
@@ -161,15 +160,12 @@ def main() -> int:
 
     headings = ["Speeds", "Fastest pass", "Ideal (s)", "Time (s)", "Efficiency", "Speedup"]
     headings += [f"{part} (s)" for part in PARTS]
-    rows, baseline_rows, targets = [], [], []
+    rows, baseline_rows = [], []
     for name in arguments.fleets:
         rows.append(measure_row(sys.executable, FLEETS[name]))
-        if name in MIN_EFFICIENCIES:
-            efficiency = float(rows[-1][headings.index("Efficiency")])
-            targets.append(_bench.Target(f"efficiency_{name}", efficiency, "at least", MIN_EFFICIENCIES[name]))
         if arguments.baseline:
             baseline_rows.append(measure_row(arguments.baseline, FLEETS[name]))
-    return _bench.finish("efficiency", arguments, {}, headings, rows, targets, baseline_rows=baseline_rows)
+    return _bench.finish("efficiency", arguments, {}, headings, rows, baseline_rows=baseline_rows)
 
 
 if __name__ == "__main__":

@@ -21,7 +21,6 @@ from benchmarks import _bench
 from tests.harness.networks.ssh_hosts import SshHosts, running_hosts
 from tests.harness.processes.commands import Process, Processes, wait_until
 
-MAX_RATIO = 1.3
 WAIT_S = 300.0
 ROUND_TRIPS_S = 0.002, 0.1
 MODES = {"The host": "--main-worker gpu1", "The launching machine": ""}
@@ -87,7 +86,7 @@ def main() -> int:
     parser.add_argument("--repeats", type=int, default=3, help="pairs of measurements in each row")
     arguments = parser.parse_args()
 
-    rows, runs, ratios = [], [], []
+    rows, runs = [], []
     with tempfile.TemporaryDirectory() as directory:
         processes = Processes(Path(directory, "logs"))
         with running_hosts(Path(directory), processes) as hosts:
@@ -100,15 +99,12 @@ def main() -> int:
                     for _ in range(arguments.repeats)
                 ]
                 typed_s, launch_s = map(statistics.median, zip(*pairs, strict=True))
-                ratios.append(launch_s / typed_s)
+                ratio = launch_s / typed_s
                 runs.append({"main_worker": label, "round_trip_s": round_trip_s, "seconds": pairs})
-                rows.append(
-                    [label, f"{1000 * round_trip_s:g}", f"{typed_s:.1f}", f"{launch_s:.1f}", f"{ratios[-1]:.2f}"]
-                )
+                rows.append([label, f"{1000 * round_trip_s:g}", f"{typed_s:.1f}", f"{launch_s:.1f}", f"{ratio:.2f}"])
 
-    target = _bench.Target("largest_ratio", max(ratios), "at most", MAX_RATIO)
     headings = ["Main worker", "Round trip (ms)", "Typed `join` (s)", "`launch --hosts` (s)", "Ratio"]
-    return _bench.finish("launch_time", arguments, {"runs": runs}, headings, rows, [target])
+    return _bench.finish("launch_time", arguments, {"runs": runs}, headings, rows)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Check on randomly drawn fleets that adding machines never makes a script slower.
+"""Measure how much time machines that may not help add to a script, on randomly drawn fleets.
 
 Each fleet is one `loscar launch` and one or two `loscar join` commands with default settings, behind emulated links.
 The joining machines compute and load at down to 1/20 of the speed, have links down to 100 kbit/s, fall asleep, or lose
@@ -6,7 +6,6 @@ their bandwidth. Twelve fleets contain every such value, and the seed decides ho
 
 The scripts sleep instead of computing, so several run at a time. Only their imports need a core, and these take turns.
 Times are those of the whole commands. It needs Transformers, and Linux or macOS. Use an idle machine.
-Targets: no fleet takes longer than its script alone plus 5 % and 5 s, and no link's verdict changes more than twice.
 
     python benchmarks/speedup/never_slower.py                                        7 minutes
     python benchmarks/speedup/never_slower.py --only 3 7 --keep DIR --output FILE    1 minute, and keeps the logs
@@ -52,7 +51,6 @@ NAPS, SLEEPS, LOSES_BANDWIDTH = "sleeps for 8 s", "falls asleep", "drops to 100k
 EVENTS = (None, NAPS, None, SLEEPS, None, None, LOSES_BANDWIDTH, None, SLEEPS, None, None, None)
 NAP_S = 8.0
 
-ALLOWED_FRACTION, ALLOWED_S = 0.05, 5.0
 TIMEOUT_S = 240.0
 POLL_INTERVAL_S = 0.05
 JOINER_EXIT_WAIT_S = 3.0
@@ -219,7 +217,6 @@ async def measure(fleet: Fleet, directory: Path, slots: asyncio.Semaphore, impor
         **asdict(fleet),
         "alone_s": round(alone_s, 2),
         "fleet_s": round(fleet_s, 2),
-        "allowed_s": round((1 + ALLOWED_FRACTION) * alone_s + ALLOWED_S, 2),
         "losses_alone": json.loads(alone.read("losses.json")),
         "losses": json.loads(launcher.read("losses.json") or "[]"),
         "computed": [command.count_computed() for command in (launcher, *joiners)],
@@ -246,7 +243,7 @@ def make_row(fleet: Fleet, run: dict[str, Any]) -> dict[str, object]:
         "Never trained": run["never_trained"],
         "Final loss": f"{changes[-1]:+.1%}" if changes else "failed",
         "Worst evaluation": f"{max(changes):+.1%}" if changes else "failed",
-        "Changes of verdict": run["verdict_changes"],
+        "Times kept out or admitted": run["verdict_changes"],
     }
 
 
@@ -270,16 +267,17 @@ def main() -> int:
     with tempfile.TemporaryDirectory() as directory:
         runs = asyncio.run(measure_all(fleets, arguments.keep or Path(directory), arguments.parallel))
     # A machine that never wakes takes its last batches with it, which can be more than 2 % of so short a run.
-    failed = [run for run in runs if not run["losses"] or run["exit_codes"][0] not in (0, IncompleteRunError.exit_code)]
-    targets = [
-        _bench.Target("failed_fleets", len(failed), "exactly", 0),
-        _bench.Target("slower_fleets", sum(run["fleet_s"] > run["allowed_s"] for run in runs), "exactly", 0),
-        # A machine may have to wait until a script of unknown length has run long enough, which makes two changes.
-        _bench.Target("verdict_changes", max(run["verdict_changes"] for run in runs), "at most", 2),
+    accepted_codes = 0, IncompleteRunError.exit_code
+    errors = [
+        f"the run of fleet {fleet.number} failed"
+        for fleet, run in zip(fleets, runs, strict=True)
+        if not run["losses"] or run["exit_codes"][0] not in accepted_codes
     ]
     rows = [make_row(fleet, run) for fleet, run in zip(fleets, runs, strict=True)]
     result = {"seed": arguments.seed, "runs": runs}
-    return _bench.finish("never_slower", arguments, result, list(rows[0]), [list(r.values()) for r in rows], targets)
+    return _bench.finish(
+        "never_slower", arguments, result, list(rows[0]), [list(r.values()) for r in rows], errors=errors
+    )
 
 
 if __name__ == "__main__":

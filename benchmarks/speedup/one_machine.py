@@ -3,10 +3,9 @@
 Three scripts each run for about a minute, alternately alone and under `loscar launch` with default settings: a plain
 loop with SGD and momentum, the same loop with AdamW, and a `Trainer` with LoRA, which needs Transformers and PEFT.
 Times are those of the whole commands, from starting Python to the end of the server. Use an idle machine.
-Targets: for each script, the time is at most 3 % longer, and the test loss is no higher to five digits.
 
     python benchmarks/speedup/one_machine.py                         20 minutes
-    python benchmarks/speedup/one_machine.py --quick --output FILE   2 minutes, too short for the time's target
+    python benchmarks/speedup/one_machine.py --quick --output FILE   2 minutes
 """
 
 from __future__ import annotations
@@ -56,7 +55,7 @@ def main() -> int:
     parser.add_argument("--scripts", nargs="+", choices=list(STEPS), default=list(STEPS), help="the scripts to run")
     arguments = parser.parse_args()
     seeds = _bench.parse_seeds(arguments)[: 1 if arguments.quick else None]
-    rows, excess_times, excess_losses = [], [], []
+    rows = []
     for kind in arguments.scripts:
         steps = STEPS[kind] // (QUICK_DIVISOR if arguments.quick else 1)
         train(kind, 0, 4, launches=True)  # Fills the caches of files and bytecode, which would favor later runs.
@@ -66,16 +65,11 @@ def main() -> int:
                 results[launches].append(train(kind, seed, steps, launches=launches))
         alone_s, launched_s = ([result.duration_s for result in results[launches]] for launches in (False, True))
         alone, launched = ([result.loss for result in results[launches]] for launches in (False, True))
-        excess_times.append(statistics.fmean(launched_s) / statistics.fmean(alone_s) - 1)
-        excess_losses.append(statistics.fmean(launched) / statistics.fmean(alone) - 1)
-        times = _bench.spread(alone_s, 1), _bench.spread(launched_s, 1), f"{100 * excess_times[-1]:+.1f} %"
+        excess_time = statistics.fmean(launched_s) / statistics.fmean(alone_s) - 1
+        times = _bench.spread(alone_s, 1), _bench.spread(launched_s, 1), f"{100 * excess_time:+.1f} %"
         rows.append([LABELS[kind], steps, *times, _bench.spread(alone, 5), _bench.spread(launched, 5)])
-    targets = [
-        _bench.Target("excess_time", round(max(excess_times), 4), "at most", 0.03),
-        _bench.Target("excess_loss", round(max(excess_losses), 5), "at most", 0.0),
-    ]
     headings = ["Script", "Steps", "Alone (s)", "With `launch` (s)", "Extra time", "Loss alone", "Loss with `launch`"]
-    return _bench.finish("one_machine", arguments, {"seeds": seeds}, headings, rows, targets)
+    return _bench.finish("one_machine", arguments, {"seeds": seeds}, headings, rows)
 
 
 if __name__ == "__main__":

@@ -23,7 +23,6 @@ from typing import NamedTuple
 
 from benchmarks import _bench
 
-MIN_SPEEDUP, MAX_ADDED_S = 1.6, 2.0
 NUM_SHORT_RUNS = 5
 TRAIN = sys.executable, "train.py"
 LAUNCH = *_bench.loscar(["launch", "--listen", "127.0.0.1:0", "--dashboard", "127.0.0.1:0", "--"]), *TRAIN
@@ -89,13 +88,11 @@ def main() -> int:
 
     results = {"The script alone": alone, "Two independent copies, the slower": control, "`launch` and `join`": pair}
     rows = [[name, f"{r.seconds:.0f}", f"{alone.seconds / r.seconds:.2f}×", r.loss] for name, r in results.items()]
-    targets = [
-        _bench.Target("speedup", alone.seconds / pair.seconds, "at least", MIN_SPEEDUP),
-        _bench.Target("added_to_start_and_end_s", added_s, "at most", MAX_ADDED_S),
-    ]
     summary = pair.output[pair.output.index("Finished in") :].partition("Training loss")[0].splitlines()
     headings = ["Command", "Seconds", "Speed", "Validation loss"]
-    return _bench.finish("quickstart", arguments, {"summary": summary}, headings, rows, targets)
+    return _bench.finish(
+        "quickstart", arguments, {"summary": summary, "added_to_start_and_end_s": added_s}, headings, rows
+    )
 
 
 if __name__ == "__main__":

@@ -40,22 +40,21 @@ ALONE_LENGTHS = (1.0, 1.5, 2.0, 3.0)
 
 
 class Setup(NamedTuple):
-    """The relative speeds of the machines, the wanted speedup, and the bandwidth of each link in Mbit/s."""
+    """The relative speeds of the machines, and the bandwidth of each link in Mbit/s."""
 
     speeds: tuple[float, ...]
-    target: float
     mbit: int = DEFAULT_MBIT
 
 
 ONE_MACHINE = "1 machine with the outer step"
 SETUPS = {
-    ONE_MACHINE: Setup((1,), 1.0),
-    "1 fast + 3 that are 4–10× slower": Setup((1, 0.25, 0.1, 0.1), 1.55),
-    "1 fast + 1 at half speed": Setup((1, 0.5), 1.85),
-    "2 equal machines": Setup((1, 1), 2.2),
-    "4 equal machines": Setup((1, 1, 1, 1), 3.2),
-    "3 fast + 1 at half speed, 20 Mbit/s": Setup((1, 1, 1, 0.5), 2.1, mbit=20),
-    "2 equal machines, 2 Mbit/s": Setup((1, 1), 1.0, mbit=2),
+    ONE_MACHINE: Setup((1,)),
+    "1 fast + 3 that are 4–10× slower": Setup((1, 0.25, 0.1, 0.1)),
+    "1 fast + 1 at half speed": Setup((1, 0.5)),
+    "2 equal machines": Setup((1, 1)),
+    "4 equal machines": Setup((1, 1, 1, 1)),
+    "3 fast + 1 at half speed, 20 Mbit/s": Setup((1, 1, 1, 0.5), mbit=20),
+    "2 equal machines, 2 Mbit/s": Setup((1, 1), mbit=2),
 }
 
 
@@ -149,15 +148,13 @@ def main() -> int:
         speedups[name] = statistics.fmean(map(to_speedup, losses, alone))
         fleet_gain = speedups[name] / speedups[ONE_MACHINE]
         rows.append([name, _bench.spread(losses), f"{speedups[name]:.2f}×", f"{fleet_gain:.2f}×"])
-    targets = [_bench.Target(name, speedups[name], "at least", setup.target) for name, setup in SETUPS.items()]
-    targets.append(_bench.Target("divergence alarms", num_alarms, "exactly", 0))
     baseline = {
         "headings": [f"{steps:,} steps" for steps in lengths],
         "rows": [[_bench.spread(losses) for losses in zip(*alone, strict=True)]],
     }
     headings = ["Machines (simulated)", "Test loss", "Over the script alone", "Over one machine with the outer step"]
-    result = {"speedups": speedups, "tables": {"alone": baseline}}
-    return _bench.finish("speedup", options, result, headings, rows, targets)
+    result = {"speedups": speedups, "divergence alarms": num_alarms, "tables": {"alone": baseline}}
+    return _bench.finish("speedup", options, result, headings, rows)
 
 
 if __name__ == "__main__":

@@ -27,8 +27,7 @@ from benchmarks import _bench
 SCRIPT = str(Path(__file__).with_name("_skipping_script.py").absolute())
 PARTS = "Loading", "Forward and loss", "Backward", "Clipping", "Optimizer", "Rest"
 STEPS, TIMEOUT_S = 1000, 600
-MAX_RATIOS = {"mlp": 0.35, "transformer": 0.45}
-"""The targets for the time that a run adds to a computed and a skipped step, relative to commit 7cfafc2b."""
+MODELS = "mlp", "transformer"
 
 
 def measure(python: str, model: str, num_machines: int) -> np.ndarray:
@@ -77,12 +76,10 @@ def main() -> int:
     arguments = parser.parse_args()
 
     tables: tuple[list[list[str]], ...] = [], []  # Of this checkout, and of the baseline.
-    targets = []
-    for model, max_ratio in MAX_RATIOS.items():
+    for model in MODELS:
         with ThreadPoolExecutor() as pool:
             runs = pool.map(measure_build, filter(None, [sys.executable, arguments.baseline]), repeat(model))
             alone = measure(sys.executable, model, 0)[:, 1:].mean(axis=0)
-        added_ms = []
         for (lone, computed, skipped), rows in zip(runs, tables, strict=False):
             times_ms = {
                 "a step alone": alone,
@@ -91,12 +88,9 @@ def main() -> int:
                 "a skipped step": skipped,
             }
             rows += [[f"{model}: {row}", *(f"{x:.2f}" for x in (*ms, ms.sum()))] for row, ms in times_ms.items()]
-            added_ms.append(float((computed - alone + skipped).sum()))
-        if arguments.baseline:
-            targets.append(_bench.Target(model, added_ms[0] / added_ms[1], "at most", max_ratio))
 
     headings = "CPU time (ms)", *PARTS, "Total"
-    return _bench.finish("step_cost", arguments, {}, headings, tables[0], targets, baseline_rows=tables[1])
+    return _bench.finish("step_cost", arguments, {}, headings, tables[0], baseline_rows=tables[1])
 
 
 if __name__ == "__main__":

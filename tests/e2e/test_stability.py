@@ -12,7 +12,6 @@ import pytest
 from benchmarks.learning import _scripts
 from benchmarks.learning._runs import FLEETS, train
 from benchmarks.learning._simulation import simulate, train_data_parallel
-from benchmarks.learning._stability import MAX_EXCESS
 
 pytestmark = [pytest.mark.slow, pytest.mark.ci, pytest.mark.timeout(300)]
 
@@ -26,7 +25,7 @@ def test_second_machine_does_not_harm_a_script_with_a_high_rate(
     alone = train_data_parallel(partial(_scripts.make_recipe, recipe, Path(), rate=4), num_machines=1, seed=0)
     together = train(script, FLEETS["two"], [], tmp_path / "two", run_s=12)
     assert together["share"] < 0.8
-    assert together["loss"] <= (1 + MAX_EXCESS) * alone
+    assert together["loss"] <= 1.05 * alone
 
 
 def test_real_run_agrees_with_its_simulation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

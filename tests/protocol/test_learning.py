@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import SGD, Optimizer
 
-from benchmarks import figures
+from benchmarks import _tables
 from benchmarks.learning import _scripts
 from benchmarks.learning._simulation import simulate, train_data_parallel
 from benchmarks.learning.regression import CASES
@@ -32,7 +32,7 @@ def make_demanding_recipe() -> _scripts.Recipe:
 @pytest.mark.timeout(1200)  # The long case computes for over a minute on an idle core.
 @pytest.mark.parametrize("case", CASES)
 def test_loss_exceeds_the_recorded_one_by_at_most_the_range_of_the_seeds(case: str) -> None:
-    record = figures.load("regression")
+    record = _tables.load("regression")
     losses = record["losses"][case]
     tolerance = max(max(losses) - min(losses), MIN_TOLERANCE * losses[0])
     assert CASES[case](record["seeds"][0]) <= losses[0] + tolerance

@@ -31,7 +31,7 @@ DEATHS = {
     "deadlines and kills": RandomSchedule(cut=0.003, kill=0.001, deadlines=True, slow=True, backlog=2),
     "dense rounds": RandomSchedule(cut=0.004, kill=0.001, crash=0.001, density=(1.0,)),
     "stops": RandomSchedule(cut=0.003, kill=0.001, stops=True),
-    "traitors": replace(ATTACKERS, kill=0.0007, kills=3),
+    "malicious workers": replace(ATTACKERS, kill=0.0007, kills=3),
     "a worker asks for the end": RandomSchedule(cut=0.003, kill=0.001, crash=0.0005, worker_requests_stop=True),
     "topk": RandomSchedule(
         cut=0.003, kill=0.001, crash=0.001, zombies=True, replays=0.01, selections=(SelectionKind.TOPK,)

@@ -23,7 +23,7 @@ from loscar_core.split_work.micro_batches import (
 from loscar_core.split_work.scheduled_worker import ScheduledWorker
 
 MIN_UPDATES_PER_WORKER = 32
-"""With fewer optimizer steps on each machine, a further one may not reach a loss sooner (benchmarks/RESULTS.md)."""
+"""With fewer optimizer steps on each machine, a further one may not reach a loss sooner."""
 
 
 def on_micro_batch_report(server: ServerState, member: Member, report: MicroBatchReport) -> MicroBatchReceipt:

@@ -116,7 +116,7 @@ def supervise(args: argparse.Namespace) -> int:
         flat = p.blocks <= MAX_MEMORY_GROWTH * p.blocks_early and (
             not args.blind or p.peak <= MAX_MEMORY_GROWTH * p.peak_early
         )
-        met = complete and flat and not crashes and not hangs
+        has_passed = complete and flat and not crashes and not hangs
         if args.output is not None:
             cells = [
                 ("inputs", f"{p.inputs:,}"),
@@ -131,7 +131,7 @@ def supervise(args: argparse.Namespace) -> int:
                 ("at the end", f"{p.blocks:,}"),
             ]
             table = {"headings": [c[0] for c in cells], "rows": [[c[1] for c in cells]]}
-            result = {"targets": {"crashes": 0, "hangs": 0}, "met": met, "table": table, "machine": _bench.machine()}
+            result = {"table": table, "machine": _bench.machine()}
             args.output.write_text(json.dumps(result, indent=2) + "\n", encoding="utf-8")
         print(
             f"inputs   {p.inputs} in {took:.0f} s ({p.inputs / max(took, 1e-9):.0f} a second), {how}"
@@ -143,7 +143,7 @@ def supervise(args: argparse.Namespace) -> int:
             f"{'' if flat else ': IT GROWS'}",
             flush=True,
         )
-        return 0 if met else 1
+        return 0 if has_passed else 1
 
 
 def save_input(directory: Path, data: bytes, kind: str) -> None:

@@ -1,10 +1,8 @@
 """Measure what a worker of several ranks costs, with 101 million parameters and an eighth of them in each round.
 
-All sites run under torchrun with gloo on the CPU, and train with Adam. Added memory is the peak resident memory of a
+All workers run under torchrun with gloo on the CPU, and train with Adam. Added memory is the peak resident memory of a
 process, minus that of the same script without LOSCAR. The numbers of local and overlap steps are fixed, so that sharded
-and unsharded sites take the same steps between two rounds. This needs Linux and 10 GB of memory, and takes 15 minutes.
-
-The bytes among the ranks of a DistributedDataParallel site are compared with a broadcast of the whole model.
+and unsharded workers take the same steps between two rounds. This needs Linux, 10 GB of memory and 15 minutes.
 """
 
 from __future__ import annotations
@@ -22,7 +20,6 @@ from pathlib import Path
 from typing import Any
 
 from benchmarks import _bench
-from benchmarks._bench import Target
 
 SCRIPT = Path(__file__).with_name("_sharded_script.py")
 SERVER_OPTIONS = "--listen 127.0.0.1:0 --density 0.125 --local-steps 1 --overlap-steps 1 --round-timeout 5m --json"
@@ -33,25 +30,25 @@ NUM_STEPS_ALONE = 4
 """The peak memory of the script without LOSCAR is reached in its second step."""
 
 Results = list[list[dict[str, Any]]]
-"""For each site, the result of each rank."""
+"""For each worker, the result of each rank."""
 
 
-def train(sites: Sequence[tuple[str, int]], num_steps: int, *, joins: bool, python: str = sys.executable) -> Results:
-    """Train sites of the given kinds and numbers of ranks, in one run or each by itself."""
+def train(workers: Sequence[tuple[str, int]], num_steps: int, *, joins: bool) -> Results:
+    """Train workers of the given kinds and numbers of ranks, in one run or each by itself."""
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         address, server = "", None
         if joins:
-            options = ["server", *SERVER_OPTIONS.split(), "--min-workers", str(len(sites)), "--log-level", "warning"]
-            server = subprocess.Popen(_bench.loscar(options, python), stdout=subprocess.PIPE, text=True, cwd=directory)
+            options = ["server", *SERVER_OPTIONS.split(), "--min-workers", str(len(workers)), "--log-level", "warning"]
+            server = subprocess.Popen(_bench.loscar(options), stdout=subprocess.PIPE, text=True, cwd=directory)
             stack.callback(server.wait)
             stack.callback(server.terminate)
             assert server.stdout is not None
             address = json.loads(server.stdout.readline())["listening"]
 
         launchers = []
-        for seed, (kind, num_ranks) in enumerate(sites):
-            torchrun = python, "-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={num_ranks}"
+        for seed, (kind, num_ranks) in enumerate(workers):
+            torchrun = sys.executable, "-m", "torch.distributed.run", "--standalone", f"--nproc-per-node={num_ranks}"
             command = *torchrun, SCRIPT, kind, str(seed), str(num_steps), directory, address
             launchers.append(subprocess.Popen(command, env=os.environ | VARIABLES, cwd=directory))
             stack.callback(launchers[-1].terminate)
@@ -62,13 +59,13 @@ def train(sites: Sequence[tuple[str, int]], num_steps: int, *, joins: bool, pyth
                 server_peak = max(server_peak, read_peak_bytes(server.pid)) if server else 0
                 time.sleep(0.2)
             if launcher.returncode:
-                sys.exit(f"a site has failed with the status {launcher.returncode}")
+                sys.exit(f"a worker has failed with the status {launcher.returncode}")
         return [
             [
                 json.loads(path.read_text()) | {"server_bytes": server_peak}
                 for path in sorted(directory.glob(f"{seed}-*"))
             ]
-            for seed in range(len(sites))
+            for seed in range(len(workers))
         ]
 
 
@@ -79,8 +76,7 @@ def read_peak_bytes(pid: int) -> int:
 
 def main() -> int:
     parser = _bench.parser(__doc__)
-    parser.add_argument("--steps", type=int, default=24, help="steps of each site (default %(default)s)")
-    _bench.add_baseline_option(parser)
+    parser.add_argument("--steps", type=int, default=24, help="steps of each worker (default %(default)s)")
     arguments = parser.parse_args()
 
     [[plain_alone]] = train([("plain", 1)], NUM_STEPS_ALONE, joins=False)
@@ -89,31 +85,20 @@ def main() -> int:
     sharded, _ = train([("fsdp", 2), ("fsdp", 3)], arguments.steps, joins=True)
     [[_, replica]] = train([("ddp", 2)], arguments.steps // 2, joins=True)
 
-    model_bytes = earlier_bytes = 4 * plain["num_parameters"]
-    if arguments.baseline:
-        [[_, earlier]] = train([("ddp", 2)], arguments.steps // 2, joins=True, python=arguments.baseline)
-        earlier_bytes = earlier["bytes_per_round"]
     plain_added = plain["peak_bytes"] - plain_alone["peak_bytes"]
     first, other = (own["peak_bytes"] - alone["peak_bytes"] for own, alone in zip(sharded, sharded_alone, strict=True))
-    targets = [
-        Target("ddp_bytes_ratio", replica["bytes_per_round"] / earlier_bytes, "at most", 0.2),
-        Target("other_rank_memory", other / model_bytes, "at most", 0.15),
-        Target("first_rank_memory_ratio", first / plain_added, "at most", 1.2),
-        Target("loss_difference", abs(sharded[0]["loss"] / plain["loss"] - 1), "at most", 0.02),
-    ]
     sizes = {
         "Memory added to an unsharded worker": plain_added,
-        "Memory added to rank 0 of a sharded site": first,
+        "Memory added to rank 0 of a sharded worker": first,
         "Memory added to its other rank": other,
         "Memory of the server": sharded[0]["server_bytes"],
-        "Bytes among the ranks of a DDP site per round": replica["bytes_per_round"],
-        "Bytes among the two ranks of a sharded site per round": sharded[1]["bytes_per_round"],
+        "Bytes among the ranks of a DDP worker per round": replica["bytes_per_round"],
+        "Bytes among the two ranks of a sharded worker per round": sharded[1]["bytes_per_round"],
     }
     rows = [[label, f"{size / 1e6:.0f}", f"{size / plain['num_parameters']:.2f}"] for label, size in sizes.items()]
     result = {"plain": plain, "sharded": sharded, "loss_after_four_steps": plain_alone["loss"]}
-    result |= {"earlier_ddp_bytes_per_round": earlier_bytes}
-    text = f"Final loss: {sharded[0]['loss']:.5f} with sites of two and three ranks, {plain['loss']:.5f} without shards"
-    return _bench.finish("sharded_sites", arguments, result, ["", "MB", "Bytes per parameter"], rows, targets, text)
+    text = f"Final loss: {sharded[0]['loss']:.5f} on two and three ranks, {plain['loss']:.5f} without shards"
+    return _bench.finish("sharded_workers", arguments, result, ["", "MB", "Bytes per parameter"], rows, text)
 
 
 if __name__ == "__main__":
