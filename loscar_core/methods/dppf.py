@@ -14,7 +14,7 @@ correction:
 
 Only one round is in flight at a time, so r follows the same recursion and has the same fixed point for any delay.
 
-Overlapped and sparse rounds are our extensions. In a sparse round, the forces act on the K selected coordinates S out
+Overlapped and sparse rounds extend the paper. In a sparse round, the forces act on the K selected coordinates S out
 of d, and r is estimated as ‖(y − m̄)_S‖ √(d/K).
 
 A worker whose contribution is not fully included does not move. Buffers are averaged, never pushed. The run saves the

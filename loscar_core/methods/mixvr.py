@@ -1,7 +1,7 @@
 """Local MixVR (arXiv 2606.01128): its options, its run settings and its merge. `loscar.optim.MixVR` is its optimizer.
 
 Each worker uses double momentum. A budget of minibatches is split between local steps and one large minibatch
-at the synchronization. The components and schedules are the paper's; how they fit together is our reconstruction:
+at the synchronization. The components and schedules are the paper's; how they fit together is reconstructed:
 
     state: weights w, query point x (the model), estimator d, step t = 1; at the start w = x, d = averaged gradient
     local step, sample z:  w ← w − η t d;  x' = γ w + (1 − γ) x;  t ← t + 1;

@@ -31,7 +31,7 @@ from loscar_core.units import ceil_div
 TRANSFER_TIME_COST_WEIGHT = 1.0
 """Cost of one second in flight, relative to one second of a sweep's duration.
 
-Four rounds per sweep, the minimum, trained best with f = 50 ms and T = 200 ms. Eight trained best with T = 3.5 s.
+Four rounds per sweep, the minimum, train best with f = 50 ms and T = 200 ms. Eight train best with T = 3.5 s.
 """
 
 MAX_SWEEP_LENGTH = 1024
