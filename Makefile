@@ -164,7 +164,7 @@ release: test-all
 	$(BIN)/python -m twine check --strict dist/*
 	LOSCAR_DIST=$(CURDIR)/dist $(BIN)/python -m pytest -m long tests/deployment/test_packaging.py $(ARGS)
 
-# Train in containers: make up LOSCAR_PROJECT=DIR LOSCAR_COMMAND="python train.py". See docs/guides/docker-compose.md.
+# Train in containers: make up LOSCAR_PROJECT=DIR LOSCAR_COMMAND="python train.py". See docs/compose.md.
 COMPOSE = $(if $(shell docker compose version 2>/dev/null),docker compose,docker-compose)
 # A build would replace an image that the user has named.
 OWN_IMAGES = $(LOSCAR_SERVER_IMAGE)$(LOSCAR_WORKER_IMAGE)$(shell grep -Es '^[^\#]*(SERVER|WORKER)_IMAGE' .env)

@@ -1,6 +1,6 @@
 # A server and three workers of different speeds. `docker compose up` trains the demo, and this trains your script:
 #   LOSCAR_PROJECT=~/my-project LOSCAR_COMMAND="python train.py" docker compose up
-# Settings come from the environment or from .env. See docs/guides/docker-compose.md. It needs Compose 1.29 or newer.
+# Settings come from the environment or from .env. See docs/compose.md. It needs Compose 1.29 or newer.
 
 x-project: &project
   type: bind

@@ -81,37 +81,32 @@ validation:
 nav:
   - Getting started:
       - Overview: index.md
-      - Installation: installation.md
       - Quickstart: quickstart.md
-      - "Tutorial: fine-tune an LLM with LoRA": tutorial-lora.md
+      - Fine-tune an LLM with LoRA: tutorial-lora.md
       - Does another machine help?: speedup.md
       - Limitations: limitations.md
-      - Compatibility: compatibility.md
   - Guides:
-      - Run your script: guides/split-work.md
-      - Launch over SSH: guides/hosts.md
-      - Combine unequal machines: guides/unequal-machines.md
-      - Manage a run: guides/runs.md
-      - Connect machines: guides/networking.md
-      - Train over a slow connection: guides/slow-links.md
-      - Monitor a run: guides/monitoring.md
-      - Use GPUs: guides/gpus.md
-      - Shard a large model: guides/sharded-models.md
-      - Train on different data: guides/split-data.md
-      - Write a training loop: guides/training-loop.md
-      - Training libraries: guides/libraries.md
-      - Tune communication: guides/tuning.md
-      - Deploy a server and workers: guides/clusters.md
-      - Deploy with Docker Compose: guides/docker-compose.md
-      - Load-test a server: guides/load-testing.md
-      - Simulate and compare methods: guides/experiments.md
+      - Run your script: scripts.md
+      - Training libraries: libraries.md
+      - Use GPUs: gpus.md
+      - Train on different data: split-data.md
+      - Write a training loop: training-loop.md
+      - Manage a run: runs.md
+      - Monitor a run: monitoring.md
+      - Launch over SSH: hosts.md
+      - Connect machines: networking.md
+      - Slow and metered connections: bandwidth.md
+      - Deploy with Docker Compose: compose.md
+      - Deploy on a cluster: clusters.md
+      - Load-test a server: load-testing.md
+      - Simulate and compare methods: experiments.md
+      - Troubleshooting: troubleshooting.md
   - Concepts:
-      - How it works: concepts/how-it-works.md
-      - LOSCAR, DiLoCo and other systems: concepts/comparison.md
-      - Fault tolerance and security: concepts/fault-tolerance.md
-      - Algorithm: concepts/algorithm.md
-  - Results: results.md
-  - Troubleshooting: troubleshooting.md
+      - How it works: how-it-works.md
+      - Algorithm: algorithm.md
+  - Results:
+      - Results: results.md
+      - Papers: papers.md
   - Reference:
       - Python API: reference/api.md
       - Command line:
@@ -132,23 +127,21 @@ nav:
           - loscar loadtest: reference/cli/loadtest.md
           - loscar evaluate: reference/cli/evaluate.md
           - loscar link: reference/cli/link.md
-      - Supported scripts: reference/scripts.md
-      - Supported libraries: reference/libraries.md
-      - Restarts: reference/restarts.md
-      - SSH hosts: reference/ssh-hosts.md
-      - Proxies and certificates: reference/proxies.md
-      - Summary and dashboard: reference/dashboard.md
-      - Load test results: reference/load-test.md
       - Environment variables: reference/environment.md
+      - Emulated links: reference/links.md
       - Exit codes: reference/exit-codes.md
-      - Status fields: reference/status-fields.md
-      - Metrics: reference/metrics.md
+      - Failures: reference/failures.md
       - Output files: reference/output-files.md
-      - Built-in tasks: reference/tasks.md
-      - Network emulation: reference/network-emulation.md
+      - Status fields: reference/status-fields.md
+      - Summary fields: reference/summary-fields.md
+      - Metrics: reference/metrics.md
+      - Compatibility: compatibility.md
+      - Security: security.md
       - Protocol: reference/protocol.md
       - gRPC service: reference/service.md
-      - Glossary: reference/glossary.md
   - Development:
+      - Contributing: development/contributing.md
       - Architecture: development/architecture.md
       - Design decisions: development/design.md
+      - Testing: development/testing.md
+      - Changelog: changelog.md

@@ -1,4 +1,4 @@
-# A run on Docker Swarm, for `docker stack deploy`; see docs/guides/clusters.md. The server and the main worker run on
+# A run on Docker Swarm, for `docker stack deploy`; see docs/clusters.md. The server and the main worker run on
 # the node MAIN_NODE, and write to its directory LOSCAR_PROJECT. Every other node runs a worker. All containers use one
 # image, which holds the project, and all of their connections use TLS and the token of the join URL.
 version: "3.8"

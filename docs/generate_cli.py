@@ -1,4 +1,4 @@
-"""Generates the reference pages for commands, exit codes and status fields from the code, and the
+"""Generates the reference pages for commands, exit codes, and status and summary fields from the code, and the
 lists of the variables that deployments pass on to their containers.
 
     python docs/generate_cli.py             write the pages
@@ -10,6 +10,7 @@ The pages are built from the parser's actions, because the layout of its help ou
 from __future__ import annotations
 
 import argparse
+import json
 import re
 import sys
 from argparse import Action, ArgumentParser
@@ -38,6 +39,8 @@ COMMON_OPTIONS = ("help", "log_level")
 
 OPTION_LISTS = REFERENCE.parents[1] / "deploy" / "compose" / "options"
 
+SUMMARY_SCHEMA = REFERENCE.parents[1] / "deploy" / "loscar_cli" / "schemas" / "summary.schema.json"
+
 DEPLOYMENT_OPTIONS = {
     *("listen", "advertise", "nat", "dashboard", "shard", "name", "slot", "main_worker"),
     *("token_file", "tls_cert", "tls_key", "tls_ca", "insecure", "credentials_dir"),
@@ -65,7 +68,7 @@ With `--json`, a command prints one JSON value to standard output and everything
 
 - Durations are written as `15ms`, `2.5s`, `10m` or `1.5h`. A number without a unit is in seconds.
 - Counts are written as `1e6`, `124M` or `7B`, and sizes as `20GB` or `16MiB`.
-- Links are described in [Network emulation](../network-emulation.md), and tasks in [Built-in tasks](../tasks.md).
+- Links are described in [Emulated links](../links.md), and tasks in [Built-in tasks](../../experiments.md#built-in-tasks).
 
 A run ends when it reaches the first of `--rounds`, `--duration` and `--max-steps`. If none of
 them is given, `loscar run` ends after 30 seconds, and `loscar server` runs until it is stopped.
@@ -98,7 +101,7 @@ Every `loscar` command exits with one of these codes. In Python, the same errors
 
 STATUS_INTRODUCTION = """\
 `loscar status --json` prints these fields, and each line of [metrics.jsonl](output-files.md) contains them. Fields with
-a label also appear in [the dashboard, the terminal and experiment trackers](../guides/monitoring.md), and as
+a label also appear in [the dashboard, the terminal and experiment trackers](../monitoring.md), and as
 [Prometheus metrics](metrics.md).
 
 Names that end in `_s` are in seconds, and names that contain `bytes_` are in bytes. Fractions are between 0 and 1.
@@ -212,6 +215,14 @@ def status_fields_page() -> str:
     return format_page("Status fields", *blocks)
 
 
+def summary_fields_page() -> str:
+    """Return the page of the fields in summary.json, from that file's schema."""
+    schema = json.loads(SUMMARY_SCHEMA.read_text(encoding="utf-8"))
+    rows = [(f"`{name}`", field["description"]) for name, field in schema["properties"].items()]
+    introduction = f"{schema['description']} These fields are in the run's [`summary.json`](output-files.md)."
+    return format_page("Summary fields", introduction, format_table(("Field", "Description"), rows))
+
+
 def option_list(parser: ArgumentParser, *other_variables: str) -> str:
     """Return the `env_file` that passes a command's options and `other_variables` from the host to a container."""
     names = sorted(list_options(parser).keys() - DEPLOYMENT_OPTIONS)
@@ -228,6 +239,7 @@ def generate_pages() -> dict[Path, str]:
     """Return the text of every generated page by its path."""
     parsers = command_parsers()
     pages = {REFERENCE / "exit-codes.md": exit_codes_page(), REFERENCE / "status-fields.md": status_fields_page()}
+    pages[REFERENCE / "summary-fields.md"] = summary_fields_page()
     sections = []
     for title, commands in COMMAND_GROUPS.items():
         rows = []

@@ -16,6 +16,10 @@ from latex2mathml.converter import convert
 from mkdocs.structure.files import File, Files
 
 OUTSIDE_PAGES = {
+    "README.md": "index.md",
+    "CHANGELOG.md": "changelog.md",
+    "CONTRIBUTING.md": "development/contributing.md",
+    "SECURITY.md": "security.md",
     "benchmarks/RESULTS.md": "results.md",
     "proto/SPEC.md": "reference/protocol.md",
     "proto/loscar/v1/parameter_server.proto": "reference/service.md",
@@ -58,7 +62,7 @@ def rewrite_links(markdown: str, page: str, repository: str | None) -> str:
 
     Args:
         markdown: Text of the page.
-        page: Path of the page in the site, such as "guides/hosts.md".
+        page: Path of the page in the site, such as "reference/api.md".
         repository: URL of the repository, or None if it has none.
     """
     source = next((file for file, name in OUTSIDE_PAGES.items() if name == page), f"docs/{page}")

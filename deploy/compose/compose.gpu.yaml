@@ -1,4 +1,4 @@
-# Variant of compose.worker.yaml for a machine with NVIDIA GPUs. See docs/guides/docker-compose.md.
+# Variant of compose.worker.yaml for a machine with NVIDIA GPUs. See docs/compose.md.
 
 services:
   worker:

@@ -1,5 +1,5 @@
 # Overlay for compose.yaml that gives the three worker services a mix of emulated links by default. For the syntax, see
-# docs/reference/network-emulation.md.
+# docs/reference/links.md.
 
 services:
   worker:

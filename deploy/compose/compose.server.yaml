@@ -1,5 +1,5 @@
 # A server for workers on other machines, which connect with its join URL and compose.worker.yaml or compose.gpu.yaml.
-# See docs/guides/docker-compose.md.
+# See docs/compose.md.
 
 x-server: &server
   volumes:

@@ -1,5 +1,5 @@
 # One worker that joins a server on another machine, using the join URL in the file `join-url` in this directory. The
-# project's owner must be able to read that file. See docs/guides/docker-compose.md.
+# project's owner must be able to read that file. See docs/compose.md.
 
 services:
   worker:

@@ -142,9 +142,7 @@ class CommandParser(_Parser):
 
         # Explain the arguments that are left over.
         if "--" in unknown:
-            self.error(
-                "only `launch` and `join` run a script. For emulated machines, see docs/guides/docker-compose.md"
-            )
+            self.error("only `launch` and `join` run a script. For emulated machines, see docs/compose.md")
         if unknown:
             options = [word.partition("=")[0] for word in unknown if word.startswith("-")]
             suggestions = [match for option in options for match in self._similar_options(option)]

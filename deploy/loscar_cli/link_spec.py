@@ -1,4 +1,4 @@
-"""The properties of a link, and the parser of `--link` (see docs/reference/network-emulation.md)."""
+"""The properties of a link, and the parser of `--link` (see docs/reference/links.md)."""
 
 from __future__ import annotations
 

@@ -52,7 +52,7 @@ class WorkerOptions:
         parse=LinkSpec.parse,
     )
     connect_timeout_s: float = option(60.0, "how long to try to connect to a server", "TIME", minimum=0)
-    server_timeout_s: float = option(600.0, "how long to continue training without a server", "TIME", minimum=0)
+    server_timeout_s: float = option(600.0, "how long to try to reconnect to a lost server", "TIME", minimum=0)
     metadata: str | None = option(
         None, "further settings that all workers must share; KEY= excludes one from the comparison", "KEY=VALUE[,…]"
     )

@@ -3,7 +3,7 @@
     ray job submit --working-dir . -- python job.py --workers 4 --gpus 1 --output /data/model.safetensors \\
         --server-args="--duration 1h" -- python train.py
 
-The workers connect with a join URL, so their connections are encrypted and authenticated. See docs/guides/clusters.md.
+The workers connect with a join URL, so their connections are encrypted and authenticated. See docs/clusters.md.
 """
 
 from __future__ import annotations

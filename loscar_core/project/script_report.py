@@ -54,7 +54,7 @@ def no_optimizer_step_error() -> LoscarError:
     """Return the error for a block or process that ended without any PyTorch optimizer step."""
     return ConfigError("no PyTorch optimizer has taken a step, so nothing has joined the run").with_hint(
         "update the weights with torch.optim, call loscar.join, or add the callback for Keras or fastai "
-        "(docs/reference/libraries.md)"
+        "(docs/libraries.md)"
     )
 
 

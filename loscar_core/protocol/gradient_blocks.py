@@ -10,7 +10,7 @@ from loscar_core.protocol.round_plan import RoundPlan
 from loscar_core.protocol.transfer_sizes import TransferSizes
 
 GRADIENT_DTYPE = WireDtype.INT4
-"""At equal traffic, rare exchanges with four bits trained better than frequent ones with one or two."""
+"""At equal traffic, rare exchanges with four bits train better than frequent ones with one or two."""
 
 TRAFFIC_FRACTION = 0.24
 """Size of the gradients relative to that of the rounds, apart from the first exchange."""

@@ -1,4 +1,4 @@
-"""Decides which additions to the published LOSCAR-SGD a run uses (docs/concepts/algorithm.md).
+"""Decides which additions to the published LOSCAR-SGD a run uses (docs/algorithm.md).
 
 The parts of the training rule depend on each other, but some run on the server and others on the workers. All of them
 therefore derive one `TrainingPolicy` from the shared `RunConfig`, in real runs, simulations and load tests alike.

@@ -270,7 +270,7 @@ def check_comparability(steps: CommonSteps) -> str | None:
         return None
     return (
         f"the inputs of worker {name} cannot be compared with the run's: {reason}. Check that it has the same data, "
-        "and reads them in the same order (docs/reference/scripts.md#differences-between-machines)"
+        "and reads them in the same order (docs/scripts.md#differences-between-machines)"
     )
 
 

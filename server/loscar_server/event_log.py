@@ -1,4 +1,4 @@
-"""The event log of a server, with one JSON line per event, for audits and tests.
+"""The event log of a server, with one JSON line per event, for diagnosis and tests.
 
 A line is written before the consequences of its event can reach a worker, so the log of a killed server contains
 everything that any worker knows. Successive server processes of a run append to the same file. When the file exceeds
@@ -113,7 +113,7 @@ def effect_to_event(effect: fx.ServerEffect) -> dict[str, Any] | None:
                 "residual_checksum": residual_checksum,
             }
 
-        # The audit replays these two events, so they record the plan and the weights of each update.
+        # The fault-injection tests replay these two events, so they record the plan and the weights of each update.
         case fx.AsyncUpdateApplied(position, plan, weights, incarnation, previous):
             origin = {"member": incarnation.hex(), "previous": previous, "position": [position.term, position.round]}
             return {"event": "async-update", **plan_to_fields(plan), "weights": list(map(asdict, weights)), **origin}

@@ -57,8 +57,8 @@ def test_pytorch_index_depends_on_the_platform(
         assert index_option.strip() == expected
 
 
-def test_installation_page_names_the_cpu_index() -> None:
-    assert CPU_BUILDS in (ROOT / "docs" / "installation.md").read_text(encoding="utf-8")
+def test_quickstart_names_the_cpu_index() -> None:
+    assert CPU_BUILDS in (ROOT / "docs" / "quickstart.md").read_text(encoding="utf-8")
 
 
 @pytest.mark.parametrize("name", [[], ["NAME=unknown"], ["NAME=%"], ["NAME=_gpt"]])
@@ -87,6 +87,6 @@ def test_every_name_installs_and_runs_files_that_exist(target: str, tmp_path: Pa
 
 def test_documentation_and_ci_use_only_valid_names() -> None:
     names = {target: listed_names(target) for target in ("test-extra", "bench")}
-    for path in (*PAGES, ROOT / "CONTRIBUTING.md", ROOT / ".ci" / "run", *ROOT.glob(".github/workflows/*.yml")):
+    for path in (*PAGES, ROOT / ".ci" / "run", *ROOT.glob(".github/workflows/*.yml")):
         for target, name in re.findall(r"(test-extra|bench) NAME=(\w+)", path.read_text(encoding="utf-8")):
             assert name in names[target], f"{path}: make {target} NAME={name}"

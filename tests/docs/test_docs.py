@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import ast
 import importlib.util
 import json
 import re
@@ -67,15 +66,6 @@ def test_new_result_records_its_commit_and_date(tmp_path: Path) -> None:
     assert re.fullmatch(r"\d{4}-\d\d-\d\d", machine["date"])
 
 
-def test_the_readme_shows_the_loop_of_the_docstring() -> None:
-    source = (ROOT / "worker" / "loscar" / "__init__.py").read_text(encoding="utf-8")
-    docstring = ast.get_docstring(ast.parse(source))
-    assert docstring is not None
-    loop = textwrap.dedent(docstring[docstring.index("    import torch") : docstring.index("Importing")]).strip()
-    blocks = [body.strip() for language, body in fences(ROOT / "README.md") if language == "python"]
-    assert loop in blocks
-
-
 def test_readme_map_names_definitions_in_the_linked_files() -> None:
     entries = re.findall(r"`(\w+)` in \[`(.+?)`\]", (ROOT / "README.md").read_text(encoding="utf-8"))
     assert len(entries) >= 4
@@ -111,21 +101,14 @@ def test_quoted_code_matches_the_file_linked_before_it(page: str) -> None:
 @pytest.mark.parametrize("page", ["README.md", "docs/quickstart.md", "docs/tutorial-lora.md"])
 def test_introductory_page_trains_only_with_launch_and_join(page: str) -> None:
     used = {words[1] for words in commands(ROOT / page) if words[:1] == ["loscar"]}
-    assert used - {"compare", "loadtest"} == {"launch", "join"}
+    assert used - {"doctor"} == {"launch", "join"}
 
 
-def test_index_links_every_page() -> None:
+def test_readme_links_every_page() -> None:
     """The pages of the commands have an index of their own."""
-    indexes = ROOT / "docs/index.md", ROOT / "docs/reference/cli/index.md"
-    linked = {page.parent / target for page in indexes for target in re.findall(r"\(([\w/-]+\.md)", page.read_text())}
-    assert set(ROOT.glob("docs/**/*.md")) - linked == {indexes[0]}
-
-
-def test_readme_and_overview_link_the_same_questions() -> None:
-    question = re.compile(r"^- \[(.+\?)\]\((?:docs/)?(.+)\)$", re.MULTILINE)
-    readme, overview = (question.findall((ROOT / page).read_text("utf-8")) for page in ("README.md", "docs/index.md"))
-    assert len(readme) >= 12
-    assert readme == overview
+    indexes = ROOT / "README.md", ROOT / "docs/reference/cli/index.md"
+    linked = {page.parent / link.partition("#")[0] for page in indexes for link in links(page)}
+    assert set(ROOT.glob("docs/**/*.md")) - linked == set()
 
 
 # --- links --------------------------------------------------------------------------------------------------
@@ -173,13 +156,15 @@ def test_files_named_in_the_architecture_page_exist() -> None:
     assert sorted(name for name in named if not (ROOT / name).is_file()) == []
 
 
-def test_pages_named_in_messages_and_comments_exist() -> None:
-    directories = ("loscar_core", "proto", "server", "worker", "deploy", "examples")
+def test_pages_and_headings_named_in_messages_and_comments_exist() -> None:
+    directories = ("loscar_core", "proto", "server", "worker", "deploy", "examples", "benchmarks", "findings")
     files = [path for name in directories for path in (ROOT / name).rglob("*") if path.is_file()]
+    files += [ROOT / name for name in ("Makefile", "compose.yaml", ".env.example")]
     texts = [path.read_text(encoding="utf-8", errors="ignore") for path in files if path.suffix != ".pyc"]
-    named = {page for text in texts for page in re.findall(r"\bdocs/[\w/-]+\.md", text)}
+    named = {name for text in texts for name in re.findall(r"\b((?:docs|proto|tests)/[\w/-]+\.md)(?:#([\w-]+))?", text)}
     assert len(named) > 8
-    assert sorted(page for page in named if not (ROOT / page).is_file()) == []
+    assert sorted(page for page, _ in named if not (ROOT / page).is_file()) == []
+    assert sorted((page, anchor) for page, anchor in named if anchor and anchor not in anchors(ROOT / page)) == []
 
 
 def test_links_are_found() -> None:
@@ -245,7 +230,7 @@ def test_commands_are_found() -> None:
 @pytest.mark.slow
 def test_training_loop_example_runs(processes: Processes, tmp_path: Path) -> None:
     """Run the first script of the training loop guide in two processes against a real server."""
-    page = ROOT / "docs" / "guides" / "training-loop.md"
+    page = ROOT / "docs" / "training-loop.md"
     example = next(body for _, body in fences(page) if body.startswith("import torch"))
     script = tmp_path / "train.py"
     script.write_text(example, encoding="utf-8")

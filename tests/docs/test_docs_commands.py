@@ -120,7 +120,7 @@ def finish(step: Step, process: Process) -> None:
 def test_commands_run(name: str, processes: Processes, tmp_path: Path) -> None:
     folder, port = tmp_path / "here", free_port()
     folder.mkdir()
-    guide = ROOT / "docs" / "guides" / "experiments.md"
+    guide = ROOT / "docs" / "experiments.md"
     for file, marker in SAVED_FILES.items():
         (folder / file).write_text(next(body for _, body in fences(guide) if marker in body))
     shown = {line for page in PAGES for line in shown_commands(page)}

@@ -15,7 +15,7 @@ from loscar_core.errors import all_errors
 from loscar_core.protocol.messages import LeaveReason
 from tests.harness.paths import ROOT
 
-FAILURE_MATRIX = ROOT / "tests" / "FAILURES.md"
+FAILURE_MATRIX = ROOT / "docs" / "reference" / "failures.md"
 TROUBLESHOOTING = ROOT / "docs" / "troubleshooting.md"
 METRICS = ROOT / "docs" / "reference" / "metrics.md"
 CLI = ROOT / "docs" / "reference" / "exit-codes.md"

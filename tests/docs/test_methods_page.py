@@ -1,4 +1,4 @@
-"""Checks the methods in docs/concepts/algorithm.md against the code, and runs the example of a custom method."""
+"""Checks the methods in docs/algorithm.md against the code, and runs the example of a custom method."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from loscar_core.system.plugins import load_method
 from tests.harness.paths import ROOT
 
 Capture = pytest.CaptureFixture[str]
-PAGE = (ROOT / "docs" / "concepts" / "algorithm.md").read_text(encoding="utf-8")
+PAGE = (ROOT / "docs" / "algorithm.md").read_text(encoding="utf-8")
 
 
 def documented_methods() -> dict[str, list[str]]:
@@ -49,7 +49,7 @@ def test_table_lists_every_method_with_its_options_and_settings() -> None:
 def test_custom_method_example_runs_and_matches_its_equation(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: Capture
 ) -> None:
-    guide = (ROOT / "docs" / "guides" / "experiments.md").read_text(encoding="utf-8")
+    guide = (ROOT / "docs" / "experiments.md").read_text(encoding="utf-8")
     section = guide[guide.index("## Define a method") :]
     code, command = (re.search(rf"```{kind}\n(.*?)```", section, re.DOTALL) for kind in ("python", "console"))
     assert code is not None

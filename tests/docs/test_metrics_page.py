@@ -50,7 +50,7 @@ def test_page_lists_exactly_the_exported_metrics() -> None:
     }
     by_rule |= {f"loscar_server_{_metric_name(name)}" for name in numeric_fields(RunStatus())}
     described = {name: (kind, tuple(sorted(labels))) for name, (kind, labels) in documented_metrics().items()}
-    metrics = exported_metrics(all_families())
+    metrics = exported_metrics(ServerMetrics().collect())
     assert described == {name: spec for name, spec in metrics.items() if name not in by_rule - described.keys()}
 
 

@@ -58,6 +58,7 @@ def test_every_page_is_built_and_in_the_navigation(site: Path) -> None:
     listed = pages(load_config(str(ROOT / "mkdocs.yml")).nav)
     assert len(set(listed)) == len(listed), "a page is in two places"
     all_pages = {str(page.relative_to(DOCS)) for page in DOCS.rglob("*.md")}
+    all_pages |= {"index.md", "changelog.md", "security.md", "development/contributing.md"}
     all_pages |= {"results.md", "reference/protocol.md", "reference/service.md"}
     assert set(listed) == all_pages
     for page in all_pages:
@@ -89,8 +90,8 @@ def test_results_and_protocol_are_linked_as_pages(site: Path) -> None:
 
 
 def test_every_formula_is_typeset(site: Path) -> None:
-    formulas = re.findall(r"<math.*?</math>", (site / "concepts/algorithm.html").read_text(encoding="utf-8"))
-    assert len(formulas) == (DOCS / "concepts/algorithm.md").read_text(encoding="utf-8").count("```math") > 10
+    formulas = re.findall(r"<math.*?</math>", (site / "algorithm.html").read_text(encoding="utf-8"))
+    assert len(formulas) == (DOCS / "algorithm.md").read_text(encoding="utf-8").count("```math") > 10
     # The converter keeps a command that it does not know as text.
     assert [formula for formula in formulas if "\\" in formula] == []
 

@@ -1,4 +1,4 @@
-"""Runs the advice of docs/guides/split-data.md on dividing a dataset, and checks that it is still needed."""
+"""Runs the advice of docs/split-data.md on dividing a dataset, and checks that it is still needed."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ WORLD_SIZE = 4
 
 
 def find_example(library: str) -> str:
-    [code] = (code for _, code in fences(ROOT / "docs/guides/split-data.md") if library in code)
+    [code] = (code for _, code in fences(ROOT / "docs/split-data.md") if library in code)
     return code
 
 

@@ -38,8 +38,8 @@ def test_both_workers_save_the_same_model(name: str, processes: Processes, tmp_p
 
 
 def test_page_lists_each_example_with_its_tested_version() -> None:
-    page = (ROOT / "docs" / "reference" / "libraries.md").read_text(encoding="utf-8")
-    page = page.partition("\n## ")[0]  # Later sections have tables of their own.
+    page = (ROOT / "docs" / "libraries.md").read_text(encoding="utf-8")
+    page = page.partition("\n## ")[0]
     assert set(re.findall(r"examples/libraries/(\w+)\.py", page)) == set(SCRIPTS)
     pinned = dict(
         re.findall("^(.+)==(.+)$", (EXAMPLES_DIR / "requirements.txt").read_text(encoding="utf-8"), re.MULTILINE)

@@ -319,7 +319,7 @@ def test_a_worker_sends_no_token_in_plain_text_to_another_machine(
 @pytest.mark.slow
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="needs openssl")
 def test_documented_openssl_recipe_gives_working_certificates(processes: Processes, tmp_path: Path) -> None:
-    commands = shown_commands(ROOT / "docs" / "reference" / "proxies.md")
+    commands = shown_commands(ROOT / "docs" / "networking.md")
     recipe = [line for line in commands if line.startswith("openssl req")]
     assert len(recipe) == 2
     for line in recipe:

@@ -15,7 +15,7 @@ from tests.harness.doc_pages import ROOT, fences, shown_commands
 from tests.harness.processes.commands import Process, Processes
 
 QUICKSTART = ROOT / "docs" / "quickstart.md"
-GUIDES = ROOT / "docs" / "guides"
+SPLIT_DATA = ROOT / "docs" / "split-data.md"
 TUTORIAL = ROOT / "docs" / "tutorial-lora.md"
 TUTORIAL_SCRIPT = "examples/finetune_smollm.py"
 WAIT_S = 200.0
@@ -95,24 +95,17 @@ def replace_once(text: str, old: str, new: str) -> str:
     return text.replace(old, new)
 
 
-@pytest.mark.parametrize("page", [QUICKSTART, TUTORIAL], ids=lambda page: page.stem)
-def test_training_script_does_not_mention_loscar(page: Path) -> None:
-    assert "loscar" not in python_blocks(page)[0].lower()
-
-
-@pytest.mark.parametrize(
-    ("page", "script"), [(TUTORIAL, TUTORIAL_SCRIPT), (GUIDES / "split-work.md", "examples/train.py")]
-)
-def test_page_shows_the_script_of_the_repository(page: Path, script: str) -> None:
-    assert python_blocks(page)[0] == (ROOT / script).read_text(encoding="utf-8")
+def test_quickstart_script_does_not_mention_loscar() -> None:
+    assert "loscar" not in python_blocks(QUICKSTART)[0].lower()
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(400)
-@pytest.mark.parametrize("page", ["split-work.md", "split-data.md"])
-def test_first_example_of_a_guide_learns_all_classes(machines: TwoMachines, page: str) -> None:
-    launch, join, *_ = loscar_commands(GUIDES / page)
-    machines.write(re.findall(r"\w+\.py", launch)[0], python_blocks(GUIDES / page)[0])
+@pytest.mark.parametrize("page", [ROOT / "README.md", SPLIT_DATA], ids=lambda page: page.stem)
+def test_first_example_of_a_page_learns_all_classes(machines: TwoMachines, page: Path) -> None:
+    launch, join, *_ = loscar_commands(page)
+    [script] = re.findall(r"\S+\.py", launch)
+    machines.write(script, (ROOT / script).read_text(encoding="utf-8"))
     commands = machines.launch(launch), machines.join(join)
     for command in commands:
         assert command.wait(WAIT_S) == 0, command.err
@@ -125,7 +118,8 @@ def test_first_example_of_a_guide_learns_all_classes(machines: TwoMachines, page
 def test_quickstart_saves_the_same_trained_model_on_both_machines(machines: TwoMachines) -> None:
     [script] = python_blocks(QUICKSTART)
     machines.write("train.py", SLOW_DOWN + replace_once(script, "33_000", "5_096"))
-    commands = machines.start_both(*loscar_commands(QUICKSTART))
+    _, launch, join = loscar_commands(QUICKSTART)
+    commands = machines.start_both(launch, join)
     machines.finish(*commands)
     desktop, old_pc = (torch.load(directory / "model.pt") for directory in machines.directories)
     torch.testing.assert_close(desktop, old_pc, rtol=0, atol=0)
@@ -160,12 +154,14 @@ def test_tutorial_trains_generates_and_resumes_a_second_run(
 ) -> None:
     pytest.importorskip("peft")
     save_tiny_language_model(tmp_path / "base")
-    script, generation_script = python_blocks(TUTORIAL)
+    script = (ROOT / TUTORIAL_SCRIPT).read_text(encoding="utf-8")
+    [generation_script] = python_blocks(TUTORIAL)
     machines.write(TUTORIAL_SCRIPT, SLOW_DOWN + replace_once(script, "HuggingFaceTB/SmolLM2-135M", "../base"))
     machines.write("proto/SPEC.md", (ROOT / "proto" / "SPEC.md").read_text(encoding="utf-8")[:25_000])
     machines.write("book.txt", "Dear neighbour, your cat has eaten my fish again.\n" * 500)
     machines.write("generate.py", generation_script)
-    first_launch, first_join, second_launch, second_join = loscar_commands(TUTORIAL)
+    first_launch, first_join = loscar_commands(TUTORIAL)
+    second_launch, second_join = (f"{command} --text book.txt" for command in (first_launch, first_join))
 
     machines.finish(*machines.start_both(first_launch, first_join))
     generation = processes.python("generate.py", cwd=machines.directories[0])

@@ -8,8 +8,8 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 PAGE_PATTERNS = (
-    *("README.md", "CHANGELOG.md", "docs/**/*.md"),
-    *("proto/SPEC.md", "benchmarks/RESULTS.md", "tests/FAILURES.md"),
+    *("README.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md", "docs/**/*.md"),
+    *("proto/SPEC.md", "benchmarks/RESULTS.md", "examples/README.md"),
 )
 PAGES = sorted(page for pattern in PAGE_PATTERNS for page in ROOT.glob(pattern))
 FENCE = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
@@ -53,7 +53,7 @@ def join_continued_lines(text: str) -> str:
 
 def guide_scripts(page: str, heading: str) -> list[str]:
     """Return each console block of a guide's section as a shell script."""
-    text = (ROOT / "docs/guides" / page).read_text(encoding="utf-8")
+    text = (ROOT / "docs" / page).read_text(encoding="utf-8")
     section = text.partition(f"\n## {heading}\n")[2].partition("\n## ")[0]
     blocks = (body for language, body in FENCE.findall(section) if language == "console")
     return [re.sub(r"^\$ ", "", block, flags=re.MULTILINE) for block in blocks]

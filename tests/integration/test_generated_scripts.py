@@ -58,7 +58,7 @@ def test_id_whose_parts_do_not_combine_is_rejected(script_id: str) -> None:
 
 
 def test_accepted_refusals_are_documented() -> None:
-    guide = (ROOT / "docs/reference/scripts.md").read_text(encoding="utf-8")
+    guide = (ROOT / "docs/scripts.md").read_text(encoding="utf-8")
     section = guide.partition("## Supported and refused scripts")[2]
     assert [part.name for part in PARTS.values() if part.refusal and part.refusal["documented"] not in section] == []
 

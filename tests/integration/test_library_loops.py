@@ -126,7 +126,7 @@ def test_late_optimizer_that_takes_turns_with_the_first_is_refused(run: Any) -> 
 
 
 def test_pyro_with_a_pytorch_optimizer_averages_all_parameters(run: Any) -> None:
-    """docs/reference/libraries.md gives this fix. In Pyro 1.9.2, an ELBO returns a module (pyro/infer/elbo.py)."""
+    """docs/libraries.md gives this fix. In Pyro 1.9.2, an ELBO returns a module (pyro/infer/elbo.py)."""
     pyro = pytest.importorskip("pyro")
     model = make_pyro_model(pyro)
     with run:

@@ -159,12 +159,6 @@ def launch_two_sites(processes: Processes, directory: Path, commands: list[list[
     return [main, processes.loscar("join", url, "--name", "other", "--", *commands[1], cwd=directory / "other")]
 
 
-@pytest.mark.parametrize("name", ["fsdp.py", "fsdp_trainer.py"])
-def test_guide_shows_the_complete_example(name: str) -> None:
-    _, _, code = (ROOT / "examples" / name).read_text().partition('"""\n\n')
-    assert code in (ROOT / "docs/guides/sharded-models.md").read_text()
-
-
 def test_example_loop_saves_the_runs_model(processes: Processes, tmp_path: Path) -> None:
     sites = launch_two_sites(processes, tmp_path, [[*torchrun(size), "fsdp.py"] for size in (2, 1)])
     for site, name in zip(sites, ("main", "other"), strict=True):

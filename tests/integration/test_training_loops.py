@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import importlib
 import shutil
+import textwrap
 from collections.abc import Callable, Iterator
 from concurrent.futures import FIRST_EXCEPTION, ThreadPoolExecutor, wait
 from dataclasses import dataclass
@@ -283,13 +284,11 @@ def test_two_workers_end_with_the_same_model(processes: Processes, name: str) ->
 
 # --- Loops that end before the run ------------------------------------------------------------------------------
 
-README = Path(__file__).resolve().parents[2] / "README.md"
 
-
-def run_readme_loop(server: Server, model: nn.Module, name: str, count: int) -> None:
-    """Execute one epoch of the README's training loop with a loader of `count` batches."""
-    text = README.read_text(encoding="utf-8").partition("## Use LOSCAR in your training loop")[2]
-    code = text.partition("```python\n")[2].partition("```")[0]
+def run_docstring_loop(server: Server, model: nn.Module, name: str, count: int) -> None:
+    """Execute one epoch of the training loop in the docstring of `loscar`, with a loader of `count` batches."""
+    text = loscar.__doc__ or ""
+    code = textwrap.dedent(text[text.index("    import torch") : text.index("Importing")])
     assert "loscar://..." in code
     assert "while not session.finished:" in code
     code = code.replace("while not session.finished:", "for epoch in range(1):")
@@ -304,12 +303,12 @@ def run_readme_loop(server: Server, model: nn.Module, name: str, count: int) -> 
 
 
 @pytest.mark.parametrize("end", ["--rounds 20", "--duration 1h", "--max-steps 1000"])
-def test_readme_loop_with_finite_data_ends_with_the_global_model(processes: Processes, end: str) -> None:
+def test_docstring_loop_with_finite_data_ends_with_the_global_model(processes: Processes, end: str) -> None:
     """Neither worker has data for the whole run, and one has less than the other."""
     server = processes.server("--min-workers", "2", *end.split())
     models = [Net(), Net()]
     with ThreadPoolExecutor(2) as pool:
-        loops = [pool.submit(run_readme_loop, server, m, f"w{i}", 10 + 30 * i) for i, m in enumerate(models)]
+        loops = [pool.submit(run_docstring_loop, server, m, f"w{i}", 10 + 30 * i) for i, m in enumerate(models)]
         for loop in loops:
             loop.result(60)
     assert vector(models[0]).tobytes() == vector(models[1]).tobytes()

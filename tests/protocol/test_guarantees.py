@@ -1,7 +1,7 @@
-"""Tests each guarantee of the README with default settings, and that it fails without the mechanism behind it.
+"""Tests each guarantee with default settings, and that it fails without the mechanism behind it.
 
 The simulations run production code under a virtual clock and set only seeds, machines, links and durations.
-tests/FAILURES.md lists all guarantees, including those that other tests cover.
+docs/development/testing.md lists all guarantees, including those that other tests cover.
 """
 
 from __future__ import annotations

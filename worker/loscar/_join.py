@@ -80,7 +80,7 @@ class _InternalOptions(NamedTuple):
     """Options of `join` that are not part of the public API.
 
     Attributes:
-        observer: Receives the worker's uploads and merges, for example to write an audit log.
+        observer: Receives the worker's uploads and merges, for example to log them.
         trains_all_batches: Whether to tell the server that this worker cannot split work.
         early_link: What the supervisor has found out about the link to the first server.
     """

@@ -1,4 +1,4 @@
-# Base of all overlays; see docs/guides/clusters.md. Apply an overlay, not the base: kubectl apply -k
+# Base of all overlays; see docs/clusters.md. Apply an overlay, not the base: kubectl apply -k
 # deploy/kubernetes/overlays/cpu
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization

@@ -92,7 +92,7 @@ _PER_COMMAND_OPTIONS = ("listen", "dashboard", "log_level", "seed")
 
 
 def add_arguments(parser: ArgumentParser) -> None:
-    text = "let each machine train on its own data at its own pace, instead of splitting the script's batches"
+    text = "let each machine train on its own data, instead of splitting the script's batches"
     parser.add_argument("--no-split-work", action="store_true", help=text)
     text = "also train on these SSH hosts, or on those in this file; adds them if the run is going on"
     parser.add_argument("--hosts", metavar="HOST,…|FILE.toml", help=text)

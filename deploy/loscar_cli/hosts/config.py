@@ -14,7 +14,7 @@ from loscar_core.backports import tomllib
 from loscar_core.errors import ConfigError
 from loscar_core.system.files import read_user_text
 
-GUIDE_HINT = "see docs/reference/ssh-hosts.md"
+GUIDE_HINT = "see docs/hosts.md"
 
 DESTINATION = re.compile(r"(ssh://)?(?:\w[\w.@-]*@)?(?P<host>\w[\w.-]*|\[[\w:%]+\])(?P<port>:\d+)?")
 """[USER@]HOST[:PORT]. It cannot begin with a dash, which ssh would read as an option."""
@@ -26,7 +26,7 @@ Text = Annotated[str, msgspec.Meta(min_length=1)]
 
 
 class HostConfig(msgspec.Struct, forbid_unknown_fields=True):
-    """One table `[hosts.NAME]`. docs/reference/ssh-hosts.md describes the keys."""
+    """One table `[hosts.NAME]`. docs/hosts.md describes the keys."""
 
     ssh: str = ""
     python: Text = "python3"

@@ -60,7 +60,7 @@ class LinkResult:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Stage:
-    """The measurements with one number of workers. docs/reference/load-test.md defines the fields."""
+    """The measurements with one number of workers. docs/load-testing.md defines the fields."""
 
     method: str
     selection: str

@@ -1,4 +1,4 @@
-"""The built-in tasks, and the classes for writing your own (docs/reference/tasks.md)."""
+"""The built-in tasks, and the classes for writing your own (docs/experiments.md)."""
 
 from loscar_lab.tasks.base import ArrayDataset, Batch, Evaluation, Task
 from loscar_lab.tasks.download import DataFile, resolve_data_dir

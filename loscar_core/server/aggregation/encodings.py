@@ -46,8 +46,8 @@ DENSE_ENCODINGS = (
     Encoding(WireDtype.BFLOAT16, max_steps=1.0),
     Encoding(WireDtype.FLOAT32, max_steps=1.0),
 )
-"""Within one step, a wider dtype costs nothing. A small GPT learned as much with int2 as with int4 when the model took
-1.7 steps in int4, and more when it took 5 or 12 steps."""
+"""Within one step, a wider dtype costs nothing. From about two steps on, the more frequent averages of int2 teach
+a model as much as those of int4, or more."""
 
 TOP_K_ENCODINGS = (
     Encoding(WireDtype.INT2, MAX_TOP_K_RATIO),

@@ -5,7 +5,7 @@ oscillate, while the many flat directions move too little. IsoLoCo (Horoi et al.
 singular values of the averaged update the same size. This module applies that idea to blocks of rows. With the rows Δⱼ
 of a block, scaled to unit length in U, it computes
 
-    V = (U Uᵀ)^(-7/8) U            an exponent of -1/2 would make the singular values equal; this one trained better
+    V = (U Uᵀ)^(-7/8) U            an exponent of -1/2 would make the singular values equal; this one trains better
     cⱼ = cos(Uⱼ, Vⱼ)               1 for a row that is unrelated to the others
     Wⱼ = min(b, 1/cⱼ⁴) ‖Δⱼ‖ Vⱼ / ‖Vⱼ‖
 
@@ -25,12 +25,12 @@ learning rate, and does not repeat the long update after an outage. A value of M
 (Liang et al., arXiv 2411.16085), so a value of Δ that is zero stays zero.
 
 If the workers split a script's work, its author has tuned how far the model moves. D is then the factor with which a
-steady update, such as weight decay, moves it as far as on one machine. Workers at their own pace have F = 0 and q = 1.
+steady update, such as weight decay, moves it as far as on one machine. Runs without split work have F = 0 and q = 1.
 If the workers undo earlier updates, gain_control.py lowers b and q. The constants were chosen by measurement, and
 benchmarks/learning/ablation.py shows what each part contributes.
 
 Only the server computes the step, and the workers receive its result, so their replicas do not depend on it. Its last
-bits depend on the BLAS library and on the CPU, so an audit on another machine needs a tolerance.
+bits depend on the BLAS library and on the CPU, so a check on another machine needs a tolerance.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ LONG_ROW_EXPONENTS, SHORT_ROW_EXPONENTS = (7 / 8, 4), (1 / 2, 3)
 """The exponents of U Uᵀ and of cⱼ. The smallest singular values of short rows are mostly chance."""
 
 MIN_LONG_ROW, MIN_LONG_ROW_SPLIT_WORK = 128, 64
-"""Shortest row with the exponents of long rows, for workers at their own pace and for those that split the work."""
+"""Shortest row with the exponents of long rows, without and with split work."""
 
 MIN_VOCABULARY_ROWS = 30_000
 """A matrix with this many rows is an embedding table or an output layer. Whitening it would only cost CPU time."""
@@ -216,7 +216,7 @@ def estimate_noise_cosine(num_workers: float, stride: float, steps: float) -> fl
     """Return the cosine between consecutive aggregates that the outer momentum should ignore (A₀).
 
     With gradient accumulation, several workers take the same step, so their optimizers keep the script's long momentum.
-    That alone correlates the aggregates: at the best learning rates of fine-tunings, we measured a cosine of about
+    That alone correlates the aggregates: at the best learning rates of fine-tunings, their cosine is about
     1 / √(1 + steps). Further momentum then overshoots. Workers that take turns need that momentum for their omitted
     steps, so their A₀ is about 0 once the stride has been measured.
 

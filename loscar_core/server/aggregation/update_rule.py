@@ -15,7 +15,7 @@ A row that only some workers have trained (rare_rows.py) gets the mean of their 
 applies the outer step (outer_step.py).
 
 The exponents were chosen by measurement (benchmarks/learning/ablation.py). Decoupled DiLoCo (arXiv 2604.21428) has a
-related rule for whole tensors. The server and the audits share this module, so both compute the same bits.
+related rule for whole tensors. The server and the tests share this module, so both compute the same bits.
 """
 
 from __future__ import annotations

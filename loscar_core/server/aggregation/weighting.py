@@ -41,7 +41,7 @@ MAX_WHITENED_TABLE_STEPS = 8
 """A longer update of an embedding table is mostly the noise of its samples, which the whitening would amplify."""
 
 MAX_FLEET_GAIN = 4.0
-"""For k workers at their own pace, the whitening's limit b and the momentum's factor D grow with k, up to this."""
+"""For k workers without split work, the whitening's limit b and the momentum's factor D grow with k, up to this."""
 
 MIN_MOMENTUM_GAIN = 1.5
 """Their lowest D. Even one worker needs momentum, to restore the progress that the whitening has shrunk."""

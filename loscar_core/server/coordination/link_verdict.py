@@ -428,7 +428,7 @@ def _find_outlook(server: ServerState, name: str) -> Outlook | None:
         return None
     progress = server.progress(server.now)
 
-    # Workers that train at their own pace do not shorten the run. Options that rule out top-k keep all of them in it.
+    # Workers without split work do not shorten the run. Options that rule out top-k keep all of them in it.
     if not server.config.split_work:
         done_s = max(0.0, server.handler.elapsed_s(server.now))
         known_s = done_s / progress if progress and done_s else server.config.duration_s

@@ -42,7 +42,7 @@ class StoppedWorkers:
         text = (
             f"worker {name} stopped training while the others continue, so the model may forget data "
             "that only this worker has. Let all workers train until --max-steps or --duration ends the run "
-            "(docs/guides/split-data.md)"
+            "(docs/split-data.md)"
         )
         server.warn_while(
             lambda: name not in self._last_steps, text, *server.members.workers(), topic=("stopped", name)

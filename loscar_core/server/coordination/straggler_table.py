@@ -122,7 +122,7 @@ class StragglerTable:
         """Apply and answer what a straggler has sent, if the synchronous round can accept it now."""
         server, member = self._server, straggler.member
         # A checkpoint holds the residual after a round and some of the following updates. These must all come from
-        # one server, or an audit of the event log could not tell which they were.
+        # one server, or a reader of the event log could not tell which they were.
         position = self._sync.replica.position
         has_committed = position.round > 0 and position.term == server.term
         if straggler.open_round is None or not (has_committed and self._sync.accepts_async_updates):

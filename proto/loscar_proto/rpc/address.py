@@ -178,7 +178,7 @@ def explain_unreachable(error: LoscarError, target: str) -> LoscarError:
         return error.with_hint(
             f"check that the server runs and that no firewall blocks it. {target} is a private address, so from "
             "another network, add --nat on the server's machine and use the new join URL, or see "
-            "docs/guides/networking.md"
+            "docs/networking.md"
         )
     return error
 

@@ -1,4 +1,4 @@
-"""Tests that the Compose overlays can be combined as docs/guides/docker-compose.md says.
+"""Tests that the Compose overlays can be combined as docs/compose.md says.
 
 These tests only resolve the configuration. test_overlays.py starts containers for some of the combinations.
 """

@@ -61,7 +61,7 @@ def build_project_image(processes: Processes, host: Host) -> None:
 
 def start_block(processes: Processes, host: Host, hub: Host, *, then: str = "", **settings: str) -> Process:
     """Run the commands that the Compose guide has for `host`, followed by `then`."""
-    blocks = guide_scripts("docker-compose.md", "Run on three machines")
+    blocks = guide_scripts("compose.md", "Run on three machines")
     (script,) = (block for block in blocks if block.startswith(f"# on {host.name}\n"))
     script = script.replace("python train.py", COMMAND)
     script = script.replace("HOST", hub.address).replace("compose.gpu.yaml", "compose.worker.yaml")  # No GPU is needed.

@@ -1,7 +1,7 @@
 """Runs real proxies and SSH tunnels on loopback ports. A test is skipped if its program is not installed.
 
 The Debian packages are nginx, libnginx-mod-stream, haproxy, squid, tinyproxy and openssh-server. Traefik is on
-conda-forge. The configurations are those of docs/reference/proxies.md; everything else is the program's default.
+conda-forge. The configurations are those of docs/networking.md; everything else is the program's default.
 """
 
 from __future__ import annotations

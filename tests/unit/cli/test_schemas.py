@@ -196,18 +196,6 @@ def test_schemas_reject_invalid_documents(runs: list[RunOutput]) -> None:
     )
 
 
-def _documented(heading: str) -> set[str]:
-    """Return the names in the first column of the table under `heading`."""
-    text = PAGE.read_text(encoding="utf-8")
-    section = text.split(f"\n## {heading}\n", 1)[1].split("\n## ", 1)[0]
-    rows = re.findall(r"^\| ([^|]*) \|", section, re.MULTILINE)
-    return {name.removeprefix("· ") for row in rows for name in re.findall(r"`([^`]+)`", row)}
-
-
-def test_documentation_lists_exactly_the_summary_fields() -> None:
-    assert _documented("summary.json") == set(schema_of("summary")["properties"])
-
-
 def test_documented_example_reads_metrics_file(
     runs: list[RunOutput], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

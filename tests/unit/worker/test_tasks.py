@@ -52,14 +52,11 @@ def test_every_task_matches_its_documentation(name: str, tiny_data: Path) -> Non
     assert torch.equal(torch.get_rng_state(), before)
     assert all(torch.equal(a, b) for a, b in zip(model.parameters(), same.parameters(), strict=True))
 
-    page = (DOCS / "reference" / "tasks.md").read_text()
-    size = re.search(rf"^\| `{name}`.*\| ([\d,]+) \|.*\|$", page, re.MULTILINE)
-    row = re.search(rf"^\| `{name}` \|(.*e?.*\| (?:SGD|AdamW) \|.*)\|$", page, re.MULTILINE)
-    assert size is not None
-    assert row is not None
+    page = (DOCS / "experiments.md").read_text()
+    [row] = re.findall(rf"^\| `{name}` \|(.*)\|$", page, re.MULTILINE)
+    _, size, batch, lr, optimizer_name, momentum, decay, _ = (cell.strip() for cell in row.split("|"))
     if name not in ("charlm", "tiny-imagenet"):  # The sizes of these models depend on the data.
-        assert sum(p.numel() for p in model.parameters()) == int(size[1].replace(",", ""))
-    batch, lr, optimizer_name, momentum, decay, *_ = (cell.strip() for cell in row[1].split("|"))
+        assert sum(p.numel() for p in model.parameters()) == int(size.replace(",", ""))
     optimizer = task.make_optimizer(model)
     assert (int(batch), optimizer_name) == (task.batch_size, type(optimizer).__name__)
     group = optimizer.param_groups[0]
@@ -378,7 +375,7 @@ def working_dir(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 def test_the_documented_example_works(working_dir: Path) -> None:
-    guide = (DOCS / "guides" / "experiments.md").read_text()
+    guide = (DOCS / "experiments.md").read_text()
     blocks = re.findall(r"^```python\n(.*?)^```$", guide, re.MULTILINE | re.DOTALL)
     (working_dir / "spirals.py").write_text(blocks[0])
     task = load_task("spirals:Spirals", lr=0.04)

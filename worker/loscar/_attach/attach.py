@@ -481,7 +481,7 @@ def attach(
     The trainers of Transformers and Lightning get a `LoscarCallback`, unless they have one.
 
     If the server was started with `--steps` or `--split-work`, this worker computes only the micro-batches that the
-    server assigns to it (docs/guides/split-work.md).
+    server assigns to it (docs/scripts.md).
 
     After the run has finished, the model keeps the final global values. The loop takes its remaining steps without
     computing them, so it soon reaches its own evaluation and saving code. A loop without an end is interrupted. If the

@@ -46,7 +46,7 @@ log = logging.getLogger("loscar.worker")
 STEP_IN_BACKWARD = "its optimizer steps inside the backward pass", "step after the backward pass"
 LOOP_WITH_RANKS = (
     "its ranks can skip a step together only in the Trainer of Transformers, or in a loop that calls should_compute",
-    f"{ASK_REMEDY}. To train at each machine's own pace instead, call `loscar.join` in the script",
+    f"{ASK_REMEDY}. To let each machine train all of its batches instead, call `loscar.join` in the script",
 )
 """The reasons and the remedies of refusals."""
 
@@ -441,7 +441,7 @@ class LoopGate:
 def should_compute(batch: object = None) -> bool:
     """Return whether this machine should compute the training loop's next micro-batch.
 
-    In a run that splits a script's work (docs/guides/split-work.md), every machine runs the whole loop, and the server
+    In a run that splits a script's work (docs/scripts.md), every machine runs the whole loop, and the server
     assigns each micro-batch to one of them. Call this once for each micro-batch, after loading it and before computing
     anything from it. In any other run, and without a run, the result is always True.
 

@@ -123,7 +123,7 @@ def _partial_average_error(optimizer: Optimizer) -> LoscarError:
         f"optimizer ({type(optimizer).__name__}) after its first step"
     ).with_hint(
         "create all optimizers before the first step, also with --no-split-work. With Pyro, replace `SVI` by a "
-        "PyTorch optimizer (docs/reference/libraries.md#pyro)"
+        "PyTorch optimizer (docs/libraries.md#pyro)"
     )
 
 

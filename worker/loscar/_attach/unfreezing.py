@@ -33,7 +33,7 @@ MAX_COPY_DISTANCE = 0.5
 NUM_WATCHED_STEPS, MAX_FROZEN_WRITES = 8, 2
 """In its first steps, a script may change a followed parameter this often, for example to apply a mask."""
 
-UNFREEZING_DOCS = "docs/reference/scripts.md#unfreezing-layers"
+UNFREEZING_DOCS = "docs/scripts.md#unfreezing-layers"
 
 
 def find_followed(model: nn.Module, optimizers: Sequence[Optimizer], options: Mapping[str, Any]) -> list[Tensor]:

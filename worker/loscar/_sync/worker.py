@@ -134,7 +134,7 @@ class Worker:
         try:
             config = self.call("join", join)
             if config.drift_correction and flat_model.is_sharded:
-                raise ConfigError("--drift-correction does not work with a model that FSDP2 has sharded")
+                raise ConfigError("--drift-correction does not work with FSDP2")
             may_correct = config.drift_correction or TrainingPolicy.for_run(config).detects_different_data
             if may_correct and not flat_model.is_sharded:
                 self._drift_correction = DriftCorrection(flat_model, self.servers, is_required=config.drift_correction)

@@ -19,7 +19,7 @@ def refuse_capture() -> None:
     if torch.cuda.is_initialized() and torch.cuda.is_current_stream_capturing():  # type: ignore[no-untyped-call]
         raise ConfigError("the script captures its training in a CUDA graph, whose steps LOSCAR cannot see").with_hint(
             'replace the capture by torch.compile(model, mode="reduce-overhead"). Or call `loscar.join` before the '
-            "capture, and the session's `step` after each replay (docs/guides/training-loop.md)"
+            "capture, and the session's `step` after each replay (docs/training-loop.md)"
         )
 
 

@@ -107,7 +107,7 @@ def require_supported_parallelism(model: nn.Module, ranks: Collection[int]) -> N
         if holders != sorted(ranks or holders[:1]):
             raise ConfigError(
                 f"the ranks {holders} share parameter {name}, but they do not form this worker"
-            ).with_hint("shard the model across all ranks, and join on each of them without process_group=")
+            ).with_hint("apply `fully_shard` across all ranks, and join on each of them without process_group=")
 
 
 def _unsupported(subject: str) -> LoscarError:

@@ -45,7 +45,7 @@ MAX_FRUITLESS_STREAMS = 3
 
 BROKEN_CALLS_HINT = (
     "if a proxy limits the size or the duration of a call, remove that limit. If a tunnel or VPN drops large packets, "
-    "lower its MTU to 1280 (docs/guides/networking.md)"
+    "lower its MTU to 1280 (docs/networking.md)"
 )
 
 

@@ -247,7 +247,7 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
         log.warning(
             "the reference model of sync_ref_model begins as the initial model again, because neither TRL nor the "
             "run saves it. Its penalty therefore differs from that of an uninterrupted training "
-            "(docs/reference/libraries.md#resuming-a-trainer)"
+            "(docs/libraries.md#resuming-a-trainer)"
         )
 
     def on_step_begin(

@@ -79,7 +79,7 @@ class MixVR(torch.optim.Optimizer):
         if {(p.dtype, p.device) for p in self._parameters} != {(torch.float32, self._parameters[0].device)}:
             raise ConfigError("method mixvr: the model's parameters have to be float32, on one device")
         if any(map(is_sharded, self._parameters)):
-            raise ConfigError("method mixvr does not work with a model that FSDP2 has sharded")
+            raise ConfigError("method mixvr does not work with FSDP2")
         # `t` is the number of the next step, from 1. `steps_left` counts the steps until the contribution to `round`.
         # `d_round` is the last round to which this worker contributed its d.
         super().__init__(self._parameters, {"lr": lr, "t": 1, "round": 0, "steps_left": 0, "d_round": 0})

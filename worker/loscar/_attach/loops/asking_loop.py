@@ -39,7 +39,7 @@ class AskingLoop(LoopAdapter):
 
     skip_note = (
         "This error occurred after `loscar.should_compute` had returned False. It may do so for a whole epoch, so the "
-        "script must not rely on what the loop's body leaves behind (docs/reference/scripts.md)."
+        "script must not rely on what the loop's body leaves behind (docs/scripts.md)."
     )
     supports_ranks = True
     loop: PlainLoop

@@ -24,7 +24,7 @@ log = logging.getLogger("loscar.worker")
 
 CATCHING_UP_WARNING = (
     "the script skips forward from step %d: ignore what it logs and saves until training continues. "
-    "Its own variables start anew (docs/reference/restarts.md)"
+    "Its own variables start anew (docs/runs.md)"
 )
 
 

@@ -129,7 +129,7 @@ class ReplayedLoop(LoopAdapter):
         self.skip_note = (
             "This error occurred in a skipped micro-batch, which LOSCAR leaves to another machine. The model then "
             "returns stand-ins, and neither its hooks nor the backward pass run. If the script needs them, "
-            f"{self.loop.remedy} (docs/reference/scripts.md)."
+            f"{self.loop.remedy} (docs/scripts.md)."
         )
 
     def _call_module(self, module: nn.Module, call: Callable[..., Any], args: Any, kwargs: Any) -> Any:

@@ -52,7 +52,7 @@ DRAIN_TIMEOUT_S = 20.0
 def cannot_split_error(reason: str, remedy: str) -> LoscarError:
     """Return the error for a script whose work cannot be split correctly."""
     return ConfigError(f"cannot split the work of this script: {reason}").with_hint(
-        f"{remedy}, or {NO_SPLIT_REMEDY} (docs/reference/scripts.md)"
+        f"{remedy}, or {NO_SPLIT_REMEDY} (docs/scripts.md)"
     )
 
 

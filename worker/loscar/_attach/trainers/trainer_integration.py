@@ -288,7 +288,7 @@ def _claim_outputs(outputs: Iterable[tuple[str, str]]) -> None:
         if not is_remote and not try_claim(Path(directory), file_pattern):
             raise ConfigError(f"another worker saves its checkpoints in {directory} too").with_hint(
                 "give each worker its own output directory. For several GPUs, start one command for each GPU, or one "
-                "`torchrun` for all of them (docs/guides/gpus.md)"
+                "`torchrun` for all of them (docs/gpus.md)"
             )
 
 

@@ -51,7 +51,7 @@ class _TrainerLoop(LoopAdapter):
 
     skip_note = (
         "This error occurred after a skipped micro-batch, for which LOSCAR has not called `training_step`. Callbacks "
-        "and hooks must not rely on what that method leaves behind (docs/reference/scripts.md)."
+        "and hooks must not rely on what that method leaves behind (docs/scripts.md)."
     )
 
     def __init__(
