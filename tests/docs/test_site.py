@@ -103,10 +103,10 @@ def test_links_that_leave_the_pages() -> None:
     hooks = importlib.util.module_from_spec(spec)
     spec.loader.exec_module(hooks)
     text = "[An\nexample](../examples/gpt.py#top), [`proto/x`](../proto/x), [a page](plan.md)\n\n    [code](../c)\n"
-    assert hooks.rewrite_links(text, "index.md", None) == (
+    assert hooks.rewrite_links(text, "runs.md", None) == (
         "An\nexample (`examples/gpt.py`), `proto/x`, [a page](plan.md)\n\n    [code](../c)\n"
     )
-    assert hooks.rewrite_links(text, "index.md", "https://forge.example/loscar/") == (
+    assert hooks.rewrite_links(text, "runs.md", "https://forge.example/loscar/") == (
         "[An\nexample](https://forge.example/loscar/blob/main/examples/gpt.py#top), "
         "[`proto/x`](https://forge.example/loscar/blob/main/proto/x), [a page](plan.md)\n\n    [code](../c)\n"
     )

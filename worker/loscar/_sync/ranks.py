@@ -193,8 +193,8 @@ class RankGroup:
                 f"rank {dist.get_rank()} calls {description}, but rank {self.global_ranks[0]} {outcome.description}"
             ).with_hint(
                 "all ranks of a worker take the same steps with the same model: wrap it in DistributedDataParallel or "
-                "use FSDP2, and give them equally many batches; with join(process_group=None), each rank is a worker of "
-                "its own"
+                "use FSDP2, and give them equally many batches; with join(process_group=None), each rank is a worker "
+                "of its own"
             )
         if outcome.error is not None:
             raise outcome.error
