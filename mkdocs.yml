@@ -106,6 +106,7 @@ nav:
       - Algorithm: algorithm.md
   - Results:
       - Results: results.md
+      - Papers: papers.md
   - Reference:
       - Python API: reference/api.md
       - Command line:

@@ -84,10 +84,12 @@ Add `eval "$(loscar --print-completion bash)"` to `~/.bashrc`. Completion is als
 | `loscar run` | Stops the workers and the server without finishing the run | Exits without waiting for them |
 | `loscar server`, SIGTERM | Pauses the run: writes a checkpoint and exits with 143. The workers wait for the next server | Exits with 130 |
 | `loscar server`, SIGINT | Pauses the run after 5 seconds | Finishes the run on all workers. A third SIGINT pauses the run instead |
-| `loscar join` | Leaves the run after the current step and exits with 0. The run continues | Exits immediately with 130, or with 143 after SIGTERM |
+| `loscar launch` | Saves the run, so that the same command continues it | Stops without the latest steps |
+| `loscar join` | Sends its latest steps and leaves the run, which continues | Exits immediately |
 | `loscar link` | Closes the link | |
 | Other commands | Exit immediately with 130 | |
 
+After Ctrl+C, `launch` and `join` exit with the status of the script, which is normally 130.
 `run`, `server` and `join` treat SIGHUP, SIGQUIT, SIGUSR1, SIGUSR2, SIGXCPU and SIGPWR as a first SIGTERM, however
 often they arrive. Under `nohup`, SIGHUP is ignored.
 """  # noqa: E501

@@ -20,7 +20,6 @@ OUTSIDE_PAGES = {
     "CHANGELOG.md": "changelog.md",
     "CONTRIBUTING.md": "development/contributing.md",
     "SECURITY.md": "security.md",
-    "benchmarks/RESULTS.md": "results.md",
     "proto/SPEC.md": "reference/protocol.md",
     "proto/loscar/v1/parameter_server.proto": "reference/service.md",
 }

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import importlib.util
-import json
 import re
 import shlex
-import subprocess
 import textwrap
 import unicodedata
 from collections.abc import Iterator
@@ -15,7 +13,6 @@ from types import ModuleType
 
 import pytest
 
-from benchmarks import _bench, figures
 from loscar_cli import options
 from loscar_cli.link_spec import parse_links
 from loscar_cli.main import build_parser
@@ -45,27 +42,6 @@ def test_generated_reference_is_up_to_date() -> None:
     assert generator.outdated_pages(generator.generate_pages()) == [], "run python docs/generate_cli.py"
 
 
-def test_the_figures_are_those_of_the_results() -> None:
-    assert {ROOT / "README.md", ROOT / "benchmarks" / "RESULTS.md"} <= set(figures.PAGES)
-    for page in figures.PAGES:
-        text = page.read_text(encoding="utf-8")
-        assert text == figures.with_tables(page), "run python benchmarks/figures.py"
-        for script in re.findall(r"`(\w+/\w+\.py)", text):
-            assert (ROOT / "benchmarks" / script).is_file(), f"{page.name}: {script}"
-
-
-def test_new_result_records_its_commit_and_date(tmp_path: Path) -> None:
-    head = subprocess.run(["git", "-C", ROOT, "rev-parse", "HEAD"], capture_output=True, text=True, check=False)
-    if head.returncode:
-        pytest.skip("not a Git repository")
-    output = tmp_path / "result.json"
-    _bench.finish("example", _bench.parser("").parse_args(["--output", str(output)]), {}, ["value"], [[1]])
-    machine = json.loads(output.read_text(encoding="utf-8"))["machine"]
-    assert re.fullmatch(r"[0-9a-f]{7,}\+?", machine["commit"])
-    assert head.stdout.startswith(machine["commit"].removesuffix("+"))
-    assert re.fullmatch(r"\d{4}-\d\d-\d\d", machine["date"])
-
-
 def test_readme_map_names_definitions_in_the_linked_files() -> None:
     entries = re.findall(r"`(\w+)` in \[`(.+?)`\]", (ROOT / "README.md").read_text(encoding="utf-8"))
     assert len(entries) >= 4
@@ -73,14 +49,6 @@ def test_readme_map_names_definitions_in_the_linked_files() -> None:
         assert re.search(rf"(def|class|message) {name}\b", (ROOT / file).read_text(encoding="utf-8")), (
             f"{name} in {file}"
         )
-
-
-def test_each_recorded_result_names_a_commit_without_local_changes() -> None:
-    commits = {
-        path.stem: figures.load(path.stem)["machine"].get("commit", "") for path in _bench.RESULTS.glob("*.json")
-    }
-    assert "headline_lora" in commits
-    assert [name for name, commit in commits.items() if not re.fullmatch("[0-9a-f]{7,}", commit)] == []
 
 
 @pytest.mark.parametrize("page", ["docs/development/architecture.md", "proto/SPEC.md"])

@@ -59,7 +59,7 @@ def test_every_page_is_built_and_in_the_navigation(site: Path) -> None:
     assert len(set(listed)) == len(listed), "a page is in two places"
     all_pages = {str(page.relative_to(DOCS)) for page in DOCS.rglob("*.md")}
     all_pages |= {"index.md", "changelog.md", "security.md", "development/contributing.md"}
-    all_pages |= {"results.md", "reference/protocol.md", "reference/service.md"}
+    all_pages |= {"reference/protocol.md", "reference/service.md"}
     assert set(listed) == all_pages
     for page in all_pages:
         assert (site / page).with_suffix(".html").is_file(), page

@@ -9,7 +9,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parent.parent.parent
 PAGE_PATTERNS = (
     *("README.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md", "docs/**/*.md"),
-    *("proto/SPEC.md", "benchmarks/RESULTS.md", "examples/README.md"),
+    *("proto/SPEC.md", "examples/README.md"),
 )
 PAGES = sorted(page for pattern in PAGE_PATTERNS for page in ROOT.glob(pattern))
 FENCE = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
