@@ -14,6 +14,7 @@ from torch import Tensor, nn
 
 from benchmarks._fleet import Fleet
 from loscar_core.protocol.messages import Contribution
+from loscar_core.server.aggregation import data_change
 from loscar_core.server.aggregation import divergence_guard as guard
 from loscar_core.server.aggregation.divergence_guard import DivergenceGuard
 from tests.harness.protocol.fleets import FaultyFleet, Imitation
@@ -96,6 +97,16 @@ def hopeless_worker_is_stopped() -> bool:
     return "worker w1 has diverged" in str(run.errors.get(1))
 
 
+def changed_data_are_learned(optimizer: str = "sgd") -> bool:
+    """The inputs of one site shift, so that the global model's loss on them is many times the usual one."""
+    run = FaultyFleet(task(optimizer), [1, 1], steps=400)
+    run.shift_inputs_of_layer(1, "0", at_s=20, shift=3.0)
+    old_loss = run.loss()
+    run.final_model.register_forward_pre_hook(lambda _, inputs: inputs[0] + 3.0)
+    new_loss = task(optimizer).evaluate(run.final_model).loss
+    return bool(run.logged(ALARM)) and max(old_loss, new_loss) < 2 * healthy_loss()
+
+
 def quarantine_lasts_while_the_loss_is_high() -> bool:
     """The updates of worker b shrink to just below the size that would begin a trial."""
     checker = DivergenceGuard(3.0, is_idle=lambda _: False)
@@ -167,6 +178,7 @@ RULES: dict[str, tuple[Callable[[], bool], object, str, object]] = {
         "_release_if_all_are_quarantined",
         lambda _: None,
     ),
+    "new data": (changed_data_are_learned, data_change, "MIN_FALL", math.inf),
     "hysteresis": (quarantine_lasts_while_the_loss_is_high, guard, "QUARANTINE_SIZE_FRACTION", 1.0),
     "expulsion": (hopeless_worker_is_stopped, guard, "MAX_QUARANTINE_STEPS", math.inf),
 }
@@ -191,6 +203,21 @@ def test_case_fails_without_its_rule(rule: str, monkeypatch: pytest.MonkeyPatch)
 @pytest.mark.parametrize("offset", [-1.0, pytest.param(-20.0, marks=pytest.mark.slow)])
 def test_harm_is_found_if_the_loss_is_negative(offset: float) -> None:
     assert high_rate_does_no_harm(15, report=lambda loss: loss + offset)
+
+
+@pytest.mark.parametrize(
+    ("trial_losses", "is_new_data"),
+    [([2, 4, 2], True), ([2, 1, 1], False), ([2, 3, 2], False), ([9, 2, 4, 2], False), ([2, 4, None, 2], False)],
+    ids=["each reset restores the loss", "spike", "fluctuation", "chaos", "no loss"],
+)
+def test_data_have_changed_only_if_the_loss_falls_twice_from_the_level_of_the_first_reset(
+    trial_losses: list[float | None], is_new_data: bool
+) -> None:
+    detector = data_change.DataChangeDetector()
+    detector.record_loss(4.0, is_in_trial=False)
+    for loss in trial_losses:
+        detector.record_loss(loss, is_in_trial=True)
+    assert detector.has_new_data is is_new_data
 
 
 def test_arrival_is_no_excuse_if_the_data_are_similar_or_it_was_long_ago() -> None:

@@ -8,6 +8,7 @@ and the fastest worker gets there first. Its size only tells the server to wait 
 2. If the loss has not become much worse, the deferred training is accepted in full.
 3. Otherwise the worker is *quarantined*: its updates are acknowledged without any weight. Because a worker subtracts
    what it has sent from its model, this resets it to the global model. Another trial follows.
+4. If these trials show that the worker's data have changed, its training is accepted although its loss is still high.
 
 Sites with different data have different losses, so only a rise above a worker's own earlier losses is evidence of harm.
 Its history begins with the loss of its first step, which it also reports to a new server. A site that joins
@@ -27,6 +28,7 @@ from dataclasses import dataclass, field, replace
 from enum import Enum, auto
 
 from loscar_core.protocol.messages import LOSS_WINDOW_STEPS, Contribution
+from loscar_core.server.aggregation.data_change import DataChangeDetector
 
 TRIAL_STEPS = 2 * LOSS_WINDOW_STEPS
 """Length of a trial, and of the history of losses and sizes with which it is compared."""
@@ -90,6 +92,7 @@ class _Worker:
         verdict_sweeps: How often its updates have covered the model since then.
         quarantine_steps: Step count at which its quarantine began, or None. A new trial does not end the quarantine.
         peer_losses: In a quarantine, all workers' losses at the time to which `losses` refers, by incarnation.
+        data_change: In a quarantine, what its losses show about the cause.
     """
 
     incarnation: bytes
@@ -110,6 +113,7 @@ class _Worker:
     verdict_sweeps: float = 0.0
     quarantine_steps: int | None = None
     peer_losses: dict[bytes, float] = field(default_factory=dict)
+    data_change: DataChangeDetector = field(default_factory=DataChangeDetector)
 
     @property
     def steps(self) -> int:
@@ -267,6 +271,8 @@ class DivergenceGuard:
             # Smaller batches have noisier gradients and losses, and they get less weight in the average.
             ratio *= math.sqrt(worker.latest.samples_per_step / peer.latest.samples_per_step)
         min_ratio = 1.0 if worker.quarantine_steps is None else QUARANTINE_SIZE_FRACTION
+        if worker.quarantine_steps is not None:
+            worker.data_change.record_loss(worker.latest.loss, is_in_trial=worker.verdict is Verdict.DEFER)
 
         # After a sweep of discarded updates, a worker is back at the global model and gets another trial.
         if worker.verdict is Verdict.DISCARD:
@@ -280,8 +286,10 @@ class DivergenceGuard:
             # peer's size is the only standard, and a part of the model may have had no training by chance.
             if worker.latest.loss is None and (worker.steps == 1 or peer.checked_sweeps < 1) and not is_last:
                 worker.set_verdict(Verdict.DEFER)
-            else:
+            elif worker.quarantine_steps is None:
                 self._quarantine(name)
+            else:
+                self._judge_retrial(name, is_last=is_last)
 
         # A large update that has not proved harmful waits for more losses, unless no later round could take it.
         elif not self._awaits_evidence(name, is_large=ratio > 1):
@@ -293,6 +301,16 @@ class DivergenceGuard:
                 self._quarantine(name)
         elif worker.verdict is Verdict.ACCEPT:
             worker.set_verdict(Verdict.DEFER)
+
+    def _judge_retrial(self, name: str, *, is_last: bool) -> None:
+        """End or continue the trial of a quarantined worker whose loss is still high."""
+        worker = self._workers[name]
+        if worker.data_change.has_new_data:
+            for other in self._workers.values():  # The new data pull the model away, as those of an arriving site do.
+                other.excuse(worker.data_change.reset_loss)
+            self._accept(name, is_large=True)
+        elif is_last or not (worker.data_change.needs_full_trial and self._awaits_evidence(name, is_large=True)):
+            self._quarantine(name)
 
     def _awaits_evidence(self, name: str, *, is_large: bool) -> bool:
         """Return whether a trial must begin or continue, for a worker against which there is no evidence so far."""
@@ -325,6 +343,8 @@ class DivergenceGuard:
         if worker.quarantine_steps is not None:
             return
         worker.quarantine_steps = worker.steps
+        worker.data_change = DataChangeDetector()
+        worker.data_change.record_loss(worker.latest.loss, is_in_trial=False)
 
         # A new server knows only the first loss of a worker that has long been training.
         has_old_history = len(worker.losses) == 1 and worker.steps > worker.losses[0][0] + NEWCOMER_STEPS
