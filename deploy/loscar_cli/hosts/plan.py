@@ -22,6 +22,7 @@ from loscar_cli.hosts.fleet import Fleet
 from loscar_cli.hosts.fleet_record import FLEET_FILE, FleetRecord, has_checkpoint
 from loscar_cli.hosts.host_files import claim_host
 from loscar_cli.hosts.project_files import ProjectFiles, list_launcher_files
+from loscar_cli.hosts.project_variables import ProjectVariables
 from loscar_cli.hosts.remote.workspace import JobSpec
 from loscar_cli.hosts.remote_host import RemoteHost
 from loscar_cli.hosts.shared_launch import SharedLaunch
@@ -100,8 +101,9 @@ class FleetPlan:
         hosts_files = [Path(args.hosts)] if str(args.hosts).endswith(".toml") else []
         self._private_paths = [*hosts_files, *list_launcher_files(args.output)]
         self._files = ProjectFiles(config.include, [args.output, *self._private_paths])
+        self._used_variables = ProjectVariables(self._files.copied)
         if running is None:
-            config.pass_env = sorted({*config.pass_env, *self._files.list_setting_variables()})
+            config.pass_env = sorted({*config.pass_env, *self._used_variables.list_settings()})
         self._variables = {name: config.list_variables(host) for name, host in config.hosts.items()}
         self._requirements = read_requirements(Path())
         self._command = translate_command(args.command)
@@ -205,7 +207,7 @@ class FleetPlan:
         announce(f"Preparing {', '.join(names)}. The project has {format_bytes(num_bytes)} to copy.")
         files.announce_omissions("add --include PATH")
         passed = {name for variables in self._variables.values() for name in variables}
-        if variables := [name for name in files.list_used_variables() if name not in passed]:
+        if variables := [name for name in self._used_variables.names if name not in passed]:
             announce(
                 f"Not passed, although the project reads them: {', '.join(variables)}. To pass one, add --env NAME."
             )

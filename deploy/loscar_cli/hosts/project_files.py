@@ -10,12 +10,12 @@ import os
 import re
 import shlex
 import shutil
-from collections.abc import Collection, Iterable, Mapping
-from contextlib import suppress
+from collections.abc import Collection, Mapping
 from pathlib import Path
 
 from loscar_cli.hosts.file_selection import FileSelection, is_directory, to_project_path
 from loscar_cli.hosts.fleet_record import FLEET_FILE
+from loscar_cli.hosts.project_variables import select_passable
 from loscar_cli.hosts.remote.workspace import (
     FileStamp,
     is_same_version,
@@ -24,22 +24,6 @@ from loscar_cli.hosts.remote.workspace import (
     read_stamp,
 )
 from loscar_cli.launch.failure_cause import append_cause
-from loscar_core.redaction import PLACEHOLDER, redact_command
-from loscar_core.system.files import read_user_text
-
-VARIABLE_USE = re.compile(r"""(?:environ\[|environ\.get\(|getenv\()\s*["'](\w+)""")
-OWN_VARIABLE = re.compile(
-    r"(LOSCAR|CUDA|OMP|MKL|NCCL|SLURM|MASTER|LC|XDG|SSH)_.*|(PYTHON|LD_LIBRARY_|)PATH|"
-    r"(LOCAL_|NODE_)?(RANK|WORLD_SIZE)|HOME|USER|SHELL|LANG|PWD|TERM|TMPDIR"
-)
-"""Variables for which each machine has its own value."""
-
-SETTING_VALUE = re.compile(r"[+-]?\d{0,9}\.?\d{1,9}(e[+-]?\d+)?|true|false|yes|no|on|off", re.IGNORECASE)
-"""Values that mean the same on every machine, unlike a path or a device, and that are too simple for a token."""
-
-HARDWARE_VARIABLE = re.compile(r"GPU|CUDA|DEVICE|THREADS|(^|_)(CPUS?|PORT)$")
-
-MAX_SEARCHED_SOURCE_BYTES = 1 << 20
 
 
 class ProjectFiles(FileSelection):
@@ -49,21 +33,6 @@ class ProjectFiles(FileSelection):
         """Return the symbolic links whose targets are outside the project."""
         links = sorted(filter(os.path.islink, self.copied))
         return [str(link) for link in links if not Path(os.path.realpath(link)).is_relative_to(Path.cwd())]
-
-    def list_used_variables(self) -> list[str]:
-        """Return the variables of this process that the project's Python files read by a literal name."""
-        names: set[str] = set()
-        for path in self.copied:
-            with suppress(OSError):
-                if path.suffix == ".py" and path.stat().st_size < MAX_SEARCHED_SOURCE_BYTES:
-                    names.update(VARIABLE_USE.findall(read_user_text(path, "replace")))
-        return _select_passable(names)
-
-    def list_setting_variables(self) -> list[str]:
-        """Return the used variables that hold a number or a switch. Without them, a host would train with defaults."""
-        numbers = (name for name in self.list_used_variables() if SETTING_VALUE.fullmatch(os.environ[name]))
-        portable = (name for name in numbers if not HARDWARE_VARIABLE.search(name))
-        return [name for name in portable if PLACEHOLDER not in redact_command([f"{name}={os.environ[name]}"])[0]]
 
     def advise_on_failure(self, output: str, remote_project: Path, passed: Collection[str]) -> list[str]:
         """Return advice for each file and variable in a script's last error that only this machine has."""
@@ -79,15 +48,11 @@ class ProjectFiles(FileSelection):
         advice = [
             f"Only this machine has {path}. To copy it, add --include {shlex.quote(str(path))}" for path in missing
         ]
-        names = _select_passable(words.difference(passed))
+        names = select_passable(words.difference(passed))
         return [
             *advice,
             *(f"Only this machine has the variable {name}. To pass it, add --env {name}" for name in names),
         ]
-
-
-def _select_passable(names: Iterable[str]) -> list[str]:
-    return sorted(name for name in names if name.isupper() and name in os.environ and not OWN_VARIABLE.fullmatch(name))
 
 
 def list_launcher_files(output: Path) -> list[Path]:

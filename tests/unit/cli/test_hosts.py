@@ -16,6 +16,7 @@ from loscar_cli.hosts import ssh
 from loscar_cli.hosts.config import read_fleet_config
 from loscar_cli.hosts.plan import TESTED_TORCH_VERSION
 from loscar_cli.hosts.project_files import ProjectFiles, adopt_results
+from loscar_cli.hosts.project_variables import ProjectVariables
 from loscar_cli.hosts.remote.agent import Agent
 from loscar_cli.hosts.remote.installation import choose_torch_build, list_gpus
 from loscar_cli.hosts.remote.workspace import list_files
@@ -86,7 +87,7 @@ def test_omitted_files_and_variables_are_named_before_and_after_a_failure(monkey
     monkeypatch.setenv("HF_TOKEN", "secret")
     files = ProjectFiles([], [])
     assert files.describe_ignored() == ["data/ (2.0 kB)", ".env (1 B)", "local.py (1 B)"]
-    assert files.list_used_variables() == ["HF_TOKEN"]
+    assert ProjectVariables(files.copied).names == ["HF_TOKEN"]
 
     def advise(error: str, *passed: str) -> list[str]:
         advice = files.advise_on_failure(f"  File 'data/x.py'\n{error}\n", Path("/host/project"), passed)
@@ -364,9 +365,36 @@ def test_undecodable_file_is_refused_with_its_line() -> None:
         read_requirements(Path())
 
 
-def test_hosts_get_the_numbers_that_the_project_reads_but_no_secret_or_path(monkeypatch: pytest.MonkeyPatch) -> None:
-    values = {"EPOCHS": "50", "LR": "3e-4", "AMP": "True", "DB_PASSWORD": "123456", "DATA": "/data", "GPU_ID": "3"}
-    write("train.py", ", ".join(f"os.getenv('{name}')" for name in values))
-    for name, value in (values | {"UNREAD": "1"}).items():
-        monkeypatch.setenv(name, value)
-    assert ProjectFiles([], []).list_setting_variables() == ["AMP", "EPOCHS", "LR"]
+@pytest.mark.parametrize(
+    ("file", "text", "variable", "is_passed"),
+    [
+        ("train.py", "os.getenv('EPOCHS')", "EPOCHS=50", True),
+        ("train.py", "os.getenv('LR')", "LR=3e-4", True),
+        ("train.py", "os.getenv('AMP')", "AMP=True", True),
+        ("train.py", "os.getenv('MODEL')", "MODEL=gpt2", True),
+        ("train.py", "os.environ['MODEL_ID']", "MODEL_ID=meta-llama/Llama-3.1-8B-Instruct", True),
+        ("train.py", "os.getenv('NET', DEFAULT_NET)", "NET=EfficientNetB0", True),
+        ("train.py", "os.environ.get('WIDTHS') or '8'", "WIDTHS=128,256", True),
+        ("train.py", "os.getenv('KIND') == 'focal'", "KIND=dice", True),
+        ("train.py", "os.environ.setdefault('CFG', 'a.yaml')", "CFG=./configs/big.yaml", True),
+        ("run.sh", "python train.py ${NET:-small}", "NET=large", True),
+        ("config.yaml", "net: ${oc.env:NET,small}", "NET=large", True),
+        ("train.py", "os.getenv('OTHER')", "EPOCHS=50", False),
+        ("train.py", "os.getenv('DB_PASSWORD')", "DB_PASSWORD=123456", False),
+        ("train.py", "os.getenv('DB_LOGIN', 'guest')", "DB_LOGIN=hunter2", False),
+        ("train.py", "os.getenv('VAULT', '')", "VAULT=hunter2", False),
+        ("train.py", "os.getenv('VAULT', default=None)", "VAULT=hunter2", False),
+        ("train.py", "os.getenv('MODEL_HUB', 'none')", "MODEL_HUB=3f9a1c07be5d4e21a8c6", False),
+        ("train.py", "os.getenv('DATASET', 'a')", "DATASET=https://me:word@example.org/a", False),
+        ("train.py", "os.getenv('DATA', 'data')", "DATA=/data", False),
+        ("train.py", "os.getenv('GPU_ID')", "GPU_ID=3", False),
+        ("train.py", "os.getenv('TARGET', 'cpu')", "TARGET=mps", False),
+    ],
+)
+def test_hosts_get_the_settings_that_the_project_reads_but_no_secret_or_local_value(
+    monkeypatch: pytest.MonkeyPatch, file: str, text: str, variable: str, is_passed: bool
+) -> None:
+    name, value = variable.split("=")
+    write(file, text)
+    monkeypatch.setenv(name, value)
+    assert ProjectVariables([Path(file)]).list_settings() == [name] * is_passed
