@@ -9,6 +9,7 @@ from typing import Protocol
 
 from loscar_core.errors import ConfigError
 from loscar_core.options import check_bounds, option
+from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.model_layout import Layout
 from loscar_core.protocol.transfer_sizes import TransferSizes
@@ -53,6 +54,7 @@ class ServerLimits:
             single one would have nobody to average with.
         file_allocator: Allocates a zeroed float32 array of the given size in a file; returns None if there is no space.
         initial_model: Source of the initial model, or None to take it from a worker.
+        check_recovered: Raises ConfigError if the user's options contradict the run that a worker is about to send.
         sizes: Bucket and chunk sizes, which must equal those of the workers.
     """
 
@@ -96,6 +98,7 @@ class ServerLimits:
     min_sync_workers: int = 2
     file_allocator: Callable[[int], Floats | None] = field(default=lambda _: None, compare=False, repr=False)
     initial_model: InitialModelSource | None = field(default=None, compare=False, repr=False)
+    check_recovered: Callable[[RunConfig], None] = field(default=lambda _: None, compare=False, repr=False)
     sizes: TransferSizes = TransferSizes()
 
     def __post_init__(self) -> None:

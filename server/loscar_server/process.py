@@ -11,6 +11,7 @@ import time
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING
 
 import grpc
@@ -39,7 +40,7 @@ from loscar_server.checkpoint_saver import CheckpointSaver
 from loscar_server.config import ServerOptions
 from loscar_server.event_log import EventLog
 from loscar_server.initial_model import open_initial_model
-from loscar_server.resume import describe_conflicts, load_start_state
+from loscar_server.resume import load_start_state, require_same_options
 from loscar_server.service import ParameterService
 
 if TYPE_CHECKING:
@@ -83,7 +84,8 @@ def format_effect(effect: fx.ServerEffect) -> tuple[int, str] | None:
 
 
 def _make_machine(options: ServerOptions, run_name: str, saved: SavedState | None) -> ServerStateMachine:
-    limits = replace(options.limits, file_allocator=allocate_in_temp_file)
+    check_recovered = partial(require_same_options, options.config, options.explicit_options)
+    limits = replace(options.limits, file_allocator=allocate_in_temp_file, check_recovered=check_recovered)
     if options.init_from is not None:
         if saved is None:  # The file may be gone by the time a run is resumed.
             limits = replace(limits, initial_model=open_initial_model(options.init_from))
@@ -153,10 +155,6 @@ class ServerProcess:
             aggregator = self.service.machine.handler.aggregator
             assert aggregator is not None
             log.debug("memory policy: %s", aggregator.memory_policy.name)
-            # A server that has recovered the run from its workers learns only now what they train with.
-            options = self._options
-            if conflicts := describe_conflicts(options.config, options.explicit_options, self.service.machine.config):
-                log.warning("ignored, since the run keeps its configuration: %s", conflicts)
         for listener in self.listeners:
             listener(effect)
 

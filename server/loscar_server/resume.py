@@ -77,20 +77,16 @@ def load_start_state(store: CheckpointStore | None, options: ServerOptions) -> t
     return run_name or saved.config.name, saved
 
 
-def describe_conflicts(config: RunConfig, names: Collection[str], run_config: RunConfig) -> str:
-    """List the options `names` whose value in `config` differs from an existing run's. The list may be empty."""
+def require_same_options(config: RunConfig, names: Collection[str], run_config: RunConfig) -> None:
+    """Raise ConfigError if one of the options `names` would have no effect on the run that is continued."""
     given, actual = config_to_dict(config), config_to_dict(run_config)
     del given["split_work"]  # The first worker may have ruled it out, which has a warning of its own.
-    return ", ".join(
+    conflicts = ", ".join(
         f"--{name.replace('_', '-')} {value} (the run has {actual[name]})"
         for name, value in given.items()
         if name in names and value is not False and value != actual[name]  # An omitted flag asks for nothing.
     )
-
-
-def require_same_options(config: RunConfig, names: Collection[str], run_config: RunConfig) -> None:
-    """Raise ConfigError if one of the options `names` would have no effect on the run that is continued."""
-    if conflicts := describe_conflicts(config, names, run_config):
+    if conflicts:
         raise ConfigError(f"a run keeps its configuration, so it cannot continue with {conflicts}").with_hint(
             "give the run's values, or start a new run from its newest checkpoint with --init-from"
         )

@@ -39,6 +39,23 @@ def test_server_crash_loses_no_contributions_in_flight(processes: Processes, cre
 
 
 @pytest.mark.slow
+def test_server_with_other_options_refuses_to_recover_the_run(processes: Processes, crew: AuditedWorkers) -> None:
+    first = processes.server(*crew.server_flags, "--min-workers", "1")
+    crew.join({"w0": first.address})
+    crew.wait_for_rounds(first)
+    first.signal(signal.SIGKILL)
+    first.wait()
+    mistaken = processes.server(*crew.server_flags, "--seed", "77", listen=first.address)
+    mistaken.wait_for_output("cannot continue with --seed 77")
+    assert "resumed training" not in mistaken.err
+    mistaken.signal(signal.SIGKILL)
+    mistaken.wait()
+    corrected = processes.server(*crew.server_flags, listen=first.address)
+    corrected.wait_for_output("resumed training")
+    crew.end_and_audit(corrected)
+
+
+@pytest.mark.slow
 def test_stop_request_survives_a_server_crash(processes: Processes, crew: AuditedWorkers) -> None:
     """The server is killed right after `loscar stop` returns, while the open round is still waiting for a worker."""
     first = processes.server(*crew.server_flags, "--min-workers", "3")

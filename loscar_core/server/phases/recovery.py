@@ -236,9 +236,9 @@ class Recovery(PhaseHandler):
         if not all(_is_valid_plan(entry.plan, hello.layout.num_parameters) for entry in header.recent_rounds):
             raise MalformedMessageError(f"the snapshot at {position} has a round that does not fit the model")
         try:
-            header.config.with_server_overrides(self.server.config)
+            self.limits.check_recovered(header.config.with_server_overrides(self.server.config))
         except ConfigError as error:
-            raise RejectedError(f"this server cannot continue the run: {error}") from None
+            raise RejectedError(f"restart the server with the run's options: {error}") from None
 
     def _finish_transfer(self) -> Training | None:
         """Return the handler that trains from the model that a worker has sent, or None while it is still arriving."""
