@@ -17,7 +17,7 @@ from loscar_cli.commands import silence_grpc_log
 from loscar_cli.extras import require_torch
 from loscar_cli.hosts.fleet_record import FleetRecord, has_checkpoint
 from loscar_cli.hosts.remote.workspace import ADDRESSES_FILE, write_json
-from loscar_cli.hosts.remote_run import find_remote_run
+from loscar_cli.hosts.remote_run import RemoteRun, find_remote_run
 from loscar_cli.launch.local_server import LocalServer, find_free_port, make_launch_settings
 from loscar_cli.launch.run_history import (
     Invocation,
@@ -259,12 +259,26 @@ def _attach(args: Namespace, local_name: str, invocation: Invocation, *, is_only
         raise ConfigError(f"{selected.name} is still going on or unfetched, and was started without --nat").with_hint(
             "omit --nat. To change that, pause the run with Ctrl+C in its first command or after attaching"
         )
-    if is_only_adding:
+    if (remote := find_remote_run(args.output, selected.name)) is not None:
+        _check_main_host_options(args, remote)
+    elif is_only_adding:
         _check_server_options(args, args.output / selected.name)
     args.nat = history.uses_nat  # The run's join URL then has no tunnel, so a new host needs the extra `nat` too.
     plan = FleetPlan(args, local_name, FleetRecord.read(args.output / selected.name))
     ports = (0, "") if is_only_adding else _choose_ports(args, history, host="127.0.0.1")
     return event_loops.run(_watch(args, selected, plan, ports))
+
+
+def _check_main_host_options(args: Namespace, remote: RemoteRun) -> None:
+    """Raise ConfigError if a command that attaches or adds hosts would change the server on the main host."""
+    checked = {*_PER_COMMAND_OPTIONS, *options.explicit_options(RunConfig, args), "init_from", "nat", "run_name"}
+    server_options = {name: value for name, value in _list_server_options(args).items() if name not in checked}
+    given = options.to_arguments(server_options)
+    running = event_loops.run(remote.fetch_launch_options()) if given else None
+    if running is not None and (changed := [option for option in given if option not in running]):
+        raise ConfigError(
+            f"{remote.run_dir.name} is still going on or unfetched, and was started without {shlex.join(changed)}"
+        ).with_hint("omit these options. To change them, pause the run with Ctrl+C after attaching")
 
 
 def _check_server_options(args: Namespace, run_dir: Path) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from itertools import takewhile
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -36,6 +37,14 @@ class RemoteRun(NamedTuple):
                 yield session, await session.call("open", directory=self.record.find_workspace(name))
         except HostError as error:
             raise ConnectError(f"{name}: {error.args[0]}").with_hint(error.args[1]) from None
+
+    async def fetch_launch_options(self) -> list[str] | None:
+        """Return the options of `loscar launch` on the main host, or None if it has no job. Raises ConnectError."""
+        async with self.connect(str(self.record.main_host)) as (_, facts):
+            job = facts["job"]
+        if job is None or Path(job["run_dir"]).name != self.run_dir.name:
+            return None
+        return list(takewhile("--".__ne__, job["arguments"]))
 
     async def fetch_last_status(self) -> RunStatus:
         """Return the last status of a run that has finished on its main host. Raises ConnectError."""
