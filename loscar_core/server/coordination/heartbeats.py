@@ -56,9 +56,16 @@ def reply_to_heartbeat(server: ServerState, member: Member, heartbeat: Heartbeat
         server.accountant.record(member.name, member.incarnation, _for_account(server, member, report), elapsed_s)
         server.accountant.progress_rate.add(elapsed_s, server.progress(server.now) or 0.0)
 
-    steps = server.run_steps
-    min_step_s = choose_min_step_s(server, member)
-    reply = HeartbeatReply(heartbeat.timestamp_ns, num_pending, steps, run_round, receipt, is_discarded, min_step_s)
+    reply = HeartbeatReply(
+        timestamp_ns=heartbeat.timestamp_ns,
+        pending_workers=num_pending,
+        steps=server.run_steps,
+        round=run_round,
+        micro_batches=receipt,
+        is_discarded=is_discarded,
+        min_step_s=choose_min_step_s(server, member),
+        data_differ=aggregator is not None and aggregator.weighting.data_differ,
+    )
     server.send(member, reply)
 
 

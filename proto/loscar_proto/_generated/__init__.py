@@ -1,3 +1,3 @@
 """Generated from proto/loscar/v1/parameter_server.proto: `make proto`."""
 
-SHA256 = "16572b628028cb946b190b2dffe9923ebdcf5fa67bb37b6f026cf88c7a930807"
+SHA256 = "30168afe3dec6e1d17b967dacc35a2821913b451a3a0fb1b472066aa1a43e8e6"
