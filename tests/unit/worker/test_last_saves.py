@@ -10,7 +10,7 @@ import pytest
 import torch
 from torch import nn
 
-from loscar._attach.loops.last_saves import LastSaves
+from loscar._torch.last_saves import LastSaves
 
 
 def end_run(model: nn.Linear, path: Path) -> None:

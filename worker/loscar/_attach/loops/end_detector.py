@@ -28,7 +28,6 @@ from torch import nn
 from torch.optim.lr_scheduler import LRScheduler
 
 from loscar._attach.loops.interception import is_called_from
-from loscar._attach.loops.last_saves import LastSaves
 from loscar._attach.loops.loop_end import TrainingLoops
 from loscar._attach.loops.script_history import ScriptHistory
 from loscar._attach.loops.step_position import StepPosition
@@ -36,6 +35,7 @@ from loscar._attach.splitting.rank_splitting import Splitter
 from loscar._attach.splitting.script_settings import scheduled_steps
 from loscar._sync.worker import Worker
 from loscar._torch.frames import iter_frames
+from loscar._torch.last_saves import LastSaves
 from loscar._torch.patches import Patches
 from loscar._torch.private_api import NormBase, disable_dynamo
 from loscar._torch.weight_files import MODEL_WRITERS
