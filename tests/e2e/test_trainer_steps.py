@@ -58,6 +58,30 @@ def test_step_has_the_samples_of_the_launching_machines_gpus(
     assert f"steps: {num_steps}\n" in launch.out
 
 
+REFERENCE = """
+vars(arguments).update(max_steps=10**5, sync_ref_model=True, ref_model_sync_steps=2, ref_model_mixup_alpha=0.6)
+torch.manual_seed(%d)
+Trainer.ref_model = Model(2, 2).to(torch.%s)
+def compare(module, _):
+    print("distance:", (module.weight - Trainer.ref_model.weight).norm().item(), flush=True)
+torch.nn.modules.module.register_module_forward_pre_hook(compare)
+"""
+
+
+def test_late_site_is_refused_with_another_reference_model_and_otherwise_catches_up(
+    processes: Processes, tmp_path: Path
+) -> None:
+    server = processes.server("--min-workers", "1")
+    start(processes, tmp_path / "first", REFERENCE % (0, "float32"), "join", server.address)
+    wait_until(lambda: status_of(server.address).step > 40, "some steps", WAIT_S)
+    wrong = start(processes, tmp_path / "wrong", REFERENCE % (1, "float32"), "join", server.address)
+    assert wrong.wait(WAIT_S) != 0
+    assert "wrong model: ref_model" in wrong.err
+    late = start(processes, tmp_path / "late", REFERENCE % (0, "bfloat16"), "join", server.address)
+    wait_until(lambda: late.out.count("\n"), "the first pass", WAIT_S)
+    assert float(late.out.partition("distance:")[2].split()[0]) < 0.01
+
+
 def test_machine_that_has_missed_an_update_of_the_reference_model_is_refused(
     processes: Processes, tmp_path: Path
 ) -> None:

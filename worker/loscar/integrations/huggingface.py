@@ -23,6 +23,7 @@ from typing_extensions import Self
 
 from loscar._attach.loops.read_names import is_script_scope
 from loscar._attach.random_numbers import record_generators
+from loscar._attach.trainers.reference_model import make_up_reference_updates, reference_metadata
 from loscar._attach.trainers.trackers import disable_wandb, mute_transformers
 from loscar._attach.trainers.trainer_integration import Role, TrainerIntegration, is_early_stopping
 from loscar._attach.trainers.trainer_loops import TransformersLoop
@@ -186,6 +187,7 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
         loader = kwargs["train_dataloader"]
         metadata = dataset_metadata(loader) | tokenizer_metadata([kwargs.get("processing_class")])
         trainer = _find_trainer()
+        metadata |= reference_metadata(trainer)
         make_loop = partial(TransformersLoop, trainer)
         self._join(kwargs["model"], kwargs["optimizer"], metadata, make_loop)
         self._take_role_if_joined(args, state)
@@ -217,7 +219,7 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
         saves_checkpoints = args.should_save and args.save_strategy != "no"
         self._take_role([(args.output_dir, "")] if saves_checkpoints else [], has_open_trackers=is_logging)
         if getattr(args, "sync_ref_model", False):
-            self._check_reference_model(args.ref_model_sync_steps)
+            self._check_reference_model(trainer, args.ref_model_sync_steps)
         if self._role is Role.EQUAL:
             return
 
@@ -234,11 +236,15 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
             for owner, values in zip([state, *self._stoppers], json.loads(results), strict=False):
                 vars(owner).update(values)
 
-    def _check_reference_model(self, sync_interval: int) -> None:
-        """Refuse a further worker that has missed an update of TRL's reference model, which nothing saves or sends."""
+    def _check_reference_model(self, trainer: Any, sync_interval: int) -> None:
+        """Handle a worker that has missed an update of TRL's reference model, which nothing saves or sends."""
         worker = self._run.worker
         assert worker is not None
-        if worker.finished or worker.read_run_steps() < sync_interval:
+        num_missed = 0 if worker.finished else worker.read_run_steps() // sync_interval
+        if not num_missed:
+            return
+        if self._role is Role.EQUAL and trainer.ref_model is not None and not worker.flat_model.is_sharded:
+            make_up_reference_updates(trainer, num_missed)  # Its penalty would pull the run back to the initial model.
             return
         if self._role is Role.TRAINS_ONLY:
             raise ConfigError(
