@@ -454,9 +454,12 @@ def test_nat_connects_a_host_without_the_laptop(hosts: SshHosts, processes: Proc
     assert read_summary_hosts(hosts) == {"gpu1": "finished", "router": "finished"}
 
 
-def test_nat_is_refused_for_a_run_that_was_started_without_it(hosts: SshHosts) -> None:
+def test_option_is_refused_for_a_run_that_was_started_without_it(hosts: SshHosts) -> None:
     (hosts.project / "slow").touch()
-    output_of(hosts.launch(f"--hosts gpu1 --main-worker gpu1 --detach -- {COMMAND}"))
+    output_of(hosts.launch(f"--hosts gpu1 --main-worker gpu1 --detach --keep-checkpoints 2 -- {COMMAND}"))
+    output_of(hosts.launch(f"--keep-checkpoints 2 --detach -- {COMMAND}"))
+    refusal = output_of(hosts.launch(f"--keep-checkpoints 3 --detach -- {COMMAND}"), ConfigError.exit_code)
+    assert "was started without --keep-checkpoints=3" in refusal
     refusal = output_of(hosts.launch(f"--hosts box --nat --detach -- {COMMAND}"), ConfigError.exit_code)
     assert "run-1 is still going on or unfetched, and was started without --nat" in refusal
     output_of(hosts.loscar("stop"))
