@@ -637,7 +637,7 @@ class HeartbeatReply:
         micro_batches: The receipt for the heartbeat's `micro_batches`, if it had them.
         is_discarded: Whether the divergence guard discards the worker's updates, so that its steps do not count.
         min_step_s: Seconds that each step should take at least, so that the worker's loop lasts as long as the run.
-        data_differ: Whether the workers' data differ, so that a local model may be much worse than the global model.
+        data_are_alike: Whether the server has found the workers' data alike, so that local models are near the run's.
     """
 
     timestamp_ns: int
@@ -647,7 +647,7 @@ class HeartbeatReply:
     micro_batches: MicroBatchReceipt | None = None
     is_discarded: bool = False
     min_step_s: float = 0.0
-    data_differ: bool = False
+    data_are_alike: bool = False
 
 
 @dataclass(frozen=True, slots=True)

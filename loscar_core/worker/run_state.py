@@ -67,7 +67,7 @@ class RunProgress:
         is_discarded: Whether the divergence guard discards this worker's updates.
         wants_gradients: Whether the last commit has asked for the worker's mean gradients.
         min_step_s: Seconds that each of the worker's steps should take at least.
-        data_differ: Whether the workers' data differ.
+        data_are_alike: Whether the server has found the workers' data alike.
     """
 
     term: int = 0
@@ -80,7 +80,7 @@ class RunProgress:
     is_discarded: bool = False
     wants_gradients: bool = False
     min_step_s: float = 0.0
-    data_differ: bool = False
+    data_are_alike: bool = False
 
     def on_welcome(self, welcome: Welcome, *, use_run_time: bool) -> None:
         self.pending_workers = welcome.pending_workers
@@ -96,7 +96,7 @@ class RunProgress:
         self.global_round = reply.round or self.global_round
         self.is_discarded = reply.is_discarded
         self.min_step_s = reply.min_step_s
-        self.data_differ = reply.data_differ
+        self.data_are_alike = reply.data_are_alike
 
     def on_round_opened(self, elapsed_s: float, sync_interval_s: float) -> None:
         self.elapsed_s = elapsed_s

@@ -60,6 +60,43 @@ def test_faster_site_is_remembered_and_uses_the_final_model(processes: Processes
         torch.testing.assert_close(torch.load(tmp_path / f"site-{index}.pt"), final, rtol=0, atol=0)
 
 
+DERIVING_SITE = """
+import copy
+average = copy.deepcopy(model)
+best_loss = float("inf")
+for step in range(300):
+    batch = own[torch.randint(len(own), (32,))]
+    nn.functional.cross_entropy(model(features[batch]), labels[batch]).backward()
+    optimizer.step()
+    model.zero_grad()
+    with torch.no_grad():
+        for averaged, parameter in zip(average.parameters(), model.parameters()):
+            averaged.lerp_(parameter, 0.02)
+    if step % 40 == 39:
+        model.eval()
+        loss = nn.functional.cross_entropy(model(features[own]), labels[own])
+        if loss < best_loss:
+            best_loss, best = loss, copy.deepcopy(model)
+        model.train()
+    time.sleep(0.01)
+for derived in (average, best):
+    print("accuracy", (derived(features[5000:]).argmax(dim=1) == labels[5000:]).float().mean().item())
+"""
+
+
+@pytest.mark.timeout(300)
+def test_average_and_best_model_of_a_site_know_the_other_site_s_classes(processes: Processes, tmp_path: Path) -> None:
+    (tmp_path / "site_script.py").write_text(SITE.partition("LOOP")[0] + DERIVING_SITE)
+    command = "--link", "rtt=300ms", "--", sys.executable, "site_script.py"
+    options = "--no-split-work", "--min-workers", "2", "--listen", "127.0.0.1:0", "--dashboard", "127.0.0.1:0"
+    launch = processes.loscar("launch", *options, *command, "0", cwd=tmp_path)
+    join = processes.loscar("join", launch.wait_for_join_url(200), "--name", "other", *command, "1", cwd=tmp_path)
+    for site in (launch, join):
+        assert site.wait(200) == 0, site.err
+        average, best = (float(text.split()[0]) for text in site.out.split("accuracy")[1:])
+        assert min(average, best) > 0.7, site.out
+
+
 def take_step(model: nn.Module, optimizer: SGD) -> None:
     model(torch.randn(2, 3)).square().mean().backward()
     optimizer.step()
@@ -93,6 +130,36 @@ def test_file_saved_before_an_unforeseen_end_gets_the_final_model(processes: Pro
             if next(decisions):
                 break
     assert torch.load(tmp_path / "last.pt")["weight"].tolist() == model.weight.tolist() != local_weight
+
+
+def test_file_saved_at_the_end_of_an_explicit_loop_gets_the_final_model(processes: Processes, tmp_path: Path) -> None:
+    model = nn.Linear(3, 1)
+    optimizer = SGD(model.parameters(), 0.1)
+    address = processes.server("--min-workers", "1", "--wire-dtype", "int4").address
+    weights = []
+    with loscar.join(address, model, optimizer=optimizer):
+        for step in range(2):
+            take_step(model, optimizer)
+            torch.save(model.state_dict(), tmp_path / f"{step}.pt")
+            weights.append(model.weight.tolist())
+    assert torch.load(tmp_path / "0.pt")["weight"].tolist() == weights[0]
+    assert torch.load(tmp_path / "1.pt")["weight"].tolist() == model.weight.tolist() != weights[1]
+
+
+def test_values_that_a_script_writes_during_a_loan_replace_the_local_ones(processes: Processes) -> None:
+    model = nn.Sequential(nn.Linear(3, 2), nn.BatchNorm1d(2))
+    optimizer = SGD(model.parameters(), 0.1)
+    linear, norm = model
+    with loscar.join(processes.server("--min-workers", "1").address, model, optimizer=optimizer) as session:
+        linear.weight.data.fill_(5)
+        loan = session._worker.synchronizer.loan
+        loan.begin()
+        assert linear.weight.max() < 1
+        linear.weight.data[0] = 0
+        norm.running_mean = torch.ones(2)
+        loan.end()
+        assert linear.weight.tolist() == [[0] * 3, [5] * 3]
+        assert norm.running_mean.tolist() == [1, 1]
 
 
 def fine_tune_head(model: nn.Module) -> None:

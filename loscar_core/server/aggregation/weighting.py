@@ -55,6 +55,7 @@ class ContributionWeighting:
 
     Attributes:
         data_differ: Whether the workers' data currently differ. The owner keeps it current.
+        data_are_alike: Whether enough updates have been compared, and have raised no suspicion. The owner sets it.
         corrects_drift: Whether the workers currently correct their gradients. The owner keeps it current.
         repeating_workers: Names of the workers that train the same batches as another. The owner keeps it current.
         constrained: The ranges of coordinates that any worker's loop keeps editing.
@@ -64,6 +65,7 @@ class ContributionWeighting:
     def __init__(self, config: RunConfig, divergence_factor: float, layout: Layout) -> None:
         self._policy = TrainingPolicy.for_run(config)
         self.data_differ = False
+        self.data_are_alike = False
         self.corrects_drift = False
         self.repeating_workers: Collection[str] = ()
         self.constrained: list[Range] = []

@@ -42,7 +42,7 @@ DATA_ARE_ALIKE = "the workers' gradients no longer differ, so drift correction a
 
 
 class DifferentData:
-    """Sets `data_differ` and `corrects_drift` of the aggregator's weighting, and its `wants_gradients`."""
+    """Sets the aggregator's `wants_gradients`, and what its weighting knows about the data and the correction."""
 
     def __init__(self, server: ServerState, aggregator: SyncAggregator) -> None:
         self._server = server
@@ -135,6 +135,7 @@ class DifferentData:
     def _apply_verdict(self) -> None:
         """Choose the weights and the outer step that suit the data, and tell the users about a change."""
         weighting, gradients = self._weighting, self._gradients
+        weighting.data_are_alike = self._updates.num_windows > 1 and not self._aggregator.wants_gradients
         data_differ = gradients.differ
         if not gradients.is_measured and self._aggregator.wants_gradients:
             data_differ = self._updates.drift > (SUSPICIOUS_DRIFT if weighting.data_differ else HIGH_DRIFT)

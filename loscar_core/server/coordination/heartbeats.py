@@ -64,7 +64,7 @@ def reply_to_heartbeat(server: ServerState, member: Member, heartbeat: Heartbeat
         micro_batches=receipt,
         is_discarded=is_discarded,
         min_step_s=choose_min_step_s(server, member),
-        data_differ=aggregator is not None and aggregator.weighting.data_differ,
+        data_are_alike=aggregator is not None and aggregator.weighting.data_are_alike,
     )
     server.send(member, reply)
 

@@ -1,3 +1,3 @@
 """Generated from proto/loscar/v1/parameter_server.proto: `make proto`."""
 
-SHA256 = "30168afe3dec6e1d17b967dacc35a2821913b451a3a0fb1b472066aa1a43e8e6"
+SHA256 = "185f40a4bae604b027b0254ed8228851266b814358a231e55ccfd1faa8cf56da"

@@ -800,7 +800,7 @@ class Commit(_message.Message):
     def __init__(self, round: _Optional[int] = ..., members: _Optional[int] = ..., digest: _Optional[int] = ..., plan: _Optional[_Union[Plan, _Mapping]] = ..., elapsed_ms: _Optional[int] = ..., pause_ms: _Optional[int] = ..., sync_round: _Optional[int] = ..., steps: _Optional[int] = ..., wants_gradients: bool = ...) -> None: ...
 
 class HeartbeatReply(_message.Message):
-    __slots__ = ("timestamp_ns", "pending_workers", "steps", "round", "micro_batches", "is_discarded", "min_step_s", "data_differ")
+    __slots__ = ("timestamp_ns", "pending_workers", "steps", "round", "micro_batches", "is_discarded", "min_step_s", "data_are_alike")
     TIMESTAMP_NS_FIELD_NUMBER: _ClassVar[int]
     PENDING_WORKERS_FIELD_NUMBER: _ClassVar[int]
     STEPS_FIELD_NUMBER: _ClassVar[int]
@@ -808,7 +808,7 @@ class HeartbeatReply(_message.Message):
     MICRO_BATCHES_FIELD_NUMBER: _ClassVar[int]
     IS_DISCARDED_FIELD_NUMBER: _ClassVar[int]
     MIN_STEP_S_FIELD_NUMBER: _ClassVar[int]
-    DATA_DIFFER_FIELD_NUMBER: _ClassVar[int]
+    DATA_ARE_ALIKE_FIELD_NUMBER: _ClassVar[int]
     timestamp_ns: int
     pending_workers: int
     steps: int
@@ -816,8 +816,8 @@ class HeartbeatReply(_message.Message):
     micro_batches: MicroBatchReceipt
     is_discarded: bool
     min_step_s: float
-    data_differ: bool
-    def __init__(self, timestamp_ns: _Optional[int] = ..., pending_workers: _Optional[int] = ..., steps: _Optional[int] = ..., round: _Optional[int] = ..., micro_batches: _Optional[_Union[MicroBatchReceipt, _Mapping]] = ..., is_discarded: bool = ..., min_step_s: _Optional[float] = ..., data_differ: bool = ...) -> None: ...
+    data_are_alike: bool
+    def __init__(self, timestamp_ns: _Optional[int] = ..., pending_workers: _Optional[int] = ..., steps: _Optional[int] = ..., round: _Optional[int] = ..., micro_batches: _Optional[_Union[MicroBatchReceipt, _Mapping]] = ..., is_discarded: bool = ..., min_step_s: _Optional[float] = ..., data_are_alike: bool = ...) -> None: ...
 
 class GradientBlock(_message.Message):
     __slots__ = ("block", "values")

@@ -30,6 +30,7 @@ DATA_ATTRIBUTES = {
     "flat_model": "buffers is_enabled",
     "huggingface": "best_model_checkpoint callbacks eval_on_start gradient_accumulation_steps is_world_process_zero "
     "should_evaluate should_log should_save should_training_stop",
+    "last_saves": "__module__",
     "lightning_hooks": "_current_fx_name dirpath should_stop strict",
     "local_state": "param_groups",
     "loop_gate": "__notes__ broadcast_buffers",

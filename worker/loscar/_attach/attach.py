@@ -358,6 +358,8 @@ class AttachContext:
             raise new_parameters_error()
 
     def _before_training_step(self, optimizer: Optimizer, worker: Worker) -> None:
+        if self._site_loop is not None:
+            self._site_loop.prepare_step(optimizer)
         self._refuse_new_parameters(optimizer, worker)
         loop = self.loop
         self._roles.before_step(optimizer, worker.steps if loop is None else loop.position.step)

@@ -590,7 +590,7 @@ def make_status(engine: WorkerStateMachine) -> EngineStatus:
         pending_workers=engine.progress.pending_workers,
         wants_gradients=engine.progress.wants_gradients,
         min_step_s=engine.progress.min_step_s,
-        data_differ=engine.progress.data_differ,
+        data_are_alike=engine.progress.data_are_alike,
         traffic=TrafficCounters(
             engine.builder.bytes_up, engine.bytes_down, counts.sent, counts.included, counts.deferred
         ),

@@ -50,7 +50,7 @@ class EngineStatus(NamedTuple):
         pending_workers: Number of workers that the start or the end of the run still waits for.
         wants_gradients: Whether the server asks for mean gradients, because the workers' data may differ.
         min_step_s: Seconds that each step should take at least, so that the loop does not end before the others.
-        data_differ: Whether the workers' data differ.
+        data_are_alike: Whether the server has found the workers' data alike.
     """
 
     name: str
@@ -69,7 +69,7 @@ class EngineStatus(NamedTuple):
     pending_workers: int
     wants_gradients: bool
     min_step_s: float
-    data_differ: bool
+    data_are_alike: bool
     traffic: TrafficCounters
 
     @property

@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextvars import ContextVar
 
+from loscar._sync.model_loan import ModelLoan
 from loscar._sync.server_group import ServerGroup
 from loscar._sync.thread_mailbox import MailboxVersions, wait_for_change
 from loscar._sync.wait_log import WaitLogger
@@ -32,10 +33,12 @@ class Synchronizer:
 
     Attributes:
         is_interrupted: Ends all waits within `WAIT_POLL_INTERVAL_S`. Any thread may set it.
+        loan: Shows an unchanged script the global model, until an operation needs the local one.
     """
 
     def __init__(self, servers: ServerGroup, flat_model: FlatModel, on_finished: Callable[[], None]) -> None:
         self.is_interrupted = False
+        self.loan = ModelLoan(servers, flat_model)
         self._servers = servers
         self._flat_model = flat_model
         self._on_finished = on_finished
@@ -66,6 +69,16 @@ class Synchronizer:
             else:
                 self._wait(versions, servers.pace_delay_s())
         servers.begin_paced_step()
+
+    def wait_for_round(self, round_number: int, timeout_s: float) -> None:
+        """Take part in rounds until the one with this number is committed, or the server is out of reach."""
+        servers, deadline_s = self._servers, time.perf_counter() + timeout_s
+        while servers.primary.round < round_number and time.perf_counter() < deadline_s:
+            _, versions = self._advance()
+            if servers.finished or self._should_stop_waiting or not servers.status.connected:
+                return
+            if servers.primary.round < round_number:
+                self._wait(versions)
 
     def run_round(self) -> bool:
         """Contribute to the open round now and wait for its average. Return whether training can go on."""
@@ -106,9 +119,10 @@ class Synchronizer:
         return not (self._holds_global_model or self._servers.primary.drain_started or self.is_interrupted)
 
     def require_local_model(self, *, visits_all: bool = True) -> None:
-        """Raise an error if a merge would be lost, or the module no longer has the parameters that the run averages."""
+        """End a loan. Raise an error if a merge would be lost, or the module no longer has the run's parameters."""
         if self._holds_global_model:
             raise SessionFailedError("this call is not allowed within global_model()")
+        self.loan.end()
         if not self._servers.finished:
             self._flat_model.change_detector.check(visits_all=visits_all)
 

@@ -31,6 +31,7 @@ from loscar._sync.synchronizer import Synchronizer
 from loscar._sync.wait_log import WaitLogger
 from loscar._torch.constraints import ConstraintObserver
 from loscar._torch.flat_model import FlatModel
+from loscar._torch.last_saves import LastSaves
 from loscar._torch.loop_observer import EditObserver
 from loscar._torch.merge_check import MergeCheck
 from loscar._torch.patches import Patches
@@ -74,6 +75,7 @@ class Worker:
         synchronizer: Waits for the run.
         reporter: Tells the server about the loop's losses and samples.
         constraints: Finds the parameters that the loop keeps editing.
+        last_saves: Without split work, the files that the script has saved since its latest step.
         on_step: Called after each computed step.
         on_final_model: Called when the model has received its final values, and again before `close` frees their copy.
         needs_final_model: Whether the script goes on after the run, so that it must fail without the final model.
@@ -100,6 +102,7 @@ class Worker:
         self.servers: ServerGroup | None = None
         self.step_counter = StepCounter(flat_model, self._count_step_of_all_ranks, lambda: self.finished)
         self.samples = SampleCounter(flat_model.parameters)
+        self.last_saves = LastSaves()
         self.on_step: Callable[[], None] = lambda: None
         self.on_final_model: Callable[[], None] = lambda: None
         self.needs_final_model = True
@@ -168,6 +171,8 @@ class Worker:
         if not (self.status.splits_work or self.finished):
             self._batches.start_observing()
             patches.callback(self._batches.stop_observing)
+            if not model.is_sharded:  # Only all ranks together could write its files again.
+                self.last_saves.watch(patches)
         model.project = project
         if optimizer is not None:
             model.shadow_weights.match_memory_order(unwrap_optimizer(optimizer))  # It may be about to take a step.
@@ -271,6 +276,7 @@ class Worker:
         return not self.flat_model.is_sharded and not (self.ranks and self.ranks.uneven_inputs.is_possible)
 
     def _count_step(self) -> None:
+        self.last_saves.files.clear()
         if self.servers is not None:
             self.reporter.collect_losses(self.step_counter)
 
@@ -439,7 +445,11 @@ class Worker:
         # With split work, the server takes the constrained parameters of the final model from the main worker.
         status = self.status
         keeps_constraints = self.ranks is None and (status.is_main_worker or not status.splits_work)
-        with self.constraints.kept(holds_values=status.splits_work) if keeps_constraints else contextlib.nullcontext():
+        with contextlib.ExitStack() as stack:
+            stack.enter_context(self.last_saves.updating(self.flat_model.module, lambda: self.finished))
+            self.synchronizer.loan.end()
+            if keeps_constraints:
+                stack.enter_context(self.constraints.kept(holds_values=status.splits_work))
             return self.synchronizer.finish(timeout_s, should_leave)
 
     def close(self, reason: LeaveReason | None = None, detail: str = "") -> None:
@@ -451,6 +461,8 @@ class Worker:
             return
         self._disconnect(reason, detail)
         servers = self.servers
+        if servers is not None:
+            self.synchronizer.loan.end()
         if servers is not None and servers.finished:
             self.on_final_model()
             servers.free_final_model()  # First, because unflattening temporarily needs more memory.

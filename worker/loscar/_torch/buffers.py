@@ -180,6 +180,10 @@ class BufferSync:
                 "If buffers get their shapes in the first step, run the model once before the training",
             )
 
+    def list_tensors(self) -> list[Tensor]:
+        """Return the module's current tensors for the synchronized buffers."""
+        return [tensor for ref, _ in self._entries if (tensor := ref.tensor) is not None]
+
     def back_up(self, undo: ExitStack) -> None:
         """Copy the buffers to the host, and restore them when `undo` is closed."""
         undo.callback(setattr, self, "_global_values", self._global_values)

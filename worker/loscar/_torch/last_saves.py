@@ -13,6 +13,7 @@ import zipfile
 from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -21,7 +22,9 @@ from safetensors import safe_open
 from safetensors.torch import save_file
 from torch import Tensor, nn
 
+from loscar._torch.patches import Patches
 from loscar._torch.private_api import pytree
+from loscar._torch.weight_files import MODEL_WRITERS
 from loscar_core.system.log_handler import KEY_FACT
 
 log = logging.getLogger("loscar.worker")
@@ -54,9 +57,20 @@ class LastSaves:
             path = Path(file if isinstance(file, str | os.PathLike) else file.name).resolve()
             self.files.add(_SavedFile(path.parent, path.stat().st_ino, is_pickle))
 
+    def watch(self, patches: Patches) -> None:
+        """Record all files that the process saves until `patches` is closed."""
+        for owner, name in MODEL_WRITERS:
+            patches.replace(owner, name, partial(self._on_write, owner is torch))
+        torch.save.__module__ = "torch"  # A process pool pickles a function by this name, at which it must find it.
+
+    def _on_write(self, is_pickle: bool, write: Callable[..., Any], obj: Any, f: Any, *args: Any, **kwargs: Any) -> Any:
+        result = write(obj, f, *args, **kwargs)
+        self.record(f, is_pickle=is_pickle)
+        return result
+
     @contextmanager
-    def updating(self, model: nn.Module) -> Iterator[None]:
-        """Find the model's current tensors in the files, and give them the values that they have after the block."""
+    def updating(self, model: nn.Module, is_final: Callable[[], bool] = lambda: True) -> Iterator[None]:
+        """Find the model's current tensors in the files, and give them their values after the block if `is_final`."""
         files, self.files = self.files, set()
         live_tensors = defaultdict(list)
         for tensor in (*model.parameters(), *model.buffers()) if files else ():
@@ -72,6 +86,8 @@ class LastSaves:
                     updates += [(paths, save, pairs)] if pairs else []
         yield
 
+        if not is_final():
+            return
         for paths, save, pairs in updates:
             if not all(_is_copy(old, live) for old, live in pairs):
                 for old, live in pairs:

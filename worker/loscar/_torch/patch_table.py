@@ -81,8 +81,12 @@ PATCHES = (
     Patch("torch:inference_mode.__enter__", "end_detector", "Does the same."),
     Patch(f"{_LOADER}._next_index", "batch_loading", "Withholds the indices of other workers' batches."),
     Patch(f"{_LOADER}.__next__", "batch_loading site_loop", "Records each batch, or yields its stand-in."),
-    Patch("torch:save", "end_detector restart_state weight_files", "Ends the run before a save, and records it."),
-    Patch("safetensors.torch:serialize_file", "end_detector restart_state weight_files", "Does the same."),
+    Patch(
+        "torch:save",
+        "end_detector last_saves restart_state weight_files",
+        "Ends the run before a save, and records it.",
+    ),
+    Patch("safetensors.torch:serialize_file", "end_detector last_saves restart_state weight_files", "Does the same."),
     Patch("safetensors.torch:load_file", "weight_files", "Records an input that no audit event shows."),
     # Transformers
     Patch("transformers:Trainer.train", "attach", "Adds the callback, and finds the role before trackers open."),

@@ -73,6 +73,9 @@ class ModelUseWatcher(ABC):
     def on_read(self, *, is_save: bool = False) -> None:
         """End the run before the script uses its model, if no optimizer step can follow."""
 
+    def on_use(self, method: str) -> None:  # noqa: B027
+        """Prepare for a call of this method of a module, or "" for a direct use, after the search for the end."""
+
     @property
     @abstractmethod
     def _is_at_estimated_end(self) -> bool: ...
@@ -122,6 +125,7 @@ class ModelUseWatcher(ABC):
             is_likely = self._is_at_estimated_end or not self.loops.is_in_innermost_loop()
             if is_likely and not is_called_from(*OWN_USERS):
                 self.on_read()
+            self.on_use("")
         return function(*args, **kwargs)
 
     def _watch_reads(self, owner: type, name: str, patches: Patches) -> None:
@@ -136,6 +140,7 @@ class ModelUseWatcher(ABC):
                 is_recursive = caller.f_code is method.__code__ or _is_in_recursive_conversion(caller)
                 if not is_recursive:
                     self.on_read(is_save=name in ("state_dict", "__getstate__"))
+                    self.on_use(name)
             return method(*args, **kwargs)
 
         setattr(owner, name, read)
@@ -146,7 +151,7 @@ class ModelUseWatcher(ABC):
         result = write(obj, f, *args, **kwargs)
         if self._shares_training and os.getpid() == self._owner[0]:
             if not self._has_saved:
-                log.info("checkpoints before the last step hold this machine's local model, which is near the run's")
+                log.info("checkpoints before the last step lack the other machines' latest updates")
             self._has_saved = True
             self.last_saves.record(f, is_pickle=is_pickle)
         return result

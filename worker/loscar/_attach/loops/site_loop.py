@@ -17,6 +17,7 @@ import torch
 from torch.optim import Optimizer
 
 from loscar._attach.loops.end_detector import ModelUseWatcher
+from loscar._attach.loops.global_reads import GlobalReads
 from loscar._attach.loops.loop_end import TrainingLoops
 from loscar._attach.loops.script_history import ScriptHistory
 from loscar._attach.loops.script_source import (
@@ -51,6 +52,8 @@ class SiteLoop(ModelUseWatcher):
     def __init__(self, worker: Worker, history: ScriptHistory, on_end: Callable[[], None], patches: Patches) -> None:
         super().__init__(worker, TrainingLoops(history.setup_stacks, history.started_at))
         self.history = history
+        self.last_saves = worker.last_saves
+        self._global_reads = GlobalReads(worker) if worker.ranks is None else None
         self._on_end = on_end
         self._patches = patches.enter_context(Patches())
         self._epoch_lengths: WeakKeyDictionary[LoaderIterator, int] = WeakKeyDictionary()
@@ -59,6 +62,8 @@ class SiteLoop(ModelUseWatcher):
         self._last_optimizer_id = 0  # Of the optimizer that completes an iteration of the loop.
         self.loops.record_step()
         self.watch(self._patches)
+        if self._global_reads is not None:
+            self._patches.callback(self._global_reads.stop_resting)
         self._patches.replace(LoaderIterator, "__next__", self._on_next_batch)
         self._patches.before_step(self._before_step)
         self._patches.after_step(self._after_step)
@@ -95,11 +100,19 @@ class SiteLoop(ModelUseWatcher):
         worker = self._worker
         return self._is_owner and not worker.closed and worker.flat_model.shadow_weights.trains_model(optimizer)
 
+    def prepare_step(self, optimizer: Optimizer) -> None:
+        """Give the module its local model back. Call this before any other listener of the step."""
+        if self._global_reads is not None and self._is_own(optimizer):
+            self._global_reads.before_step(is_counted=optimizer is self._worker.step_counter.optimizer)
+
+    def on_use(self, method: str) -> None:
+        if self._global_reads is not None and self.is_between_passes and self._is_owner:
+            self._global_reads.on_use(method)
+
     def _before_step(self, optimizer: Optimizer) -> None:
         if not self._is_own(optimizer):
             return
         self.is_between_passes = False
-        self.last_saves.files.clear()
         self.loops.record_step()
         if optimizer is not self._worker.step_counter.optimizer:
             return
@@ -116,6 +129,8 @@ class SiteLoop(ModelUseWatcher):
             return
         self._latest_optimizer_id = id(optimizer)
         self.is_between_passes = self._worker.steps > 1  # Not all of the first step's optimizers are known yet.
+        if self._global_reads is not None:
+            self._global_reads.after_step()
 
         # One rank may save the model while the others wait at a barrier, so all of them end at the last step.
         is_near_end = 0 < self._worker.total_steps <= self._worker.steps + ESTIMATE_INTERVAL_STEPS
