@@ -717,7 +717,8 @@ def test_layer_replaced_after_the_first_steps_is_refused_before_a_later_step_is_
 @pytest.mark.parametrize("final_round", ["dense", "none"])
 def test_large_last_update_is_sent_although_no_step_follows(processes: Processes, final_round: str) -> None:
     """The divergence guard defers a large update until it has seen the losses of further steps."""
-    server = processes.server("--min-workers", "2", "--local-steps", "8", "--final-round", final_round)
+    options = "--local-steps", "8", "--final-round", final_round, "--recovery-timeout", "1s"  # Nobody returns.
+    server = processes.server("--min-workers", "2", *options)
     trainers = {"careful": Trainer(lr=1e-5), "bold": Trainer()}
 
     def train(name: str) -> None:
