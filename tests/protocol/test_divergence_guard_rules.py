@@ -206,17 +206,24 @@ def test_harm_is_found_if_the_loss_is_negative(offset: float) -> None:
 
 
 @pytest.mark.parametrize(
-    ("trial_losses", "is_new_data"),
-    [([2, 4, 2], True), ([2, 1, 1], False), ([2, 3, 2], False), ([9, 2, 4, 2], False), ([2, 4, None, 2], False)],
-    ids=["each reset restores the loss", "spike", "fluctuation", "chaos", "no loss"],
+    ("trials", "is_new_data"),
+    [
+        pytest.param([[3, 2], [4, 2]], True, id="each reset restores the loss"),
+        pytest.param([[3, 2], [1, 1]], False, id="spike"),
+        pytest.param([[3, 2], [3, 2]], False, id="fluctuation"),
+        pytest.param([[2, 4], [4, 2]], False, id="training raises the loss"),
+        pytest.param([[9, 2], [4, 2]], False, id="chaos"),
+        pytest.param([[3, 2], [4, None, 2]], False, id="no loss"),
+    ],
 )
 def test_data_have_changed_only_if_the_loss_falls_twice_from_the_level_of_the_first_reset(
-    trial_losses: list[float | None], is_new_data: bool
+    trials: list[list[float | None]], is_new_data: bool
 ) -> None:
     detector = data_change.DataChangeDetector()
-    detector.record_loss(4.0, is_in_trial=False)
-    for loss in trial_losses:
-        detector.record_loss(loss, is_in_trial=True)
+    for reset_loss, losses in zip((4.0, 3.0), trials, strict=True):
+        detector.record_loss(reset_loss, is_in_trial=False)
+        for loss in losses:
+            detector.record_loss(loss, is_in_trial=True)
     assert detector.has_new_data is is_new_data
 
 

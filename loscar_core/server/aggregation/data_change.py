@@ -42,12 +42,16 @@ class DataChangeDetector:
         self._is_in_trial = is_in_trial
         if loss is None or not math.isfinite(loss):
             self._is_ruled_out = True
-        elif not self._num_trials:
+            return
+        if not self._num_trials:
             self.reset_loss = max(self.reset_loss, loss)
-        elif not (rise := (loss - self.reset_loss) / (abs(self.reset_loss) or 1.0)) < MAX_RISE:
-            self._is_ruled_out = True
+            return
+
+        rise = (loss - self.reset_loss) / (abs(self.reset_loss) or 1.0)
+        self._is_ruled_out |= rise > MAX_RISE
+        if is_in_trial and self._num_trials == 1:  # Only the last loss of the first trial counts.
+            self._has_fallen = rise < -MIN_FALL
         elif rise > -MAX_RELAPSE_GAP:
             self._has_relapsed = self._has_fallen
-        elif rise < -MIN_FALL and is_in_trial:
-            self._has_fallen = True
+        elif is_in_trial and rise < -MIN_FALL:
             self.has_new_data = self._has_relapsed and not self._is_ruled_out
