@@ -98,6 +98,7 @@ class ScheduledWorker:
         disconnected_s: Server time at which the worker lost its connection, or None while it is connected.
         has_received_work: Whether the worker has ever held ticks.
         is_excluded: Whether it gets only the ticks that no other worker can take, as behind a very slow link.
+        had_rare_averages: Whether the averages have ever been too rare for its model, which excludes it for good.
         is_on_hold: Whether it gets nothing, because the main worker has yet to report the loop to compare it with.
         difference: Why it gets nothing although it has been compared, or an empty string.
         steps: The loop's recent steps, by their number.
@@ -124,6 +125,7 @@ class ScheduledWorker:
     disconnected_s: float | None = None
     has_received_work: bool = False
     is_excluded: bool = False
+    had_rare_averages: bool = False
     is_on_hold: bool = False
     difference: str = ""
     steps: dict[int, StepFingerprint] = field(default_factory=dict)

@@ -1,8 +1,7 @@
-"""Simulates a script that trains only embeddings, with steps so short that each average spans dozens of them."""
+"""Simulates a script that trains only embeddings, which need frequent averages."""
 
 from __future__ import annotations
 
-from statistics import fmean
 from typing import Any
 
 import pytest
@@ -11,9 +10,9 @@ from torch import Tensor, nn
 from torch.nn.functional import embedding, normalize, relu
 
 from benchmarks.learning._scripts import Recipe, constant
-from benchmarks.learning._simulation import simulate
+from benchmarks.learning._simulation import LOCAL_LINK, simulate
 
-SIDE, NUM_TRAINED = 20, 3000
+SIDE, NUM_TRAINED, NUM_STEPS = 20, 3000, 1200
 MOVES = [(right, up) for right in range(4) for up in range(-1, 3) if (right, up) > (0, 0)][:12]
 EDGES = torch.tensor(
     [
@@ -63,11 +62,22 @@ def make_recipe() -> Recipe:
         return EDGES[rows := pending.pop()], rows
 
     optimizer = torch.optim.Adam(model.parameters(), 0.01)
-    return Ranking(model, [optimizer], draw, 1200, 1000, constant, loss=lambda loss, _: loss)
+    return Ranking(model, [optimizer], draw, NUM_STEPS, 1000, constant, loss=lambda loss, _: loss)
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(300)
-def test_two_machines_rank_edges_better_than_one_with_half_of_the_steps() -> None:
-    """Alone, the mean rank is 4.3 after all steps and 6.3 after half of them. Whitened tables give 6.8."""
-    assert fmean(simulate(make_recipe, (1, 1), seed, run_s=4)["loss"] for seed in range(2)) < 6.0
+@pytest.mark.parametrize(("step_s", "link"), [(0.007, LOCAL_LINK), (0.1, "rtt=1s")])
+def test_second_machine_gets_no_work_if_averages_span_many_steps(step_s: float, link: str) -> None:
+    """Alone, the mean rank is 4.0 to 4.4. If both machines took half of the steps, it would be 5.2 to 5.9."""
+    result = simulate(make_recipe, (1, 1), 0, run_s=NUM_STEPS * step_s / 2, link=link)
+    assert result["share"] > 0.9
+    assert result["loss"] < 4.8
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+def test_machines_with_long_steps_share_the_work_and_rank_edges_as_one_does() -> None:
+    result = simulate(make_recipe, (1, 1), 0, run_s=NUM_STEPS * 0.1 / 2)
+    assert result["share"] < 0.6
+    assert result["loss"] < 5.0

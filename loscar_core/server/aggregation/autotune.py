@@ -14,7 +14,7 @@ from __future__ import annotations
 import math
 import statistics
 from collections import deque
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 
 from loscar_core.compression.dtypes import WireDtype, payload_size
 from loscar_core.compression.sparse import estimate_payload_size
@@ -26,6 +26,7 @@ from loscar_core.protocol.training_policy import TrainingPolicy
 from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import SelectionKind
 from loscar_core.server.aggregation.encodings import Encoding, choose_encoding, list_encodings
+from loscar_core.split_work.ranges import Range, total_length
 from loscar_core.units import ceil_div
 
 TRANSFER_TIME_COST_WEIGHT = 1.0
@@ -40,6 +41,11 @@ MAX_SWEEP_LENGTH = 1024
 MAX_SWEEP_STEPS = 20.0
 """Longest sweep, in steps of the fastest worker, that the tuner accepts in order to reduce the sync overhead."""
 
+MAX_TABLE_SWEEP_STEPS = 10
+"""With longer sweeps, a model that consists of embedding tables trains worse than on one machine."""
+
+MIN_TABLE_FRACTION = 0.98
+"""Fraction of the parameters of such a model that are in its tables. A small language model has up to 0.9."""
 
 MIN_ROUND_INTERVAL_S = 0.05
 """Minimum time between the openings of two rounds. More frequent rounds only cost CPU time."""
@@ -122,6 +128,7 @@ class WorkerSpeedEstimator:
 
     Attributes:
         steps: The worker's optimizer steps so far.
+        tables: The ranges of coordinates that belong to its embedding tables.
         trains_on_cpu: Whether its model is on the CPU or on an unknown device.
         step_s: Seconds per optimizer step, excluding waits; None if not known yet.
         overhead_s: Seconds of sync overhead in the training thread per contribution; 0 if not known yet.
@@ -129,6 +136,7 @@ class WorkerSpeedEstimator:
 
     def __init__(self) -> None:
         self.steps = 0
+        self.tables: Sequence[Range] = ()
         self.trains_on_cpu = True
         self.step_s: float | None = None
         self.overhead_s = 0.0
@@ -157,6 +165,7 @@ class WorkerSpeedEstimator:
     def on_report(self, report: WorkerReport) -> None:
         """Update the estimates with a heartbeat's report."""
         self.steps = report.steps
+        self.tables = report.tables or self.tables
         self.trains_on_cpu = report.device in ("cpu", "")
         previous_s = self._reports[-1].elapsed_s if self._reports else 0.0
         if report.elapsed_s > previous_s + 1e-3:
@@ -179,6 +188,11 @@ class WorkerSpeedEstimator:
             self.overhead_s = max(0.0, report.overhead_s - start.overhead_s) / sent
         if is_window_full or (steps and not start.steps):  # The first step includes the start-up.
             self._window_start = report
+
+
+def has_only_tables(tables: Sequence[Range], num_parameters: int) -> bool:
+    """Return whether these embedding tables are the whole model, apart from biases and the like."""
+    return total_length(tables) >= MIN_TABLE_FRACTION * num_parameters
 
 
 def is_tuning_due(num_rounds: int, waited_s: float) -> bool:
@@ -405,7 +419,10 @@ class AutoTuner:
     def _find_affordable_sweep_s(self, speeds: Collection[WorkerSpeedEstimator], step_s: float) -> float:
         """Return the duration of a sweep that leaves the CPUs to the training, or 0 if all workers train on GPUs."""
         steps = max((speed.steps for speed in speeds if speed.trains_on_cpu), default=0)
-        longest_s = min(MAX_SWEEP_FRACTION_OF_RUN * steps, MAX_SWEEP_STEPS) * step_s
+        # Sweeps vary, so those of embedding tables stay well below the length at which further workers get no work.
+        trains_tables = any(has_only_tables(speed.tables, self._num_parameters) for speed in speeds)
+        max_steps = MAX_TABLE_SWEEP_STEPS / 2 if trains_tables else MAX_SWEEP_STEPS
+        longest_s = min(MAX_SWEEP_FRACTION_OF_RUN * steps, max_steps) * step_s
         cpu_s = CPU_S_PER_SWEEP + CPU_S_PER_VALUE * self._num_parameters
         # Top-k needs several sweeps to send each weight once.
         return min(cpu_s / MAX_CPU_FRACTION, longest_s, MAX_DRAINING_SWEEP_S) / max(1, self.encoding.top_k_ratio)

@@ -196,6 +196,10 @@ class WorkerStepTracker:
         record.update_steps = update_steps
         record.observe(total_steps, self._clock)
 
+    def usual_update_steps(self, name: str) -> float:
+        """Return the steps in a worker's latest update, but no more than a recent sweep has had of any worker."""
+        return min(self.records[name].update_steps, self._fastest_rate) if name in self.records else 0
+
     def _scale_late_update(self, name: str, steps: int, missed_steps: int) -> None:
         """Reduce a worker's updates for one sweep by the work that the others did during its absence.
 

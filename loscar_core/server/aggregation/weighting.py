@@ -59,6 +59,7 @@ class ContributionWeighting:
         corrects_drift: Whether the workers currently correct their gradients. The owner keeps it current.
         repeating_workers: Names of the workers that train the same batches as another. The owner keeps it current.
         constrained: The ranges of coordinates that any worker's loop keeps editing.
+        tables: The ranges of coordinates that belong to embedding tables.
         gain_controller: Limits the outer step. The rounds show it their updates.
     """
 
@@ -77,7 +78,7 @@ class ContributionWeighting:
         self.gain_controller = GainController(layout.num_parameters)
         self._seed = config.seed
         self._outer_sweeps = 0.0
-        self._tables: Sequence[Range] = ()
+        self.tables: Sequence[Range] = ()
         self._matrices = MatrixIndex(layout) if self._policy.whitens else None
 
     @property
@@ -124,7 +125,7 @@ class ContributionWeighting:
 
     def record_ranges(self, constrained: Sequence[Range], tables: Sequence[Range]) -> None:
         """Record the coordinates that a worker's loop keeps editing, and those of its embedding tables."""
-        self._tables = tables or self._tables
+        self.tables = tables or self.tables
         if constrained and len(self.constrained) < MAX_REPORTED_RANGES:
             self.constrained = merge_ranges([*self.constrained, *constrained])
 
@@ -251,7 +252,7 @@ class ContributionWeighting:
             selected = plan.indexer(self._seed, self._num_parameters)
             assert isinstance(selected, slice)
             start, stop = selected.start + bucket.start, selected.start + bucket.stop
-            excluded = self._tables if self._policy.scales_optimizer and max(steps) > MAX_WHITENED_TABLE_STEPS else ()
+            excluded = self.tables if self._policy.scales_optimizer and max(steps) > MAX_WHITENED_TABLE_STEPS else ()
             matrices = self._matrices.within(start, stop, excluded)
         # After an outage, an update may hold as much of the training as a run's first ones, and would overshoot too.
         sweeps = min(self._outer_sweeps, max(0.0, sum(record.total_steps for record in records) / sum(steps) - 1))

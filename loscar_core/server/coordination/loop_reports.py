@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import math
 from dataclasses import replace
-from itertools import takewhile
 
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.messages import LogMessage
-from loscar_core.protocol.training_policy import MAX_SCALED_WORKERS
 from loscar_core.server.coordination import link_verdict
+from loscar_core.server.coordination.surplus_workers import averages_tables_rarely, find_surplus_reason
 from loscar_core.server.membership.member import Member, OneTimeWarning
 from loscar_core.server.membership.participation import Participation
 from loscar_core.server.rounds.straggler_aggregator import StragglerAggregator
@@ -21,9 +19,6 @@ from loscar_core.split_work.micro_batches import (
     MicroBatchReport,
 )
 from loscar_core.split_work.scheduled_worker import ScheduledWorker
-
-MIN_UPDATES_PER_WORKER = 32
-"""With fewer optimizer steps on each machine, a further one may not reach a loss sooner."""
 
 
 def on_micro_batch_report(server: ServerState, member: Member, report: MicroBatchReport) -> MicroBatchReceipt:
@@ -67,10 +62,11 @@ def on_micro_batch_report(server: ServerState, member: Member, report: MicroBatc
         straggler = member.straggler_aggregator
         is_in_rounds = not straggler.is_catching_up if isinstance(straggler, StragglerAggregator) else member.is_ready
         is_too_slow = link_verdict.participation_of(server, member) is Participation.NONE
-        is_surplus = _is_surplus(server, worker)
-        worker.is_excluded = is_too_slow or not is_in_rounds or is_surplus
-        if is_surplus and member.should_warn_once(OneTimeWarning.SURPLUS):
-            _explain_surplus(server, member, worker)
+        worker.had_rare_averages = worker.had_rare_averages or averages_tables_rarely(server, worker)
+        surplus_reason = find_surplus_reason(server, worker)
+        worker.is_excluded = is_too_slow or not is_in_rounds or surplus_reason is not None
+        if surplus_reason and member.should_warn_once(OneTimeWarning.SURPLUS):
+            _explain_surplus(server, member, worker, surplus_reason)
 
     plan_if_due(server)
     return MicroBatchReceipt(worker.num_trained, tuple(sorted(worker.data.different_tensors)), server.checkpoint_step)
@@ -125,35 +121,14 @@ def _compare_waiting_loops(server: ServerState) -> None:
                 server.reject_peer(member.peer, error)
 
 
-def _count_useful_workers(server: ServerState) -> int:
-    """Return how many equal machines do not raise the script's loss, or `--min-workers` if the user wants more."""
-    scheduler = server.split_run.scheduler
-    # Machines that share a step's micro-batches omit no step, and even a short script gains from a second machine.
-    stride = max(2.0, (scheduler.end.expected_steps or math.inf) / MIN_UPDATES_PER_WORKER)
-    return max(int(min(stride, MAX_SCALED_WORKERS) * scheduler.shape.cells_per_step), server.limits.min_workers or 0)
-
-
-def _is_surplus(server: ServerState, worker: ScheduledWorker) -> bool:
-    """Return whether a worker, the earlier ones and the main worker do the work of more machines than are useful."""
-    scheduler, num_useful = server.split_run.scheduler, _count_useful_workers(server)
-    if len(scheduler.workers) <= num_useful or not worker.report.compute_s:  # Its first steps show its speed.
-        return False
-    others = {*takewhile(lambda other: other is not worker, scheduler.workers.values()), scheduler.main or worker}
-    working = {other for other in others if other.disconnected_s is None and not other.is_excluded} | {worker}
-    speeds = [1 / step_s for other in working if (step_s := other.compute_s_for(TICKS_PER_STEP))]
-    return round(math.fsum(speeds) / max(speeds, default=1.0)) > num_useful
-
-
-def _explain_surplus(server: ServerState, member: Member, worker: ScheduledWorker) -> None:
-    """Tell a worker that the script has enough machines without it. The status names only the latest such worker."""
-    text = (
-        f"worker {worker.name} gets no work while the others train, because it would probably raise the loss: this "
-        f"script can use about {_count_useful_workers(server)} machines like its fastest, each of which should take at "
-        f"least {MIN_UPDATES_PER_WORKER} of its steps and one in {MAX_SCALED_WORKERS:.0f}. To use more, choose a "
-        "smaller micro-batch with more gradient accumulation, or ask for them with --min-workers (docs/speedup.md)"
-    )
+def _explain_surplus(server: ServerState, member: Member, worker: ScheduledWorker, reason: str) -> None:
+    """Tell a worker that the script is better off without it. The status names only the latest such worker."""
     server.warn_while(
-        lambda: server.takes_part(member) and _is_surplus(server, worker), text, member, topic=OneTimeWarning.SURPLUS
+        lambda: server.takes_part(member) and find_surplus_reason(server, worker) is not None,
+        f"worker {worker.name} gets no work while the others train, because it would probably raise the loss: {reason} "
+        "(docs/speedup.md)",
+        member,
+        topic=OneTimeWarning.SURPLUS,
     )
 
 
