@@ -69,10 +69,10 @@ def make_recipe() -> Recipe:
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize(("step_s", "link"), [(0.007, LOCAL_LINK), (0.1, "rtt=1s")])
 def test_second_machine_gets_no_work_if_averages_span_many_steps(step_s: float, link: str) -> None:
-    """Alone, the mean rank is 4.0 to 4.4. If both machines took half of the steps, it would be 5.2 to 5.9."""
+    """Alone, the mean rank is 4.4. It would be 5.6 if both machines trained, and 4.7 with one machine and int2."""
     result = simulate(make_recipe, (1, 1), 0, run_s=NUM_STEPS * step_s / 2, link=link)
     assert result["share"] > 0.9
-    assert result["loss"] < 4.8
+    assert result["loss"] < 4.55
 
 
 @pytest.mark.slow

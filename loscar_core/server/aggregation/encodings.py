@@ -41,13 +41,13 @@ class Encoding(NamedTuple):
 
 DENSE_ENCODINGS = (
     Encoding(WireDtype.INT2, max_steps=32.0, harmless_s=2.0),
-    Encoding(WireDtype.INT4, max_steps=2.0),
+    Encoding(WireDtype.INT4, max_steps=2.0, harmless_s=0.25),
     Encoding(WireDtype.INT8, max_steps=1.0),
     Encoding(WireDtype.BFLOAT16, max_steps=1.0),
     Encoding(WireDtype.FLOAT32, max_steps=1.0),
 )
-"""Within one step, a wider dtype costs nothing. From about two steps on, the more frequent averages of int2 teach
-a model as much as those of int4, or more."""
+"""Within one step, a wider dtype costs nothing. The noise of int2 pays off only if int4 would delay the averages by
+several steps, which it cannot do in about the time of the shortest sweep."""
 
 TOP_K_ENCODINGS = (
     Encoding(WireDtype.INT2, MAX_TOP_K_RATIO),
