@@ -72,7 +72,8 @@ def run_in(copy: ProjectCopy, record: UsedFiles, code: str, *arguments: str) -> 
     (report_dir := record.project.with_name("report")).mkdir()
     settings = {"project": str(record.project), "state_root": str(record.state_root)}
     settings |= {"copy": copy.describe(report_dir, record.state_root, None)}
-    variables = {**os.environ, ATTACH_ENV_VAR: json.dumps({"startup": settings}), "PYTHONPATH": startup.__path__[0]}
+    attach = json.dumps({"report_dir": str(report_dir), "startup": settings})
+    variables = {**os.environ, ATTACH_ENV_VAR: attach, "PYTHONPATH": startup.__path__[0]}
     subprocess.run([sys.executable, "train.py", *arguments], cwd=copy.directory, env=variables, check=True)
 
 

@@ -31,7 +31,8 @@ def open_record() -> UsedFiles:
 
 def run_script(code: str) -> None:
     Path("train.py").write_text(f"import os, shutil, sys, tempfile\nfrom pathlib import Path\n{code}")
-    settings = {"startup": {"project": os.getcwd(), "state_root": os.path.abspath("run")}}
+    state_root = os.path.abspath("run")
+    settings = {"report_dir": state_root, "startup": {"project": os.getcwd(), "state_root": state_root}}
     environment = {"PYTHONPATH": os.pathsep.join(["src", "../shared"]), ATTACH_ENV_VAR: json.dumps(settings)}
     result = subprocess.run([sys.executable, "train.py"], env=environment, capture_output=True, text=True, timeout=60)
     assert (result.returncode, result.stderr) == (0, "")
