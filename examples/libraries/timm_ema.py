@@ -1,4 +1,4 @@
-"""timm: an image classifier with an exponential moving average of its weights, which stays local to each worker."""
+"""timm: an image classifier with an exponential moving average of its weights."""
 
 import sys
 
