@@ -22,7 +22,7 @@ from loscar._attach.splitting.script_settings import describe_script
 def test_passwords_in_arguments_do_not_leave_the_machine(arguments: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "argv", ["train.py", *arguments])
     optimizer = torch.optim.SGD([torch.zeros(1, requires_grad=True)])
-    description = repr(describe_script(optimizer, [], {}, has_begun=False))
+    description = repr(describe_script(optimizer, [], {}, (), has_begun=False))
     assert "runs" in description
     assert "hidden" not in description
 
@@ -30,7 +30,7 @@ def test_passwords_in_arguments_do_not_leave_the_machine(arguments: list[str], m
 def test_only_settings_of_the_training_must_match(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(sys, "argv", ["train.py", "--data", "here"])
     optimizer = torch.optim.SGD([torch.zeros(1, requires_grad=True)])
-    settings = describe_script(optimizer, [], {"the loop": range(3)}, has_begun=False)
+    settings = describe_script(optimizer, [], {"the loop": range(3)}, (), has_begun=False)
     required = {setting.name for setting in settings if setting.must_match}
     assert required >= {"the optimizer", "the optimizer's lr", "the scheduler", "the loop"}
     assert required.isdisjoint({"the script", "the seed", "argument --data"})
@@ -42,7 +42,7 @@ def test_hyperparameters_in_tensors_are_compared_by_their_values() -> None:
 
     def describe(rate: Any, beta: Any) -> object:
         optimizer = torch.optim.Adam([torch.zeros(1, requires_grad=True)], rate, betas=(beta, beta))
-        return describe_script(optimizer, [], {}, has_begun=False)
+        return describe_script(optimizer, [], {}, (), has_begun=False)
 
     assert describe(torch.tensor(1.6e-4), 0.9) != describe(torch.tensor(2.4e-4), 0.9)
     assert describe(torch.tensor([1.6e-4]), torch.tensor(0.9)) == describe(1.6e-4, 0.9)
