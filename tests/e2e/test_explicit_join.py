@@ -14,7 +14,7 @@ from tests.harness.processes.commands import Process, Processes, status_of
 
 PRELUDE = """
 from loscar import attach, join  # Before torch, whose import attaches the process.
-import json, torch
+import json, time, torch
 
 model = torch.nn.Linear(4, 1)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.05)
@@ -24,6 +24,7 @@ def train_step():
     optimizer.zero_grad()
     torch.nn.functional.mse_loss(model(inputs), inputs.sum(1, keepdim=True)).backward()
     optimizer.step()
+    time.sleep(0.005)  # The training must outlast a few rounds, even on a busy machine.
 """
 
 JOINING = """

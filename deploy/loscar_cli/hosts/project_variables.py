@@ -33,7 +33,9 @@ OWN_VARIABLE = re.compile(
 HARDWARE_VARIABLE = re.compile(r"GPU|CUDA|DEVICE|THREADS|(^|_)(CPUS?|PORT)$")
 DEVICE_VALUE = re.compile(r"cuda|mps|xpu|cpu")
 
-PRIVATE_NAME = re.compile(r"PASS|PWD|SECRET|CRED|LOGIN|PROXY|(^|_)(USER|ACCOUNT|PIN|SALT|CONN\w*|DSN|HOST|ADDR)(_|$)")
+PRIVATE_NAME = re.compile(
+    r"PASS(?!ES)|PWD|SECRET|CRED|LOGIN|PROXY|(^|_)(PW|OTP|USER|ACCOUNT|PIN(?!_MEM)|SALT|CONN\w*|DSN|HOST|ADDR)(_|$)"
+)
 SETTING_NAME = re.compile(
     r"MODEL|ARCH|BACKBONE|TOKENIZER|DATASET|CONFIG|OPTIM|SCHED|LOSS|TASK|VARIANT|PRESET|METHOD|PRETRAINED|EXPERIMENT"
 )
@@ -71,14 +73,14 @@ class ProjectVariables:
 
     def _is_setting(self, name: str, value: str) -> bool:
         is_hardware = HARDWARE_VARIABLE.search(name) or DEVICE_VALUE.fullmatch(value)
-        if is_hardware or PLACEHOLDER in redact_command([f"{name}={value}"])[0]:
+        if is_hardware or PRIVATE_NAME.search(name) or PLACEHOLDER in redact_command([f"{name}={value}"])[0]:
             return False
         if NUMBER_OR_SWITCH.fullmatch(value):
             return True
 
         # A password may look like a model's name. Unlike a setting, it has no alternative in the project's files.
         is_choice = name in self._choices or SETTING_NAME.search(name) is not None
-        return is_choice and not PRIVATE_NAME.search(name) and _is_plain(value)
+        return is_choice and _is_plain(value)
 
 
 def _is_plain(value: str) -> bool:

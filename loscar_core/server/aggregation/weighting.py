@@ -56,6 +56,7 @@ class ContributionWeighting:
     Attributes:
         data_differ: Whether the workers' data currently differ. The owner keeps it current.
         data_are_alike: Whether enough updates have been compared, and have raised no suspicion. The owner sets it.
+        is_starting: Whether the step counts show only which worker has started first. The owner keeps it current.
         corrects_drift: Whether the workers currently correct their gradients. The owner keeps it current.
         repeating_workers: Names of the workers that train the same batches as another. The owner keeps it current.
         constrained: The ranges of coordinates that any worker's loop keeps editing.
@@ -67,6 +68,7 @@ class ContributionWeighting:
         self._policy = TrainingPolicy.for_run(config)
         self.data_differ = False
         self.data_are_alike = False
+        self.is_starting = False
         self.corrects_drift = False
         self.repeating_workers: Collection[str] = ()
         self.constrained: list[Range] = []
@@ -313,6 +315,6 @@ class ContributionWeighting:
         if self._aggregation is not self._policy.aggregation and fastest > 0:
             # The user has not asked for equal weights, so a worker that has run out of data must not dilute the mean.
             return {name: float(work.get(name, fastest) > 0) for name in workers}
-        if self._aggregation is Aggregation.EQUAL or fastest == 0:
+        if self._aggregation is Aggregation.EQUAL or fastest == 0 or self.is_starting:
             return dict.fromkeys(workers, 1.0)
         return {name: work.get(name, fastest) / fastest for name in workers}

@@ -41,6 +41,12 @@ from loscar_core.server.rounds.step_consistency import StepConsistency
 DRAINING_SWEEPS = 4.0
 """Sweeps of contributions after which a worker has sent its last step, including most of the quantization error."""
 
+START_SPREAD_S = 0.5
+"""Workers at their own pace begin up to this long apart, and all make the same first progress.
+
+If the first one had the whole weight meanwhile, the others would add that progress again.
+"""
+
 
 class SyncAggregator(Aggregator):
     """The server's replica and the synchronous rounds that update it.
@@ -87,6 +93,7 @@ class SyncAggregator(Aggregator):
         self.top_k_senders: dict[int, str] = {}
         self.weighting = ContributionWeighting(config, limits.divergence_factor, layout)
         self.rows = RowIndex(layout)
+        self._started_s = math.inf  # When the run's first round opened, if that was on this server.
         self._consistency = StepConsistency(replica.vector.size, is_consistent=not is_from_worker)
         self._recent_round_bytes: deque[int] = deque(maxlen=MAX_LATENCY_SAMPLES)
 
@@ -146,6 +153,10 @@ class SyncAggregator(Aggregator):
             accumulator.straggler_buffers = self.straggler_buffers
         if not reopened:
             self.weighting.repeating_workers = _find_repeating_workers(self.members.workers())
+            has_short_rounds = self.config.sync_interval_s is None and not self.config.has_fixed_sync_schedule
+            if plan.round == 1 and has_short_rounds and not self.config.split_work:
+                self._started_s = now
+            self.weighting.is_starting = self._started_s <= now < self._started_s + START_SPREAD_S
             connected = [member.name for member in self.members.workers()]
             self.weighting.on_round_opened(plan, [*connected, *self.disconnected.names_by_worker().values()])
         self.set_open_round(accumulator, now)

@@ -62,6 +62,11 @@ def test_workers_that_agree_move_the_model_as_far_as_the_fastest_one_from_the_fi
     assert Workers(4).play((100, 10.0), slower, slower, slower) == pytest.approx(10)
 
 
+def test_progress_that_a_worker_repeats_after_starting_a_moment_later_counts_once() -> None:
+    workers = Workers(2, config={"local_steps": None})
+    assert workers.play((200, 10.0), (10, 4.0)) + workers.play((0, 0.0), (190, 6.0)) == pytest.approx(10, 0.01)
+
+
 @pytest.mark.parametrize("aggregation", [Aggregation.EQUAL, Aggregation.MEAN])
 def test_equal_weights_and_the_mean_ignore_step_counts(aggregation: Aggregation) -> None:
     assert Workers(2, config={"aggregation": aggregation}).play((100, 10.0), (10, 1.0)) == pytest.approx(5.5)
