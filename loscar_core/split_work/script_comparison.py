@@ -34,6 +34,9 @@ MACHINE_ARGUMENT = re.compile(
 DATA_ARGUMENT = re.compile(r"\b(data|dataset|datapath|save|log)( path| file)?$")
 """Matches the words of an argument for which one machine may need a path, and another none."""
 
+FURTHER_MODEL_ARGUMENT = re.compile(r"\b(teacher|distill\w*|ref|reference|reward|critic|expert|oracle|vae|encoder)\b")
+"""Matches the words of an argument that names a model beside the trained one, whose weights are not compared."""
+
 PATH = re.compile(r"^(?![\d./]*\d/[\d.]+$).*[/\\]|^[\w.-]+\.([a-z]\w*|[A-Z]+)$")
 """Matches a path, but neither a fraction nor the name of a class."""
 
@@ -114,5 +117,5 @@ def _is_harmless(setting: ScriptSetting, ours: str, theirs: str) -> bool:
     if num_paths < (1 if DATA_ARGUMENT.search(words) else 2):
         return False
     file_names = {re.split(r"[/\\]", path)[-1] for path in (ours, theirs)}
-    is_config = any(name.endswith(CONFIG_SUFFIXES) for name in file_names)
-    return len(file_names) == 1 or not is_config or key == KERNEL_FILE_KEY
+    is_config = any(name.endswith(CONFIG_SUFFIXES) for name in file_names) and key != KERNEL_FILE_KEY
+    return len(file_names) == 1 or not (is_config or FURTHER_MODEL_ARGUMENT.search(words))

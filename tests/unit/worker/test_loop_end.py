@@ -311,3 +311,13 @@ def test_last_epoch_is_known_although_the_script_advances_the_start_of_its_range
         loops.record_step()
         epochs_run += 1
         assert loops.may_step_again() is (epoch < 3)
+
+
+def test_rest_of_a_step_is_in_the_innermost_loop_although_a_loop_over_optimizers_has_ended() -> None:
+    loops = TrainingLoops([current_stack()], math.inf)
+    optimizers = [SimpleNamespace(step=loops.record_step)] * 2
+    for _ in range(2):
+        for _index, optimizer in enumerate(optimizers):
+            optimizer.step()
+        assert loops.is_in_innermost_loop()
+    assert not loops.is_in_innermost_loop()

@@ -287,6 +287,8 @@ def script(name: str, checksum: str) -> ScriptSetting:
         (argument("--data", "/mnt/corpus"), argument("--data", "corpus"), None),
         (argument("--data-path", "/mnt/corpus"), ScriptSetting("the seed", "1"), None),
         (argument("--teacher", "/mnt/large.pt"), ScriptSetting("the seed", "1"), "teacher"),
+        (argument("--teacher-path", "large.pt"), argument("--teacher-path", "small.pt"), "teacher-path"),
+        (argument("--teacher-path", "/a/large.pt"), argument("--teacher-path", "large.pt"), None),
         (argument("--config-path", "large.yaml"), ScriptSetting("the seed", "1"), "config-path"),
         *[
             (argument(f"--{name}", "1"), argument(f"--{name}", "2"), name)

@@ -48,12 +48,17 @@ class TrainingLoop:
 
     Attributes:
         is_counted: Whether the loop's variable shows its position, because the body changes neither it nor the bounds.
+        is_over_optimizers: Whether the loop calls `step` of its own variable, and so is only a part of one step.
     """
 
     def __init__(self, node: LoopNode) -> None:
         self.node: Any = node
         self.can_break = any(isinstance(inner, ast.Break | ast.Return) for inner in walk_scope(node))
         self.is_counted = False
+        targets = (part.target for part in getattr(node, "generators", [node]) if hasattr(part, "target"))
+        steps = {f"{ast.unparse(name)}.step" for target in targets for name in ast.walk(target)}
+        calls = (inner.func for inner in ast.walk(node) if isinstance(inner, ast.Call))
+        self.is_over_optimizers = not steps.isdisjoint(map(ast.unparse, calls))
         self._bounds: Any = getattr(node, "iter", None)
         self._frame_id = 0
         self._stop: int | None = None  # Of the range, at the first step in that frame.
@@ -239,7 +244,8 @@ class TrainingLoops:
                 self.has_loop |= bool(function.loops) or (not function.has_source and function.may_reach_step(frame))
             for loop in reversed(function.enclosing_loops(frame)):
                 loop.record_step(frame)
-                self._innermost = self._innermost or (id(frame), loop.node)
+                if not loop.is_over_optimizers:
+                    self._innermost = self._innermost or (id(frame), loop.node)
             callees.add(code.co_name)
 
     def running_loops(self) -> list[tuple[TrainingLoop, FrameType]]:
