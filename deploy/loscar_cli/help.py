@@ -88,6 +88,7 @@ class CommandParser(_Parser):
             add_help=False,
             **kwargs,
         )
+        self.register("action", None, _Store)
         self._main_options = command.main_options
         self._reads_environment = command.reads_environment
         self._from_environment: dict[str, Any] = {}
@@ -156,6 +157,18 @@ class CommandParser(_Parser):
             if guess in self._option_string_actions:
                 return [guess]
         return get_close_matches(option, self._option_string_actions, 1, _MIN_SIMILARITY)
+
+
+class _Store(argparse._StoreAction):
+    """Stores an option's value. A list such as `NAME[,…]` grows with each repetition, instead of losing its entries."""
+
+    def __call__(
+        self, parser: ArgumentParser, namespace: Namespace, values: Any, option_string: str | None = None
+    ) -> None:
+        earlier = getattr(namespace, self.dest, None)
+        if earlier and str(self.metavar).endswith("[,…]"):
+            values = [*earlier, *values] if isinstance(values, list) else f"{earlier},{values}"
+        super().__call__(parser, namespace, values, option_string)
 
 
 class _HelpAll(Action):

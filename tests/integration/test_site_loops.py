@@ -103,6 +103,7 @@ def take_step(model: nn.Module, optimizer: SGD) -> None:
     optimizer.zero_grad()
 
 
+@pytest.mark.usefixtures("no_earlier_optimizers")
 def test_length_of_a_loop_over_a_loader_is_reported(processes: Processes) -> None:
     with loscar.attach(processes.server("--min-workers", "1").address) as run:
         model = nn.Linear(3, 1)
@@ -118,6 +119,7 @@ def test_length_of_a_loop_over_a_loader_is_reported(processes: Processes) -> Non
         assert run.finished
 
 
+@pytest.mark.usefixtures("no_earlier_optimizers")
 def test_file_saved_before_an_unforeseen_end_gets_the_final_model(processes: Processes, tmp_path: Path) -> None:
     with loscar.attach(processes.server("--min-workers", "1", "--wire-dtype", "int4").address):
         model = nn.Linear(3, 1)

@@ -142,3 +142,9 @@ def test_nan_is_rejected_for_unbounded_option() -> None:
 
     with pytest.raises(ConfigError, match=r"factor must be in \(-∞, ∞\), got nan"):
         check_bounds(Unbounded(float("nan")))
+
+
+def test_repeated_list_keeps_all_entries() -> None:
+    arguments = ["--metadata", "a=", "--extra-buffers", "x,y", "--metadata=b=1", "--extra-buffers", "z"]
+    args = build_parser("join").parse_args(["join", *arguments, "--name", "first", "--name", "second"])
+    assert (args.metadata, args.extra_buffers, args.name) == ("a=,b=1", ["x", "y", "z"], "second")
