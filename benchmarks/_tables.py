@@ -60,6 +60,13 @@ def overview() -> Table:
     return Table(rows, sources=())  # The README links to the page that describes both measurements.
 
 
+def headline(name: str) -> Table:
+    """Return the speedups of a `headline` result, with the CPU time that shows the host's speed during each run."""
+    rows, sources = select(name, ("Setup", "Time (s)", "Throughput", "To an equal loss", "Validation loss"))
+    host_speeds = select(f"{name}.time", ["CPU time per micro-batch (s)"]).rows
+    return Table([row | speed for row, speed in zip(rows, host_speeds, strict=True)], sources)
+
+
 def accuracy_by_partition() -> Table:
     """Return the accuracies of `drift` with one column for each way to divide the data."""
     complete = read_table("drift")
@@ -97,13 +104,12 @@ def largest_deviations() -> Table:
     return Table(rows, complete.sources)
 
 
-HEADLINE_COLUMNS = "Setup", "Time (s)", "Throughput", "To an equal loss", "Validation loss"
 CHAOS_COLUMNS = "faults", "servers died", "workers died", "contributions included", "lost in restarts"
 
 SUMMARIES: dict[str, Callable[[], Table]] = {
     "overview": overview,
-    "headline_lora:summary": lambda: select("headline_lora", HEADLINE_COLUMNS),
-    "headline_thin:summary": lambda: select("headline_thin", HEADLINE_COLUMNS),
+    "headline_lora:summary": lambda: headline("headline_lora"),
+    "headline_thin:summary": lambda: headline("headline_thin"),
     "efficiency:summary": lambda: select("efficiency", ("Speeds", "Fastest pass", "Time (s)", "Efficiency", "Speedup")),
     "never_slower:summary": lambda: select(
         "never_slower",
