@@ -30,7 +30,7 @@ import numpy as np
 from benchmarks import _bench
 from benchmarks.learning import _stability, _trainings, quality
 from benchmarks.learning._trainings import Trainings
-from loscar._attach.splitting import step_scaling
+from loscar._sync.splitting import step_scaling
 from loscar_core.protocol.training_policy import TrainingPolicy
 from loscar_core.server.aggregation import gain_control, outer_step, update_rule, weighting
 from loscar_core.server.aggregation.gain_control import CAUTIOUS_SETTINGS, GainController

@@ -39,7 +39,7 @@ from loscar_proto.rpc.auth import ClientSecurity
 from loscar_proto.rpc.join_url import JoinUrl, JoinUrlIssuer
 from tests.harness.processes.audited_workers import SwitchableProxy
 from tests.harness.processes.commands import Process, Processes, free_address, wait_until
-from tests.harness.protocol.session_engine import engine_of
+from tests.harness.protocol.session_engine import engine_of, leader_of
 
 FLAGS = ["--min-workers", "1", "--density", "1", "--local-steps", "1", "--worker-timeout", "10m"]
 
@@ -170,7 +170,7 @@ def test_join_urls_are_logged_and_only_permitted_ones_stop_the_run(processes: Pr
         server.wait_for_output("join URL anna may not stop the run")
         with pytest.raises(StopDeniedError):
             session.stop_run()
-        session._worker.servers.primary.communicator.stop_run("a client that does not check")
+        leader_of(session).servers.primary.communicator.stop_run("a client that does not check")
         server.wait_for_output(
             "worker w (join URL anna, address 127.0.0.1) asked to stop the run, but its join URL does not allow"
         )

@@ -24,9 +24,9 @@ from torch.distributed.tensor import DTensor
 from torch.utils.data import DataLoader
 
 import loscar
-from loscar._attach.splitting.step_scaling import FADE_IN_UPDATES, OptimizerScaler
 from loscar._sync import thread_mailbox
 from loscar._sync.model_sync import ModelSync
+from loscar._sync.splitting.step_scaling import FADE_IN_UPDATES, OptimizerScaler, scale_update
 from loscar._sync.training_stats import LossMeter
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.host_copy import HostCopy, PendingCopy
@@ -318,7 +318,7 @@ def test_scaling_fades_in_over_as_many_updates_as_on_a_cpu(wait_interval: int) -
             torch.cuda.synchronize()  # The script reads its loss.
         torch.cuda.queue_work(0.05)  # The backward pass is still running.
         with ExitStack() as undo:
-            scaler.scale(optimizer, rate_factor=4.0, own_stride=2.0, undo=undo)
+            scale_update(optimizer, scaler.plan(optimizer, rate_factor=4.0, own_stride=2.0), undo)
             rate = optimizer.param_groups[0]["lr"]
     assert rate == 4.0
 

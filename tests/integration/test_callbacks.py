@@ -27,6 +27,7 @@ from loscar.session import Session
 from loscar_core.errors import ConfigError, ConnectError
 from loscar_proto.formats.model_file import save_model
 from tests.harness.processes.commands import Processes, Server, departures
+from tests.harness.protocol.session_engine import leader_of
 
 pytestmark = [
     pytest.mark.slow,
@@ -298,8 +299,7 @@ def test_lightning_reports_the_loss(processes: Processes, lightning: Any, tmp_pa
     lightning_trainer(lightning, tmp_path, callback, Watch(), max_steps=4).fit(module, DataLoader(Samples(), 4))
     assert len(seen) == 4 * ACCUMULATE
     assert callback.session is not None
-    assert callback.session._worker.servers is not None
-    assert callback.session._worker.servers.stats.losses.recent_mean() == pytest.approx(np.mean(seen))
+    assert leader_of(callback.session).servers.stats.losses.recent_mean() == pytest.approx(np.mean(seen))
     [departure] = departures(server, "lightning")
     assert (departure.reason, departure.detail) == ("finished", "")
 
@@ -440,7 +440,7 @@ def test_huggingface_trains_until_the_run_finishes(processes: Processes, hugging
     assert session.status.contributions["included"] == 7
     assert np.array_equal(model.vector(), other.vector())
     losses = [entry["loss"] for entry in trainer.state.log_history if "loss" in entry]
-    servers = session._worker.servers
+    servers = leader_of(session).servers
     reported = servers.stats.make_report(servers.primary.communicator.status).loss  # Mean since the last heartbeat.
     assert reported is not None
     assert min(losses) - 1e-6 <= reported <= max(losses) + 1e-6
@@ -593,7 +593,7 @@ def test_huggingface_reports_a_fingerprint_of_its_data_order(
         server = processes.server(*SERVER_FLAGS, "--min-workers", "1")
         with LoscarCallback(server.address, slot=slot) as callback:
             huggingface_trainer(huggingface, tmp_path, Net(), callback, max_steps=4, data_seed=data_seed).train()
-        return callback.session._worker.servers.stats.batch_fingerprint
+        return leader_of(callback.session).servers.stats.batch_fingerprint
 
     first = fingerprint(slot=0, data_seed=1)
     assert fingerprint(slot=1, data_seed=1) == first

@@ -19,6 +19,7 @@ from torch.optim import SGD, Adam
 from torch.utils.data import DataLoader, default_collate
 
 import loscar
+from loscar._sync.splitting.split_optimizers import SavePlan
 from loscar_core.errors import ConfigError, UnreadableFileError
 from tests.harness.processes.commands import Processes, status_of
 from tests.harness.scripts.continued_script import EPOCH_STEPS, STEPS, Script
@@ -259,7 +260,7 @@ def test_optimizer_state_for_the_servers_checkpoint_outlives_later_ones(address:
         with suppress(KeyboardInterrupt):
             script.plain()
         for step in (30, 40, 50, 60, 70):
-            block.loop.local_state.save_optimizers(step, checkpoint_step=45)
+            block.loop.local_state.save_optimizers(SavePlan(step, checkpoint_step=45))
         assert sorted(path.name.split("-")[2] for path in Path().glob(".loscar/state-*/*.pt")) == ["40", "60", "70"]
         raise KeyboardInterrupt
 

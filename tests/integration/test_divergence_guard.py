@@ -17,6 +17,7 @@ from loscar.session import Session
 from loscar_core.errors import ModelChangedError, NonFiniteError
 from loscar_core.protocol.messages import LOSS_WINDOW_STEPS
 from tests.harness.processes.commands import Processes
+from tests.harness.protocol.session_engine import leader_of
 
 TARGET = torch.randn(32, 32, generator=torch.Generator().manual_seed(1)) / 6
 
@@ -96,8 +97,7 @@ def test_an_attached_loop_reports_the_loss_of_its_backward_passes(processes: Pro
             for _ in range(LOSS_WINDOW_STEPS):
                 step(lambda: model(torch.ones(4)).sum() * 1e-9 + value, optimizer)  # noqa: B023
             assert attached.session is not None
-            assert attached.session._worker.servers is not None
-            assert attached.session._worker.servers.stats.losses.recent_mean() == pytest.approx(value), step
+            assert leader_of(attached.session).servers.stats.losses.recent_mean() == pytest.approx(value), step
 
 
 def test_a_loop_with_a_scaler_that_rarely_reports_its_loss_is_judged_by_its_backward_passes(
@@ -111,8 +111,7 @@ def test_a_loop_with_a_scaler_that_rarely_reports_its_loss_is_judged_by_its_back
         for _ in range(2 * LOSS_WINDOW_STEPS):
             scaled_after_an_overflow(lambda: model(torch.ones(4)).sum() * 1e-9 + 2.5, optimizer)
             session.step()
-        assert session._worker.servers is not None
-        assert session._worker.servers.stats.losses.recent_mean() == pytest.approx(2.5)
+        assert leader_of(session).servers.stats.losses.recent_mean() == pytest.approx(2.5)
         session.close()
 
 

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor, nn
 
 import loscar
-from loscar._attach.splitting.work_splitting import WorkSplitter
+from loscar._attach.splitting.splitter import Splitter
 from loscar_core.errors import ConfigError
 from loscar_core.split_work.micro_batches import MicroBatchCursor
 from tests.harness.processes.commands import Processes
@@ -142,7 +142,7 @@ def test_advice_names_the_library_that_runs_the_loop(
     """For `EpochScoring(on_train=True)`, skorch 1.4.0 keeps all outputs of an epoch (skorch/callbacks/scoring.py)."""
     skorch = pytest.importorskip("skorch")
     monkeypatch.setattr(MicroBatchCursor, "is_own", lambda _, step, *__: step % 3 == 0)
-    monkeypatch.setattr(WorkSplitter, "owns_next_step", property(lambda _: False, lambda *_: None), raising=False)
+    monkeypatch.setattr(Splitter, "owns_next_step", property(lambda _: False, lambda *_: None), raising=False)
     caplog.set_level(logging.INFO, "loscar")
     scoring = skorch.callbacks.EpochScoring("r2", on_train=True)
     net = skorch.NeuralNetRegressor(nn.Linear(2, 1), max_epochs=2, batch_size=4, callbacks=[scoring])

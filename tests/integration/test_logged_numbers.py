@@ -19,7 +19,7 @@ from torch.nn.utils import clip_grad_norm_
 from torch.utils.data import DataLoader
 
 import loscar
-from loscar._attach.splitting.work_splitting import WorkSplitter
+from loscar._attach.splitting.splitter import Splitter
 from loscar_core.errors import ConfigError
 from loscar_core.split_work.micro_batches import MicroBatchCursor
 from tests.harness.processes.commands import Processes
@@ -51,7 +51,7 @@ def run(address: str, monkeypatch: pytest.MonkeyPatch) -> Any:
     """The context of a run in which this worker computes both, the second, and none of a step's two passes in turn."""
     monkeypatch.setattr(MicroBatchCursor, "is_own", lambda _, step, index, __: index >= step % 3)
     monkeypatch.setattr(MicroBatchCursor, "share_of_step", lambda _, step: 1 - step % 3 / 2)
-    monkeypatch.setattr(WorkSplitter, "owns_next_step", property(lambda _: False, lambda *_: None), raising=False)
+    monkeypatch.setattr(Splitter, "owns_next_step", property(lambda _: False, lambda *_: None), raising=False)
     return loscar.attach(address)
 
 
@@ -139,7 +139,7 @@ def test_transformers_logs_only_what_it_has_measured(counts_tokens: str, run: An
 
 
 def test_step_that_was_expected_to_be_skipped_gets_its_label_count(run: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(WorkSplitter, "needs_batch", lambda *_: False)
+    monkeypatch.setattr(Splitter, "needs_batch", lambda *_: False)
     divisors = train_transformers(run)[0]["divisor"]
     assert divisors == select(train_transformers(nullcontext())[0]["divisor"], [*WHOLE_STEPS, *SHARED_STEPS])
 

@@ -13,7 +13,7 @@ import torch
 from torch import nn
 
 import loscar
-from loscar._attach.splitting.step_scaling import OptimizerScaler
+from loscar._sync.splitting.step_scaling import OptimizerScaler, scale_update
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.merge_check import MergeCheck
 from loscar._torch.patches import Patches
@@ -170,7 +170,7 @@ def test_betas_are_scaled_by_what_they_do(name: str, options: Any, rate_factor: 
     for _ in range(20):
         weight.grad = torch.ones(4, 4)
         with ExitStack() as undo:
-            scaler.scale(optimizer, 2, 4, undo)
+            scale_update(optimizer, scaler.plan(optimizer, 2, 4), undo)
             optimizer.step()
             group = dict(optimizer.param_groups[0])
     assert (group["lr"], group["betas"][0]) == pytest.approx((1e-3 * rate_factor, momentum))
@@ -189,7 +189,7 @@ def test_late_optimizer_takes_steps_as_long_as_the_others(name: str) -> None:
             before = weight.detach().clone()
             weight.grad = gradient.clone()
             with ExitStack() as undo:
-                scaler.scale(optimizer, 1, 1, undo)
+                scale_update(optimizer, scaler.plan(optimizer, 1, 1), undo)
                 optimizer.step()
         return float(before.dist(weight.detach()))
 

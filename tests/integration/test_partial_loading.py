@@ -28,8 +28,8 @@ import loscar
 from loscar._attach.deferred.deferred_batch import DeferredBatch, KnownSizes
 from loscar._attach.deferred.stand_in import Call
 from loscar._attach.loading.batch_loading import _load_batch
-from loscar._attach.splitting.batch_fingerprint import DataComparison
-from loscar._attach.splitting.work_splitting import WorkSplitter
+from loscar._attach.splitting.splitter import Splitter
+from loscar._sync.splitting.batch_fingerprint import DataComparison
 from loscar._sync.training_stats import TrainingStats
 from loscar_core.split_work.micro_batches import MicroBatchCursor
 from tests.harness.processes.commands import Processes
@@ -58,7 +58,7 @@ def run(processes: Processes, monkeypatch: pytest.MonkeyPatch) -> Any:
     """The context of a run in which this worker computes every third step, and loads no samples to compare them."""
     monkeypatch.setattr(DataComparison, "_probe", lambda *_: ())
     monkeypatch.setattr(MicroBatchCursor, "is_own", lambda _, step, *__: step % 3 == 0)
-    monkeypatch.setattr(WorkSplitter, "owns_next_step", property(lambda _: False, lambda *_: None), raising=False)
+    monkeypatch.setattr(Splitter, "owns_next_step", property(lambda _: False, lambda *_: None), raising=False)
     return loscar.attach(processes.server("--min-workers", "1", "--split-work").address)
 
 
@@ -192,7 +192,7 @@ def test_loading_counts_toward_computed_passes(run: Any, monkeypatch: pytest.Mon
     monkeypatch.setattr("loscar._attach.loading.batch_loading.time", clock)
     monkeypatch.setattr(TrainingStats, "read_busy_s", lambda stats: clock.perf_counter() - stats.idle_s)
     train(run, epochs(DataLoader(dataset, BATCH_SIZE)), lambda *_: splitters.append(run.loop.splitter))
-    timer = splitters[0].timer
+    timer = splitters[0].tell(lambda work: work.timer)
     assert timer.computed.mean_s > 100 > 10 * timer.skipped.mean_s
 
 

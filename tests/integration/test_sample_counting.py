@@ -16,6 +16,7 @@ import loscar
 from loscar._sync.sample_counter import OBSERVATION_INTERVAL, SampleCounter
 from loscar_core.errors import ConfigError
 from tests.harness.processes.commands import Processes
+from tests.harness.protocol.session_engine import leader_of
 
 pytestmark = pytest.mark.usefixtures("no_earlier_optimizers")
 
@@ -26,8 +27,7 @@ def make_model() -> nn.Sequential:
 
 def reported(session: loscar.Session | None) -> int:
     assert session is not None
-    assert session._worker.servers is not None
-    return session._worker.servers.stats.samples_per_step
+    return leader_of(session).servers.stats.samples_per_step
 
 
 def with_teacher_and_evaluation(model: Any) -> None:

@@ -13,6 +13,7 @@ from torch.optim import SGD
 import loscar
 from loscar._torch import module_calls
 from tests.harness.processes.commands import Processes, Server
+from tests.harness.protocol.session_engine import leader_of
 
 pytestmark = pytest.mark.usefixtures("no_earlier_optimizers")
 
@@ -53,7 +54,7 @@ def fingerprint(
         assert len(module_calls._thread_ids) == 1, "only the samples are counted in later steps"
         assert run.session is not None
         run.session.close()
-    return run.session._worker.servers.stats.batch_fingerprint
+    return leader_of(run.session).servers.stats.batch_fingerprint
 
 
 @pytest.mark.slow

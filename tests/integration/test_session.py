@@ -40,7 +40,7 @@ from loscar_core.errors import (
 from loscar_core.worker.effects import RoundOpened, RunEnded, WorkerEffect
 from loscar_core.worker.state_machine import WorkerStateMachine
 from tests.harness.processes.commands import DEADLINE_S, Processes, Server, departures, status_of, wait_until
-from tests.harness.protocol.session_engine import engine_of
+from tests.harness.protocol.session_engine import engine_of, leader_of
 
 pytestmark = pytest.mark.timeout(100)
 
@@ -381,7 +381,7 @@ def test_close_separates_the_parameters_while_an_average_is_unmerged(processes: 
     trainer = Trainer()
     session = join(server, trainer)
     trainer.step(session)
-    wait_until(lambda: session._worker.servers.primary.mailbox.updates, "the average arrives")
+    wait_until(lambda: leader_of(session).servers.primary.mailbox.updates, "the average arrives")
     session.close()
     assert all(p.untyped_storage().nbytes() == p.nbytes for p in trainer.model.parameters())
 
@@ -750,6 +750,5 @@ def test_contributions_say_whether_the_models_optimizer_is_like_adam(
             optimizer.step()
             unrelated.step()
             session.step()
-        assert session._worker.servers is not None
-        builder = session._worker.servers.primary.communicator._engine.builder
+        builder = leader_of(session).servers.primary.communicator._engine.builder
     assert builder.has_averaged_momentum == (optimizer_class is torch.optim.AdamW)

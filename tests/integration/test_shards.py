@@ -21,6 +21,7 @@ from loscar.session import Session
 from loscar_core.errors import ConfigError, ConnectError, RunMismatchError
 from loscar_core.protocol.shard import concat_shard_layouts
 from tests.harness.processes.commands import DEADLINE_S, Processes, Server, status_of, wait_until
+from tests.harness.protocol.session_engine import leader_of
 
 pytestmark = pytest.mark.timeout(100)
 
@@ -143,7 +144,7 @@ def test_sharded_run_equals_an_unsharded_run(processes: Processes) -> None:
     assert np.array_equal(unsharded, sharded)
     assert [session.slot for session in sessions] == [0, 1]
     for session in sessions:
-        assert len(session._worker.servers.model_syncs) == 3
+        assert len(leader_of(session).servers.model_syncs) == 3
         counts = session.status.contributions
         assert counts["sent"] == counts["included"] >= 3 * 6
         values = session.layout.num_parameters + session.layout.buffer_size
@@ -229,7 +230,7 @@ def test_new_worker_gets_the_state_of_every_shard(processes: Processes) -> None:
         sessions["w1"] = joining.result()
     assert sessions["w1"].slot == 1
     assert [
-        model_sync.communicator._engine.membership.slot for model_sync in sessions["w1"]._worker.servers.model_syncs
+        model_sync.communicator._engine.membership.slot for model_sync in leader_of(sessions["w1"]).servers.model_syncs
     ] == [1, 1]
     merged = {name: session.status.contributions["included"] for name, session in sessions.items()}
     train(
@@ -365,7 +366,7 @@ def test_shard_layouts_concatenate_to_the_full_layout(processes: Processes) -> N
     session = sessions["w0"]
     assert (
         concat_shard_layouts(
-            [model_sync.communicator._engine.layout for model_sync in session._worker.servers.model_syncs]
+            [model_sync.communicator._engine.layout for model_sync in leader_of(session).servers.model_syncs]
         )
         == session.layout
     )
@@ -432,7 +433,7 @@ def test_drain_sends_the_progress_of_all_shards(processes: Processes) -> None:
         draining = pool.submit(sessions["w1"].drain, DEADLINE_S)
         train({"w0": sessions["w0"]}, trainers, draining.done, "w1 has drained")
         assert draining.result()
-    for model_sync in sessions["w1"]._worker.servers.model_syncs:
+    for model_sync in leader_of(sessions["w1"]).servers.model_syncs:
         assert model_sync.drained
     for session in sessions.values():
         session.close()

@@ -16,6 +16,7 @@ from torch.utils.data import DataLoader
 
 import loscar
 from tests.harness.processes.commands import Processes
+from tests.harness.protocol.session_engine import leader_of
 
 SITE = """
 import sys, time, torch
@@ -154,7 +155,7 @@ def test_values_that_a_script_writes_during_a_loan_replace_the_local_ones(proces
     linear, norm = model
     with loscar.join(processes.server("--min-workers", "1").address, model, optimizer=optimizer) as session:
         linear.weight.data.fill_(5)
-        loan = session._worker.synchronizer.loan
+        loan = leader_of(session).synchronizer.loan
         loan.begin()
         assert linear.weight.max() < 1
         linear.weight.data[0] = 0

@@ -24,7 +24,7 @@ from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader, IterableDataset
 
 import loscar
-from loscar._attach.splitting.work_splitting import WorkSplitter
+from loscar._attach.splitting.splitter import Splitter
 from loscar_core.errors import ConfigError
 from tests.harness.processes.commands import Processes
 
@@ -45,7 +45,7 @@ VOCABULARY = 16
 def split_run(processes: Processes, monkeypatch: pytest.MonkeyPatch) -> Any:
     """The context of a run in which this worker computes every third pass."""
     weights = itertools.cycle([1.0, 0.0, 0.0])
-    monkeypatch.setattr(WorkSplitter, "begin_pass", lambda *_: next(weights))
+    monkeypatch.setattr(Splitter, "begin_pass", lambda *_: next(weights))
     # The outer step would change the weights of a single worker whenever a round ends during the test.
     exact = "--outer-step", "off", "--wire-dtype", "float32"
     return loscar.attach(processes.server("--min-workers", "1", "--steps", str(STEPS), *exact).address)
@@ -102,11 +102,11 @@ def test_only_the_pass_before_a_skipped_one_is_recorded(
 ) -> None:
     """A skip comes unannounced if the server withdraws an assignment. That pass must then compute its output."""
 
-    def begin_pass(splitter: WorkSplitter, batch: Any) -> float:
+    def begin_pass(splitter: Splitter, batch: Any) -> float:
         splitter.owns_next_step = batch.step < 9 + (not is_announced)
         return float(batch.step < 10)
 
-    monkeypatch.setattr(WorkSplitter, "begin_pass", begin_pass)
+    monkeypatch.setattr(Splitter, "begin_pass", begin_pass)
     model = Copier()
     optimizer = SGD(model.parameters(), 1e-6)
     is_plain = []
@@ -491,7 +491,7 @@ def test_noise_on_outputs_leaves_the_random_numbers_of_the_script_alone(
     is_alone: bool, split_run: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if is_alone:  # A machine that joins later skips these passes, and must shuffle in the same way.
-        monkeypatch.setattr(WorkSplitter, "begin_pass", lambda self, _: setattr(self, "owns_next_step", True) or 1.0)
+        monkeypatch.setattr(Splitter, "begin_pass", lambda self, _: setattr(self, "owns_next_step", True) or 1.0)
     model = nn.Linear(2, 2)
     optimizer = SGD(model.parameters(), 0.1)
     with split_run:
@@ -692,7 +692,7 @@ def test_scheduler_is_refused_only_if_it_falls_behind(place: str, split_run: Any
 def test_gan_that_joins_late_keeps_the_random_numbers_of_the_script_and_may_count_its_batches(
     split_run: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(WorkSplitter, "record_first_step", lambda *_: False)
+    monkeypatch.setattr(Splitter, "record_first_step", lambda *_: False)
     both = nn.ModuleList([nn.Linear(2, 2), nn.Linear(2, 1)])
     generator, critic = both
     optimizers, count, states = [SGD(module.parameters(), 0.01) for module in both], 0, set()
@@ -785,7 +785,7 @@ def test_trainer_computes_all_forward_passes_of_a_model_with_a_state(
     increments = [int(kind != "resting counter" or step % 4 < 2) for step in range(STEPS)]
     samples = Stream([{"x": torch.full([2], float(increment))} for increment in increments])
     weights = itertools.cycle([0.0, 0.0, 1.0])
-    monkeypatch.setattr(WorkSplitter, "begin_pass", lambda *_: next(weights))
+    monkeypatch.setattr(Splitter, "begin_pass", lambda *_: next(weights))
     monkeypatch.chdir(tmp_path)
     with split_run:
         if library == "transformers":

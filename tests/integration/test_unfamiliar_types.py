@@ -20,7 +20,7 @@ from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, default_collate
 
 import loscar
-from loscar._attach.splitting.work_splitting import WorkSplitter
+from loscar._attach.splitting.splitter import Splitter
 from loscar_core.split_work.micro_batches import MicroBatchCursor
 from tests.harness.processes.commands import Processes
 
@@ -82,7 +82,7 @@ class Case:
 def check(processes: Processes, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture) -> Any:
     """A function that runs a case with and without LOSCAR, and compares the observations, weights and messages."""
     monkeypatch.setattr(MicroBatchCursor, "is_own", lambda _, step, *__: step % 3 == 0)
-    monkeypatch.setattr(WorkSplitter, "begin_pass", lambda _, batch: float(batch.step % 3 == 0))
+    monkeypatch.setattr(Splitter, "begin_pass", lambda _, batch: float(batch.step % 3 == 0))
     caplog.set_level(logging.DEBUG, "loscar")
     server = processes.server("--min-workers", "1", "--split-work", "--outer-step", "off", "--wire-dtype", "float32")
 
@@ -363,7 +363,7 @@ def test_worker_without_further_batches_reports_the_cost_and_its_sample_order(
     processes: Processes, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     batches: list[Any] = []
-    monkeypatch.setattr(WorkSplitter, "begin_pass", lambda _, batch: batches.append(batch) or float(batch.step < 5))
+    monkeypatch.setattr(Splitter, "begin_pass", lambda _, batch: batches.append(batch) or float(batch.step < 5))
     with loscar.attach(processes.server("--min-workers", "1", "--split-work").address):
         CASES["own class"].run(interval=1)
     assert caplog.text.count("repeats the others' forward passes") == 1

@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import replace
-from functools import wraps
+from functools import partial, wraps
 from inspect import signature
 from itertools import count
 from numbers import Integral, Real
@@ -22,12 +22,14 @@ from weakref import ref
 from torch import nn
 from torch.optim import Optimizer
 
+from loscar._sync.group import Group, LeaderFactory, RankGroup, SingleProcess
 from loscar._sync.model_sync import SyncScheduleOverrides, make_sync_schedule
-from loscar._sync.ranks import RankGroup, resolve_process_group
+from loscar._sync.ranks import RankChannel, resolve_process_group
 from loscar._sync.server_group import ServerGroup, make_server_group
 from loscar._sync.update_observer import NO_OBSERVER, SyncObserver
 from loscar._sync.worker import Worker
 from loscar._torch.flat_model import FlatModel
+from loscar._torch.group_model import GroupModel
 from loscar._torch.master_weights import reject_master_weights
 from loscar._torch.model_metadata import model_metadata
 from loscar._torch.optimizer_hooks import parameters_of
@@ -348,11 +350,12 @@ def join(
     servers_key = repr(addresses)
     worker_name = _reserve_default_name(servers_key) if name is None else name
     try:
-        group = resolve_process_group(model, process_group)
+        ranks = resolve_process_group(model, process_group)
         settings = {**model_metadata(model), **(metadata or {})}
-        ranks = None if group is None else RankGroup(group, network.connect_timeout_s)
-        flat_model = FlatModel(model, extra_buffers, sync_frozen=sync_frozen, metadata=settings, ranks=ranks)
-        worker = Worker(flat_model, ranks, make_servers, overrides, optimizer, project)
+        flat_model, make_group = _flatten(
+            ranks, network.connect_timeout_s, model, extra_buffers, sync_frozen=sync_frozen, metadata=settings
+        )
+        worker = Worker(flat_model, make_group, make_servers, overrides, optimizer, project)
     except BaseException:
         if name is None:
             del _default_names[servers_key, worker_name]
@@ -363,6 +366,18 @@ def join(
     if tune_allocator:
         tune_malloc_for_training()
     return Session(worker)
+
+
+def _flatten(
+    ranks: ProcessGroup | None, timeout_s: float, *arguments: Any, **options: Any
+) -> tuple[FlatModel, Callable[[LeaderFactory], Group]]:
+    """Return the `FlatModel` with these arguments, and a function that creates the group of processes that hold it."""
+    if ranks is None:
+        model = FlatModel(*arguments, **options)
+        return model, partial(SingleProcess, model)
+    channel = RankChannel(ranks, timeout_s)
+    group_model = GroupModel(channel, *arguments, **options)
+    return group_model, partial(RankGroup, channel, group_model)
 
 
 def _check_optimizer(optimizer: Optimizer, model: nn.Module) -> None:

@@ -16,13 +16,11 @@ from torch import Tensor
 from torch.optim import Optimizer
 from typing_extensions import Self
 
+from loscar._sync.leader import Leader
 from loscar._sync.status import SessionStatus
 from loscar._sync.worker import Worker
 from loscar._torch.shadow_weights import unwrap_optimizer
-from loscar_core.errors import (
-    SessionFailedError,
-    StopDeniedError,
-)
+from loscar_core.errors import SessionFailedError
 from loscar_core.protocol.global_model_replica import Floats
 from loscar_core.protocol.messages import LeaveReason
 from loscar_proto.rpc.address import parse_servers
@@ -201,7 +199,7 @@ class Session:
             1
         """
         if samples is not None:
-            self._worker.samples.report(samples)
+            self._worker.group.tell(lambda leader: leader.reporter.samples.report(samples))
         if loss is not None and not self._worker.step_counter.is_step_skipped and not self.finished:
             self.report_loss(loss)
         self._worker.step_counter.on_session_step()
@@ -248,8 +246,7 @@ class Session:
         Example:
             >>> session.report_loss(0.25)
         """
-        if self._worker.servers is not None:
-            self._worker.reporter.report_loss(loss)
+        self._worker.group.tell(lambda leader: leader.reporter.report_loss(loss))
 
     # --- Evaluating and saving ------------------------------------------------------------------------------
 
@@ -306,9 +303,7 @@ class Session:
         Example:
             >>> session.set_address("replacement.example.com:50051")
         """
-        if self._worker.servers is not None:
-            for connection, address in zip(self._worker.servers.connections, parse_servers(servers), strict=True):
-                connection.address = address
+        self._worker.group.tell(Leader.set_addresses, parse_servers(servers))
 
     def interrupt(self) -> None:
         """Make blocking calls such as `step` and `finish` stop waiting, so that the training loop can exit.
@@ -319,8 +314,7 @@ class Session:
             >>> import threading
             >>> timer = threading.Timer(3600, session.interrupt)  # Call timer.start() to limit the waiting.
         """
-        if self._worker.servers is not None:
-            self._worker.synchronizer.is_interrupted = True
+        self._worker.group.tell(Leader.interrupt)
 
     def stop_run(self, reason: str = "a worker asked for it") -> None:
         """Ask the server to hold the final round and end the run for all workers. Returns immediately.
@@ -336,14 +330,7 @@ class Session:
             >>> session.finish()
             True
         """
-        if self._worker.servers is None:
-            return
-        communicator = self._worker.servers.primary.communicator
-        welcome = communicator.status.welcome
-        assert welcome is not None  # The worker has joined.
-        if welcome.stop_denied:
-            raise StopDeniedError(f"the join URL of worker {self.name} may not stop the run")
-        communicator.stop_run(reason)
+        self._worker.group.tell(Leader.stop_run, reason)
 
     def drain(self, timeout_s: float) -> bool:
         """Stop training, and take part in rounds until all of this worker's training has reached the server.

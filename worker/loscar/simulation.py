@@ -14,11 +14,11 @@ from functools import partial
 from torch import Tensor
 from torch.optim import Optimizer
 
-from loscar._attach.splitting.step_scaling import OptimizerScaler, scale_running_statistics
 from loscar._sync.communicator import Communicator
-from loscar._sync.drift_correction import DRIFT_RATE, DRIFT_STRENGTH, DriftCorrection
+from loscar._sync.drift_correction import DRIFT_RATE, DRIFT_STRENGTH, DriftCorrection, GradientExchange
 from loscar._sync.model_sync import ModelSync, SyncScheduleOverrides
 from loscar._sync.server_group import ServerGroup
+from loscar._sync.splitting.step_scaling import OptimizerScaler, scale_running_statistics, scale_update
 from loscar._sync.training_stats import TrainingStats
 from loscar._sync.update_observer import NO_OBSERVER, SyncObserver
 from loscar._torch.flat_model import FlatModel
@@ -71,6 +71,7 @@ class SimulatedSync(ServerGroup):
 
     Attributes:
         has_joined: Whether training has started for this worker.
+        gradients: Exchanges the gradients of a drift correction.
         cursor: The worker's micro-batches in a run that splits work.
     """
 
@@ -97,6 +98,7 @@ class SimulatedSync(ServerGroup):
         self.mailbox = self.communicator.mailbox
         super().__init__(flat_model, [ModelSync(flat_model, self.communicator, stats, on_round)], stats)
         self.has_joined = False
+        self.gradients = GradientExchange(flat_model, self)
         self.cursor = MicroBatchCursor()
         self._overrides = overrides
         self._send = send
@@ -214,7 +216,9 @@ class SimulatedLoop:
             self._scalers[optimizer] = OptimizerScaler(optimizer, missed_steps=self.step)
         scaler = self._scalers[optimizer]
         policy = TrainingPolicy.for_run(self._session.engine.run.require_config())
-        scaler.scale_to_share(optimizer, policy, self._cursor.assignment, self._cursor.stride, undo)
+        scale_update(
+            optimizer, scaler.plan_share(optimizer, policy, self._cursor.assignment, self._cursor.stride), undo
+        )
         self._session.stats.momenta |= scaler.momenta
 
     def make_report(self, pass_s: float) -> MicroBatchReport:

@@ -219,7 +219,7 @@ class Simulation:
             return
         session, is_required = worker.session, self._plan.config.drift_correction
         if worker.drift_correction is None and (is_required or session.communicator.status.wants_gradients):
-            worker.drift_correction = DriftCorrection(session.flat_model, session, is_required=is_required)
+            worker.drift_correction = DriftCorrection(session.flat_model, is_required=is_required)
             if isinstance(optimizer := worker.trainer.optimizer, Optimizer):  # A task may update its weights by hand.
                 optimizer.register_step_pre_hook(worker.drift_correction.before_step)
         loss = worker.trainer.step() if worker.loop is None else worker.loop.train(worker.trainer.step)
@@ -228,7 +228,7 @@ class Simulation:
             session.stats.work.on_step(session.stats.samples_per_step)
         worker.session.record_step()
         if worker.drift_correction is not None:
-            worker.drift_correction.apply(worker.drift_correction.exchange(worker.session.stats.steps))
+            worker.drift_correction.apply(session.gradients.exchange(worker.drift_correction, session.stats.steps))
         if session.stats.steps == session.stats.work.total_steps:
             session.start_drain(leave_when_drained=False)
             session.stats.draining = True

@@ -24,7 +24,7 @@ from tests.harness.processes.chaos_run.audit import AuditResult, RunRecords, aud
 from tests.harness.processes.chaos_run.audit_log import AuditLog
 from tests.harness.processes.commands import Process, Server, free_address, status_of, wait_until
 from tests.harness.processes.event_log_reader import read_events
-from tests.harness.protocol.session_engine import engine_of
+from tests.harness.protocol.session_engine import engine_of, leader_of
 
 CONFIG = RunConfig(seed=7, density=0.2, local_steps=2, final_round=FinalRound.NONE)
 """Run configuration that `AuditedWorkers.server_flags` passes to the server."""
@@ -115,7 +115,7 @@ class AuditedWorkers:
         """Pause training once all workers but the last have contributed to the open round."""
         *others, last = self.sessions
         self.paused = {last}
-        mailbox = self.sessions[last]._worker.servers.primary.mailbox
+        mailbox = leader_of(self.sessions[last]).servers.primary.mailbox
         contributors = [self.sessions[name] for name in others]
 
         def is_held_open() -> bool:

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
-from loscar._attach.splitting.pass_timing import PassTimer
 from loscar._sync.activity_log import MAX_CLOCK_SAMPLES, MAX_SPANS_PER_PERIOD
+from loscar._sync.splitting.pass_timing import PassTimer
 from loscar._sync.training_stats import TrainingStats
 from loscar_core.protocol.timeline import MAX_TIMELINE_BYTES, Activity, decode_spans, encode_span
 

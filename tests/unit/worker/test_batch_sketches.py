@@ -8,7 +8,7 @@ import pytest
 import torch
 from torch import Tensor
 
-from loscar._attach.splitting.batch_fingerprint import has_same_samples, sketch_batch
+from loscar._sync.splitting.batch_fingerprint import has_same_samples, sketch_batch
 from loscar_core.errors import MalformedMessageError
 from loscar_core.split_work.micro_batches import StepFingerprint
 from loscar_core.split_work.sketches import find_different_tensors

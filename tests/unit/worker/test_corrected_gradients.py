@@ -29,7 +29,7 @@ class CorrectedModel(nn.Linear):
         super().__init__(3, 2)
         self.flat = FlatModel(self)
         self.flat.load_parameters(np.zeros(SIZE, np.float32))
-        self.correction = DriftCorrection(self.flat, None, is_required=True)
+        self.correction = DriftCorrection(self.flat, is_required=True)
         self.correction.watch(patches, is_finished=lambda: False)
         own, mean = (bytes(encode(np.full(SIZE, value, np.float32), GRADIENT_DTYPE)) for value in (7, 14))
         self.correction.apply([CorrectionChange(0, SIZE, own, mean)])
@@ -41,7 +41,7 @@ class CorrectedModel(nn.Linear):
     def assert_one_step(self, mean_gradient: float = 1.0) -> None:
         assert self.flat.read_parameters() == pytest.approx([-1 - DRIFT_RATE * DRIFT_STRENGTH * 7] * SIZE)
         for start, stop in ((0, 5), (5, SIZE)):
-            assert self.correction._pop_mean(start, stop).values() == pytest.approx(mean_gradient)
+            assert self.correction.pop_mean(start, stop).values() == pytest.approx(mean_gradient)
 
 
 @pytest.fixture

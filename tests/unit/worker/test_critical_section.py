@@ -10,9 +10,10 @@ from typing import Any
 
 import pytest
 
-from loscar._attach.splitting.work_splitting import WorkSplitter
+from loscar._attach.splitting.splitter import Splitter
 from loscar._sync.model_sync import ModelSync
 from loscar._sync.server_group import ServerGroup
+from loscar._sync.splitting.work_splitting import WorkSplitter
 from loscar._sync.training_stats import TrainingStats
 from loscar_core.system.critical_section import critical_section, is_in_critical_section
 
@@ -29,7 +30,8 @@ class Probe:
     [
         (ModelSync.advance, True),
         (ServerGroup.advance, True),
-        (WorkSplitter.finish, True),
+        (WorkSplitter.complete_step, True),
+        (Splitter.finish, True),
         (vars(TrainingStats)["progress"].fget, True),
         (lambda script: script.train(), False),
     ],

@@ -18,9 +18,9 @@ def test_own_decision_lasts_only_until_the_main_worker_returns():
         is_active=True,
         is_main=False,
         is_behind=lambda _: False,
-        wait_for_rates=lambda _: None,
+        tell=lambda _: None,
         rate_decisions=None,
-        optimizers=SimpleNamespace(local_state=SimpleNamespace(restores_rates=set())),
+        local_state=SimpleNamespace(restores_rates=set()),
     )
     schedule = PlateauSchedule(splitter, SimpleNamespace(steps_taken=10), parameters)
     with Patches() as patches:

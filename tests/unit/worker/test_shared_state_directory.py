@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 import torch
 
-from loscar._attach.splitting.batch_fingerprint import digest_weights
 from loscar._attach.splitting.local_state import find_saved_position
+from loscar._sync.splitting.batch_fingerprint import digest_weights
 from loscar_core.project.earlier_files import keep_earlier_files, record_training_start
 from loscar_core.project.script_report import STATE_DIR_ENV_VAR
 from loscar_core.project.used_files import UsedFiles

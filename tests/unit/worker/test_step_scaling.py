@@ -13,7 +13,7 @@ import pytest
 import torch
 from torch import nn, optim
 
-from loscar._attach.splitting.step_scaling import WARMUP_UPDATES, OptimizerScaler, scale_running_statistics
+from loscar._sync.splitting.step_scaling import WARMUP_UPDATES, OptimizerScaler, scale_running_statistics, scale_update
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.loop_observer import BackwardLossObserver
 from loscar._torch.patches import Patches
@@ -44,7 +44,7 @@ def descend(make: Callable[..., optim.Optimizer], stride: float, first_step: int
     for _ in range(100):
         x.grad = x.detach().clone()
         with ExitStack() as undo:
-            scaler.scale(optimizer, min(2, stride**0.5), stride, undo)
+            scale_update(optimizer, scaler.plan(optimizer, min(2, stride**0.5), stride), undo)
             optimizer.step()
             updates.append(optimizer.param_groups[0] | {"x": x[0, 0].item()})
         assert optimizer.param_groups[0] == own_settings
@@ -146,7 +146,7 @@ def test_backoff_of_the_server_returns_only_sgd_to_the_rate_of_the_script(cls: t
     scaler = OptimizerScaler(optimizer, missed_steps=0)
     for _ in range(16):
         with ExitStack() as undo:
-            scaler.scale(optimizer, rate_factor=2.0, own_stride=4.0, undo=undo, rate_backoff=1.0)
+            scale_update(optimizer, scaler.plan(optimizer, rate_factor=2.0, own_stride=4.0, rate_backoff=1.0), undo)
             rate = optimizer.param_groups[0]["lr"]
     assert rate == expected_rate
 
@@ -163,6 +163,6 @@ def test_gradient_spike_lowers_the_scaled_rate_only_of_sgd_and_only_briefly(
     for size in [1.0, earlier_size, *[0.5, 1.5] * 16, 10.0, *[1.0] * 8]:
         weight.grad = torch.full((4,), size)
         with ExitStack() as undo:
-            scaler.scale(optimizer, rate_factor=4.0, own_stride=1.0, undo=undo)
+            scale_update(optimizer, scaler.plan(optimizer, rate_factor=4.0, own_stride=1.0), undo)
             rates.append(optimizer.param_groups[0]["lr"])
     assert (rates[-10], rates[-9], rates[-1]) == pytest.approx((4.0, rate_at_spike, 4.0))

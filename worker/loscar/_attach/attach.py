@@ -43,8 +43,7 @@ from loscar._attach.model_discovery import (
 )
 from loscar._attach.optimizer_roles import OptimizerRoles, new_parameters_error
 from loscar._attach.splitting.local_state import state_root
-from loscar._attach.splitting.rank_splitting import Splitter
-from loscar._attach.splitting.work_splitting import DRAIN_TIMEOUT_S
+from loscar._attach.splitting.splitter import DRAIN_TIMEOUT_S, Splitter
 from loscar._attach.unfreezing import FrozenWriteCheck
 from loscar._join import check_join_arguments, join, override_arguments
 from loscar._sync.worker import Worker
@@ -247,7 +246,7 @@ class AttachContext:
         with suppress(Exception, KeyboardInterrupt):  # The device may have failed, and the user may not want to wait.
             self.global_model_scope.close()
             storages = worker.flat_model.storages
-            if not all(worker.gather(all(values.sum(dtype=torch.float32).isfinite() for values in storages))):
+            if not all(worker.group.gather(all(values.sum(dtype=torch.float32).isfinite() for values in storages))):
                 return
 
             if (splitter := self.splitter) is not None:
@@ -258,14 +257,14 @@ class AttachContext:
     def _on_teardown(self, destroy: Callable[..., None], group: object = None) -> None:
         """Finish the run, or leave it after an interrupt, while the ranks can still exchange their values."""
         worker = self.worker
-        if worker is not None and worker.ranks is not None and group in (None, torch.distributed.group.WORLD):
-            if worker.ranks.stops_together or sys.exc_info()[1] is not None:
+        if worker is not None and worker.group.size > 1 and group in (None, torch.distributed.group.WORLD):
+            if worker.group.stops_together or sys.exc_info()[1] is not None:
                 self.send_remaining_progress()
             elif self.loop is not None and not worker.closed:
                 self.loop.finish()
             else:
                 with self._updating_last_saves():
-                    worker.finish_before_teardown()
+                    worker.finish_unless_leaving()
         destroy(group)
 
     def _close_gate(self, error: BaseException | None = None) -> None:
@@ -295,10 +294,7 @@ class AttachContext:
     def _release_model(self) -> None:
         """Let a script free its trained model, unless it may still use the session, whose methods need that."""
         worker = self.worker
-        if not self._spans_process or worker is None or worker.closed or worker.ranks is not None:
-            return
-        assert worker.servers is not None
-        if worker.finished and worker.servers.final_model() is not None:
+        if self._spans_process and worker is not None and worker.can_release_model:
             self._close_gate()
             worker.release_model()
 
@@ -378,7 +374,7 @@ class AttachContext:
 
     def _leave_endless_loop(self, worker: Worker) -> None:
         """Interrupt a script that would skip its steps forever, as its user would have had to."""
-        if self._endless_loop.is_endless(worker.gather):
+        if self._endless_loop.is_endless(worker.group.gather):
             log.info("the run has finished, and the script's loop has no end, so it is interrupted", extra=KEY_FACT)
             raise RunFinishedInterrupt if expects_interrupt() else RunFinishedExit
 
@@ -416,7 +412,6 @@ class AttachContext:
                 gate.before_question = lambda: self._refuse_new_parameters(worker.step_counter.optimizer, worker)
                 gate.start(worker, optimizer, make_loop)
             else:
-                self.life.enter(Phase.TRAINING)
                 self._close_gate()
                 Cooldown(worker, self._patches)
                 if not self._has_trainer:

@@ -1,4 +1,4 @@
-"""The life cycle of an attached script. Its `attach` block, its loop and its work splitter all share one."""
+"""The life cycle of an attached script. Its `attach` block and its loop share one."""
 
 from __future__ import annotations
 
@@ -11,8 +11,6 @@ class Phase(Enum):
     WAITING = auto()
     JOINING = auto()
     JOINED = auto()
-    CATCHING_UP = auto()
-    TRAINING = auto()
     ENDED = auto()
     ONE_STEP_LATE = auto()
     ALONE = auto()
@@ -24,16 +22,7 @@ TRANSITIONS: dict[Phase, dict[Phase, str]] = {
         Phase.JOINED: "the server has accepted the worker",
         Phase.WAITING: "joining has failed, and the script may catch the error",
     },
-    Phase.JOINED: {
-        Phase.CATCHING_UP: "the run splits work, and has trained beyond the script's step",
-        Phase.TRAINING: "the run splits no work, or the worker trains its first micro-batch",
-        Phase.ENDED: "the script's loop ends before it has received any work",
-    },
-    Phase.CATCHING_UP: {
-        Phase.TRAINING: "the worker reaches its first own micro-batch, or its checkpoint is later than the server's",
-        Phase.ENDED: "the script's loop ends before it has caught up",
-    },
-    Phase.TRAINING: {Phase.ENDED: "the script's loop has ended, so nothing is skipped or patched anymore"},
+    Phase.JOINED: {Phase.ENDED: "the script's loop has ended, so nothing is skipped or patched anymore"},
     Phase.ENDED: {Phase.ONE_STEP_LATE: "an optimizer takes a step, which may be an unused last step of the loop"},
     Phase.ONE_STEP_LATE: {Phase.ALONE: "another step follows, so the script trains on outside of the run"},
     Phase.ALONE: {},

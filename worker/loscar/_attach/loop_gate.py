@@ -30,7 +30,7 @@ from loscar._attach.loops.script_source import current_stack, is_library_code
 from loscar._attach.model_discovery import live_instances, trainable_parameters
 from loscar._attach.random_numbers import OwnRandomNumbers, unless_checkpointed
 from loscar._attach.replay.replayed_loop import ReplayedLoop
-from loscar._attach.splitting.work_splitting import ASK_REMEDY, cannot_split_error
+from loscar._sync.splitting.work_splitting import ASK_REMEDY, cannot_split_error
 from loscar._sync.worker import Worker
 from loscar._torch.backward_pass import iter_graph
 from loscar._torch.patches import Patches
@@ -197,7 +197,7 @@ class LoopGate:
         self._step_depth = module_depth(call_site())
         history.backward_sites[:] = [site for site in history.backward_sites if module_depth(site) <= self._step_depth]
         make_loop = make_loop or (AskingLoop if history.num_questions and splits_work else ReplayedLoop)
-        if worker.ranks is not None and not getattr(make_loop, "func", make_loop).supports_ranks:  # type: ignore[union-attr]
+        if worker.group.needs_whole_steps and not getattr(make_loop, "func", make_loop).supports_ranks:  # type: ignore[union-attr]
             if splits_work:
                 raise cannot_split_error(*LOOP_WITH_RANKS)
             for ddp in live_instances(DistributedDataParallel):
@@ -235,7 +235,7 @@ class LoopGate:
             return True
         if not self.loop.has_ended:
             return not isinstance(self.adapter, AskingLoop) or self.adapter.should_compute(batch)
-        if self.loop.worker.ranks is not None and self.history.life.phase is Phase.ENDED:
+        if not self.loop.worker.group.acts_alone and self.history.life.phase is Phase.ENDED:
             log.warning("the run has ended, and this machine trains on alone; if it has ended too early, give --steps")
         return True
 
@@ -420,13 +420,15 @@ class LoopGate:
             applies = self.adapter.on_step(optimizer)
             splitter = loop.splitter
             # After the end of the run, the session still has to undo what a forward pass did to the buffers.
-            was_idle = not loop.has_run_model and worker.ranks is None
+            was_idle = not loop.has_run_model and worker.group.acts_alone
             worker.step_counter.is_step_skipped = not applies and (splitter is not None or was_idle)
             loop.has_run_model = False
             if applies and splitter is not None and undo is not None:
                 if not type(optimizer).__module__.startswith("torch.optim."):
                     undo.enter_context(loop.random_numbers)  # Other libraries' update rules may round stochastically.
-                splitter.optimizers.scale_step(optimizer, undo)
+                if splitter.restore_optimizer(optimizer):
+                    loop.plateau.after_restore()
+                splitter.scale_update(optimizer, undo)
         return applies
 
     def _after_step(self, optimizer: Optimizer) -> None:
@@ -434,7 +436,7 @@ class LoopGate:
         if not self._is_in_step and self._is_own(optimizer):
             self._finished.append(ref(optimizer))
             self.adapter.loop.wait_if_audited()
-            if not (self.adapter.loop.worker.ranks and self.is_updating):  # Ranks may end the run there.
+            if self.adapter.loop.worker.group.acts_alone or not self.is_updating:  # Ranks may end the run there.
                 self.adapter.after_step()
 
 

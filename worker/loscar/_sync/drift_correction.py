@@ -78,23 +78,27 @@ class DriftCorrection:
     of its dtype. A sparse or missing gradient counts as zero, and is left alone.
 
     Args:
-        servers: The worker's servers, or None on a rank that receives the results of rank 0's `exchange`.
         is_required: Whether the run has `--drift-correction`. The correction is then always active, and a loop that it
             cannot correct is refused.
+
+    Attributes:
+        has_seen_gradient: Whether an optimizer has had a dense gradient since the correction became active.
     """
 
-    def __init__(self, model: FlatModel, servers: ServerGroup | None, *, is_required: bool) -> None:
+    def __init__(self, model: FlatModel, *, is_required: bool) -> None:
         self._model = model
-        self._is_required = is_required
+        self.is_required = is_required
         self._trains_model = model.shadow_weights.trains_model
         self._index_by_id = {id(p): index for index, p in enumerate(model.parameters)}
         self._offsets = tensor_offsets(model.layout.parameters)
-        self._communicators = [] if servers is None else [sync.communicator for sync in servers.model_syncs]
         self._optimizers: WeakSet[Optimizer] = WeakSet()
-        self._lacks_memory = False
         self._deactivate()
         if is_required:
             self._activate()
+
+    @property
+    def is_active(self) -> bool:
+        return bool(self._sums)
 
     def _activate(self) -> None:
         parameters = self._model.parameters
@@ -106,27 +110,8 @@ class DriftCorrection:
         self._sums = []
         self._corrections = []
         self._counts = []  # Of the steps of each parameter's optimizer.
-        self._has_seen_gradient = False
+        self.has_seen_gradient = False
         self._sent_counts: dict[tuple[int, int], int] = {}  # By the index of a parameter and the start of its part.
-        self._exchanges: list[_Exchange] = []
-
-    def _should_correct(self) -> bool:
-        """Return whether a server asks for gradients, and the tensors fit beside the training. Check that only once."""
-        if self._lacks_memory or not any(communicator.status.wants_gradients for communicator in self._communicators):
-            return False
-        if self._sums:
-            return True
-        needed: Counter[torch.device] = Counter()
-        for parameter in self._model.parameters:
-            needed[parameter.device] += parameter.numel() * (torch.float32.itemsize + parameter.itemsize)
-        self._lacks_memory = any(MEMORY_MARGIN * size > estimate_free_bytes(device) for device, size in needed.items())
-        if self._lacks_memory:
-            log.info(
-                "this worker has no drift correction, which needs %.1f GB more memory. If the workers' data differ, "
-                "they still count equally",
-                needed.total() / 1e9,
-            )
-        return not self._lacks_memory
 
     def watch(self, patches: Patches, is_finished: Callable[[], bool]) -> None:
         """Correct the steps of every optimizer that trains the model, until the run ends or `patches` is closed."""
@@ -139,7 +124,7 @@ class DriftCorrection:
             if not self._sums or optimizer in self._optimizers or not self._trains_model(optimizer):
                 return
             if isinstance(optimizer, LBFGS):
-                if not self._is_required:
+                if not self.is_required:
                     return
                 raise ConfigError("--drift-correction does not work with LBFGS, which needs the loss's own gradient")
             self._optimizers.add(optimizer)
@@ -181,7 +166,7 @@ class DriftCorrection:
                 gradients.append(gradient)
                 sums.append(self._sums[index])
                 corrections.append(self._corrections[index])
-        self._has_seen_gradient |= bool(gradients)
+        self.has_seen_gradient |= bool(gradients)
         if (found_inf := getattr(optimizer, "found_inf", None)) is not None:
             # `GradScaler` leaves overflows to a fused optimizer, and also the scale unless the loop has removed it.
             scale = getattr(optimizer, "grad_scale", None)
@@ -193,33 +178,8 @@ class DriftCorrection:
             torch._foreach_add_(sums, gradients)
             torch._foreach_add_(gradients, corrections)
 
-    def exchange(self, steps: int) -> list[CorrectionChange] | None:
-        """Send the mean gradients that are due after `steps` steps.
-
-        Returns:
-            The replies for `apply`, or None if no correction is wanted or possible.
-
-        Raises:
-            ConfigError: If the correction is required, but the loop has no PyTorch optimizer with dense gradients.
-        """
-        if self._is_required:
-            if steps == MAX_STEPS_WITHOUT_GRADIENT and not self._has_seen_gradient:
-                raise ConfigError(f"--drift-correction has seen no gradient in {steps} steps").with_hint(
-                    "train with a torch.optim.Optimizer and dense gradients, or start the run without this option"
-                )
-        elif not self._should_correct():
-            return None
-
-        if not self._exchanges:
-            self._exchanges = [
-                _Exchange(communicator, self._offsets[-1], steps) for communicator in self._communicators
-            ]
-        if not self._has_seen_gradient:
-            return []
-        return [change for exchange in self._exchanges for change in exchange.advance(steps, self._pop_mean)]
-
     def apply(self, changes: Iterable[CorrectionChange] | None) -> None:
-        """Update the corrections with a result of `exchange`, and allocate or free them as necessary.
+        """Update the corrections with a result of `GradientExchange.exchange`, and allocate or free them as necessary.
 
         Raises:
             MalformedMessageError, NonFiniteError: If the server's values are invalid.
@@ -243,7 +203,7 @@ class DriftCorrection:
                 values = copy_to_device(torch.from_numpy(target[positions]), correction.device)
                 correction.lerp_(values.to(correction.dtype), rate)
 
-    def _pop_mean(self, start: int, stop: int) -> HostCopy:
+    def pop_mean(self, start: int, stop: int) -> HostCopy:
         """Start to copy the mean gradient of the coordinates [start, stop) to the host, and begin their next window."""
         mean = HostCopy(stop - start, ArrayPool())
         for index, part, positions in self._iter_parts(start, stop):
@@ -260,6 +220,61 @@ class DriftCorrection:
             offset = self._offsets[index]
             low, high = max(start, offset), min(stop, self._offsets[index + 1])
             yield index, slice(low - offset, high - offset), slice(low - start, high - start)
+
+
+class GradientExchange:
+    """Exchanges the mean gradients of a `DriftCorrection` with the worker's servers."""
+
+    def __init__(self, model: FlatModel, servers: ServerGroup) -> None:
+        self._model = model
+        self._communicators = [sync.communicator for sync in servers.model_syncs]
+        self._exchanges: list[_Exchange] = []
+        self._lacks_memory = False
+
+    def _should_correct(self, correction: DriftCorrection) -> bool:
+        """Return whether a server asks for gradients, and the tensors fit beside the training. Check that only once."""
+        if self._lacks_memory or not any(communicator.status.wants_gradients for communicator in self._communicators):
+            return False
+        if correction.is_active:
+            return True
+        needed: Counter[torch.device] = Counter()
+        for parameter in self._model.parameters:
+            needed[parameter.device] += parameter.numel() * (torch.float32.itemsize + parameter.itemsize)
+        self._lacks_memory = any(MEMORY_MARGIN * size > estimate_free_bytes(device) for device, size in needed.items())
+        if self._lacks_memory:
+            log.info(
+                "this worker has no drift correction, which needs %.1f GB more memory. If the workers' data differ, "
+                "they still count equally",
+                needed.total() / 1e9,
+            )
+        return not self._lacks_memory
+
+    def exchange(self, correction: DriftCorrection, steps: int) -> list[CorrectionChange] | None:
+        """Send the mean gradients that are due after `steps` steps.
+
+        Returns:
+            The replies for `DriftCorrection.apply`, or None if no correction is wanted or possible.
+
+        Raises:
+            ConfigError: If the correction is required, but the loop has no PyTorch optimizer with dense gradients.
+        """
+        if correction.is_required:
+            if steps == MAX_STEPS_WITHOUT_GRADIENT and not correction.has_seen_gradient:
+                raise ConfigError(f"--drift-correction has seen no gradient in {steps} steps").with_hint(
+                    "train with a torch.optim.Optimizer and dense gradients, or start the run without this option"
+                )
+        elif not self._should_correct(correction):
+            self._exchanges = []
+            return None
+
+        if not self._exchanges:
+            self._exchanges = [
+                _Exchange(communicator, self._model.layout.num_parameters, steps)
+                for communicator in self._communicators
+            ]
+        if not correction.has_seen_gradient:
+            return []
+        return [change for exchange in self._exchanges for change in exchange.advance(steps, correction.pop_mean)]
 
 
 class _Exchange:

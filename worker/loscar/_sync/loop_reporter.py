@@ -25,7 +25,6 @@ from loscar_core.errors import (
 from loscar_core.protocol.config import Aggregation, FinalRound
 from loscar_core.protocol.messages import Validation
 from loscar_core.protocol.model_layout import tensor_offsets
-from loscar_core.protocol.timeline import Activity
 from loscar_core.protocol.training_policy import TrainingPolicy
 from loscar_core.split_work.ranges import Range
 from loscar_core.worker.run_steps import to_run_steps
@@ -41,13 +40,16 @@ class LoopReporter:
     """Writes what it observes into the statistics that the worker's heartbeats carry. The training thread owns it.
 
     Args:
-        world_size: Number of ranks that form the worker. Only the first has a reporter.
+        world_size: Number of ranks that form the worker.
+
+    Attributes:
+        samples: Counts the samples in a step.
     """
 
-    def __init__(self, servers: ServerGroup, flat_model: FlatModel, samples: SampleCounter, world_size: int) -> None:
+    def __init__(self, servers: ServerGroup, flat_model: FlatModel, world_size: int) -> None:
         self._servers = servers
         self._flat_model = flat_model
-        self._samples = samples
+        self.samples = SampleCounter(flat_model.parameters)
         self._world_size = world_size
         self._pid = os.getpid()
         self._backward_losses = BackwardLossObserver()
@@ -59,9 +61,9 @@ class LoopReporter:
         self._backward_losses.watch(patches)
         patches.before_step(self._record_optimizer)
         watch_validation(patches, self.report_validation_loss)
-        patches.callback(self._samples.stop_observing)
+        patches.callback(self.samples.stop_observing)
         if not (self._servers.finished or self._servers.status.splits_work):
-            self._samples.start_observing()
+            self.samples.start_observing()
 
     def _record_optimizer(self, optimizer: Optimizer) -> None:
         if self._flat_model.shadow_weights.is_tracking(optimizer):
@@ -73,9 +75,7 @@ class LoopReporter:
         started_s = time.perf_counter()
         self._reported_loss_step = stats.steps
         stats.losses.add(loss)
-        duration_s = time.perf_counter() - started_s
-        stats.overhead_s += duration_s
-        stats.activity.insert(Activity.SYNCHRONIZING, duration_s)
+        stats.record_overhead(time.perf_counter() - started_s)
 
     def collect_losses(self, step_counter: StepCounter) -> None:
         """Record the losses of a step's backward passes, unless the loop reports its loss itself."""
@@ -95,6 +95,16 @@ class LoopReporter:
         # The summary may be printed before the next regular heartbeat. A forked process has no I/O thread.
         if servers.finished and os.getpid() == self._pid:
             servers.primary_connection.request_heartbeat()
+
+    def report_total_steps(self, total_steps: int) -> None:
+        """Record an estimate of the loop's length, or 0."""
+        self._servers.stats.work.total_steps = total_steps
+
+    def report_batches(self, fingerprint: int) -> None:
+        """Send the fingerprint of a site's first batches, if there is one."""
+        if fingerprint:
+            self._servers.stats.batch_fingerprint = fingerprint
+            self._servers.primary_connection.request_heartbeat()
 
     def on_constraints(self, ranges: tuple[Range, ...]) -> None:
         """Tell the servers which coordinates the loop keeps editing."""
@@ -127,12 +137,12 @@ class LoopReporter:
         run = self._servers.primary.communicator.status
         if run.config.split_work:  # The server assigns the work itself.
             return
-        samples = self._samples.on_step() * self._world_size
+        samples = self.samples.on_step() * self._world_size
         self._servers.stats.samples_per_step = samples
         self._servers.stats.work.on_step(samples)
 
         is_needed = run.members > 1 and TrainingPolicy.for_run(run.config).aggregation is Aggregation.ADAPTIVE
-        is_unknown = not samples and self._samples.num_steps > SAMPLE_WARNING_STEP
+        is_unknown = not samples and self.samples.num_steps > SAMPLE_WARNING_STEP
         if is_needed and is_unknown and not self._warned_about_samples:
             self._warned_about_samples = True
             log.warning(

@@ -1,9 +1,9 @@
-"""Lets several `torch.distributed` ranks act as one worker, with DistributedDataParallel, FSDP2 or HSDP.
+"""Connects the `torch.distributed` ranks that act as one worker, with DistributedDataParallel, FSDP2 or HSDP.
 
-All ranks make the same session calls between the same steps. The first rank, the *leader*, takes part in the run: it
-executes each call, and broadcasts the outcome. Until then, the other ranks follow its *orders*, with which `FlatModel`
-reads and writes the values that a round has selected. Orders and outcomes travel over a gloo group, so that they never
-wait for a GPU, and values on a GPU over the script's own group.
+All ranks make the same calls between the same steps. The first rank executes each call, and broadcasts the outcome.
+Until then, the other ranks follow its *orders*, with which `GroupModel` reads and writes the values that a round has
+selected. Orders and outcomes travel over a gloo group, so that they never wait for a GPU, and values on a GPU over the
+script's own group.
 """
 
 from __future__ import annotations
@@ -15,19 +15,16 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
-from zlib import crc32
 
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
-from loscar._sync.status import SessionStatus
 from loscar._sync.uneven_inputs import UnevenInputs
-from loscar._torch.flat_model import FlatModel
+from loscar._torch.group_model import GroupModel
 from loscar._torch.module_wrappers import iter_wrapped_modules
 from loscar_core.errors import ConfigError, InterruptedRunError, LoscarError, SessionFailedError
-from loscar_core.protocol.model_layout import require_same_layout
 from loscar_core.system.critical_section import critical_section
 
 if TYPE_CHECKING:
@@ -37,9 +34,6 @@ T = TypeVar("T")
 
 FOLLOWER_TIMEOUT = timedelta(days=365)
 """How long the other ranks wait for rank 0, which may itself be waiting for the run to start or end."""
-
-NUM_CHECKSUM_SAMPLES = 4096
-"""Approximate number of values per flat parameter tensor compared to check that all ranks have the same model."""
 
 SHORT_MESSAGE_BYTES = 2048
 """Size of the fixed buffer in which small orders and outcomes are broadcast."""
@@ -79,59 +73,43 @@ def resolve_process_group(model: nn.Module, process_group: ProcessGroup | str | 
 
 
 class _Order(NamedTuple):
-    """A call of `function(flat_model, *arguments)` that the other ranks make together with the leader."""
+    """A call of `function(model, *arguments)` that the other ranks make together with the first one."""
 
     function: Callable[..., object]
     arguments: tuple[Any, ...]
 
 
 class _Outcome(NamedTuple):
-    """The result or error of a session call on the leader, with the session's new state."""
+    """The result or the error of a call on the first rank."""
 
     description: str
     error: LoscarError | None = None
     result: Any = None
-    status: SessionStatus | None = None
-    view: Any = None
-    stop_signal: int | None = None
 
 
 @critical_section
-class RankGroup:
-    """Executes session calls on the leader, and gives every rank the result and its part of the resulting model.
+class RankChannel:
+    """Executes calls on the first rank, and gives every rank the result and its part of the resulting model.
 
     Args:
-        process_group: The ranks that form the worker. All of them must create this object, and then call `set_model`.
+        process_group: The ranks that form the worker. All of them must create this object.
         timeout_s: How long to wait for the other ranks to create theirs.
 
     Attributes:
-        global_ranks: The ranks' numbers in the default process group, beginning with the leader's.
-        status: The leader's status as of the last call. It is equal on all ranks, so a training loop takes the same
-            branches everywhere.
-        make_view: Returns further state at the end of each call. Only the leader calls it.
-        on_view: Receives that state on every rank.
-        received_signal: A signal that has asked this process to stop, or None.
-        stop_signal: The leader's `received_signal` as of the last call.
-        stops_together: Whether all ranks act on that signal at the same step, so that they can still make calls.
+        global_ranks: The ranks' numbers in the default process group, beginning with the first one's.
+        is_leader: Whether this is the first rank.
+        is_in_call: Whether this rank is within `call`.
         uneven_inputs: Tells whether a rank has run out of inputs before the others.
 
     Raises:
         ConfigError: If not all ranks arrive in time.
     """
 
-    status: SessionStatus
-    _flat_model: FlatModel
-
     def __init__(self, process_group: ProcessGroup, timeout_s: float) -> None:
         self._process_group = process_group
         self.global_ranks = dist.get_process_group_ranks(process_group)
         self.is_leader = dist.get_rank() == self.global_ranks[0]
-        self.make_view: Callable[[], Any] = lambda: None
-        self.on_view: Callable[[Any], None] = lambda _: None
-        self.received_signal: int | None = None
-        self.stop_signal: int | None = None
-        self.stops_together = False
-        self._is_in_call = False
+        self.is_in_call = False
         self._lock = threading.RLock()  # During the call that joins, the I/O thread reads and writes the model.
         # The first group only checks that all ranks arrive in time. Neither group is ever destroyed: PyTorch names a
         # group by the number of existing groups, so a later group would get a name that is in use.
@@ -146,15 +124,6 @@ class RankGroup:
             ) from None
         self.uneven_inputs = UnevenInputs(self._cpu_group)
 
-    def set_model(self, flat_model: FlatModel) -> None:
-        """Take this rank's part of the model. Raises ModelMismatchError or ConfigError if the ranks' models differ."""
-        self._flat_model = flat_model
-        layouts = self.gather(flat_model.layout)
-        for layout in layouts:
-            require_same_layout(layouts[0], layout)
-            if layout.parameters != layouts[0].parameters:  # Each rank rounds a merge to its own dtype.
-                raise ConfigError("the ranks of one worker must hold their parameters in the same dtypes")
-
     def gather(self, value: T) -> list[T]:
         """Return the values that the ranks pass to this method, all of which must call it."""
         values: list[Any] = [None] * len(self.global_ranks)
@@ -162,32 +131,23 @@ class RankGroup:
             dist.all_gather_object(values, value, self._cpu_group)
         return values
 
-    # --- Session calls --------------------------------------------------------------------------------------
+    # --- Calls ----------------------------------------------------------------------------------------------
 
-    def describe_step(self) -> str:
-        """Return the name of a step for `call`. After 0, 1, 2, 4, ... steps, it differs if the ranks' models do."""
-        steps = self.status.steps
-        # After uneven inputs, the ranks' optimizers have different states, so their models differ without LOSCAR too.
-        is_compared = steps & (steps - 1) == 0 and not self.uneven_inputs.is_possible
-        return f"step with model {self._checksum():08x}" if is_compared else "step"
-
-    def call(self, description: str, function: Callable[[], T], get_status: Callable[[], SessionStatus]) -> T:
-        """Call `function` and then `get_status` on the leader, and return or raise the function's result on every rank.
+    def call(self, description: str, function: Callable[[], T], model: GroupModel) -> T:
+        """Call `function` on the leader, and return or raise its result on every rank.
 
         Raises:
             ConfigError: On a rank that passes another `description` than the leader, and thus makes another call.
                 Also if another rank waits at the end of a `Join` block.
             SessionFailedError: If another rank has exited.
         """
-        if self._is_in_call:  # The leader makes this call as a part of another.
-            return function()
         with _explain_failure():
             self.uneven_inputs.require_all_ranks(description)
-        self._is_in_call = True
+        self.is_in_call = True
         try:
-            outcome = self._lead(description, function, get_status) if self.is_leader else self._follow()
+            outcome = self._lead(description, function) if self.is_leader else self._follow(model)
         finally:
-            self._is_in_call = False
+            self.is_in_call = False
         if description != outcome.description:
             raise ConfigError(
                 f"rank {dist.get_rank()} calls {description}, but rank {self.global_ranks[0]} {outcome.description}"
@@ -198,21 +158,14 @@ class RankGroup:
             )
         if outcome.error is not None:
             raise outcome.error
-        assert outcome.status is not None
-        self.status = outcome.status
-        self.stop_signal = outcome.stop_signal
-        self.on_view(outcome.view)
         result: T = outcome.result
         return result
 
-    def _lead(
-        self, description: str, function: Callable[[], object], get_status: Callable[[], SessionStatus]
-    ) -> _Outcome:
-        """Call `function`, and send its result or error and the session's state to the other ranks."""
+    def _lead(self, description: str, function: Callable[[], object]) -> _Outcome:
+        """Call `function`, and send its result or error to the other ranks."""
         outcome = _Outcome(description, InterruptedRunError(f"rank {self.global_ranks[0]} was interrupted"))
         try:
-            result = function()
-            outcome = _Outcome(description, None, result, get_status(), self.make_view(), self.received_signal)
+            outcome = _Outcome(description, None, function())
         except LoscarError as error:
             outcome = _Outcome(description, error)
         except Exception as error:  # A user's callback may raise an error that cannot be pickled.
@@ -221,13 +174,13 @@ class RankGroup:
             outcome = _Outcome(description, wrapped)
         finally:  # After Ctrl+C too, because the other ranks would wait forever.
             with self._lock:
-                self._is_in_call = False
+                self.is_in_call = False
                 self._broadcast_message(outcome)
         return outcome
 
-    def _follow(self) -> _Outcome:
+    def _follow(self, model: GroupModel) -> _Outcome:
         while isinstance(message := self._broadcast_message(None), _Order):
-            message.function(self._flat_model, *message.arguments)
+            message.function(model, *message.arguments)
         return message
 
     def _broadcast_message(self, message: _Order | _Outcome | None) -> _Order | _Outcome:
@@ -245,34 +198,26 @@ class RankGroup:
             self._exchange(dist.broadcast, torch.frombuffer(tail, dtype=torch.uint8))
         return message or pickle.loads(head[8:] + tail)  # The leader keeps the original, whose error has a traceback.
 
-    def _checksum(self) -> int:
-        """Return the CRC-32 of a sample of the parameters that all ranks hold. This waits for the GPU."""
-        checksum = 0
-        for storage in self._flat_model.complete_storages:
-            stride = 1 + storage.numel() // NUM_CHECKSUM_SAMPLES
-            checksum = crc32(storage[::stride].float().cpu().numpy().tobytes(), checksum)
-        return checksum
-
     # --- The model's values ---------------------------------------------------------------------------------
 
-    def run(self, function: Callable[..., T], *arguments: Any, **own_arguments: Any) -> T:
-        """Return `function(flat_model, *arguments, **own_arguments)`, which the other ranks call too within a call.
+    def run(self, function: Callable[..., T], model: GroupModel, *arguments: Any, **own_arguments: Any) -> T:
+        """Return `function(model, *arguments, **own_arguments)`, which the other ranks call too within a call.
 
         They receive `function` and `arguments` by pickling, and do not receive `own_arguments`.
         """
         with self._lock:
-            if self._is_in_call:
+            if self.is_in_call:
                 self._broadcast_message(_Order(function, arguments))
-            return function(self._flat_model, *arguments, **own_arguments)
+            return function(model, *arguments, **own_arguments)
 
     def broadcast(self, values: Tensor) -> None:
         """Overwrite `values` with the leader's. Outside of a call, the leader is alone, and this does nothing."""
-        if self._is_in_call:
+        if self.is_in_call:
             self._exchange(dist.broadcast, values)
 
     def add_up(self, values: Tensor) -> None:
         """Replace the leader's `values` by their sum over the ranks. Raises SessionFailedError outside of a call."""
-        if not self._is_in_call:
+        if not self.is_in_call:
             raise SessionFailedError("the other ranks have left, and this rank has only a part of the model").with_hint(
                 "end the session's `with` block on all ranks before the script calls destroy_process_group"
             )

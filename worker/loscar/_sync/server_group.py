@@ -72,6 +72,7 @@ class ServerGroup:
 
     Attributes:
         finished: Whether the run has ended on all servers and the model has its final values.
+        has_left: Whether `disconnect` has been called.
         stop_requested: Whether this worker has asked to end the run because it reached `max_steps`.
     """
 
@@ -89,6 +90,7 @@ class ServerGroup:
         stats.tables = _find_tables(flat_model)
         self.connections = connections
         self.finished = False
+        self.has_left = False
         self.stop_requested = False
         self._joined_at_start = True
         self._step_began_s = -math.inf  # When the latest step would have begun at exactly the server's pace.
@@ -217,6 +219,7 @@ class ServerGroup:
             sync.start_drain(leave_when_drained=leave_when_drained and not self._secondaries)
 
     def disconnect(self, reason: LeaveReason, detail: str) -> None:
+        self.has_left = True
         for connection in reversed(self.connections):  # The primary, which decides when the run ends, is left last.
             # `Session.step` has already reported a failure of the I/O side. Closing must not hide that error.
             with contextlib.suppress(Exception):

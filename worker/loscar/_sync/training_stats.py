@@ -227,6 +227,11 @@ class TrainingStats:
         self.idle_s += waited_s
         self.activity.insert(Activity.WAITING, waited_s)
 
+    def record_overhead(self, duration_s: float) -> None:
+        """Record work for the run that has just ended."""
+        self.overhead_s += duration_s
+        self.activity.insert(Activity.SYNCHRONIZING, duration_s)
+
     @contextmanager
     def count_overhead(self) -> Iterator[None]:
         """Add the duration of the block, without its waits, to `overhead_s`."""

@@ -4,9 +4,7 @@ The trainable parameters are moved into one flat tensor per device and dtype (a 
 one indexed read or write instead of one per parameter. The vector's elements (*coordinates*) follow the order in which
 the parameters were registered. Updates and merges are computed in float32 and rounded once, when they are stored.
 
-If several ranks form a worker, each has a `FlatModel`, and the first one's methods reach the values on all of them. A
-sharded parameter stays in FSDP's memory, and is a storage of its own. Indices refer to the whole parameter, of which
-each rank holds one range.
+A sharded parameter stays in FSDP's memory, and is a storage of its own. `GroupModel` reaches the values of other ranks.
 """
 
 from __future__ import annotations
@@ -17,7 +15,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from copy import copy
 from dataclasses import dataclass, replace
 from itertools import accumulate
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -36,8 +34,6 @@ from loscar._torch.indexing import (
     Segment,
     StorageIndex,
     index_for_chunk,
-    index_on,
-    index_size,
     iter_index_chunks,
     read_at,
     write_at,
@@ -48,7 +44,6 @@ from loscar._torch.replaced_parameter_check import ModelChangeDetector
 from loscar._torch.shadow_weights import ShadowWeights
 from loscar._torch.sharding import (
     find_fsdp_modules,
-    find_held_range,
     is_sharded,
     local_values,
     require_supported_parallelism,
@@ -65,8 +60,6 @@ from loscar_core.protocol.transfer_sizes import TransferSizes
 from loscar_core.selection.selectors import Indices
 from loscar_core.system.memory import release_freed_memory
 
-T = TypeVar("T")
-
 FLOAT_DTYPES = (torch.float32, torch.bfloat16, torch.float16, torch.float64)
 
 ALIGNMENT_BYTES = 16
@@ -77,22 +70,6 @@ MALLOC_TRIM_INTERVAL_BYTES = 1 << 25
 
 FLAT_STORAGE_DEVICE_TYPES = ("cpu", *GPU_DEVICE_TYPES)
 """Device types on which several parameters can share one allocation."""
-
-EXCHANGE_SIZE = 1 << 21
-"""Number of values that the ranks of a worker exchange at a time. It bounds the temporary memory of each rank."""
-
-
-class Ranks(Protocol):
-    """The processes that hold one model together. `RankGroup` documents the members."""
-
-    global_ranks: list[int]
-    is_leader: bool
-
-    def run(self, function: Callable[..., T], *arguments: Any, **own_arguments: Any) -> T: ...
-
-    def broadcast(self, values: Tensor) -> None: ...
-
-    def add_up(self, values: Tensor) -> None: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,7 +113,7 @@ class StorageMap:
         return _independent_view(self.storages[storage], start, torch.Size(shape), self.strides[index])
 
 
-class _Chunk(NamedTuple):
+class Chunk(NamedTuple):
     """The slice `part` of a selection's segment, and where its values are."""
 
     storage: int
@@ -159,7 +136,6 @@ class FlatModel:
         sizes: Chunk sizes for copies and merges, and size limits for synchronized buffers.
         sync_frozen: If False, frozen and constant tensors are left alone and may differ between workers.
         metadata: Settings that must be equal on all workers. None excludes a setting or a non-persistent buffer.
-        ranks: The ranks that form the worker, all of which create a `FlatModel` now. None for a single process.
 
     Attributes:
         module: The model, without wrappers such as DDP.
@@ -180,6 +156,9 @@ class FlatModel:
             exist, or the model is lazy, offloaded, or divided among processes by other means than FSDP2.
     """
 
+    _global_ranks: Sequence[int] = ()  # Among which FSDP2 may divide the model.
+    _waits_for_copies = False  # Whether a write waits for the device to compare the optimizers' copies.
+
     def __init__(
         self,
         module: nn.Module,
@@ -188,17 +167,15 @@ class FlatModel:
         *,
         sync_frozen: bool = True,
         metadata: Mapping[str, Any] | None = None,
-        ranks: Ranks | None = None,
     ) -> None:
         self._sizes = sizes
-        self._ranks = ranks
         *_, module = iter_wrapped_modules(module)
         self.module = module
         self.fsdp_modules = find_fsdp_modules(module.modules())
         self.is_sharded = bool(self.fsdp_modules)
         reshard(self.fsdp_modules)
         _require_initialized(module)
-        require_supported_parallelism(module, ranks.global_ranks if ranks else ())
+        require_supported_parallelism(module, self._global_ranks)
 
         named: dict[str, Tensor] = {name: p for name, p in module.named_parameters() if p.requires_grad}
         for name, parameter in named.items():
@@ -232,11 +209,7 @@ class FlatModel:
         # Make the parameters views of flat storages, in which a range of coordinates is cheap to copy and merge.
         self._first_coordinate = 0
         self._storage_map = _move_to_storages(self.parameters)
-        self._held_ranges = {  # By the number of the storage, for the sharded parameters.
-            storage: find_held_range(p)
-            for p, (storage, _) in zip(self.parameters, self._storage_map.storage_offsets, strict=True)
-            if is_sharded(p)
-        }
+        self._has_sharded_parameters = any(map(is_sharded, self.parameters))
         self._backup = ExitStack()
         self.shadow_weights = ShadowWeights(self.parameters, self._storage_map.storage_offsets)
         self.project: Callable[[], object] | None = None
@@ -260,17 +233,9 @@ class FlatModel:
         """The flat parameter tensors' version counters. Writes by this class increase them; optimizer steps do not."""
         return [storage._version for storage in self.storages]
 
-    @property
-    def complete_storages(self) -> list[Tensor]:
-        """The storages of which every rank holds all values."""
-        return [storage for number, storage in enumerate(self.storages) if number not in self._held_ranges]
-
     def _on_all_ranks(self, function: Callable[..., None], *arguments: Any) -> None:
         """Call `function(model, *arguments)` with each rank's model. It must not call this method again."""
-        if self._ranks is None:
-            function(self, *arguments)
-        else:
-            self._ranks.run(function, *arguments)
+        function(self, *arguments)
 
     def apply_constraints(self) -> None:
         if self.project is not None:
@@ -324,7 +289,7 @@ class FlatModel:
         Raises:
             ModelChangedError: If a parameter has changed its size, dtype or device, as by `.to()` or `.half()`.
         """
-        tensors = list(map(local_values, self.parameters)) if self._held_ranges else self.parameters
+        tensors = list(map(local_values, self.parameters)) if self._has_sharded_parameters else self.parameters
         storage_map = self._storage_map
         places = zip(map(Tensor.data_ptr, tensors), map(Tensor.numel, tensors), strict=True)
         if all(map(operator.eq, places, storage_map.pointers)):
@@ -430,19 +395,19 @@ class FlatModel:
                 positions = selection.segments[chunk.segment_number].positions
                 out.add(values, chunk.part if positions is None else index_for_chunk(positions, chunk.part))
 
-    def _group_chunks(self, selection: PreparedSelection, size: int, *, in_place: bool) -> Iterator[list[_Chunk]]:
-        """Yield the selection's chunks one by one, or several at once where each would wait for a device or a rank."""
+    def _group_chunks(self, selection: PreparedSelection, size: int, *, in_place: bool) -> Iterator[list[Chunk]]:
+        """Yield the selection's chunks one by one, or several at once where each would wait for the device."""
         min_group_size = MAX_DEVICE_CHUNK_SIZE if all(storage.is_mps for storage in self.storages) else 0
-        if self._ranks is not None:
-            min_group_size, in_place = EXCHANGE_SIZE, False
+        return self._iter_groups(selection, size, min_group_size, in_place=in_place)
+
+    def _iter_groups(
+        self, selection: PreparedSelection, size: int, min_group_size: int, *, in_place: bool
+    ) -> Iterator[list[Chunk]]:
         group, group_size = [], 0
         for number, segment in enumerate(selection.segments):
             storage = self.storages[segment.storage]
             for part in iter_index_chunks(storage, segment, size, in_place=in_place):
-                index = index_for_chunk(segment.indices, part, CPU_DEVICE if self._ranks else storage.device)
-                if self._ranks and isinstance(index, Tensor):
-                    index = index.clone()  # Pickling a view would send all indices of the segment.
-                group.append(_Chunk(segment.storage, index, number, part))
+                group.append(Chunk(segment.storage, self._index_part(segment, part), number, part))
                 group_size += part.stop - part.start
                 if group_size >= min_group_size:
                     yield group
@@ -450,14 +415,12 @@ class FlatModel:
         if group:
             yield group
 
-    def _read(self, chunks: list[_Chunk]) -> Sequence[Tensor]:
+    def _index_part(self, segment: Segment, part: slice) -> StorageIndex:
+        return index_for_chunk(segment.indices, part, self.storages[segment.storage].device)
+
+    def _read(self, chunks: list[Chunk]) -> Sequence[Tensor]:
         """Return the float32 values of each chunk, on any device."""
-        if self._ranks is None:
-            return _move_together([read_at(self.storages[c.storage], c.indices).float() for c in chunks], CPU_DEVICE)
-        if self._held_ranges:
-            return self._ranks.run(FlatModel._collect, chunks)
-        storages = (self.storages[chunk.storage] for chunk in chunks)
-        return [read_at(s, index_on(c.indices, s.device)).float() for s, c in zip(storages, chunks, strict=True)]
+        return _move_together([read_at(self.storages[c.storage], c.indices).float() for c in chunks], CPU_DEVICE)
 
     @staticmethod
     def split_by_segment(selection: PreparedSelection, values: Floats) -> list[Tensor]:
@@ -517,18 +480,17 @@ class FlatModel:
 
     def _prepare_writes(self) -> None:
         self.reattach_parameters()
-        # All ranks must find the same copies at the same merge, so they wait for their devices.
-        self.shadow_weights.find_shadow_weights(self.storages, wait=self._ranks is not None)
+        self.shadow_weights.find_shadow_weights(self.storages, wait=self._waits_for_copies)
 
     @torch.no_grad()
-    def _update_chunks(self, chunks: list[_Chunk], update_fn: Callable[[Tensor, int, slice], Tensor]) -> None:
+    def _update_chunks(self, chunks: list[Chunk], update_fn: Callable[[Tensor, int, slice], Tensor]) -> None:
         # `update_fn` may work in place, but the shadows need the difference to the old values.
         old = map(torch.clone, self._read(chunks)) if self.shadow_weights.tensors else self._read(chunks)
         new = [update_fn(values, chunk.segment_number, chunk.part) for chunk, values in zip(chunks, old, strict=True)]
-        if self._ranks is not None:
-            self._ranks.run(FlatModel._distribute, chunks, own_values=new)
-            return
-        for chunk, after in zip(chunks, _move_together(new, self.storages[0].device), strict=True):
+        self._write_chunks(chunks, new)
+
+    def _write_chunks(self, chunks: list[Chunk], values: list[Tensor]) -> None:
+        for chunk, after in zip(chunks, _move_together(values, self.storages[0].device), strict=True):
             self._write(chunk.storage, chunk.indices, after)
 
     def _write(self, number: int, index: StorageIndex, after: Tensor) -> None:
@@ -545,47 +507,6 @@ class FlatModel:
         storage, start = self._storage_map.storage_offsets[index]
         for tensor in (self.storages[storage], *self.shadow_weights.for_storage(storage)):
             tensor[start : start + local_values(self.parameters[index]).numel() : stride] += change
-
-    # --- exchanges between ranks, which all of them call at the same time -----------------------------------
-
-    def _collect(self, chunks: list[_Chunk]) -> Sequence[Tensor]:
-        """Return the float32 values of each chunk. Only the first rank's result is complete."""
-        assert self._ranks is not None
-        self.reattach_parameters()
-        values, parts = self._allocate_exchange(chunks)
-        for chunk, part in zip(chunks, parts, strict=True):
-            storage, held = self.storages[chunk.storage], self._held_ranges.get(chunk.storage)
-            if held.is_source if held else self._ranks.is_leader:
-                positions, index = self._locate(chunk, values.device)
-                write_at(part, positions, read_at(storage, index))
-        # All ranks but one contribute a zero, and a sum of integers then preserves every bit.
-        self._ranks.add_up(values.view(torch.int32))
-        return parts
-
-    @torch.no_grad()
-    def _distribute(self, chunks: list[_Chunk], own_values: Sequence[Tensor] = ()) -> None:
-        """Write the first rank's `own_values` to the chunks, on each rank that holds a part of them."""
-        assert self._ranks is not None
-        values, parts = self._allocate_exchange(chunks)
-        for part, source in zip(parts, own_values, strict=False):
-            part.copy_(source, non_blocking=source.is_cpu)
-        self._ranks.broadcast(values)
-        for chunk, part in zip(chunks, parts, strict=True):
-            positions, index = self._locate(chunk, values.device)
-            self._write(chunk.storage, index, read_at(part, positions))
-        torch.autograd.graph.increment_version(self.storages[0])  # This rank may hold none of the values.
-
-    def _allocate_exchange(self, chunks: list[_Chunk]) -> tuple[Tensor, Sequence[Tensor]]:
-        """Return float32 zeros for all chunks on the model's device, and a view of them for each chunk."""
-        sizes = [index_size(chunk.indices) for chunk in chunks]
-        values = torch.zeros(sum(sizes), dtype=torch.float32, device=self.storages[0].device)
-        return values, values.split_with_sizes(sizes)
-
-    def _locate(self, chunk: _Chunk, device: torch.device) -> tuple[StorageIndex, StorageIndex]:
-        """Return the positions of this rank's values in a chunk on `device`, and their indices in its storage."""
-        held = self._held_ranges.get(chunk.storage)
-        positions, index = held.intersect(chunk.indices) if held else (slice(None), chunk.indices)
-        return index_on(positions, device), index_on(index, self.storages[chunk.storage].device)
 
     # --- complete states ------------------------------------------------------------------------------------
 
@@ -650,20 +571,18 @@ class FlatModel:
         self.buffers.load(values, only_changed=only_changed)
 
     def restore(self, vector: Floats | None, buffers: Floats) -> bool:
-        """Overwrite the buffers, and the parameters unless `vector` is None. Return whether any value changed.
-
-        In a single process, this also works if the parameters were moved out of the storages.
-        """
+        """Overwrite the buffers, and the parameters unless `vector` is None. Return whether any value changed."""
         before = self.read_buffers()
         self.load_buffers(buffers)
         changed = not np.array_equal(before, self.read_buffers(), equal_nan=True)
         if vector is None:
             return changed
-        changed |= self._restore_own(vector) if self._ranks is None else self._restore_on_all_ranks(vector)
+        changed |= self._restore_parameters(vector)
         self.apply_constraints()
         return changed
 
-    def _restore_own(self, vector: Floats) -> bool:
+    def _restore_parameters(self, vector: Floats) -> bool:
+        """Write to the parameters themselves, because they may have been moved out of the storages."""
         changed, start = False, 0
         for tensor in map(local_values, self.parameters):
             values = torch.from_numpy(vector[start : start + tensor.numel()]).view(tensor.shape)
@@ -676,16 +595,6 @@ class FlatModel:
                     changed = True
                     live.copy_(expected)
         return changed
-
-    def _restore_on_all_ranks(self, vector: Floats) -> bool:
-        selected = self.select(None)
-        expected = self.split_by_segment(selected, vector)
-        for live, number, part in self.read_chunks(selected):
-            dtype = self.storages[selected.segments[number].storage].dtype
-            if not torch.equal(live, expected[number][part].to(dtype).to(live)):
-                self.load_parameters(vector)
-                return True
-        return False
 
     @contextmanager
     def swap_values(self, vector: Floats, buffers: Floats) -> Iterator[None]:

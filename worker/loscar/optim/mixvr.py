@@ -134,8 +134,7 @@ class MixVR(torch.optim.Optimizer):
         """
         if not session.layout.has_mixvr_state:
             raise MissingStateError("the model joined without the buffers of MixVR")
-        if session._worker.ranks is not None:
-            self._average_over_ranks = session._worker.ranks.average
+        self._average_over_ranks = session._worker.group.average
         while not session.finished and self.prepare_round(session.status):
             if not session.sync():
                 return False

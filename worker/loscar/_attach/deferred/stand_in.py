@@ -30,7 +30,7 @@ from loscar._attach.deferred.safe_types import (
     is_dense_tensor,
     unflatten,
 )
-from loscar._attach.splitting.work_splitting import cannot_split_error
+from loscar._sync.splitting.work_splitting import cannot_split_error
 from loscar._torch.module_calls import iter_tensors
 from loscar._torch.private_api import DisableTorchFunctionSubclass, disable_dynamo
 from loscar._torch.script_clock import script_clock

@@ -35,7 +35,7 @@ from loscar._attach.loops.loop import Loop
 from loscar._attach.loops.script_history import ScriptHistory
 from loscar._attach.loops.skipping_cost import Obstacle
 from loscar._attach.random_numbers import call_seeded, seed_generators
-from loscar._attach.splitting.batch_fingerprint import DatasetReader, SampleSelection, digest_indices, has_same_samples
+from loscar._sync.splitting.batch_fingerprint import DatasetReader, SampleSelection, digest_indices, has_same_samples
 from loscar._torch.patches import Patches
 from loscar._torch.private_api import ExceptionWrapper, LoaderIterator, MapDatasetFetcher
 from loscar._torch.script_clock import script_clock
@@ -435,7 +435,7 @@ class BatchLoading:
             return request, epoch.source.make_stand_in(reload, needs_processes=iterator._num_workers > 0)
         if request.seed and loop is not None and loop.may_skip:
             if (splitter := loop.splitter) is not None and not epoch.source.obstacle:
-                splitter.timer.record_loading(time.perf_counter() - started_s)
+                splitter.tell(lambda work: work.timer.record_loading(time.perf_counter() - started_s))
             epoch.source.learn_from(iterator, batch, len(request.indices), reload)
             loop.skipping_cost.loading = epoch.source.obstacle or loop.skipping_cost.loading
         return request, batch

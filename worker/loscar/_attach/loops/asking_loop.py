@@ -10,7 +10,6 @@ import sys
 from collections import Counter
 from collections.abc import Callable
 from contextlib import ExitStack
-from dataclasses import replace
 from typing import Any
 
 from torch import nn
@@ -53,8 +52,7 @@ class AskingLoop(LoopAdapter):
         # If the loop skips the line with the optimizer's step, gradients must not be left over from a part of a step.
         self.loop.takes_whole_steps = True
         if history.has_unseen_batches and (splitter := self.loop.splitter) is not None:
-            script = ScriptSetting(UNSEEN_BATCHES_SETTING, ""), *splitter.settings.script
-            splitter.settings = replace(splitter.settings, script=script)
+            splitter.configure(script=(ScriptSetting(UNSEEN_BATCHES_SETTING, ""), *splitter.settings.script))
         self._per_step: int = max(1, history.num_questions // (1 + history.num_omitted_steps))
         self._own_generators = ExitStack()  # Open from the answer to the end of the pass's last backward call.
         self._num_backward_calls = len(history.backward_sites) // self._per_step  # In the current pass.
@@ -92,7 +90,7 @@ class AskingLoop(LoopAdapter):
         if self._position.weight:
             self.loop.has_run_model = self._has_own_pass = True
             self._own_generators.enter_context(self.loop.random_numbers)
-        elif self._worker.ranks is None or (self._skips_updates and self._position.index == 0):
+        elif self._worker.group.acts_alone or (self._skips_updates and self._position.index == 0):
             self.after_step()  # Ranks end the run here, which must not be followed by a part of the step.
         return self._position.weight > 0
 

@@ -17,7 +17,6 @@ import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from dataclasses import replace
 from functools import partial, wraps
 from itertools import islice
 from types import FrameType
@@ -31,8 +30,8 @@ from loscar._attach.loops.interception import is_called_from
 from loscar._attach.loops.loop_end import TrainingLoops
 from loscar._attach.loops.script_history import ScriptHistory
 from loscar._attach.loops.step_position import StepPosition
-from loscar._attach.splitting.rank_splitting import Splitter
 from loscar._attach.splitting.script_settings import scheduled_steps
+from loscar._attach.splitting.splitter import Splitter
 from loscar._sync.worker import Worker
 from loscar._torch.frames import iter_frames
 from loscar._torch.last_saves import LastSaves
@@ -101,7 +100,8 @@ class ModelUseWatcher(ABC):
 
     def _awaits_constraints(self, *, is_save: bool) -> bool:
         """Return whether the loop has yet to edit its constrained parameters, which the final model keeps."""
-        return bool(self._worker.constraints.indices) and not is_save and self.loops.is_in_innermost_loop()
+        has_constraints = self._worker.group.tell(lambda leader: leader.constraints.indices)
+        return bool(has_constraints) and not is_save and self.loops.is_in_innermost_loop()
 
     def watch(self, patches: Patches) -> None:
         """Observe the uses of all modules until `patches` is closed."""
@@ -195,8 +195,7 @@ class EndDetector(ModelUseWatcher):
         worker: Worker,
     ) -> None:
         super().__init__(worker, loops)
-        self._has_ranks = worker.ranks is not None
-        self._is_last_pass = False
+        self._acts_alone = worker.group.acts_alone
         self.estimated_steps = 0
         self.awaits_backward = False
         self.is_own_use: Callable[[], bool] = lambda: False
@@ -225,7 +224,7 @@ class EndDetector(ModelUseWatcher):
         Raises:
             SystemExit: If the loop has ended early in the main worker's absence, so that there is no final model.
         """
-        if not self._may_have_ended or self._has_ranks or self._history.is_interrupted or self.is_own_use():
+        if not (self._may_have_ended and self._acts_alone) or self._history.is_interrupted or self.is_own_use():
             return
         if not self._is_owner or self._awaits_constraints(is_save=is_save):
             return
@@ -259,14 +258,15 @@ class EndDetector(ModelUseWatcher):
         """Record that the loop goes on, possibly beyond the length that the user has given."""
         self.is_between_passes = False
         self.last_saves.files.clear()
-        if self._has_ranks and self._splitter.is_active:
-            self._is_last_pass = self._worker.call("a pass", self._find_if_last_pass)
         settings = self._splitter.settings
         if 0 < settings.total_steps <= self._position.step and self._splitter.is_active:
             log.info("the script takes more than %d steps, so the run continues until it ends", settings.total_steps)
-            self._splitter.settings = replace(settings, total_steps=0)
+            self._splitter.configure(total_steps=0)
 
-    def _find_if_last_pass(self) -> bool:
+    def is_last_pass(self) -> bool:
+        """Return whether ranks should end the run after the pass that is about to begin."""
+        if self._acts_alone or not self._splitter.is_active:
+            return False
         position = self._history.loader_position
         if position is not None:  # A script may load ahead of its passes, as Accelerate does.
             position = min(position[0], self._position.total_passes - self._history.loader_first_pass), position[1]
@@ -274,8 +274,8 @@ class EndDetector(ModelUseWatcher):
 
     def after_step(self) -> None:
         """End the run after the last step if no later use of the model can do so, as in an interactive session."""
-        is_last = self._is_last_pass or self._position.step == self._splitter.expected_steps
-        if is_last and self._splitter.is_active and (self._has_ranks or not self.loops.has_source):
+        is_last = self._splitter.is_last_pass or self._position.step == self._splitter.expected_steps
+        if is_last and self._splitter.is_active and not (self._acts_alone and self.loops.has_source):
             self._on_end()
 
     def estimate_total_steps(self, num_steps: int, schedulers: Sequence[LRScheduler]) -> int | None:

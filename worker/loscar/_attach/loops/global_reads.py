@@ -7,23 +7,15 @@ model in, and the next training pass swaps it out. The training thread owns thes
 
 from __future__ import annotations
 
-import logging
 import sys
 from itertools import islice
 
 from torch import nn
 
 from loscar._attach.loops.interception import is_called_from
-from loscar._sync.worker import Worker
+from loscar._sync.group import Group
 from loscar._torch.frames import iter_frames
 from loscar._torch.module_calls import set_observing
-from loscar_core.protocol.config import Aggregation
-from loscar_core.protocol.training_policy import TrainingPolicy
-
-log = logging.getLogger("loscar.worker")
-
-MAX_EDITED_LOANS = 2
-"""A loop that keeps writing to its weights must find the local ones, except where it clearly evaluates or saves."""
 
 PURE_READS = frozenset({"state_dict", "__getstate__", "eval"})
 NON_READS = frozenset({"named_children", "load_state_dict", "reset_running_stats"})
@@ -31,45 +23,27 @@ NON_READS = frozenset({"named_children", "load_state_dict", "reset_running_stats
 OWN_READERS = "loscar._sync.", "loscar._attach.attach", "loscar._attach.process.", "torch.optim.optimizer"
 """The modules that use the model without the script. The last one calls the listeners of a step."""
 
-MIN_STEPS_BETWEEN_EVALUATIONS = 4
-"""More frequent calls of `eval` are a part of the loop's steps."""
-
-MAX_ROUND_WAIT_S = 60.0
-
 MAX_ZERO_GRAD_DEPTH = 10
 
 
 class GlobalReads:
-    """Decides when the module holds the global model. The worker must have no ranks, which would have to agree."""
+    """Finds where a script reads its model between two steps. Ranks would have to agree, so they get no loans."""
 
-    def __init__(self, worker: Worker) -> None:
-        assert worker.servers is not None
-        self._worker = worker
-        self._communicator = worker.servers.primary.communicator
-        self._loan = worker.synchronizer.loan
+    def __init__(self, group: Group) -> None:
+        self._group = group
         self._is_resting = False  # From a step until the next training pass.
         self._has_seen_pass = False  # Since the latest counted step.
         self._sees_passes = False
         self._trains_in_eval_mode = True
-        self._has_announced = False
-        self._evaluated_step = 0
-        self._evaluated_round = 0
-
-        config = self._communicator.status.config
-        policy = TrainingPolicy.for_run(config)
-        expects_different_data = config.drift_correction or config.aggregation is Aggregation.EQUAL
-        self._data_may_differ = policy.detects_different_data or (policy.paces_sites and expects_different_data)
 
     def after_step(self) -> None:
-        status = self._communicator.status
-        if self._data_may_differ and not status.data_are_alike and status.has_peers and not self._worker.finished:
+        if self._group.acts_alone and self._group.tell(lambda leader: leader.lender.is_needed):
             self._is_resting = True
             set_observing(self._on_call, observing=True)
 
     def before_step(self, *, is_counted: bool) -> None:
         """Restore the local model. Without a visible forward pass, that would always be too late, so loans pause."""
-        self.stop_resting()
-        self._loan.end()
+        self._end_loan()
         if is_counted:
             self._sees_passes = self._has_seen_pass
             self._trains_in_eval_mode |= not self._has_seen_pass
@@ -85,40 +59,19 @@ class GlobalReads:
         if module.training or self._trains_in_eval_mode:
             self._trains_in_eval_mode = not module.training
             self._has_seen_pass = True
-            self.stop_resting()
-            self._loan.end()
+            self._end_loan()
 
     def on_use(self, method: str) -> None:
         """Begin a loan before the script calls this method of a module, or "" for a direct use of parameters."""
-        if not (self._is_resting and self._sees_passes) or self._loan.is_active or method in NON_READS:
+        if not (self._is_resting and self._sees_passes) or method in NON_READS:
             return
-        worker = self._worker
-        edits_weights = bool(worker.constraints.indices) or self._loan.num_edited >= MAX_EDITED_LOANS
-        if (edits_weights and method not in PURE_READS) or worker.closed or worker.finished:
-            return
-        if not worker.synchronizer.may_finish or _is_clearing_gradients() or is_called_from(*OWN_READERS):
-            return
+        can_lend = self._group.tell(lambda leader: leader.lender.can_lend(is_pure_read=method in PURE_READS))
+        if can_lend and not (_is_clearing_gradients() or is_called_from(*OWN_READERS)):
+            self._group.tell(lambda leader: leader.lender.lend(is_evaluation=method == "eval"))
 
-        if method == "eval":
-            self._wait_for_new_model()
-        if worker.finished:
-            return
-        if not self._has_announced:
-            self._has_announced = True
-            log.info(
-                "while the sites' data may differ, the script evaluates, averages and saves the global model instead "
-                "of this machine's. Each step after which it reads the weights costs a few copies of the model"
-            )
-        self._loan.begin()
-
-    def _wait_for_new_model(self) -> None:
-        """Wait for a round, because a script would take two evaluations of one model for a reason to stop early."""
-        worker = self._worker
-        is_evaluation = worker.steps >= self._evaluated_step + MIN_STEPS_BETWEEN_EVALUATIONS
-        if is_evaluation and not self._communicator.status.config.has_fixed_sync_schedule:  # Those rounds need steps.
-            worker.synchronizer.wait_for_round(self._evaluated_round + 1, MAX_ROUND_WAIT_S)
-        self._evaluated_step = worker.steps
-        self._evaluated_round = worker.round
+    def _end_loan(self) -> None:
+        self.stop_resting()
+        self._group.tell(lambda leader: leader.synchronizer.loan.end())
 
 
 def _is_clearing_gradients() -> bool:

@@ -4,7 +4,7 @@ A pass is one forward and one backward computation over a micro-batch. In a run 
 skips the passes of other workers. After the end of any run it skips all of them, so that the script soon reaches its
 own evaluation and saving code. The loop's counters, data position and learning rate advance as usual.
 
-A `Loop` consists of a `StepPosition` and a `WorkSplitter`. A `PlainLoop` also infers where the script has started and
+A `Loop` consists of a `StepPosition` and a `Splitter`. A `PlainLoop` also infers where the script has started and
 where it ends. A `LoopAdapter` knows where the passes of one kind of script begin. The training thread owns these
 objects.
 """
@@ -31,11 +31,11 @@ from loscar._attach.loops.skipping_cost import SkippingCost
 from loscar._attach.loops.step_position import StepPosition
 from loscar._attach.model_discovery import live_instances
 from loscar._attach.random_numbers import OwnRandomNumbers
-from loscar._attach.splitting.batch_fingerprint import MicroBatch, has_tensors
 from loscar._attach.splitting.local_state import LocalState
-from loscar._attach.splitting.rank_splitting import RankSplitter, Splitter
 from loscar._attach.splitting.script_settings import describe_script
-from loscar._attach.splitting.work_splitting import ASK_REMEDY, LoopSettings, WorkSplitter, cannot_split_error
+from loscar._attach.splitting.splitter import Splitter
+from loscar._sync.splitting.batch_fingerprint import MicroBatch, has_tensors
+from loscar._sync.splitting.work_splitting import ASK_REMEDY, LoopSettings, WorkSplitter, cannot_split_error
 from loscar._sync.worker import Worker
 from loscar._torch.optimizer_hooks import set_fast_path
 from loscar._torch.patches import Patches
@@ -123,20 +123,16 @@ class Loop:
 
     def start_splitting(self, first_step: int, settings: dict[str, object]) -> Splitter:
         """Share the work of a script that has started at `first_step`. All machines must have the same `settings`."""
-        if self.worker.ranks is not None and is_schedule_free(self._optimizer):
+        if self.worker.group.size > 1 and is_schedule_free(self._optimizer):
             raise cannot_split_error("its ranks use a schedule-free optimizer", "use another optimizer")
         self.schedulers = _find_schedulers(self.worker)
         model = self.worker.flat_model
         has_begun = first_step + self._history.num_omitted_steps > 0  # Only some machines may have had overflows.
         script = describe_script(self._optimizer, self.schedulers, settings, model.excluded_keys, has_begun=has_begun)
-        make_splitter = WorkSplitter if self.worker.ranks is None else RankSplitter
-        self._splitter = make_splitter(
-            self.worker, self._history.life, LoopSettings(first_step, script), self._history.find_datasets
-        )
+        self._splitter = Splitter(self.worker, LoopSettings(first_step, script), self._history.find_datasets)
         self._has_to_restore_files = True
         self.plateau = PlateauSchedule(self._splitter, self.position, model.parameters)
         self.plateau.watch(self._patches, self.schedulers)
-        self._splitter.optimizers.after_restore = self.plateau.after_restore
         self._patches.callback(set_fast_path(self.call_record.follow_step))
         return self._splitter
 
@@ -154,7 +150,7 @@ class Loop:
     @property
     def local_state(self) -> LocalState | None:
         """The files with which a restarted script continues, even after the run's end. None unless work is split."""
-        return None if self._splitter is None else self._splitter.optimizers.local_state
+        return None if self._splitter is None else self._splitter.local_state
 
     def _is_behind_at(self, step: int) -> bool:
         return self._splitter is not None and self._splitter.is_behind(step)
@@ -224,7 +220,7 @@ class Loop:
         num_computed = position.num_passes - position.num_skipped
         is_timed = position.num_skipped >= MIN_SKIPPED_PASSES and num_computed >= MIN_COMPUTED_PASSES
         if splitter is not None and is_timed and (position.weight or self.skipping_cost.forward):
-            self.skipping_cost.report_once(splitter.timer)
+            splitter.tell(lambda work: self.skipping_cost.report_once(work.timer))
         return position.weight
 
     def _update_files(self) -> None:
@@ -258,10 +254,13 @@ class Loop:
         rate = self._read_compared_rate()
         data = None if has_stand_ins(data) else data
         per_step = position.read_per_step()
-        is_audited = self.call_record.is_audited
+        flags = self.call_record.is_audited, self._is_last_pass()
         return MicroBatch(
-            position.step, position.index, per_step, data, num_samples, samples, rate, model_inputs, is_audited
+            position.step, position.index, per_step, data, num_samples, samples, rate, model_inputs, *flags
         )
+
+    def _is_last_pass(self) -> bool:
+        return False
 
     def _read_compared_rate(self) -> float:
         """Return the learning rate that the server compares between the machines, or 0 for no comparison."""
@@ -270,7 +269,7 @@ class Loop:
     def wait_if_audited(self) -> None:
         """Let the device finish its work if the current step is an audit, which is timed."""
         if self.call_record.is_audited and (splitter := self.splitter) is not None:
-            splitter.timer.wait_for_device()
+            splitter.wait_for_device()
 
     def set_between_passes(self, is_between: bool) -> None:
         """Record whether the latest pass is complete. Only a `PlainLoop` needs to know that."""
@@ -330,13 +329,15 @@ class Loop:
             self._check_end()
 
         if self._splitter is not None and (self.worker.steps or not self.worker.finished):
-            self._splitter.log_share()
+            self._splitter.tell(WorkSplitter.log_share)
         if self.splitter is not None:
             self.splitter.finish()
         if self._num_steps_after_end and self.worker.status.is_main_worker:
             log.warning("the run ended before this script, which skipped its last %d steps", self._num_steps_after_end)
 
         self._history.life.enter(Phase.ENDED)
+        if self._splitter is not None:
+            self._splitter.has_ended = True
         self._update_files()
         self.worker.step_counter.is_step_skipped = False
         self._patches.close()
@@ -344,7 +345,7 @@ class Loop:
     def close(self) -> None:
         self.worker.step_counter.is_step_skipped = False
         if self._splitter is not None and self.worker.finished:
-            self._splitter.optimizers.local_state.remove()
+            self._splitter.local_state.remove()
 
 
 class LoopAdapter:

@@ -5,8 +5,6 @@ The training thread owns these objects.
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 from torch.optim import Optimizer
 
 from loscar._attach.loops.end_detector import EndDetector
@@ -15,7 +13,8 @@ from loscar._attach.loops.loop_end import TrainingLoops
 from loscar._attach.loops.restart_state import RestartState, find_first_step
 from loscar._attach.loops.script_history import ScriptHistory
 from loscar._attach.loops.step_position import StepPosition
-from loscar._attach.splitting.rank_splitting import Splitter
+from loscar._attach.splitting.splitter import Splitter
+from loscar._sync.leader import Leader
 from loscar._sync.worker import Worker
 from loscar._torch.patches import Patches
 
@@ -52,11 +51,15 @@ class PlainLoop(Loop):
 
     @takes_whole_steps.setter
     def takes_whole_steps(self, value: bool) -> None:
-        self._splitter.settings = replace(self._splitter.settings, takes_whole_steps=value)
+        if value != self.takes_whole_steps:
+            self._splitter.configure(takes_whole_steps=value)
 
     def begin_pass(self, inputs: object, num_samples: int) -> float:
         self.end_detector.on_pass()
         return super().begin_pass(inputs, num_samples)
+
+    def _is_last_pass(self) -> bool:
+        return self.end_detector.is_last_pass()
 
     def _read_compared_rate(self) -> float:
         """Return the highest learning rate. A change would show that the loop acts on skipped steps' evaluations."""
@@ -70,16 +73,19 @@ class PlainLoop(Loop):
 
     def on_step(self, optimizer: Optimizer) -> bool:
         """Also record in which loops of the script's source the optimizer is taking its step."""
-        detector, servers = self.end_detector, self.worker.servers
+        detector = self.end_detector
         self.set_between_passes(False)
         if not self.call_record.is_fast:
             detector.loops.record_step()
         self._restart.on_step(detector.loops.may_stop_early)
-        if self.call_record.is_audited and self.splitter and servers:
-            work = servers.stats.work
-            if (total := detector.estimate_total_steps(work.position or 0, self.schedulers)) is not None:
-                work.total_steps = detector.estimated_steps = total
+        if self.call_record.is_audited and self.splitter:
+            self.worker.group.tell(self._estimate_total_steps)
         return super().on_step(optimizer)
+
+    def _estimate_total_steps(self, leader: Leader) -> None:
+        work, detector = leader.servers.stats.work, self.end_detector
+        if (total := detector.estimate_total_steps(work.position or 0, self.schedulers)) is not None:
+            work.total_steps = detector.estimated_steps = total
 
     def after_step(self) -> None:
         self.set_between_passes(True)

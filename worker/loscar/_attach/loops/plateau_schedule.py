@@ -17,7 +17,7 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import ReduceLROnPlateau
 
 from loscar._attach.loops.step_position import StepPosition
-from loscar._attach.splitting.rank_splitting import Splitter
+from loscar._attach.splitting.splitter import Splitter
 from loscar._torch.optimizer_hooks import parameters_of
 from loscar._torch.patches import Patches
 from loscar._torch.shadow_weights import unwrap_optimizer
@@ -63,7 +63,7 @@ class PlateauSchedule:
         if key is not None:
             self.is_used = True
             self._schedulers[key] = scheduler
-            self._splitter.optimizers.local_state.restores_rates.add(optimizer)
+            self._splitter.local_state.restores_rates.add(optimizer)
         return key
 
     @property
@@ -88,7 +88,7 @@ class PlateauSchedule:
         metric = args[0] if args else kwargs["metrics"]
         if not splitter.is_behind(self._position.steps_taken) and not math.isnan(float(metric)):
             step(scheduler, *args, **kwargs)
-            splitter.wait_for_rates(self._position.steps_taken)
+            splitter.tell(lambda work: work.wait_for_rates(self._position.steps_taken))  # Ranks follow with a pass.
         self._common_rates.setdefault(key, old_rates)
         if splitter.rate_decisions is not None:
             self._follow(splitter.rate_decisions.changes)
@@ -114,7 +114,8 @@ class PlateauSchedule:
                 self._changes.remove(own[0])
             self._changes.append(RateChange(step, key, _read_rates(self._schedulers[key].optimizer)))
         self._has_published = True
-        self._splitter.publish_rates(RateDecisions(step, tuple(self._changes[-MAX_RATE_CHANGES:])))
+        decisions = RateDecisions(step, tuple(self._changes[-MAX_RATE_CHANGES:]))
+        self._splitter.tell(lambda work: work.publish_rates(decisions))
 
     def _follow(self, changes: tuple[RateChange, ...]) -> None:
         """Undo this worker's own decisions, also those from the main worker's absence, and adopt `changes`."""

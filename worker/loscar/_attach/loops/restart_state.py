@@ -12,8 +12,8 @@ from torch.optim import Optimizer
 from loscar._attach.loops.step_position import StepPosition
 from loscar._attach.model_discovery import has_stepped
 from loscar._attach.splitting.local_state import POSITION_KEY
-from loscar._attach.splitting.rank_splitting import Splitter
-from loscar._attach.splitting.work_splitting import cannot_split_error
+from loscar._attach.splitting.splitter import Splitter
+from loscar._sync.splitting.work_splitting import cannot_split_error
 from loscar._sync.worker import Worker
 from loscar._torch.patches import Patches
 from loscar._torch.weight_files import MODEL_WRITERS
@@ -50,7 +50,7 @@ class RestartState:
         self._position = position
         self._optimizer = optimizer
         self._start_id = worker.status.start_id
-        self._files = splitter.optimizers.local_state
+        self._files = splitter.local_state
         self._pid = os.getpid()
         self._skipped_until = 0
         self._may_stop_by_mistake = False

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from loscar._attach.life_cycle import LifeCycle
 from loscar._attach.loops.interception import CallSite
 from loscar._attach.loops.script_source import Line
-from loscar._attach.splitting.batch_fingerprint import DatasetReader, SampleSelection
+from loscar._sync.splitting.batch_fingerprint import DatasetReader, SampleSelection
 
 
 @dataclass(slots=True)

@@ -53,7 +53,7 @@ class SiteLoop(ModelUseWatcher):
         super().__init__(worker, TrainingLoops(history.setup_stacks, history.started_at))
         self.history = history
         self.last_saves = worker.last_saves
-        self._global_reads = GlobalReads(worker) if worker.ranks is None else None
+        self._global_reads = GlobalReads(worker.group)
         self._on_end = on_end
         self._patches = patches.enter_context(Patches())
         self._epoch_lengths: WeakKeyDictionary[LoaderIterator, int] = WeakKeyDictionary()
@@ -62,8 +62,7 @@ class SiteLoop(ModelUseWatcher):
         self._last_optimizer_id = 0  # Of the optimizer that completes an iteration of the loop.
         self.loops.record_step()
         self.watch(self._patches)
-        if self._global_reads is not None:
-            self._patches.callback(self._global_reads.stop_resting)
+        self._patches.callback(self._global_reads.stop_resting)
         self._patches.replace(LoaderIterator, "__next__", self._on_next_batch)
         self._patches.before_step(self._before_step)
         self._patches.after_step(self._after_step)
@@ -79,9 +78,8 @@ class SiteLoop(ModelUseWatcher):
     @property
     def _shares_training(self) -> bool:
         worker = self._worker
-        has_peers = worker.servers is not None and worker.servers.primary.communicator.status.has_peers
         # The files of a sharded model cannot be updated, and a lone site's lack nobody's training.
-        return not worker.finished and (has_peers or not worker.flat_model.is_sharded)
+        return not worker.finished and (worker.group.view.has_peers or not worker.flat_model.is_sharded)
 
     def _on_next_batch(self, load: Callable[[LoaderIterator], Any], iterator: Any) -> Any:
         batch = load(iterator)
@@ -102,11 +100,11 @@ class SiteLoop(ModelUseWatcher):
 
     def prepare_step(self, optimizer: Optimizer) -> None:
         """Give the module its local model back. Call this before any other listener of the step."""
-        if self._global_reads is not None and self._is_own(optimizer):
+        if self._is_own(optimizer):
             self._global_reads.before_step(is_counted=optimizer is self._worker.step_counter.optimizer)
 
     def on_use(self, method: str) -> None:
-        if self._global_reads is not None and self.is_between_passes and self._is_owner:
+        if self.is_between_passes and self._is_owner:
             self._global_reads.on_use(method)
 
     def _before_step(self, optimizer: Optimizer) -> None:
@@ -119,8 +117,7 @@ class SiteLoop(ModelUseWatcher):
         self._last_optimizer_id = self._latest_optimizer_id
         steps = self._worker.steps + 1
         if steps.bit_count() == 1 or steps % ESTIMATE_INTERVAL_STEPS == 0:
-            ranks = self._worker.ranks
-            are_ranks_uneven = ranks is not None and ranks.uneven_inputs.is_possible  # They would disagree on the end.
+            are_ranks_uneven = self._worker.group.may_have_uneven_inputs  # They would disagree on the end.
             fraction = None if are_ranks_uneven else self.loops.completed_fraction(self.history.loader_position)
             self._worker.expect_steps(min(MAX_TOTAL_STEPS, round(steps / fraction)) if fraction else 0)
 
@@ -129,12 +126,11 @@ class SiteLoop(ModelUseWatcher):
             return
         self._latest_optimizer_id = id(optimizer)
         self.is_between_passes = self._worker.steps > 1  # Not all of the first step's optimizers are known yet.
-        if self._global_reads is not None:
-            self._global_reads.after_step()
+        self._global_reads.after_step()
 
         # One rank may save the model while the others wait at a barrier, so all of them end at the last step.
         is_near_end = 0 < self._worker.total_steps <= self._worker.steps + ESTIMATE_INTERVAL_STEPS
-        if self._worker.ranks is not None and is_near_end and id(optimizer) == self._last_optimizer_id:
+        if not self._worker.group.acts_alone and is_near_end and id(optimizer) == self._last_optimizer_id:
             position = None if self._loads_ahead else self.history.loader_position
             if self.loops.is_last_iteration(position):
                 self._end_unless_training_follows()
@@ -142,10 +138,11 @@ class SiteLoop(ModelUseWatcher):
     def on_read(self, *, is_save: bool = False) -> None:
         """End the loop before the script uses its model, if no optimizer step can follow."""
         worker = self._worker
-        if not (self.is_between_passes and self._is_owner) or worker.ranks is not None or self.history.is_interrupted:
+        if not (self.is_between_passes and self._is_owner and worker.group.acts_alone) or self.history.is_interrupted:
             return
         # A script that has drained or loaded the global model looks after its session itself.
-        if worker.closed or not worker.synchronizer.may_finish or self._awaits_constraints(is_save=is_save):
+        may_finish = worker.group.tell(lambda leader: leader.synchronizer.may_finish)
+        if worker.closed or not may_finish or self._awaits_constraints(is_save=is_save):
             return
         if not self.loops.may_step_again():
             self._end_unless_training_follows()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from typing import NamedTuple
 
-from loscar._attach.splitting.pass_timing import PassTimer
+from loscar._sync.splitting.pass_timing import PassTimer
 
 log = logging.getLogger("loscar.worker")
 

@@ -37,7 +37,8 @@ from loscar._attach.model_discovery import hide_existing_objects
 from loscar._attach.process.final_model import FinalModelWriter
 from loscar._attach.trainers.trackers import mute_future_trackers
 from loscar._join import intercept_joins, internal_join_options
-from loscar._sync.ranks import RankGroup
+from loscar._sync.group import Group
+from loscar._sync.leader import Leader
 from loscar._sync.worker import Worker
 from loscar._torch.patches import Patches
 from loscar._torch.weight_files import watch_weight_files
@@ -195,8 +196,8 @@ class ScriptProcess:
         if not session.status.is_main_worker:
             # A copy on a slow GPU would keep the command running.
             self._block.is_superfluous = (self._report_dir / FIRST_EXITED_FILE).exists
-        if session._worker.ranks is not None:
-            self._rank_patches.before_step(partial(self._stop_ranks_together, session._worker.ranks), is_guard=True)
+        if not session._worker.group.stops_together:
+            self._rank_patches.before_step(partial(self._stop_ranks_together, session._worker.group), is_guard=True)
         self._report_join(session)
         return session
 
@@ -222,13 +223,13 @@ class ScriptProcess:
             log.warning(
                 "the script sets CUDA_VISIBLE_DEVICES, so its copies share a GPU; remove that, or add --workers 1"
             )
-        servers = session._worker.servers  # Of several ranks, only the first has them.
-        if servers is not None and (model_file := self._settings["final_model"]) is not None:
+        group = session._worker.group
+        if (model_file := self._settings["final_model"]) is not None:
             path = model_file["path"] and Path(model_file["path"])
-            writer = FinalModelWriter(servers, path, Path(model_file["directory"]), self._report_dir)
-            session._worker.on_final_model = writer.write  # It is saved on arrival, before a crash can lose it.
+            writer = FinalModelWriter(path, Path(model_file["directory"]), self._report_dir)
+            group.tell(Leader.keep_final_model, writer.write)  # It is saved on arrival, before a crash can lose it.
         FailureRecord.file_in(self._report_dir).unlink(missing_ok=True)  # The command may have made an earlier attempt.
-        if servers is not None:
+        if group.is_leader:
             TrainingRecord(self._pid, list_arguments()).write(self._report_dir)
         (self._report_dir / JOINED_FILE).touch()
         share_role(self._report_dir, is_main=session.status.is_main_worker)
@@ -280,11 +281,8 @@ class ScriptProcess:
 
     def _require_final_model(self, worker: Worker) -> None:
         """Raise IncompleteRunError if the script has succeeded, although its results cannot have the final model."""
-        is_intended = self._script_owns_session or self._stop_signal or not worker.needs_final_model
-        servers = worker.servers
-        if is_intended or servers is None or self._settings["final_model"] is None:
-            return
-        if not worker.finished or servers.has_missed_final_model:
+        is_intended = self._script_owns_session or self._stop_signal or self._settings["final_model"] is None
+        if not is_intended and worker.group.tell(Leader.lacks_final_model):
             raise IncompleteRunError(
                 "the script has ended without the run's final model, so its files have only this machine's model"
             ).with_hint("take the results from the main worker, or use `loscar fetch` once the run has finished")
@@ -331,9 +329,9 @@ class ScriptProcess:
 
     def _waits_for_ranks(self, worker: Worker, number: int) -> bool:
         """Return whether a signal is left to `_stop_ranks_together`, because only all ranks can send their training."""
-        ranks = worker.ranks
-        is_training = not (worker.finished or worker.closed or (worker.servers and worker.servers.stats.draining))
-        if ranks is None or ranks.stops_together or not is_training:
+        ranks = worker.group
+        is_training = not (worker.finished or worker.closed or ranks.tell(lambda leader: leader.servers.stats.draining))
+        if ranks.stops_together or not is_training:
             return False
         if ranks.received_signal is None:
             ranks.received_signal = number
@@ -341,7 +339,7 @@ class ScriptProcess:
             self._rank_timer.start()
         return time.monotonic() < self._first_signal_s + MAX_RANK_WAIT_S
 
-    def _stop_ranks_together(self, ranks: RankGroup, _: object) -> None:
+    def _stop_ranks_together(self, ranks: Group, _: object) -> None:
         """Act on the first rank's signal before an optimizer step, which all ranks reach in the same state."""
         if ranks.stop_signal is not None and not self._block.is_updating:
             self._rank_patches.close()

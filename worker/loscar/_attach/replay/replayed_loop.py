@@ -33,6 +33,7 @@ from loscar._attach.replay.fast_path import FastPath
 from loscar._attach.replay.model_pass import ModelPass, ReplayContext
 from loscar._attach.replay.output_replay import OutputReplay
 from loscar._attach.replay.zero_gradients import ZeroGradients
+from loscar._sync.splitting.work_splitting import WorkSplitter
 from loscar._sync.worker import Worker
 from loscar._torch.backward_pass import release_saved_tensors
 from loscar._torch.optimizer_hooks import parameters_of
@@ -185,13 +186,13 @@ class ReplayedLoop(LoopAdapter):
 
     def _discard_pass(self) -> None:
         if self._position.weight and self._position.num_pending and self.loop.splitter is not None:
-            self.loop.splitter.abandon_pass()
+            self.loop.splitter.tell(WorkSplitter.abandon_pass)
         self._position.discard_pass()
 
     def _discard_step(self) -> None:
         """Count a step whose gradients the loop has discarded, as for an infinite norm."""
         for _ in range(self._position.num_pending_computed if self.loop.splitter is not None else 0):
-            self.loop.splitter.abandon_pass()  # type: ignore[union-attr]
+            self.loop.splitter.tell(WorkSplitter.abandon_pass)  # type: ignore[union-attr]
         self._position.count_update()
         self._pass_step()
 
@@ -272,7 +273,8 @@ class ReplayedLoop(LoopAdapter):
 
         is_first_pass = self._position.num_passes <= NUM_DISCOVERY_PASSES
         if is_first_pass and replay.open_pass is None and self.loop.splitter is not None:
-            self.loop.splitter.ignore_pass_duration()  # If the next pass is replayed, its time lacks the forward pass.
+            # If the next pass is replayed, its time lacks the forward pass.
+            self.loop.splitter.tell(WorkSplitter.ignore_pass_duration)
 
         # An audit takes checksums that reveal whether the script changes weights between two micro-batches.
         is_due = weight and self.loop.call_record.is_audited and self._position.index < self._per_step

@@ -1,1 +1,1 @@
-"""Asks the server for micro-batches, and keeps the state that a worker needs for its share of them."""
+"""What each process of a worker does in a run that splits a script's work."""

@@ -22,7 +22,9 @@ import torch
 from torch.optim import Optimizer
 
 from loscar._attach.model_discovery import has_stepped
-from loscar._attach.splitting.batch_fingerprint import digest_weights
+from loscar._sync.leader import Leader
+from loscar._sync.splitting.batch_fingerprint import digest_weights
+from loscar._sync.splitting.split_optimizers import SavePlan
 from loscar._sync.worker import Worker
 from loscar._torch.indexing import find_stride
 from loscar._torch.private_api import pytree
@@ -117,16 +119,15 @@ class LocalState:
 
     Attributes:
         created_at: The `time.time()` at which the run first had a worker in this directory, or None if that is now.
-        last_save: The arguments of the latest call of `save_optimizers`, or zeros.
         restores_rates: The optimizers whose learning rates a script cannot reproduce while it skips forward.
     """
 
     def __init__(self, worker: Worker) -> None:
         self.restores_rates: WeakSet[Optimizer] = WeakSet()
-        self.last_save = 0, 0
         self._worker = worker
+        self._group = group = worker.group
         # Each rank has its own file, whose shards fit only the same number of ranks.
-        self._rank_suffix = "" if worker.ranks is None else f"-rank{torch.distributed.get_rank()}of{worker.num_ranks}"
+        self._rank_suffix = f"-rank{group.rank}of{group.size}" if group.size > 1 else ""
         self._directory = state_root() / f"state-{worker.status.start_id}"
         self._indices: WeakKeyDictionary[Optimizer, int] = WeakKeyDictionary()
         self._updated: WeakSet[Optimizer] = WeakSet()
@@ -134,10 +135,10 @@ class LocalState:
         self._has_warned = False
         self._schedule_save(worker.flat_model.layout.num_parameters / EXPECTED_PARAMETERS_PER_S)
         marker = self._directory / ".gitignore"
-        self.created_at: float | None = None
-        if marker.exists():
-            self.created_at = marker.stat().st_mtime
-        else:
+        self.created_at = group.ask(
+            "a search for earlier states", Leader.read_file, lambda: marker.stat().st_mtime if marker.exists() else None
+        )
+        if not marker.exists():
             with suppress(OSError):
                 self._directory.mkdir(parents=True, exist_ok=True)
                 marker.write_text("*\n", encoding="ascii")
@@ -199,13 +200,13 @@ class LocalState:
             if (match := pattern.match(path.name))
         )
 
-    def save_optimizers(self, step: int, checkpoint_step: int) -> None:
-        """Save the states after `step` steps, and delete the earlier ones that no restart can need.
+    def save_optimizers(self, plan: SavePlan) -> float:
+        """Save the states, delete the earlier ones that no restart can need, and return the seconds that this took.
 
-        After a power failure, the run returns to the server's checkpoint. That is at `checkpoint_step` now, and the
-        next one may still precede `step`, so the last state up to each of the two remains.
+        After a power failure, the run returns to the server's checkpoint. The next one may still precede the saved
+        step, so the last state up to each of the plan's two steps remains.
         """
-        self.last_save = step, checkpoint_step
+        step, checkpoint_step = plan
         started_s = time.perf_counter()
         for optimizer in self._updated:
             older = {state for state in self._find_states(optimizer) if state.is_own and state.step != step}
@@ -215,7 +216,9 @@ class LocalState:
                 with suppress(OSError):
                     state.path.unlink()
             self.save(f"{self.register(optimizer)}-{step}", (_describe_shapes(optimizer), optimizer.state_dict()))
-        self._schedule_save(time.perf_counter() - started_s)
+        duration_s = time.perf_counter() - started_s
+        self._schedule_save(duration_s)
+        return duration_s
 
     def restore_optimizer(self, optimizer: Optimizer, step: int, first_step: int) -> None:
         """Load the last state up to `step` before the first update, if it follows the script's own `first_step`.
@@ -225,7 +228,7 @@ class LocalState:
         """
         states = [state for state in self._find_states(optimizer) if state.step > first_step]
         outcome = "keeps the state that it has" if has_stepped(optimizer) else "starts afresh"
-        common_steps = set.intersection(*self._worker.gather({state.step for state in states}))
+        common_steps = set.intersection(*self._group.gather({state.step for state in states}))
         usable = [state for state in states if step / 2 <= state.step <= step and state.step in common_steps]
         # A further optimizer may belong to a later stage of the training, and have had no state yet.
         is_restarted = self.created_at is not None and self._worker.status.is_main_worker
@@ -277,7 +280,7 @@ class LocalState:
                 raise UnreadableFileError(f"{path} is damaged, or from a newer release: it has another structure")
         except Exception as error:
             failure = error
-        failures = self._worker.gather((failure is not None, isinstance(failure, UnreadableFileError) and str(failure)))
+        failures = self._group.gather((failure is not None, isinstance(failure, UnreadableFileError) and str(failure)))
         if damage := next((damage for _, damage in failures if damage), None):
             raise UnreadableFileError(damage).with_hint(STATE_HINT)
         if any(has_failed for has_failed, _ in failures):

@@ -20,6 +20,8 @@ from loscar._attach.loop_gate import LoopFactory
 from loscar._attach.main_worker import is_main_worker
 from loscar._attach.random_numbers import record_generators
 from loscar._join import preview_join
+from loscar._sync.leader import Leader
+from loscar._sync.splitting.work_splitting import WorkSplitter
 from loscar._torch.patches import Patches
 from loscar._torch.shadow_weights import unwrap_optimizer
 from loscar._torch.validation import log_validation_loss
@@ -139,7 +141,7 @@ class TrainerIntegration:
             self._role = Role.MAIN
         else:
             self._role = Role.TRAINS_ONLY
-            self.session._worker.needs_final_model = False
+            self.session._worker.group.tell(Leader.waive_final_model)
             log.info(
                 "this worker only trains, and its script exits when the training ends. The main worker evaluates, "
                 "saves checkpoints, reports to trackers and runs the rest of the script"
@@ -166,7 +168,7 @@ class TrainerIntegration:
     def _evaluate(self, evaluate: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         """Call `evaluate`, and let the other workers train on up to the next evaluation meanwhile."""
         if self._run.splitter is not None:
-            self._run.splitter.pause()
+            self._run.splitter.tell(WorkSplitter.pause)
         with self._own_random_numbers():
             return evaluate(*args, **kwargs)
 
@@ -202,7 +204,9 @@ class TrainerIntegration:
         loop, saved = self._run.loop, None
         if loop is not None and loop.is_behind:
             assert loop.local_state is not None
-            saved = loop.worker.call("the trainer's results", partial(loop.local_state.load, "trainer"))
+            saved = loop.worker.group.ask(
+                "the trainer's results", Leader.read_file, partial(loop.local_state.load, "trainer")
+            )
         self._evaluated_until, results = saved or (0, None)
         return results
 
@@ -213,8 +217,8 @@ class TrainerIntegration:
         if self._role is not Role.MAIN or splitter is None or self._is_quiet(step):
             return
         assert worker is not None
-        if worker.servers is not None:  # Only the first rank writes the file.
-            splitter.optimizers.local_state.save("trainer", (step, results))
+        if worker.group.is_leader:
+            splitter.local_state.save("trainer", (step, results))
 
     def _is_quiet(self, step: int) -> bool:
         """Return whether the trainer must not evaluate, save or log, because the model does not belong to `step`."""
@@ -236,7 +240,7 @@ class TrainerIntegration:
         if session is None or self._run.splitter is not None:
             return False
         # Schedule-free optimizers derive the evaluated weights from their own copy.
-        if session._worker.ranks is None and session._worker.flat_model.shadow_weights.tensors:
+        if session._worker.group.acts_alone and session._worker.flat_model.shadow_weights.tensors:
             return False
         self._run.global_model_scope.enter_context(session.global_model())
         return True

@@ -10,7 +10,6 @@ import logging
 import math
 from collections.abc import Callable, Mapping
 from contextlib import ExitStack
-from dataclasses import replace
 from functools import cache, partial
 from typing import Any
 
@@ -23,9 +22,10 @@ from loscar._attach.deferred.stand_in import has_stand_ins, load_stand_ins
 from loscar._attach.loops.loop import BackwardCall, Loop, LoopAdapter
 from loscar._attach.loops.script_history import ScriptHistory
 from loscar._attach.loops.step_position import StepPosition
-from loscar._attach.splitting.rank_splitting import Splitter
+from loscar._attach.splitting.splitter import Splitter
 from loscar._attach.trainers.carried_state import CarriedState, find_loss
 from loscar._attach.trainers.transformers_logs import TransformersLogs
+from loscar._sync.splitting.work_splitting import WorkSplitter
 from loscar._sync.worker import Worker
 from loscar._torch.backward_pass import release_saved_tensors
 from loscar._torch.buffers import keep_statistics
@@ -79,7 +79,7 @@ class _TrainerLoop(LoopAdapter):
         splitter = self.loop.start_splitting(self._position.step, settings)
         if total_steps and splitter.expected_steps not in (None, total_steps):
             log.warning("ignoring --steps %d, because the trainer takes %d", splitter.expected_steps, total_steps)
-        splitter.settings = replace(splitter.settings, total_steps=total_steps, samples_per_step=samples_per_step)
+        splitter.configure(total_steps=total_steps, samples_per_step=samples_per_step)
         if splitter.is_behind(self._position.step + 1):
             log.info("catching up: the trainer skips the steps that the run has already trained", extra=KEY_FACT)
 
@@ -109,7 +109,7 @@ class _TrainerLoop(LoopAdapter):
         if self._repeats_pass:
             load_stand_ins(batch)
         elif splitter is not None and not self._position.weight:
-            splitter.ignore_pass_duration()
+            splitter.tell(WorkSplitter.ignore_pass_duration)
         with self.loop.random_numbers:
             return training_step() if splitter is None else self._state.compute(training_step)
 
@@ -133,14 +133,14 @@ class TransformersLoop(_TrainerLoop):
         super().__init__(trainer, worker, optimizer, patches, history)
         names = "lr_scheduler_type", "warmup_steps", "max_grad_norm", "data_seed"
         settings: dict[str, object] = {f"the trainer's {name}": getattr(trainer.args, name, None) for name in names}
-        self._batch_size = trainer.args.train_batch_size // (
-            worker.num_ranks if trainer.accelerator.split_batches else 1
-        )
-        self._start(int(trainer.state.max_steps), settings, self._batch_size * self._per_step * worker.num_ranks)
+        group = worker.group
+        self._batch_size = trainer.args.train_batch_size // (group.size if trainer.accelerator.split_batches else 1)
+        self._start(int(trainer.state.max_steps), settings, self._batch_size * self._per_step * group.size)
         self._has_buffer = hasattr(trainer, "_buffered_inputs")  # TRL generates several micro-batches at once.
         if self._has_buffer and self.loop.splitter is not None:
             self._assign_whole_generations(self.loop.splitter)
-        self._state = CarriedState(self.loop, trainer.model, can_repeat=worker.ranks is None and not self._has_buffer)
+        can_repeat = not (group.needs_whole_steps or self._has_buffer)
+        self._state = CarriedState(self.loop, trainer.model, can_repeat=can_repeat)
         self.logs = TransformersLogs(trainer)
         self._count_step_labels: Callable[[], Any] | None = None  # If counting has been postponed.
         if type(trainer.lr_scheduler).__name__ == "GreedyLR":
@@ -165,15 +165,13 @@ class TransformersLoop(_TrainerLoop):
                 f"each generation serves {num_passes} micro-batches, which does not line up with steps of {per_step}",
                 f"set steps_per_generation to a multiple of {per_step}",
             )
-        splitter.settings = replace(
-            splitter.settings, takes_whole_steps=num_passes > 1, steps_per_group=num_passes // per_step
-        )
+        splitter.configure(takes_whole_steps=num_passes > 1, steps_per_group=num_passes // per_step)
 
     def _count_labels(self, count: Callable[..., Any], batches: list[Any], *args: Any, **kwargs: Any) -> Any:
         """Count the labels of a step, which loads its batches. Postpone that if the whole step may be skipped."""
         count_step = partial(count, batches, *args, **kwargs)
         # The count adds up the ranks' labels, so it must not depend on which batches each of them has loaded.
-        if self._worker.ranks is not None or all(map(has_stand_ins, batches)):
+        if self._worker.group.needs_whole_steps or all(map(has_stand_ins, batches)):
             self._count_step_labels = cache(count_step)
             return None
         self._count_step_labels = None
@@ -207,11 +205,9 @@ class TransformersLoop(_TrainerLoop):
         if not self._position.weight:
             return self._log_skipped_pass()
         mean_loss = loss.detach().to(torch.float32, copy=True)
-        if self._worker.ranks is not None:
-            self._worker.ranks.average([mean_loss])
+        self._worker.group.average([mean_loss])
         self.logs.on_computed_pass(mean_loss, fraction, is_scaled=self._position.weight != 1)
-        if self._worker.servers is not None:
-            self._worker.reporter.report_loss(mean_loss / fraction)
+        self._worker.group.tell(lambda leader: leader.reporter.report_loss(mean_loss / fraction))
         return loss
 
     def _log_skipped_pass(self) -> Tensor:
@@ -299,7 +295,7 @@ class LightningLoop(_TrainerLoop):
         if isinstance(loss, Tensor):
             self._computed_epoch = self._trainer.current_epoch
             self._own_loss = loss.detach().float().mean()
-            self._worker.reporter.report_loss(self._own_loss)
+            self._worker.group.tell(lambda leader: leader.reporter.report_loss(self._own_loss))
             self._other_outputs = {**output, "loss": None} if isinstance(output, Mapping) else None
         return output
 

@@ -8,7 +8,6 @@ import time
 from collections.abc import Callable
 
 from loscar._sync.server_group import ServerGroup
-from loscar._sync.worker import Worker
 
 log = logging.getLogger("loscar.worker")
 
@@ -20,8 +19,8 @@ END_CHECK_INTERVAL_S = 0.025
 class AssignmentWaiter:
     """Waits for the server's messages. Callers of its methods hold the lock of the connection's `MicroBatchMailbox`."""
 
-    def __init__(self, worker: Worker, servers: ServerGroup) -> None:
-        self._worker = worker
+    def __init__(self, servers: ServerGroup) -> None:
+        self._servers = servers
         self._sync = servers.primary
         self._connection = servers.primary_connection
         self._mailbox = self._connection.micro_batches
@@ -66,7 +65,7 @@ class AssignmentWaiter:
         warning_due_s = started_s + OUTAGE_WARNING_S
         while not is_done():
             self._sync.mailbox.raise_if_failed()
-            if self.is_run_ending or self._worker.closed or self._sync.stats.draining:
+            if self.is_run_ending or self._servers.has_left or self._sync.stats.draining:
                 break
             is_outage = not (self._connection.connected or self._connection.awaits_admission)
             if is_outage and time.perf_counter() > warning_due_s:

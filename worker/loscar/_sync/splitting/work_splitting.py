@@ -1,6 +1,6 @@
 """A worker's part in a run that splits a script's work: which micro-batches it computes, and what it reports.
 
-A `Loop` observes the script and calls `WorkSplitter` in the training thread. The I/O thread sends the splitter's
+The worker's `Leader` owns a `WorkSplitter`, and calls it in the training thread. The I/O thread sends its
 reports with the heartbeats and stores the server's assignments.
 """
 
@@ -10,15 +10,15 @@ import logging
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, replace
+from enum import Enum, auto
 from itertools import islice
 from typing import NamedTuple
 
-from loscar._attach.life_cycle import LifeCycle, Phase
-from loscar._attach.splitting.assignment_waiter import AssignmentWaiter
-from loscar._attach.splitting.batch_fingerprint import DataComparison, DatasetReader, MicroBatch
-from loscar._attach.splitting.pass_timing import PassTimer
-from loscar._attach.splitting.split_optimizers import SplitOptimizers
-from loscar._sync.worker import Worker
+from loscar._sync.server_group import ServerGroup
+from loscar._sync.splitting.assignment_waiter import AssignmentWaiter
+from loscar._sync.splitting.batch_fingerprint import DataComparison, DatasetReader, MicroBatch
+from loscar._sync.splitting.pass_timing import PassTimer
+from loscar._sync.splitting.split_optimizers import SavePlan, SplitOptimizers
 from loscar_core.errors import NO_SPLIT_REMEDY, ConfigError, LoscarError
 from loscar_core.split_work.loop_comparison import OTHER_SAMPLES
 from loscar_core.split_work.micro_batches import (
@@ -45,9 +45,6 @@ ASK_REMEDY = "put each batch's computation under `if loscar.should_compute():`, 
 MAX_VIEWED_RANGES = 32
 """Number of the next assigned ranges that the other ranks learn. Their loaders load all batches beyond these."""
 
-DRAIN_TIMEOUT_S = 20.0
-"""Seconds for which a script that ends early sends its remaining progress. Kubernetes kills a process after 30."""
-
 
 def cannot_split_error(reason: str, remedy: str) -> LoscarError:
     """Return the error for a script whose work cannot be split correctly."""
@@ -70,62 +67,66 @@ class LoopSettings:
     """
 
     first_step: int
-    script: tuple[ScriptSetting, ...]
+    script: tuple[ScriptSetting, ...] = ()
     total_steps: int = 0
     takes_whole_steps: bool = False
     steps_per_group: int = 0
     samples_per_step: int = 0
 
 
-class LoopView(NamedTuple):
-    """What the other ranks of a worker need to know about the first rank's `WorkSplitter`.
+class PassPlan(NamedTuple):
+    """What all processes of a worker do with a micro-batch.
+
+    The script divides its loss by the number of micro-batches per step. The weight makes up for the skipped ones, so
+    that gradient clipping and the optimizer see a gradient of the usual scale.
 
     Attributes:
-        catch_up_step: The loop is behind the run at the steps before this one.
-        possible_work: Ranges that include all later ticks that this worker will compute.
-        last_save: The arguments with which the optimizers were last saved.
-        keeps_edits: The value of `StepCounter.keeps_edits`.
-        has_left: Whether the worker has left a run that goes on.
-        rate_decisions: The main worker's learning rates.
+        weight: The factor for its gradient, or 0 if it is skipped.
+        stride: Number of the script's batches for which it stands in running statistics.
+        owns_next_step: Whether this worker computes at least a whole step after it.
+        is_last: The first process's `MicroBatch.is_last`.
+        save: Whether to save the optimizers first.
+        ends_loop: Whether the main worker's loop has ended before it, so that this one must end too.
     """
 
-    has_peers: bool
-    catch_up_step: int
-    possible_work: tuple[TickRange, ...]
-    last_save: tuple[int, int]
-    keeps_edits: bool
-    has_left: bool
-    rate_decisions: RateDecisions | None
+    weight: float = 0.0
+    stride: int = 0
+    owns_next_step: bool = False
+    is_last: bool = False
+    save: SavePlan | None = None
+    ends_loop: bool = False
+
+
+class _Phase(Enum):
+    JOINED = auto()  # At the run's step, and before the first own micro-batch.
+    CATCHING_UP = auto()  # The run has trained beyond the script's step.
+    TRAINING = auto()
 
 
 @critical_section
 class WorkSplitter:
     """Follows a loop's position, decides which micro-batches it computes, and reports what it has trained.
 
-    Args:
-        worker: A worker that has just joined a run with `split_work`.
-        find_datasets: Returns the datasets that the loop is reading. A trainer joins before it reads any.
+    `Leader` documents the members that have the same names there.
 
-    Attributes:
-        settings: The loop's settings. The I/O thread reads them, so a loop replaces the value as a whole.
-        expected_steps: The server's `--steps`, or None.
-        owns_next_step: Whether this worker computes at least a whole step after the current pass.
+    Args:
+        servers: The side of a worker that has just joined a run with `split_work`.
+        find_datasets: Returns the datasets that the loop is reading. A trainer joins before it reads any.
     """
 
     def __init__(
-        self, worker: Worker, life: LifeCycle, settings: LoopSettings, find_datasets: Callable[[], list[DatasetReader]]
+        self,
+        servers: ServerGroup,
+        settings: LoopSettings,
+        num_ranks: int,
+        find_datasets: Callable[[], list[DatasetReader]],
     ) -> None:
-        servers = worker.servers
-        assert servers is not None
         run = servers.primary.communicator.status
-        self.settings = replace(settings, total_steps=run.config.steps or 0)
-        self.expected_steps = run.config.steps
-        self.owns_next_step = False
-        self.optimizers = SplitOptimizers(worker, settings.first_step)
-        self.timer = PassTimer(worker.flat_model, servers.stats)
-        self._worker = worker
+        self.optimizers = SplitOptimizers(servers)
+        self.timer = PassTimer(servers.flat_model, servers.stats)
+        self._settings = settings
         self._servers = servers
-        self._life = life
+        self._num_ranks = num_ranks
         self._find_datasets = find_datasets
         self._connection = servers.primary_connection
         self._sync = servers.primary
@@ -136,8 +137,8 @@ class WorkSplitter:
         self._cursor = self._mailbox.cursor
         self._cursor.position = settings.first_step * TICKS_PER_STEP
         self._leftovers_end = 0  # The run's step when this loop began with leftovers; 0 once it gets later work.
-        self._comparison = DataComparison(settings.first_step, worker.num_ranks)
-        self._waiter = AssignmentWaiter(worker, servers)
+        self._comparison = DataComparison(settings.first_step, num_ranks)
+        self._waiter = AssignmentWaiter(servers)
         self._num_prefetched = 0
         self._is_interrupted = False  # Whether an error or a signal has ended the loop.
         self._pauses = PauseForecast()
@@ -147,64 +148,49 @@ class WorkSplitter:
 
         # The current step.
         self._per_step = 1
-        self._step_weights: list[float] = []  # The results of `begin_pass`.
+        self._step_weights: list[float] = []  # The results of `plan_pass`.
         self._step_share = 0.0
 
         # The step that the script has computed before joining counts only if the run is at that step. A run may resume
         # from a checkpoint that has rounds but no step yet, and then the first step is the main worker's.
-        is_at_run = settings.first_step == run.global_steps and (settings.first_step > 0 or self.is_main)
-        if not (worker.status.joined_at_start or is_at_run):
-            life.enter(Phase.CATCHING_UP)
+        is_at_run = settings.first_step == run.global_steps and (settings.first_step > 0 or self._is_main)
+        self._phase = _Phase.JOINED if servers.status.joined_at_start or is_at_run else _Phase.CATCHING_UP
+
+    def configure(self, settings: LoopSettings) -> None:
+        self._settings = settings  # The I/O thread reads them, so they are replaced as a whole.
 
     @property
-    def is_active(self) -> bool:
-        """Whether anything is left to train, because neither the run nor the script's loop has ended."""
-        return not (self._servers.finished or self._life.has_ended)
-
-    @property
-    def is_main(self) -> bool:
+    def _is_main(self) -> bool:
         return self._sync.communicator.status.is_main_worker
 
     @property
-    def has_peers(self) -> bool:
-        return self._sync.communicator.status.has_peers
-
-    @property
-    def _step(self) -> int:
-        """Number of the script's steps that have begun."""
+    def num_begun_steps(self) -> int:
         return ceil_div(self._cursor.position, TICKS_PER_STEP)
 
-    def is_behind(self, step: int) -> bool:
-        """Return whether the run has trained at least `step` steps before this loop has caught up with it."""
-        return step < self._catch_up_step
-
     @property
-    def _catch_up_step(self) -> int:
+    def catch_up_step(self) -> int:
         assignment = self._cursor.assignment
-        if self._life.has_ended or (self._life.phase is Phase.TRAINING and not self._leftovers_end):
+        if self._phase is _Phase.TRAINING and not self._leftovers_end:
             return -1
         if assignment.loop_end:
             return ceil_div(assignment.loop_end, TICKS_PER_STEP)
         run_step = max(assignment.trained_end // TICKS_PER_STEP, self._sync.communicator.status.global_steps)
         return run_step + (run_step > 0 and not self._servers.finished)
 
-    def make_view(self) -> LoopView:
+    def list_possible_work(self) -> tuple[TickRange, ...]:
+        """Return ranges that include all later ticks that this worker will compute."""
         with self._mailbox.condition:
             ranges = list(islice(self._cursor.upcoming, MAX_VIEWED_RANGES))
             horizon = ranges[-1][1] if len(ranges) == MAX_VIEWED_RANGES else self._cursor.assignment.frontier
-        return LoopView(
-            has_peers=self.has_peers,
-            catch_up_step=self._catch_up_step,
-            possible_work=(*ranges, (horizon, MAX_TICK)),
-            last_save=self.optimizers.local_state.last_save,
-            keeps_edits=self._worker.step_counter.keeps_edits,
-            has_left=self._worker.closed,
-            rate_decisions=self.rate_decisions,
-        )
+        return *ranges, (horizon, MAX_TICK)
 
-    def _has_run_passed(self) -> bool:
+    def has_run_passed(self) -> bool:
+        """Return whether the main worker goes on beyond this loop's position."""
         assignment = self._cursor.assignment
-        return not (self.is_main or assignment.loop_end) and assignment.run_position > self._step * TICKS_PER_STEP
+        return (
+            not (self._is_main or assignment.loop_end)
+            and assignment.run_position > self.num_begun_steps * TICKS_PER_STEP
+        )
 
     def pause(self) -> None:
         """Announce an evaluation or a checkpoint, during which the other workers train on up to the next one."""
@@ -216,7 +202,6 @@ class WorkSplitter:
 
     @property
     def rate_decisions(self) -> RateDecisions | None:
-        """The main worker's learning rates, or None if it is not there to choose them."""
         return self._cursor.assignment.rate_decisions
 
     def publish_rates(self, decisions: RateDecisions) -> None:
@@ -234,30 +219,28 @@ class WorkSplitter:
     # --- Passes ---------------------------------------------------------------------------------------------
 
     def try_advance_run(self) -> bool:
-        """Move a new or restarted run forward to this script, if that has a later checkpoint than the server."""
         run = self._sync.communicator.status
         is_restart = run.welcome is not None and (run.welcome.recovering or run.welcome.pending_workers > 0)
         run_position = max(run.global_steps, run.step_offset or 0) * TICKS_PER_STEP
 
         # In a later term, even the model of round 0 is from the server's checkpoint and not from this script.
         has_old_start = run.position.round == 0 and run.welcome is not None and run.welcome.term > 1
-        has_own_model = self._life.phase is Phase.JOINED and not has_old_start
+        has_own_model = self._phase is _Phase.JOINED and not has_old_start
         continues_run = is_restart and not has_own_model and self._cursor.position >= run_position
         # The other workers may lack the checkpoint, and must not train its steps again.
         begins_run = (
-            self.is_main and self._worker.status.joined_at_start and run_position == 0 < self.settings.first_step
+            self._is_main and self._servers.status.joined_at_start and run_position == 0 < self._settings.first_step
         )
         if not (continues_run or begins_run):
             return False
 
         self._cursor.position = run_position  # The first step marks the steps in between as done.
-        self._life.enter(Phase.TRAINING)
+        self._phase = _Phase.TRAINING
         return True
 
     def record_first_step(self, step: int, per_step: int) -> bool:
-        """Account for the step that the script has computed before joining, and return whether it should be applied."""
         self._probe_datasets_once()
-        applies = self._life.phase is not Phase.CATCHING_UP
+        applies = self._phase is not _Phase.CATCHING_UP
         self._per_step = min(per_step, MAX_MICRO_BATCHES_PER_STEP)
         self.timer.skipped.count += per_step  # Only passes after joining count as computed.
         with self._mailbox.condition:
@@ -265,7 +248,7 @@ class WorkSplitter:
                 self._cursor.pass_empty_ticks(step * TICKS_PER_STEP)  # A gradient scaler has omitted these steps.
             for index in range(per_step):
                 self._cursor.begin(step, index, self._per_step, is_own=applies)
-            if applies and not self.is_main:  # The server compares the datasets before this loop may change the model.
+            if applies and not self._is_main:  # The server compares the datasets before this loop may change the model.
                 self._mailbox.make_micro_batch_report = self._make_report
                 self._waiter.wait_for_first_assignment()
         return applies
@@ -274,23 +257,14 @@ class WorkSplitter:
         if not self._comparison.has_probed:
             self._comparison.probe_datasets(self._find_datasets()[:MAX_PROBED_DATASETS])
 
-    def begin_pass(self, batch: MicroBatch) -> float:
-        """Begin the script's next micro-batch, and return the factor for its gradient, or 0 if it is skipped.
-
-        The script divides its loss by the number of micro-batches per step. The factor makes up for the skipped ones,
-        so that gradient clipping and the optimizer see a gradient of the usual scale.
-
-        Raises:
-            LoscarError: If the session fails while it waits for the server.
-        """
-        if batch.is_audited:
-            self.timer.wait_for_device()
+    def plan_pass(self, batch: MicroBatch, *, is_save_due: bool) -> PassPlan:
         self.timer.stop()
+        save = None
         if not batch.index:
-            if 0 < self._cursor.assignment.loop_end <= self._step * TICKS_PER_STEP:
-                self.finish()
-                return 0.0
-            self._begin_step(batch.step)
+            if 0 < self._cursor.assignment.loop_end <= self.num_begun_steps * TICKS_PER_STEP:
+                return PassPlan(ends_loop=True)
+            self._record_pause()
+            save = self.optimizers.plan_save(batch.step, is_due=is_save_due)
 
         # Let the server compare this batch with those of the other workers.
         self._probe_datasets_once()
@@ -308,21 +282,20 @@ class WorkSplitter:
             self._cursor.begin(batch.step, batch.index, self._per_step, is_own=is_own)
             stride = self._cursor.stride if is_own else 0.0
             start, stop = next(iter(self._cursor.upcoming), (0, 0))
-            self.owns_next_step = start == self._cursor.position and stop >= start + 2 * TICKS_PER_STEP
+            owns_next_step = start == self._cursor.position and stop >= start + 2 * TICKS_PER_STEP
             has_own_pass = is_own or any(self._step_weights[: batch.index])
             will_compute_again = stop > 0 and self.timer.computed.count > 0
-            self._worker.flat_model.buffers.keeps_moving_averages = has_own_pass or will_compute_again
-        if 0 < self._next_pause <= self._cursor.position and self.is_main:
+            self._servers.flat_model.buffers.keeps_moving_averages = has_own_pass or will_compute_again
+        if 0 < self._next_pause <= self._cursor.position and self._is_main:
             self._next_pause = 0
             self._connection.request_heartbeat()  # The other workers may be waiting here.
 
         # This pass stands for the skipped passes around it.
-        self.optimizers.scale_statistics(round(stride))
         self.timer.start(batch.step, self._per_step, is_own=is_own, is_audited=batch.is_audited)
         weight = is_own / self._step_share if self._step_share else stride
-        weight = min(weight, 1.0 if self.settings.takes_whole_steps else float(self._cursor.assignment.cells_per_step))
+        weight = min(weight, 1.0 if self._settings.takes_whole_steps else float(self._cursor.assignment.cells_per_step))
         self._step_weights[batch.index :] = [weight]
-        return weight
+        return PassPlan(weight, round(stride), owns_next_step, batch.is_last, save)
 
     def _wait_for_assignment(self, batch: MicroBatch) -> bool:
         """Move to a micro-batch, and return whether it is this worker's. The caller holds the mailbox's lock."""
@@ -330,33 +303,29 @@ class WorkSplitter:
         self._mailbox.make_micro_batch_report = self._make_report
         self._cursor.pass_empty_ticks(batch.step * TICKS_PER_STEP)
         # All micro-batches of a whole step follow its first one.
-        index = self._per_step if self.settings.takes_whole_steps and batch.index else batch.index
-        if self._life.phase is not Phase.TRAINING:
+        index = self._per_step if self._settings.takes_whole_steps and batch.index else batch.index
+        if self._phase is not _Phase.TRAINING:
             if not self._waiter.ask(batch.step, index, self._per_step):
                 return False
             # The server checks the skipped steps before this loop may change the model.
             self._waiter.wait_until_checked()
             self._pauses.start_at(self._cursor.position)
-            if self._life.phase is Phase.CATCHING_UP:
+            if self._phase is _Phase.CATCHING_UP:
                 # The first micro-batches may be leftovers, far before the step to which the model belongs.
                 self._leftovers_end = self._cursor.assignment.trained_end // TICKS_PER_STEP
-            self._life.enter(Phase.TRAINING)
+            self._phase = _Phase.TRAINING
         is_own = self._waiter.ask(batch.step, index, self._per_step)
         if is_own and batch.step >= self._leftovers_end:
             self._leftovers_end = 0
         return is_own
 
-    def _begin_step(self, step: int) -> None:
+    def _record_pause(self) -> None:
         if self.timer.has_paused:
             with self._mailbox.condition:
                 self._pauses.record(self._cursor.position)
             self._connection.request_heartbeat()  # The server assigns nothing to a loop that has stalled.
-        if self.optimizers.may_save:
-            with self._sync.stats.count_overhead():
-                self.optimizers.save_if_due(step)
 
     def may_compute(self, step: int) -> bool:
-        """Return whether a micro-batch of the step that is about to begin is this worker's, or is not assigned yet."""
         with self._mailbox.condition:
             return not self._cursor.skips_until((step + 1) * TICKS_PER_STEP)
 
@@ -366,8 +335,8 @@ class WorkSplitter:
         if not index and self._comparison.needs_values(step, self._cursor.assignment.trained_end // TICKS_PER_STEP):
             return True
         with self._mailbox.condition:
-            if self.settings.takes_whole_steps and index:
-                index = self._per_step if step < self._step else 0
+            if self._settings.takes_whole_steps and index:
+                index = self._per_step if step < self.num_begun_steps else 0
             return self._cursor.is_own(step, index, self._per_step) is not False
 
     def abandon_pass(self) -> None:
@@ -381,14 +350,14 @@ class WorkSplitter:
         self.timer.running = None
 
     def _make_report(self) -> MicroBatchReport:
-        self._next_pause = self._pauses.next_after(self._cursor.position) if self._life.phase is Phase.TRAINING else 0
+        self._next_pause = self._pauses.next_after(self._cursor.position) if self._phase is _Phase.TRAINING else 0
         report = replace(
             self._cursor.make_report(self._per_step),
-            total_steps=self.settings.total_steps,
-            takes_whole_steps=self.settings.takes_whole_steps,
-            steps_per_group=self.settings.steps_per_group,
-            num_ranks=self._worker.num_ranks,
-            samples_per_step=self.settings.samples_per_step,
+            total_steps=self._settings.total_steps,
+            takes_whole_steps=self._settings.takes_whole_steps,
+            steps_per_group=self._settings.steps_per_group,
+            num_ranks=self._num_ranks,
+            samples_per_step=self._settings.samples_per_step,
             compute_s=self.timer.compute_s,
             num_timed=self.timer.computed.num_timed,
             skip_s=self.timer.skipped.mean_s,
@@ -397,11 +366,11 @@ class WorkSplitter:
             has_ended=self._sync.stats.draining and not self._is_interrupted,
             is_interrupted=self._is_interrupted,
             next_pause=self._next_pause,
-            steps=self._comparison.pop_ended_steps(is_sample=not self.is_main and self._life.phase is Phase.TRAINING),
+            steps=self._comparison.pop_ended_steps(is_sample=not self._is_main and self._phase is _Phase.TRAINING),
         )
         if self._mailbox.needs_settings:
             augmentation = "random" if self._comparison.is_augmented else NO_AUGMENTATION
-            settings = (ScriptSetting(AUGMENTATION_SETTING, augmentation), *self.settings.script)[
+            settings = (ScriptSetting(AUGMENTATION_SETTING, augmentation), *self._settings.script)[
                 :MAX_REPORTED_SETTINGS
             ]
             return replace(report, settings=settings, probes=self._comparison.probes)
@@ -412,13 +381,12 @@ class WorkSplitter:
     def on_update(self, *, applies: bool) -> None:
         """Record that an optimizer is about to use the gradients of the passes so far, or to discard them."""
         self.timer.on_update(applies=applies)
-        self.optimizers.scale_statistics(1)
         self._sync.stats.pass_weights = tuple(self._step_weights)
         with self._mailbox.condition:
             self._cursor.on_update(applies=applies)
             if applies:  # This replaces the entry of a step that a gradient scaler has omitted.
-                self._sync.stats.script_steps[self._sync.stats.steps :] = [self._step]
-                self._life.enter(Phase.TRAINING)
+                self._sync.stats.script_steps[self._sync.stats.steps :] = [self.num_begun_steps]
+                self._phase = _Phase.TRAINING
             self._mailbox.make_micro_batch_report = self._make_report
             # The first report thereby travels while the loop computes the pass in which its model's call is found.
             self._waiter.report_early_if_due()
@@ -426,36 +394,22 @@ class WorkSplitter:
             self._connection.request_heartbeat()
 
     def on_interrupt(self) -> None:
-        """Give the remaining micro-batches back before the others pass them, and save the optimizers."""
         self._is_interrupted = True
         self._connection.request_heartbeat()
-        self.optimizers.save_last_step()
 
     def log_share(self) -> None:
         """Say how much of the script this worker has computed, once its loop has ended."""
         log.info(
             "%s computed %d of the script's %d micro-batches after joining; computing one took %.3g s and skipping one "
             "%.3g s",
-            self._worker.status.name,
+            self._servers.status.name,
             self.timer.computed.count,
             self.timer.computed.count + self.timer.skipped.count,
             self.timer.computed.mean_s,
             self.timer.skipped.mean_s,
         )
 
-    def finish(self) -> None:
-        """Report that the script's loop has ended. Wait for the final model, or leave if the run goes on."""
-        self.optimizers.scale_statistics(1)
-        if self._worker.finished or self._worker.closed or self._sync.stats.draining:
-            return
+    def complete_step(self) -> None:
+        """Record that no further pass of the current step follows."""
         with self._mailbox.condition:
-            self._cursor.pass_empty_ticks(self._step * TICKS_PER_STEP)
-
-        with self.optimizers.averaged_weights():
-            has_finished = self._worker.finish(should_leave=self._has_run_passed)
-        self._worker.step_counter.keeps_edits = True  # The rest of the last step may apply a constraint.
-        if not has_finished and self._has_run_passed():
-            log.warning("this script ends at step %d without the final model, and the run waits for others", self._step)
-            self.on_interrupt()
-            self._worker.drain(DRAIN_TIMEOUT_S)
-            self._worker.close()
+            self._cursor.pass_empty_ticks(self.num_begun_steps * TICKS_PER_STEP)

@@ -99,6 +99,7 @@ class MicroBatch(NamedTuple):
         learning_rate: The script's learning rate, or 0 if it is not compared.
         inputs: What the model receives of a `DataLoader`'s batch in the loop's first passes, and otherwise None.
         is_audited: Whether its step is an audit, which may wait for a GPU.
+        is_last: Whether the script's loops show that no other one follows. Only ranks need to know that.
     """
 
     step: int
@@ -110,6 +111,7 @@ class MicroBatch(NamedTuple):
     learning_rate: float = 0.0
     inputs: object = None
     is_audited: bool = True
+    is_last: bool = False
 
 
 class DataComparison:

@@ -7,7 +7,6 @@ from statistics import fmean
 
 from loscar._sync.training_stats import TrainingStats
 from loscar._torch.flat_model import FlatModel
-from loscar._torch.script_clock import script_clock
 from loscar_core.protocol.timeline import Activity
 from loscar_core.split_work.micro_batches import MAX_PASS_S, WINDOW_S
 
@@ -52,7 +51,6 @@ class PassTimer:
         self.computed = _Durations(default_s=0.1, min_timed=1)
         self.skipped = _Durations(default_s=0.0, min_timed=2)  # A loop's only skipped pass may have an evaluation.
         self.running: _Durations | None = None  # Receives the time of the current pass.
-        self._model = model
         self._stats = stats
         self._is_synchronous = all(storage.is_cpu for storage in model.storages)
         self._started_s = 0.0
@@ -105,13 +103,12 @@ class PassTimer:
             self._started_s += duration_s
             self._loading_s += duration_s
 
+    def record_saving(self, duration_s: float) -> None:
+        """Leave the saving of the optimizers out of the current pass."""
+        self._stats.record_overhead(duration_s)
+        self._started_s += duration_s
+
     def on_update(self, *, applies: bool) -> None:
         self._stats.work.on_update(applies=applies)
         if applies and self.running is self.skipped:
             self._record_duration()  # The update is no cost of skipping.
-
-    def wait_for_device(self) -> None:
-        """Let the device finish its work. An audited step does so before each pass, and before and after its update."""
-        if not self._is_synchronous:
-            with script_clock.running:
-                self._model.synchronize_devices()

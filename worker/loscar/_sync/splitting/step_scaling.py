@@ -14,11 +14,12 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import ExitStack
+from functools import partial
 from itertools import chain
 from operator import attrgetter, itemgetter
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
@@ -26,7 +27,6 @@ from torch.optim import Optimizer, RMSprop
 
 from loscar._torch.host_copy import HostCopy, copy_to_host
 from loscar._torch.optimizer_probe import Momentum, map_momenta, measure_momentum, measure_shrinking_steps, read_momenta
-from loscar._torch.private_api import pytree
 from loscar._torch.sharding import local_values
 from loscar_core.protocol.training_policy import MAX_SCALED_WORKERS, TrainingPolicy
 from loscar_core.split_work.micro_batches import MicroBatchAssignment
@@ -50,8 +50,20 @@ MAX_MEASURED_STEPS = 1 << 13
 """This limits the measurement of shrinking steps to a few seconds."""
 
 
+class GroupScaling(NamedTuple):
+    """The factor for a parameter group's learning rate, and the exponents for its momenta and for RMSprop's decay."""
+
+    rate_factor: float
+    momentum_exponent: float
+    alpha_exponent: float
+
+
+UpdatePlan = Sequence[GroupScaling]
+"""How to scale each parameter group in one step. It is empty if the optimizer keeps its settings."""
+
+
 class OptimizerScaler:
-    """Scales the learning rates and the momentum of an optimizer whose state lacks the run's first `missed_steps`."""
+    """Plans the learning rates and the momentum of an optimizer whose state lacks the run's first `missed_steps`."""
 
     def __init__(self, optimizer: Optimizer, missed_steps: int) -> None:
         self._missed_steps = missed_steps
@@ -71,24 +83,19 @@ class OptimizerScaler:
         """The kinds of momentum of the parameter groups that should have been scaled so far."""
         return set(self._momenta.values())
 
-    def scale_to_share(
-        self,
-        optimizer: Optimizer,
-        policy: TrainingPolicy,
-        assignment: MicroBatchAssignment,
-        stride: float,
-        undo: ExitStack,
-    ) -> None:
-        """Call `scale` for a worker that computes one in `stride` micro-batches, if the run's policy asks for that."""
-        if policy.scales_optimizer:
-            rate_factor = policy.learning_rate_factor(1 / assignment.largest_share, assignment.fastest_stride)
-            own_stride = max(1.0, stride / assignment.cells_per_step)
-            self.scale(optimizer, rate_factor, own_stride, undo, assignment.rate_backoff)
+    def plan_share(
+        self, optimizer: Optimizer, policy: TrainingPolicy, assignment: MicroBatchAssignment, stride: float
+    ) -> UpdatePlan:
+        """Call `plan` for a worker that computes one in `stride` micro-batches, if the run's policy asks for that."""
+        if not policy.scales_optimizer:
+            return []
+        rate_factor = policy.learning_rate_factor(1 / assignment.largest_share, assignment.fastest_stride)
+        return self.plan(optimizer, rate_factor, max(1.0, stride / assignment.cells_per_step), assignment.rate_backoff)
 
-    def scale(
-        self, optimizer: Optimizer, rate_factor: float, own_stride: float, undo: ExitStack, rate_backoff: float = 0.0
-    ) -> None:
-        """Change the optimizer's settings until `undo` is closed.
+    def plan(
+        self, optimizer: Optimizer, rate_factor: float, own_stride: float, rate_backoff: float = 0.0
+    ) -> UpdatePlan:
+        """Return how to scale the step that the optimizer is about to take.
 
         Args:
             rate_factor: Factor for the learning rates once the scaling has faded in, at least 1.
@@ -105,27 +112,25 @@ class OptimizerScaler:
         s = _round_factor(min(own_stride, MAX_SCALED_WORKERS) ** self._strength)
         is_scaled = max(rate_factor, s) > 1
 
+        # RMSprop has no bias correction, so its steps are too long until its mean square has built up. That must not
+        # take a larger part of the script than on one machine, so this change does not fade in.
+        alpha_exponent = _round_factor(min(own_stride, MAX_SCALED_WORKERS)) if isinstance(optimizer, RMSprop) else 1.0
+
+        plan = []
         for group in optimizer.param_groups:
-            factor = self._warmup_factor()
+            factor, momentum_exponent = self._warmup_factor(), 1.0
             if is_scaled and (momentum := self._find_momentum(optimizer, group)) is not Momentum.UNKNOWN:
                 factor *= rate_factor
                 if momentum is Momentum.SUM:
                     # Such an optimizer already gets a higher rate for its shorter momentum. If the script's own rate is
                     # high, both factors together can overflow the weights before the gradients oscillate.
                     factor /= _round_factor(rate_factor**rate_backoff)
-                    beta = max(read_momenta(group).values(), default=0.0)
+                    beta = float(max(read_momenta(group).values(), default=0.0))
                     factor *= (1 - beta**s) / (1 - beta)
                 if momentum is not Momentum.NONE:
-                    for name, value in map_momenta(group, lambda beta: beta**s).items():
-                        _override(group, name, value, undo)
-
-            if isinstance(optimizer, RMSprop):
-                # RMSprop has no bias correction, so its steps are too long until its mean square has built up. That
-                # must not take a larger part of the script than on one machine, so this change does not fade in.
-                _override(group, "alpha", group["alpha"] ** _round_factor(min(own_stride, MAX_SCALED_WORKERS)), undo)
-
-            if factor != 1 and group.get("lr") is not None:
-                _override(group, "lr", group["lr"] * factor, undo)
+                    momentum_exponent = s
+            plan.append(GroupScaling(factor, momentum_exponent, alpha_exponent))
+        return plan
 
     def _warmup_factor(self) -> float:
         """Return the factor for the rate with which a new optimizer's steps are no longer than the other workers'."""
@@ -204,21 +209,16 @@ def scale_running_statistics(layers: Iterable[nn.Module], stride: int, undo: Exi
             _override(attributes, "momentum", 1 - (1 - attributes["momentum"]) ** stride, undo)
 
 
-def record_changes(optimizer: Optimizer, change: Callable[[ExitStack], None]) -> list[dict[str, Any]]:
-    """Return the options that `change(undo)` gives each parameter group, with tensors on the CPU, and undo them."""
-    originals = [dict(group) for group in optimizer.param_groups]
-    with ExitStack() as undo:
-        change(undo)
-        pairs = zip(optimizer.param_groups, originals, strict=True)
-        changes = [{name: group[name] for name in old if group[name] is not old[name]} for group, old in pairs]
-    return list(pytree.tree_map_only(Tensor, Tensor.cpu, changes))
-
-
-def repeat_changes(optimizer: Optimizer, changes: list[dict[str, Any]], undo: ExitStack) -> None:
-    """Apply a result of `record_changes` until `undo` is closed."""
-    for group, options in zip(optimizer.param_groups, changes, strict=True):
-        for name, value in options.items():
-            _override(group, name, value.to(group[name]) if isinstance(value, Tensor) else value, undo)
+def scale_update(optimizer: Optimizer, plan: UpdatePlan, undo: ExitStack) -> None:
+    """Change the optimizer's settings until `undo` is closed."""
+    for group, scaling in zip(optimizer.param_groups, plan, strict=False):
+        if scaling.momentum_exponent != 1:
+            for name, value in map_momenta(group, partial(pow, exp=scaling.momentum_exponent)).items():
+                _override(group, name, value, undo)
+        if scaling.alpha_exponent != 1:
+            _override(group, "alpha", group["alpha"] ** scaling.alpha_exponent, undo)
+        if scaling.rate_factor != 1 and group.get("lr") is not None:
+            _override(group, "lr", group["lr"] * scaling.rate_factor, undo)
 
 
 def _override(settings: dict[str, Any], key: str, value: object, undo: ExitStack) -> None:
