@@ -19,6 +19,7 @@ from loscar._torch.merge_check import MergeCheck
 from loscar._torch.patches import Patches
 from loscar_core.errors import ConfigError
 from tests.harness.processes.commands import Processes
+from tests.harness.scripts.step_observer import AroundSteps
 
 pytestmark = [
     pytest.mark.timeout(150),
@@ -204,9 +205,11 @@ def test_bitsandbytes_keeps_the_merges_of_a_channels_last_weight() -> None:
     flat_model, expected = FlatModel(model), model.weight.detach().clone()
     check = MergeCheck(flat_model)
     with Patches() as patches:
-        check.watch(patches)
+        patches.observe_steps(check)
         # A suspected optimizer would get weights from which the supposed merge is withheld.
-        patches.before_step(lambda _: torch.testing.assert_close(model.weight, expected, rtol=0, atol=1e-4))
+        patches.observe_steps(
+            AroundSteps(lambda _: torch.testing.assert_close(model.weight, expected, rtol=0, atol=1e-4))
+        )
         for step in range(100, 140):
             model.weight.grad = torch.ones_like(model.weight)
             optimizer.step()

@@ -302,7 +302,7 @@ def test_forward_pass_that_changes_the_model_is_computed_for_every_batch(kind: s
             output.sum().backward()
             assert kind == "buffer" or total.item() == step + 1  # The run's averages of a buffer arrive late.
             optimizer.step()
-        assert split_run.gate.adapter._replay.num_computed_calls == STEPS - 1
+        assert split_run.loop._replay.num_computed_calls == STEPS - 1
 
 
 def test_counter_that_rests_in_some_passes_advances_in_all_others(split_run: Any) -> None:

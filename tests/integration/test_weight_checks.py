@@ -87,7 +87,7 @@ def train_toward_other_values(make: MakeOptimizer, *, has_untrained_parameter: b
     flat, optimizer = FlatModel(model), make([model.weight])
     check = MergeCheck(flat)
     with Patches() as patches:
-        check.watch(patches)
+        patches.observe_steps(check)
         for steps in range(1, 200):
             take_step(optimizer, (model.weight - 1).square().sum() / 2)
             with check.observe_merges(steps):

@@ -58,8 +58,8 @@ if "LOSCAR_ATTACH" in os.environ and find_spec("torch") is not None:
 
 if TYPE_CHECKING:
     from loscar._attach.attach import attach
-    from loscar._attach.loop_gate import is_catching_up, should_compute
     from loscar._attach.main_worker import is_main_worker
+    from loscar._attach.questions import is_catching_up, should_compute
     from loscar._join import join
     from loscar._torch.validation import log_validation_loss
     from loscar.network_options import NetworkOptions
@@ -107,12 +107,12 @@ _LAZY_MODULES = {
     "Session": "session",
     "SessionStatus": "session",
     "attach": "_attach.attach",
-    "is_catching_up": "_attach.loop_gate",
+    "is_catching_up": "_attach.questions",
     "is_main_worker": "_attach.main_worker",
     "join": "_join",
     "log_validation_loss": "_torch.validation",
     "lr_scheduler": "optim.lr_scheduler",
-    "should_compute": "_attach.loop_gate",
+    "should_compute": "_attach.questions",
 }
 
 

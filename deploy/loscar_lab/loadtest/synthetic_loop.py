@@ -73,7 +73,8 @@ class SyntheticLoop:
             if not self._is_waiting:
                 self.steps += 1
                 self._mailbox.cursor.on_update(applies=True)
-            self._is_waiting = self._mailbox.follows_micro_batches and not self._mailbox.cursor.begin_next_own()
+            is_split = self._mailbox.make_micro_batch_report is not None
+            self._is_waiting = is_split and not self._mailbox.cursor.begin_next_own()
             if self._is_waiting:
                 return
             self.step_end_s += self.step_s
@@ -82,8 +83,7 @@ class SyntheticLoop:
         """Report early if few micro-batches are left. From the first call on, the loop takes only assigned steps."""
         mailbox = self._mailbox
         self.advance()
-        mailbox.follows_micro_batches = True
-        mailbox.make_micro_batch_report = self._make_report
+        mailbox.start_reporting(self._make_report)
         if mailbox.cursor.claim_early_report():
             self._connection.schedule_report()
 

@@ -18,6 +18,7 @@ from loscar._torch.patches import Patches
 from loscar_core.compression.dtypes import encode
 from loscar_core.errors import ConfigError
 from loscar_core.protocol.gradient_blocks import GRADIENT_DTYPE
+from tests.harness.scripts.step_observer import AroundSteps
 
 SIZE = 8
 
@@ -30,7 +31,9 @@ class CorrectedModel(nn.Linear):
         self.flat = FlatModel(self)
         self.flat.load_parameters(np.zeros(SIZE, np.float32))
         self.correction = DriftCorrection(self.flat, is_required=True)
-        self.correction.watch(patches, is_finished=lambda: False)
+        patches.observe_steps(
+            AroundSteps(lambda optimizer: self.correction.register(optimizer, patches, lambda: False))
+        )
         own, mean = (bytes(encode(np.full(SIZE, value, np.float32), GRADIENT_DTYPE)) for value in (7, 14))
         self.correction.apply([CorrectionChange(0, SIZE, own, mean)])
 

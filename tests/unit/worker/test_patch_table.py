@@ -14,7 +14,7 @@ import pytest
 import torch
 
 from loscar._attach.attach import TRAINERS
-from loscar._attach.loops.end_detector import MODEL_READERS
+from loscar._attach.loops.model_uses import MODEL_READERS
 from loscar._torch.patch_table import PATCHES, TESTED_VERSIONS, Patch
 from tests.harness.paths import ROOT
 

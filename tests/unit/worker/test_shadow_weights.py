@@ -99,7 +99,7 @@ def flatten() -> Iterator[Callable[[nn.Module], FlatModel]]:
 
     def make(model: nn.Module) -> FlatModel:
         flat_models.append(FlatModel(model))
-        flat_models[-1].shadow_weights.watch(patches)
+        patches.observe_steps(flat_models[-1].shadow_weights)
         return flat_models[-1]
 
     yield make
@@ -233,7 +233,7 @@ def test_models_can_be_added_and_collected_during_a_step(flatten: Callable[[nn.M
     """The model of an earlier run may be collected at any moment, and another thread may join a run."""
     model, earlier = make_model(), [Patches()]
     flatten(model)
-    FlatModel(make_model()).shadow_weights.watch(earlier[0])
+    earlier[0].observe_steps(FlatModel(make_model()).shadow_weights)
 
     def replace_models(*_: object) -> None:
         earlier.clear()
@@ -291,7 +291,7 @@ def test_quantized_optimizer_state_is_not_taken_for_a_copy_of_the_weights() -> N
     optimizer = torch.optim.SGD(model.parameters)
     optimizer.state.update({p: {"exp_avg": p.detach().clone().as_subclass(Quantized)} for p in model.parameters})
     with Patches() as patches:
-        model.shadow_weights.watch(patches)
+        patches.observe_steps(model.shadow_weights)
         optimizer.step()
         model.round_to_float32()
     assert not model.shadow_weights.tensors

@@ -18,6 +18,7 @@ from loscar._torch.flat_model import FlatModel
 from loscar._torch.loop_observer import BackwardLossObserver
 from loscar._torch.patches import Patches
 from loscar_core.split_work.micro_batches import TICKS_PER_STEP, MicroBatchAssignment, MicroBatchCursor
+from tests.harness.scripts.step_observer import AroundSteps
 
 
 class HiddenMomentum(optim.Optimizer):
@@ -80,7 +81,7 @@ def test_measuring_an_optimizer_runs_neither_hooks_nor_the_additions_of_a_subcla
             logged.append(super().step(closure))
 
     with Patches() as patches:
-        patches.after_step(hooked.append)
+        patches.observe_steps(AroundSteps(after=hooked.append))
         updates = descend(partial(Logging, lr=1e-4), 4, first_step=100)
     assert updates[-1]["betas"][0] == pytest.approx(0.9**4)
     assert len(logged) == len(hooked) == len(updates)

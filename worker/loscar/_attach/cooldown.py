@@ -16,7 +16,6 @@ import torch
 from torch.optim import Optimizer
 
 from loscar._sync.worker import Worker
-from loscar._torch.patches import Patches
 
 log = logging.getLogger("loscar.worker")
 
@@ -39,16 +38,14 @@ class _RateRange:
 class Cooldown:
     """Limits the rates of a worker's optimizers during their steps. A constant rate is left alone."""
 
-    def __init__(self, worker: Worker, patches: Patches) -> None:
+    def __init__(self, worker: Worker) -> None:
         self._worker = worker
         self._ranges: WeakKeyDictionary[Optimizer, _RateRange] = WeakKeyDictionary()
         self._script_rates: list[tuple[dict[str, Any], Any]] = []  # Of the groups whose rates are lowered now.
         self._has_begun = False
-        patches.before_step(self._lower_rates)
-        patches.after_step(self._restore_rates)
 
-    def _lower_rates(self, optimizer: Optimizer) -> None:
-        self._restore_rates(optimizer)  # A wrapper's step calls that of another optimizer with the same groups.
+    def lower_rates(self, optimizer: Optimizer) -> None:
+        self.restore_rates()  # A wrapper's step calls that of another optimizer with the same groups.
         worker = self._worker
         if worker.closed or worker.finished or not worker.flat_model.shadow_weights.trains_model(optimizer):
             return
@@ -71,7 +68,7 @@ class Cooldown:
             self._script_rates.append((group, group["lr"]))
             group["lr"] = group["lr"] * (max_rate / rate)
 
-    def _restore_rates(self, _: Optimizer) -> None:
+    def restore_rates(self) -> None:
         while self._script_rates:
             group, rate = self._script_rates.pop()
             group["lr"] = rate

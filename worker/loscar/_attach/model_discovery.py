@@ -55,7 +55,7 @@ def _unfreeze_for_triton() -> None:
 
 
 def watch_optimizers(patches: Patches) -> None:
-    """Record the order in which optimizers are created, which is the same on all machines, and their steps."""
+    """Record the order in which optimizers are created, which is the same on all machines."""
 
     def on_init(init: Callable[..., None], optimizer: Optimizer, /, *args: Any, **kwargs: Any) -> None:
         init(optimizer, *args, **kwargs)
@@ -63,8 +63,12 @@ def watch_optimizers(patches: Patches) -> None:
         _initial_states[optimizer] = optimizer.state
 
     patches.replace(Optimizer, "__init__", on_init)
-    patches.after_step(lambda optimizer: _initial_states.pop(optimizer, None))
     patches.callback(_initial_states.clear)
+
+
+def record_step(optimizer: Optimizer) -> None:
+    """Let `has_stepped` know that `optimizer` has taken a step."""
+    _initial_states.pop(optimizer, None)
 
 
 def subclasses_of(cls: type) -> set[type]:

@@ -16,7 +16,6 @@ from loscar._attach.model_discovery import all_parameters, live_instances
 from loscar._sync.worker import Worker
 from loscar._torch.flat_model import FLOAT_DTYPES
 from loscar._torch.module_wrappers import unwrapped_name
-from loscar._torch.patches import Patches
 from loscar_core.errors import ConfigError
 
 log = logging.getLogger("loscar.worker")
@@ -108,12 +107,9 @@ class FrozenWriteCheck:
     """Refuses a script that keeps changing followed parameters while they are frozen. It ends after the first steps.
 
     Such parameters are a moving average that has not begun as a copy. The run would add up all workers' changes.
-
-    Args:
-        patches: Ends the check early when it is closed.
     """
 
-    def __init__(self, worker: Worker, patches: Patches) -> None:
+    def __init__(self, worker: Worker) -> None:
         model = worker.flat_model
         names = (spec.name for spec in model.layout.parameters)
         # An embedding with `max_norm` shortens each row only once.
@@ -125,22 +121,21 @@ class FrozenWriteCheck:
         self._samples: dict[str, Tensor] = {}  # From the end of the last step.
         self._versions: list[int] = []  # Of the flat model at that time.
         self._num_writes: Counter[str] = Counter()
-        self._hooks = patches.enter_context(Patches())
-        if self._frozen:
-            self._hooks.before_step(self._compare, is_guard=True)
-            self._hooks.after_step(self._record, is_guard=True)  # This follows the step's merge.
 
-    def _record(self, _: Optimizer) -> None:
+    def after_step(self) -> None:
+        """Sample the parameters after a step and its merges."""
+        if not self._frozen:
+            return
         if self._worker.steps > NUM_WATCHED_STEPS or self._worker.finished:
             self._frozen.clear()
-            self._hooks.close()
         elif self._worker.steps:  # Until then, the script may be skipping forward.
             self._samples = {name: _sample(p) for name, p in self._frozen.items() if not p.requires_grad}
             self._versions = self._worker.flat_model.versions
 
-    def _compare(self, _: Optimizer) -> None:
+    def before_step(self) -> None:
         samples, self._samples = self._samples, {}
-        if self._versions != self._worker.flat_model.versions:  # A merge has brought the training of other workers.
+        # A merge may have brought the training of other workers.
+        if not samples or self._versions != self._worker.flat_model.versions:
             return
         for name, sample in samples.items():
             parameter = self._frozen[name]  # A GAN may have unfrozen its critic, and clamped the weights.

@@ -113,25 +113,22 @@ class DriftCorrection:
         self.has_seen_gradient = False
         self._sent_counts: dict[tuple[int, int], int] = {}  # By the index of a parameter and the start of its part.
 
-    def watch(self, patches: Patches, is_finished: Callable[[], bool]) -> None:
-        """Correct the steps of every optimizer that trains the model, until the run ends or `patches` is closed."""
+    def register(self, optimizer: Optimizer, patches: Patches, is_finished: Callable[[], bool]) -> None:
+        """Correct the current and all later steps of an optimizer, until the run ends or `patches` is closed."""
+        if not self._sums or optimizer in self._optimizers or not self._trains_model(optimizer):
+            return
+        if isinstance(optimizer, LBFGS):
+            if not self.is_required:
+                return
+            raise ConfigError("--drift-correction does not work with LBFGS, which needs the loss's own gradient")
+        self._optimizers.add(optimizer)
 
         @disable_dynamo
         def before_step(*arguments: Any) -> Any:
             return None if is_finished() else self.before_step(*arguments)
 
-        def register(optimizer: Optimizer) -> None:
-            if not self._sums or optimizer in self._optimizers or not self._trains_model(optimizer):
-                return
-            if isinstance(optimizer, LBFGS):
-                if not self.is_required:
-                    return
-                raise ConfigError("--drift-correction does not work with LBFGS, which needs the loss's own gradient")
-            self._optimizers.add(optimizer)
-            # Unlike a listener of `patches`, this hook can replace the closure. It runs in the current step already.
-            patches.callback(optimizer.register_step_pre_hook(before_step).remove)
-
-        patches.before_step(register)
+        # Unlike a global hook's observer, this hook can replace the closure.
+        patches.callback(optimizer.register_step_pre_hook(before_step).remove)
 
     def before_step(self, optimizer: Optimizer, args: Any, kwargs: Any) -> tuple[Any, Any] | None:
         """Correct the gradients now, or return arguments for the step that do so after its closure."""

@@ -28,7 +28,6 @@ from loscar._sync.wait_log import WaitLogger
 from loscar._torch.constraints import ConstraintObserver
 from loscar._torch.last_saves import LastSaves
 from loscar._torch.loop_observer import EditObserver
-from loscar._torch.patches import Patches
 from loscar_core.errors import NO_SPLIT_REMEDY, ConfigError, SessionFailedError, SlowLinkError, StopDeniedError
 from loscar_core.protocol.config import RunConfig
 from loscar_core.protocol.global_model_replica import Floats
@@ -110,7 +109,6 @@ class Leader:
         self._pid = os.getpid()
         self._warned_about_late_steps = False
         for sync in servers.model_syncs:
-            sync.apply_constraints = model.apply_constraints  # A shard's view has no `project`.
             sync.spreads_merges = num_ranks == 1  # A time slice may be shorter than one exchange of the ranks.
 
     @property
@@ -304,13 +302,15 @@ class Leader:
 
     # --- Reports and questions, which concern only this process (`Group.tell`) ------------------------------
 
-    def watch(self, patches: Patches) -> None:
-        """Observe the loop's losses and its edits of the weights until `patches` is closed."""
-        self.reporter.watch(patches)
+    def before_step(self, optimizer: Optimizer) -> None:
+        """Look for the loop's edits of the weights since the previous step."""
+        self._edits.before_step(optimizer)
+        self.constraints.before_step(optimizer)
 
-    def watch_edits(self, patches: Patches) -> None:
-        self._edits.watch(patches)
-        self.constraints.watch(patches)
+    def after_step(self, optimizer: Optimizer) -> None:
+        """Record the weights after a step and its merges."""
+        self._edits.after_step(optimizer)
+        self.constraints.after_step(optimizer)
 
     @property
     def has_merges(self) -> bool:

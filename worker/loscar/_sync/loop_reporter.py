@@ -57,15 +57,14 @@ class LoopReporter:
         self._warned_about_samples = False
 
     def watch(self, patches: Patches) -> None:
-        """Observe the backward passes, optimizers, validations and model inputs until `patches` is closed."""
+        """Observe the backward passes, validations and model inputs until `patches` is closed."""
         self._backward_losses.watch(patches)
-        patches.before_step(self._record_optimizer)
         watch_validation(patches, self.report_validation_loss)
         patches.callback(self.samples.stop_observing)
         if not (self._servers.finished or self._servers.status.splits_work):
             self.samples.start_observing()
 
-    def _record_optimizer(self, optimizer: Optimizer) -> None:
+    def record_optimizer(self, optimizer: Optimizer) -> None:
         if self._flat_model.shadow_weights.is_tracking(optimizer):
             self._servers.stats.record_optimizer(optimizer)
 

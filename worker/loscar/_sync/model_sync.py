@@ -124,7 +124,6 @@ class ModelSync:
         self.communicator = communicator
         self.mailbox = communicator.mailbox
         self.copier = ValueCapturer(flat_model, communicator, stats)
-        self.apply_constraints: Callable[[], None] = flat_model.apply_constraints
         self.spreads_merges = True
         self.copies_sweeps = True
         self._step_started_s = math.inf
@@ -298,7 +297,7 @@ class ModelSync:
             if self.mailbox.pending_round is pending:
                 self.mailbox.pending_round = None
         if self._drain is not None:  # No step follows the latest merge, so the loop cannot apply its constraints.
-            self.apply_constraints()
+            self._flat_model.apply_constraints()
         self.copier.capture(pending, self.schedule)
         self._reporter.record_capture(self.schedule.steps_since_merge)
         self.schedule.on_capture(pending.announcement.plan)

@@ -26,6 +26,7 @@ from loscar._sync.step_counter import StepCounter
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.last_saves import LastSaves
 from loscar._torch.merge_check import MergeCheck
+from loscar._torch.optimizer_hooks import is_fast_step
 from loscar._torch.patches import Patches
 from loscar._torch.shadow_weights import unwrap_optimizer
 from loscar._torch.validation import watch_validation
@@ -40,6 +41,10 @@ log = logging.getLogger("loscar.worker")
 MAX_ERROR_DETAIL_LENGTH = 500
 
 
+class RunFinishedExit(SystemExit):
+    """Exits an `attach` block or the process when the run finishes. Libraries do not catch a `SystemExit`."""
+
+
 def _is_error(record: logging.LogRecord) -> bool:
     return record.levelno >= logging.ERROR
 
@@ -52,7 +57,7 @@ class Worker:
     Attributes:
         group: The processes that form the worker.
         last_saves: Without split work, the files that the script has saved since its latest step.
-        on_step: Called after each computed step.
+        exits_on_finish: Whether a step at the end of the run closes the worker and raises `RunFinishedExit`.
         total_steps: An estimate of the steps that this process takes in a run without split work, or 0.
         is_in_block: Whether a `with` block will close the worker.
     """
@@ -69,7 +74,7 @@ class Worker:
         self.flat_model = flat_model
         self.step_counter = StepCounter(flat_model, self._count_step_of_all_ranks, lambda: self.finished)
         self.last_saves = LastSaves()
-        self.on_step: Callable[[], None] = lambda: None
+        self.exits_on_finish = False
         self.total_steps = 0
         self.is_in_block = False
         self._batches = BatchFingerprinter(lambda: self.steps)
@@ -102,23 +107,19 @@ class Worker:
         self._watch_loop(optimizer, project)
 
     def _watch_loop(self, optimizer: Optimizer | None, project: Callable[[], object] | None) -> None:
-        """Start all observers of the training loop. They see each optimizer step in this order."""
+        """Observe the training loop until the worker closes or releases its model."""
         model, patches = self.flat_model, self._patches
-        model.shadow_weights.watch(patches)
+        patches.observe_steps(self)
+        patches.callback(self._merge_check.forget_merges)
+        patches.callback(setattr, self, "_drift_correction", None)  # Frees its tensors.
         self.group.watch(patches, self._undo_uneven_steps)
-        self.group.tell(Leader.watch, patches)
-        if self._drift_correction is not None:
-            self._drift_correction.watch(patches, lambda: self.finished)
-            patches.callback(setattr, self, "_drift_correction", None)  # Frees its tensors.
-        self._merge_check.watch(patches)
-        patches.after_step(self.step_counter.on_optimizer_step, is_guard=True)
-        self.group.tell(Leader.watch_edits, patches)
+        self.group.tell(lambda leader: leader.reporter.watch(patches))
         if not (self.status.splits_work or self.finished):
             self._batches.start_observing()
             patches.callback(self._batches.stop_observing)
             if not model.is_sharded:  # Only all ranks together could write its files again.
                 self.last_saves.watch(patches)
-        model.project = project
+        model.set_projection(project)
         if optimizer is not None:
             model.shadow_weights.match_memory_order(unwrap_optimizer(optimizer))  # It may be about to take a step.
             self.step_counter.optimizer = unwrap_optimizer(optimizer)
@@ -164,6 +165,24 @@ class Worker:
 
     # --- Training -------------------------------------------------------------------------------------------
 
+    def before_step(self, optimizer: Optimizer) -> None:
+        """Prepare for a step of any optimizer in this process."""
+        if not is_fast_step():  # The optimizer may be new.
+            self.flat_model.shadow_weights.before_step(optimizer)
+            self.group.tell(lambda leader: leader.reporter.record_optimizer(optimizer))
+            if self._drift_correction is not None:
+                self._drift_correction.register(optimizer, self._patches, lambda: self.finished)
+        self._merge_check.before_step(optimizer)
+        self.group.tell(Leader.before_step, optimizer)
+
+    def after_step(self, optimizer: Optimizer) -> None:
+        """Count a step of any optimizer in this process if it trains the model, and exchange values with the run."""
+        if not is_fast_step():
+            self.flat_model.shadow_weights.after_step(optimizer)
+        self._merge_check.after_step(optimizer)
+        self.step_counter.on_optimizer_step(optimizer)  # It calls `_count_step`.
+        self.group.tell(Leader.after_step, optimizer)
+
     def expect_steps(self, total_steps: int) -> None:
         """Set `total_steps`, by which the server paces the sites. In a run that splits work, this has no effect."""
         if not self.status.splits_work:
@@ -207,7 +226,9 @@ class Worker:
             if self.steps == NUM_OBSERVED_STEPS and not self.status.splits_work:
                 fingerprint = self._batches.finish(group.gather)
                 group.tell(lambda leader: leader.reporter.report_batches(fingerprint))
-        self.on_step()
+        if self.exits_on_finish and self.finished:
+            self.close()
+            raise RunFinishedExit
 
     @contextlib.contextmanager
     def _checking_merges(self, steps: int) -> Iterator[None]:

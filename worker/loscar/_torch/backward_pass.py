@@ -81,6 +81,15 @@ def iter_graph(tensors: object) -> Iterator[Any]:
         nodes += successors
 
 
+def iter_leaves(tensors: object) -> Iterator[torch.Tensor]:
+    """Yield the tensors to which a backward pass from `tensors` would give a gradient."""
+    return (node.variable for node in iter_graph(tensors) if hasattr(node, "variable"))
+
+
+def iter_parameters(tensors: object) -> Iterator[torch.Tensor]:
+    return (leaf for leaf in iter_leaves(tensors) if isinstance(leaf, torch.nn.Parameter))
+
+
 @cache
 def _list_saved_attributes(node_class: type) -> list[str]:
     return [name for name in dir(node_class) if name.startswith("_raw_saved_")]

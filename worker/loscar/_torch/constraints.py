@@ -16,7 +16,6 @@ from torch.optim import Optimizer
 
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.host_copy import HostCopy, copy_to_host
-from loscar._torch.patches import Patches
 from loscar._torch.sharding import local_values
 from loscar_core.project.used_files import format_names
 from loscar_core.protocol.model_layout import tensor_offsets
@@ -58,10 +57,6 @@ class ConstraintObserver:
         self._steps_since_edit = 0
         self._num_edits = 0
 
-    def watch(self, patches: Patches) -> None:
-        patches.before_step(self._end_probe, is_guard=True)
-        patches.after_step(self._begin_probe, is_guard=True)
-
     @contextmanager
     def kept(self, *, holds_values: bool) -> Iterator[None]:
         """Keep the constraints during the block, in which averages arrive but the loop cannot edit its parameters.
@@ -70,18 +65,19 @@ class ConstraintObserver:
             holds_values: Whether to undo the averages of these parameters, which satisfies any constraint.
         """
         model = self._model
-        if model.project is not None or not self.indices:
+        if model.has_projection or not self.indices:
             yield
             return
         held = {index: model.parameters[index].detach().to("cpu", copy=True) for index in self.indices}
         project = Tensor.copy_ if holds_values else _imitate_constraints
-        model.project = lambda: [project(model.parameters[index], values) for index, values in held.items()]
+        model.set_projection(lambda: [project(model.parameters[index], values) for index, values in held.items()])
         try:
             yield
         finally:
-            model.project = None
+            model.set_projection(None)
 
-    def _begin_probe(self, optimizer: Optimizer) -> None:
+    def after_step(self, optimizer: Optimizer) -> None:
+        """Begin a probe if one is due."""
         is_complete = len(self.indices) == len(self._model.parameters)
         if is_complete or self._is_step_skipped() or not self._model.shadow_weights.trains_model(optimizer):
             return
@@ -95,7 +91,8 @@ class ConstraintObserver:
         if self._steps_since_edit < PROBE_INTERVAL_STEPS or self._steps_since_edit % PROBE_INTERVAL_STEPS == 0:
             self._probe = self._model.versions, self._compute_checksums()
 
-    def _end_probe(self, optimizer: Optimizer) -> None:
+    def before_step(self, optimizer: Optimizer) -> None:
+        """End a probe."""
         if self._probe is None or not self._model.shadow_weights.trains_model(optimizer):
             return
         (versions, checksums), self._probe = self._probe, None

@@ -149,7 +149,6 @@ class FlatModel:
         frozen_check: Detects changes of frozen tensors that are not averaged.
         unshared_state: The changes that these checks and `buffers` have found, and that no round shares.
         shadow_weights: The optimizers' copies of the parameters.
-        project: Restores the constraints on the weights in place, if the user has given a function for that.
 
     Raises:
         ConfigError: If nothing is trainable, a dtype or a tensor subclass is unsupported, an extra buffer does not
@@ -212,7 +211,7 @@ class FlatModel:
         self._has_sharded_parameters = any(map(is_sharded, self.parameters))
         self._backup = ExitStack()
         self.shadow_weights = ShadowWeights(self.parameters, self._storage_map.storage_offsets)
-        self.project: Callable[[], object] | None = None
+        self._projections: list[Callable[[], object]] = []  # At most one. The views share this list.
         self._views: list[FlatModel] = []
 
         # Watch for later changes that would make the workers' models differ unnoticed.
@@ -237,14 +236,22 @@ class FlatModel:
         """Call `function(model, *arguments)` with each rank's model. It must not call this method again."""
         function(self, *arguments)
 
+    @property
+    def has_projection(self) -> bool:
+        return bool(self._projections)
+
+    def set_projection(self, project: Callable[[], object] | None) -> None:
+        """Set the function with which `apply_constraints` restores the constraints on the weights in place."""
+        self._projections[:] = [] if project is None else [project]
+
     def apply_constraints(self) -> None:
-        if self.project is not None:
+        if self._projections:
             self._on_all_ranks(FlatModel._project)
 
     @torch.no_grad()
     def _project(self) -> None:
-        assert self.project is not None
-        self.project()
+        for project in self._projections:
+            project()
 
     def unflatten(self) -> None:
         """Give each parameter its own allocation again, so that it can be freed and saved separately.

@@ -46,7 +46,7 @@ class BackwardLossObserver:
         self._thread_id = threading.get_ident()
 
     def watch(self, patches: Patches) -> None:
-        # This function lies below `torch.autograd.backward`, so it does not see the passes that a `LoopGate` skips.
+        # This function lies below `torch.autograd.backward`, so it does not see the passes that a `Loop` skips.
         patches.replace(torch.autograd, "_engine_run_backward", self._on_backward)
         patches.replace(GradScaler, "scale", self._on_scale)
 
@@ -138,17 +138,13 @@ class EditObserver:
         self._steps = 0
         self._edited_at = [-MIN_STEPS_BETWEEN_EDITS] * len(model.parameters)
 
-    def watch(self, patches: Patches) -> None:
-        patches.before_step(self._before_step, is_guard=True)
-        patches.after_step(self._after_step, is_guard=True)
-
-    def _after_step(self, optimizer: Optimizer) -> None:
+    def after_step(self, optimizer: Optimizer) -> None:
         if self._trains_model(optimizer):
             self._steps += 1
             if self._versions is None or not self._is_step_skipped():
                 self._versions = list(map(attrgetter("_version"), self._parameters))
 
-    def _before_step(self, optimizer: Optimizer) -> None:
+    def before_step(self, optimizer: Optimizer) -> None:
         if self._versions is None or not self._trains_model(optimizer):
             return
         versions = list(map(attrgetter("_version"), self._parameters))

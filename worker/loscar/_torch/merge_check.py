@@ -22,7 +22,6 @@ from torch.optim import LBFGS, Optimizer
 from loscar._torch.flat_model import FlatModel
 from loscar._torch.host_copy import HostCopy, copy_to_host
 from loscar._torch.optimizer_hooks import parameters_of
-from loscar._torch.patches import Patches
 from loscar._torch.sharding import local_values
 from loscar_core.errors import ConfigError
 
@@ -79,12 +78,6 @@ class MergeCheck:
         self._trial: _Trial | None = None
         self._result: tuple[str, HostCopy] | None = None  # With the optimizer's name. A GPU may still be computing it.
 
-    def watch(self, patches: Patches) -> None:
-        """Start observing optimizer steps. Call this before adding a listener that merges after a step."""
-        patches.before_step(self._before_step, is_guard=True)
-        patches.after_step(self._after_step, is_guard=True)
-        patches.callback(self.forget_merges)
-
     def forget_merges(self) -> None:
         """Leave the model alone in later steps, unless further merges are observed."""
         self._end_trial()
@@ -138,7 +131,8 @@ class MergeCheck:
         self._index = next(self._indices)
         self._merge = None
 
-    def _before_step(self, optimizer: Optimizer) -> None:
+    def before_step(self, optimizer: Optimizer) -> None:
+        """Begin a trial if a merge is waiting for this optimizer."""
         parameter = self._model.parameters[self._index]
         if self._merge is None or not any(p is parameter for p in parameters_of(optimizer)):
             return
@@ -153,7 +147,8 @@ class MergeCheck:
             self._model.add_to_parameter(self._index, self._stride, -merge)
         self._trial = _Trial(optimizer, merge, self._read(), is_withheld)
 
-    def _after_step(self, optimizer: Optimizer) -> None:
+    def after_step(self, optimizer: Optimizer) -> None:
+        """End a trial. This must precede the merges that follow the step."""
         trial = self._trial
         if trial is None or optimizer is not trial.optimizer:
             return

@@ -1,10 +1,7 @@
-"""Notifies listeners before and after each step of any optimizer in this process.
+"""Calls the open `attach` blocks and workers of this process before and after each step of any optimizer.
 
 PyTorch fails if a global hook is added or removed while it iterates over its hooks, which another thread or the garbage
-collector could cause. This module therefore registers one permanent hook of each kind and keeps its own listeners.
-
-Most listeners only need to see each optimizer once at each place in a script. A step on a loop's fast path therefore
-reaches only the *guards*, which are the listeners that need every step.
+collector could cause. This module therefore registers one permanent hook of each kind.
 """
 
 from __future__ import annotations
@@ -13,7 +10,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from typing import Any
+from typing import Any, Protocol
 from weakref import ref
 
 from torch import Tensor
@@ -27,11 +24,17 @@ from loscar._torch.script_clock import script_clock
 STEP_WRAPPER_LOCATION = "wrapper", Optimizer.profile_hook_step.__code__.co_filename
 """Name and file of the PyTorch function that calls an optimizer's `step` and the hooks."""
 
-StepListener = Callable[[Optimizer], object]
+
+class StepObserver(Protocol):
+    """Sees the steps of all threads. Observers nest: the earliest is called first before a step, and last after it."""
+
+    def before_step(self, optimizer: Optimizer, /) -> None: ...
+
+    def after_step(self, optimizer: Optimizer, /) -> None: ...
 
 
 class _ThreadState(threading.local):
-    """The fast path of the calling thread.
+    """What the calling thread's loop knows about its steps.
 
     Attributes:
         follow_step: Returns whether the step that an optimizer is about to take is on the fast path.
@@ -43,46 +46,41 @@ class _ThreadState(threading.local):
 
 
 _thread = _ThreadState()
+_observers: dict[object, ref[StepObserver]] = {}
 
 
-class OptimizerStepHook:
-    """Dispatches one of PyTorch's global optimizer hooks to a set of listeners that any thread may change.
+@contextmanager
+def observing_steps(observer: StepObserver) -> Iterator[None]:
+    """Call `observer` during the block, whose context alone keeps it alive."""
+    key = object()
+    _observers[key] = ref(observer)
+    try:
+        yield
+    finally:
+        del _observers[key]
 
-    Args:
-        register: `register_optimizer_step_pre_hook` or `register_optimizer_step_post_hook`.
-        begins_step: Whether the hook runs before the step, and therefore chooses the step's path.
-    """
 
-    def __init__(self, register: Callable[[Callable[..., None]], object], *, begins_step: bool) -> None:
-        self._listeners: dict[object, ref[StepListener]] = {}
-        self._guards: dict[object, ref[StepListener]] = {}
+def _list_observers(optimizer: Optimizer) -> list[StepObserver]:
+    # PyTorch also runs the hooks for `super().step()` if the parent class has been instantiated before.
+    if not _observers or optimizer in find_enclosing_optimizers():
+        return []
+    return [observer for reference in _observers.copy().values() if (observer := reference()) is not None]
 
-        @disable_dynamo  # Otherwise torch.compile(optimizer.step) would trace the listeners.
-        def hook(optimizer: Optimizer, *_: Any) -> None:
-            with script_clock.paused:
-                if begins_step:
-                    _thread.is_fast = False  # `follow_step` may have to search the call stack.
-                    _thread.is_fast = _thread.follow_step is not None and _thread.follow_step(optimizer)
-                references = (self._guards if _thread.is_fast else self._listeners).copy().values()
-                # PyTorch also runs the hooks for `super().step()` if the parent class has been instantiated before.
-                if references and optimizer not in find_enclosing_optimizers():
-                    for listener in filter(None, list(map(ref.__call__, references))):
-                        listener(optimizer)
 
-        register(hook)
+@disable_dynamo  # Otherwise torch.compile(optimizer.step) would trace the observers.
+def _before_step(optimizer: Optimizer, *_: Any) -> None:
+    with script_clock.paused:
+        _thread.is_fast = False  # `follow_step` may have to search the call stack.
+        _thread.is_fast = _thread.follow_step is not None and _thread.follow_step(optimizer)
+        for observer in _list_observers(optimizer):
+            observer.before_step(optimizer)
 
-    @contextmanager
-    def listening(self, listener: StepListener, *, is_guard: bool) -> Iterator[None]:
-        """Call `listener(optimizer)` at the steps, after the earlier listeners. Only the context keeps it alive."""
-        key = object()
-        self._listeners[key] = ref(listener)
-        if is_guard:
-            self._guards[key] = ref(listener)
-        try:
-            yield
-        finally:
-            del self._listeners[key]
-            self._guards.pop(key, None)
+
+@disable_dynamo
+def _after_step(optimizer: Optimizer, *_: Any) -> None:
+    with script_clock.paused:
+        for observer in reversed(_list_observers(optimizer)):
+            observer.after_step(optimizer)
 
 
 def set_fast_path(follow_step: Callable[[Optimizer], bool]) -> Callable[[], None]:
@@ -92,12 +90,17 @@ def set_fast_path(follow_step: Callable[[Optimizer], bool]) -> Callable[[], None
     return state.clear
 
 
+def is_fast_step() -> bool:
+    """Return whether the same optimizer has taken the current step at the same place before, outside of an audit."""
+    return _thread.is_fast
+
+
 def parameters_of(optimizer: Optimizer) -> list[Tensor]:
     return [p for group in optimizer.param_groups for p in group["params"]]
 
 
 def find_enclosing_optimizers() -> Sequence[Optimizer]:
-    """Return the optimizers within whose `step` the step of the calling listener runs, innermost first.
+    """Return the optimizers within whose `step` the step of the calling observer runs, innermost first.
 
     A counter of open steps would be wrong after a step that raised an exception, so this inspects the call stack.
     """
@@ -108,5 +111,5 @@ def find_enclosing_optimizers() -> Sequence[Optimizer]:
     return [frame.f_locals["self"] for frame in steps[1:]]
 
 
-pre_step_hook = OptimizerStepHook(register_optimizer_step_pre_hook, begins_step=True)
-post_step_hook = OptimizerStepHook(register_optimizer_step_post_hook, begins_step=False)
+register_optimizer_step_pre_hook(_before_step)
+register_optimizer_step_post_hook(_after_step)

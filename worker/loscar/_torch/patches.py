@@ -8,7 +8,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any
 
-from loscar._torch.optimizer_hooks import StepListener, post_step_hook, pre_step_hook
+from loscar._torch.optimizer_hooks import StepObserver, observing_steps
 from loscar._torch.private_api import disable_dynamo
 
 
@@ -17,7 +17,7 @@ def _call_original(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -
 
 
 class Patches(ExitStack):
-    """Replaces functions and listens to optimizer steps until it is closed, so its users need no cleanup of their own.
+    """Replaces functions and observes optimizer steps until it is closed, so its users need no cleanup of their own.
 
     Attributes:
         thread_id: The only thread in which functions are replaced, or None for all.
@@ -26,13 +26,9 @@ class Patches(ExitStack):
     thread_id: int | None = None
     is_closed = False
 
-    def before_step(self, listener: StepListener, *, is_guard: bool = False) -> None:
-        """Call `listener` before the steps of any optimizer, in any thread. Only a guard sees those on a fast path."""
-        self.enter_context(pre_step_hook.listening(listener, is_guard=is_guard))
-
-    def after_step(self, listener: StepListener, *, is_guard: bool = False) -> None:
-        """Call `listener` after the steps of any optimizer, in any thread. Only a guard sees those on a fast path."""
-        self.enter_context(post_step_hook.listening(listener, is_guard=is_guard))
+    def observe_steps(self, observer: StepObserver) -> None:
+        """Call `observer` before and after the steps of any optimizer, in any thread."""
+        self.enter_context(observing_steps(observer))
 
     def replace(self, owner: Any, name: str, handler: Callable[..., Any]) -> None:
         """Make the attribute `name` of `owner` call `handler(original, ...)`. `patch_table` must list it."""

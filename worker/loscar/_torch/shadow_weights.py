@@ -20,7 +20,6 @@ from torch.optim import LBFGS, Optimizer
 from loscar._torch.host_copy import HostCopy, copy_to_host
 from loscar._torch.master_weights import reject_master_weights
 from loscar._torch.optimizer_hooks import parameters_of
-from loscar._torch.patches import Patches
 from loscar._torch.sharding import is_sharded, local_values
 from loscar_core.errors import ConfigError
 
@@ -107,17 +106,13 @@ class ShadowWeights:
         self._pending_distances: dict[tuple[int, _StatePath], HostCopy] = {}  # A GPU may still be computing these.
         self._flat: dict[tuple[int, _StatePath], dict[int, Tensor]] = {}
 
-    def watch(self, patches: Patches) -> None:
-        """Start detecting the model's optimizers from their steps."""
-        patches.before_step(self._before_step)
-        patches.after_step(self._after_step)
-
     def release(self) -> None:
         """Stop applying merges to the optimizers' copies of the weights."""
         self._flat.clear()
         self._optimizers.clear()
 
-    def _before_step(self, optimizer: Optimizer) -> None:
+    def before_step(self, optimizer: Optimizer) -> None:
+        """Prepare the state of a new optimizer of the model."""
         if self._is_new(optimizer):
             self.match_memory_order(optimizer)
 
@@ -144,7 +139,7 @@ class ShadowWeights:
                 if is_dense and tensor.shape == p.shape and tensor.stride() != p.stride():
                     tensor.data = tensor.new_empty_strided(p.shape, p.stride()).copy_(tensor)
 
-    def _after_step(self, optimizer: Optimizer) -> None:
+    def after_step(self, optimizer: Optimizer) -> None:
         """Track a new optimizer of the model. Raises ConfigError if the optimizer cannot work with merges."""
         if not self._is_new(optimizer):
             return

@@ -94,7 +94,6 @@ class MicroBatchMailbox:
     Attributes:
         condition: Guards the attributes, and is notified when new assignments arrive.
         cursor: The worker's micro-batches in a run that splits a script's work.
-        follows_micro_batches: Whether the training loop computes only the micro-batches that are assigned to it.
         make_micro_batch_report: Describes the loop's state in such a run; None until the loop has joined.
         rate_decisions: What the main worker tells the others about its learning rates.
         answered_ns: The `time.perf_counter_ns()` of the latest report that the server has checked.
@@ -104,11 +103,13 @@ class MicroBatchMailbox:
     def __init__(self) -> None:
         self.condition = threading.Condition()
         self.cursor = MicroBatchCursor()
-        self.follows_micro_batches = False
         self.make_micro_batch_report: Callable[[], MicroBatchReport] | None = None
         self.rate_decisions: RateDecisions | None = None
         self.answered_ns = 0
         self.needs_settings = True
+
+    def start_reporting(self, make_report: Callable[[], MicroBatchReport]) -> None:
+        self.make_micro_batch_report = make_report
 
     # --- Called on the I/O thread ---------------------------------------------------------------------------
 

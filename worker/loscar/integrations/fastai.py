@@ -9,7 +9,7 @@ from fastai.callback.core import Callback, CancelBatchException, CancelStepExcep
 from fastai.callback.fp16 import MixedPrecision
 from fastai.optimizer import OptimWrapper
 
-from loscar._attach.loop_gate import should_compute
+from loscar._attach.questions import should_compute
 
 
 class FastaiOptimizer(torch.optim.Optimizer):

@@ -188,8 +188,7 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
         metadata = dataset_metadata(loader) | tokenizer_metadata([kwargs.get("processing_class")])
         trainer = _find_trainer()
         metadata |= reference_metadata(trainer)
-        make_loop = partial(TransformersLoop, trainer)
-        self._join(kwargs["model"], kwargs["optimizer"], metadata, make_loop)
+        self._join(kwargs["model"], kwargs["optimizer"], metadata, TransformersLoop.describe(trainer))
         self._take_role_if_joined(args, state)
         if args.eval_on_start and self._ignores_results(state.global_step):  # `control` has no flag for it.
             args.eval_on_start = False
@@ -224,7 +223,7 @@ class LoscarCallback(TrainerIntegration, TrainerCallback):
             return
 
         self._patches.replace(trainer, "evaluate", self._evaluate)
-        if self._run.gate is not None and isinstance(loop := self._run.gate.adapter, TransformersLoop):
+        if isinstance(loop := self._run.loop, TransformersLoop):
             self._patches.replace(trainer, "log", loop.logs.log)
             # The trainer may be iterating over the old list.
             trainer.callback_handler.callbacks = [_LogFilter(loop.logs), *callbacks]

@@ -31,8 +31,8 @@ from loscar._attach.deferred.safe_types import describe_layout, describe_type, f
 from loscar._attach.deferred.stand_in import Call
 from loscar._attach.loading.known_sizes import find_known_sizes, find_sampler
 from loscar._attach.loops.interception import CallSite, call_site
+from loscar._attach.loops.loaded_batches import LoadedBatches
 from loscar._attach.loops.loop import Loop
-from loscar._attach.loops.script_history import ScriptHistory
 from loscar._attach.loops.skipping_cost import Obstacle
 from loscar._attach.random_numbers import call_seeded, seed_generators
 from loscar._sync.splitting.batch_fingerprint import DatasetReader, SampleSelection, digest_indices, has_same_samples
@@ -287,19 +287,18 @@ def _load_batch(iterator: Any, indices: Any, seed: int = 0) -> Any:
 
 
 class BatchLoading:
-    """Patches all `DataLoader` iterators until `patches` is closed, and records their batches in `history`.
+    """Patches all `DataLoader` iterators until `patches` is closed, and records their batches in `batches`.
 
     Args:
         get_loop: Returns the script's loop if it has started and runs in the calling thread, and otherwise None.
     """
 
-    def __init__(self, patches: Patches, history: ScriptHistory, get_loop: Callable[[], Loop | None]) -> None:
-        self._history = history
+    def __init__(self, patches: Patches, batches: LoadedBatches, get_loop: Callable[[], Loop | None]) -> None:
+        self._batches = batches
         self._get_loop = get_loop
         self._epochs: WeakKeyDictionary[Any, _Epoch] = WeakKeyDictionary()
         self._sources: WeakKeyDictionary[object, dict[CallSite, _Source]] = WeakKeyDictionary()  # By sampler.
         self._streams: defaultdict[int, dict[object, int]] = defaultdict(dict)  # By the first step of their epochs.
-        history.find_datasets = self._find_datasets
         patches.callback(self._request_deferred)
         patches.replace(LoaderIterator, "_next_index", self._on_next_indices)
         patches.replace(LoaderIterator, "__next__", self._on_next_batch)
@@ -307,9 +306,9 @@ class BatchLoading:
     def _count_passes(self) -> int:
         """Return the calling thread's training passes, also before joining, which overflows may delay."""
         loop = self._get_loop()
-        return loop.position.total_passes if loop else self._history.early_passes[threading.get_ident()]
+        return loop.position.total_passes if loop else self._batches.early_passes[threading.get_ident()]
 
-    def _find_datasets(self) -> list[DatasetReader]:
+    def find_datasets(self) -> list[DatasetReader]:
         """Return the datasets of the open epochs from which the calling thread takes its training batches."""
         return [
             DatasetReader(len(iterator._dataset), partial(_load_unless_stateful, iterator))
@@ -390,24 +389,24 @@ class BatchLoading:
         return 1 + hash(batch_key) % (2**32 - 1)  # NumPy takes 32 bits, and 0 stands for no seed.
 
     def _on_next_batch(self, load: Callable[[LoaderIterator], Any], iterator: Any) -> Any:
-        history, epoch, loop = self._history, self._find_epoch(iterator), self._get_loop()
-        history.latest_dataset = iterator._dataset
+        batches, epoch, loop = self._batches, self._find_epoch(iterator), self._get_loop()
+        batches.dataset = iterator._dataset
         if epoch is None:
             request, batch = _Request(), load(iterator)
         else:
             with script_clock.paused:
                 request, batch = self._take_batch(load, iterator, epoch, loop)
             epoch.reader_id = threading.get_ident() if torch.is_grad_enabled() else None
-        history.has_loaded_batches |= torch.is_grad_enabled()
+        batches.has_loaded |= torch.is_grad_enabled()
         if loop is not None and torch.is_grad_enabled():
-            history.loaded_batch = batch
-            history.loaded_samples = history.loader_position = None
+            batches.batch = batch
+            batches.samples = batches.position = None
             if epoch is not None:
                 reload = partial(_load_batch, iterator)
                 epoch.yielded.appendleft(request.indices)
                 num_ahead = max(0, epoch.first_pass + iterator._num_yielded - 1 - loop.position.total_passes)
                 next_indices = epoch.yielded[num_ahead] if num_ahead < len(epoch.yielded) else None
-                history.loaded_samples = SampleSelection(
+                batches.samples = SampleSelection(
                     request.indices,
                     len(iterator._dataset),
                     reload,
@@ -415,8 +414,8 @@ class BatchLoading:
                     begins_epoch=iterator._num_yielded == 1,
                 )
                 if length := epoch.count_batches(iterator):
-                    history.loader_position = iterator._num_yielded - 1, length
-                    history.loader_first_pass = epoch.first_pass
+                    batches.position = iterator._num_yielded - 1, length
+                    batches.first_pass = epoch.first_pass
         return batch
 
     def _take_batch(

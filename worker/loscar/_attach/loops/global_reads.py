@@ -21,7 +21,7 @@ PURE_READS = frozenset({"state_dict", "__getstate__", "eval"})
 NON_READS = frozenset({"named_children", "load_state_dict", "reset_running_stats"})
 
 OWN_READERS = "loscar._sync.", "loscar._attach.attach", "loscar._attach.process.", "torch.optim.optimizer"
-"""The modules that use the model without the script. The last one calls the listeners of a step."""
+"""The modules that use the model without the script. The last one calls the observers of a step."""
 
 MAX_ZERO_GRAD_DEPTH = 10
 

@@ -1,48 +1,38 @@
-"""Follows a script's training loop, and skips the micro-batches of other workers.
+"""Follows the passes of a script's training loop, and skips those of other workers.
 
 A pass is one forward and one backward computation over a micro-batch. In a run that splits a script's work, the worker
 skips the passes of other workers. After the end of any run it skips all of them, so that the script soon reaches its
 own evaluation and saving code. The loop's counters, data position and learning rate advance as usual.
 
-A `Loop` consists of a `StepPosition` and a `Splitter`. A `PlainLoop` also infers where the script has started and
-where it ends. A `LoopAdapter` knows where the passes of one kind of script begin. The training thread owns these
-objects.
+Each kind of script has a subclass of `Loop`, which knows where its passes begin and where it ends. The script's stage
+decides about the optimizer's steps. The training thread owns these objects.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
-from contextlib import suppress
-from typing import Any, NamedTuple
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from typing import NamedTuple
 
 import torch
-from torch import Tensor
 from torch.optim import Optimizer
-from torch.optim.lr_scheduler import LRScheduler
 
 from loscar._attach.deferred.stand_in import has_stand_ins, load_stand_ins
-from loscar._attach.life_cycle import Phase
 from loscar._attach.loops.call_record import CallRecord
+from loscar._attach.loops.end_detector import EndDetector
 from loscar._attach.loops.interception import CallSite
+from loscar._attach.loops.loop_setup import LoopSetup
 from loscar._attach.loops.plateau_schedule import PlateauSchedule
-from loscar._attach.loops.script_history import ScriptHistory
 from loscar._attach.loops.skipping_cost import SkippingCost
 from loscar._attach.loops.step_position import StepPosition
-from loscar._attach.model_discovery import live_instances
 from loscar._attach.random_numbers import OwnRandomNumbers
 from loscar._attach.splitting.local_state import LocalState
-from loscar._attach.splitting.script_settings import describe_script
 from loscar._attach.splitting.splitter import Splitter
 from loscar._sync.splitting.batch_fingerprint import MicroBatch, has_tensors
-from loscar._sync.splitting.work_splitting import ASK_REMEDY, LoopSettings, WorkSplitter, cannot_split_error
+from loscar._sync.splitting.work_splitting import ASK_REMEDY, cannot_split_error
 from loscar._sync.worker import Worker
-from loscar._torch.optimizer_hooks import set_fast_path
-from loscar._torch.patches import Patches
-from loscar._torch.private_api import pytree
 from loscar._torch.script_clock import script_clock
-from loscar._torch.shadow_weights import is_schedule_free, unwrap_optimizer
-from loscar_core.errors import ConfigError
 from loscar_core.project import file_watcher
 from loscar_core.project.earlier_files import restore_skipped_files
 from loscar_core.split_work.micro_batches import NUM_FIRST_STEPS
@@ -69,78 +59,70 @@ class BackwardCall(NamedTuple):
     retains_graph: bool
 
 
-class Loop:
-    """Decides which passes of a script are computed, and which optimizer steps change the model.
+class LoopStart(NamedTuple):
+    """What has to be known about a loop before a run can split its work.
 
-    Args:
-        optimizer: The script's optimizer, just before a step or before the first pass.
-        patches: The gate's patches, which the end of the loop closes.
+    Attributes:
+        first_step: The script's step at which this process has started.
+        settings: What must be equal on all machines.
+        supports_ranks: Whether the loop asks before a pass begins, so that several ranks can skip it together.
+    """
+
+    make_loop: Callable[[LoopSetup], Loop]
+    first_step: int
+    settings: dict[str, object]
+    supports_ranks: bool
+
+
+class Loop:
+    """Decides which passes of a script are computed.
 
     Attributes:
         call_record: Chooses the path of each step, while the run splits the work.
+        unknown_sites: The backward calls since the last optimizer step that no pass accounts for.
         is_skipping: Whether the latest pass was skipped, so that its outputs are missing or belong to another batch.
-        has_run_model: Whether the model may have changed its buffers since the gate last reset this attribute.
+        has_run_model: Whether the model may have changed its buffers since the stage last reset this attribute.
+        has_ended: Whether `end` has been called.
         random_numbers: The generators for code that only some machines run.
         remedy: What the user should change if the loop is refused because its passes depend on each other.
-        schedulers: The schedulers of the model's optimizers.
-        plateau: Shares the decisions of those that follow the evaluations. It exists once the work is split.
-        before_finish: Called when the loop ends, before the model receives its final values.
-        select_compared_inputs: Returns those of a pass's inputs that must be equal on all machines.
+        skip_note: What to tell the user about an exception while `may_fail_from_skipping` is true.
+        plateau: Shares the decisions of schedulers that follow the evaluations, or None unless work is split.
+        end_detector: Finds the end of a loop without a trainer, or None unless work is split.
     """
 
-    plateau: PlateauSchedule
+    skip_note: str
+    remedy = ASK_REMEDY
 
-    def __init__(
-        self,
-        worker: Worker,
-        optimizer: Optimizer,
-        patches: Patches,
-        history: ScriptHistory,
-        position: StepPosition,
-    ) -> None:
+    def __init__(self, setup: LoopSetup, position: StepPosition) -> None:
+        self.worker = worker = setup.worker
         self.position = position
         self.call_record = CallRecord()
+        self.unknown_sites = list(setup.first_step.backward_sites)
         self.is_skipping = False
         self.has_run_model = True
+        self.has_ended = False
         self.random_numbers = OwnRandomNumbers(1 + worker.status.slot, worker.flat_model.parameters[0].device)
-        self.remedy = ASK_REMEDY
         self.skipping_cost = SkippingCost()
-        self.schedulers: list[LRScheduler] = []
-        self.before_finish: Callable[[], None] = lambda: None
-        self.select_compared_inputs: Callable[[object], object] = lambda inputs: inputs
-        self.worker = worker
-        self._optimizer = optimizer
-        self._patches = patches
-        self._history = history
-        self._splitter: Splitter | None = None
+        self.plateau: PlateauSchedule | None = None
+        self.end_detector: EndDetector | None = None
+        self._script = setup.script
+        self._optimizer = setup.optimizer
+        self._batches = setup.batches
+        self._splitter = setup.splitter
         self._has_shared_passes = False
-        self._has_to_restore_files = False
-        self._applies_update = False
-        self._num_steps_after_end = 0
+        self._has_to_restore_files = setup.splitter is not None
         self._device_random_state = _read_random_state(worker)
         self._has_device_noise = False  # Two kinds of GPU draw other numbers from the same seed.
         self._is_training_mode = True  # Of the model in the latest pass.
 
-    def start_splitting(self, first_step: int, settings: dict[str, object]) -> Splitter:
-        """Share the work of a script that has started at `first_step`. All machines must have the same `settings`."""
-        if self.worker.group.size > 1 and is_schedule_free(self._optimizer):
-            raise cannot_split_error("its ranks use a schedule-free optimizer", "use another optimizer")
-        self.schedulers = _find_schedulers(self.worker)
-        model = self.worker.flat_model
-        has_begun = first_step + self._history.num_omitted_steps > 0  # Only some machines may have had overflows.
-        script = describe_script(self._optimizer, self.schedulers, settings, model.excluded_keys, has_begun=has_begun)
-        self._splitter = Splitter(self.worker, LoopSettings(first_step, script), self._history.find_datasets)
-        self._has_to_restore_files = True
-        self.plateau = PlateauSchedule(self._splitter, self.position, model.parameters)
-        self.plateau.watch(self._patches, self.schedulers)
-        self._patches.callback(set_fast_path(self.call_record.follow_step))
-        return self._splitter
+        if (splitter := setup.splitter) is not None:
+            position.begin_step(splitter.settings.first_step + setup.first_step.num_omitted_steps)
+            self.plateau = PlateauSchedule(splitter, position, worker.flat_model.parameters)
+            self.plateau.watch(setup.patches, setup.schedulers)
+            if setup.source_loops is not None:
+                self.end_detector = EndDetector(setup, splitter, setup.source_loops, position, self._is_own_use)
 
     # --- State ----------------------------------------------------------------------------------------------
-
-    @property
-    def has_ended(self) -> bool:
-        return self._history.life.has_ended
 
     @property
     def splitter(self) -> Splitter | None:
@@ -192,11 +174,13 @@ class Loop:
         if self.splitter is not None:
             raise cannot_split_error(reason, remedy or self.remedy)
 
-    # --- Passes and steps -----------------------------------------------------------------------------------
+    # --- Passes ---------------------------------------------------------------------------------------------
 
     def begin_pass(self, inputs: object, num_samples: int) -> float:
         """Begin the next pass of the current step, and return the factor for its gradient, or 0 if it is skipped."""
         position = self.position
+        if self.end_detector is not None:
+            self.end_detector.on_pass()
         self._is_training_mode = self.worker.flat_model.module.training
 
         # After the end of the run, every pass is skipped.
@@ -207,7 +191,7 @@ class Loop:
             batch = self._describe_batch(inputs, num_samples)
             position.count_pass(0.0 if splitter is None else splitter.begin_pass(batch))
             self._update_files()
-            if splitter is not None and self.plateau.is_used:
+            if splitter is not None and self.plateau is not None and self.plateau.is_used:
                 self.plateau.on_pass()
         if position.weight:
             load_stand_ins(inputs)
@@ -235,165 +219,88 @@ class Loop:
 
     def _describe_batch(self, inputs: object, num_samples: int) -> MicroBatch:
         """Describe the next pass for the comparison with other machines, and forget the batch that was loaded."""
-        history, position = self._history, self.position
+        position, (loaded, samples) = self.position, self._batches.take()
         if position.num_passes < NUM_FIRST_STEPS:
             self._has_device_noise |= self._device_random_state != _read_random_state(self.worker)
         if self._has_device_noise:
             inputs = None
-        elif position.num_passes < NUM_FIRST_STEPS or history.loaded_batch is None:
-            inputs = self.select_compared_inputs(inputs)
-        data, samples, model_inputs = inputs, history.loaded_samples, None
-        if has_tensors(history.loaded_batch):  # The model's inputs may contain noise, or an encoder's results.
-            data = history.loaded_batch
+        elif position.num_passes < NUM_FIRST_STEPS or loaded is None:
+            inputs = self._select_compared_inputs(inputs)
+        data, model_inputs = inputs, None
+        if has_tensors(loaded):  # The model's inputs may contain noise, or an encoder's results.
+            data = loaded
             if position.num_passes < NUM_FIRST_STEPS and not has_stand_ins(inputs):
                 model_inputs = inputs
         elif has_tensors(inputs):
             samples = None  # Equal indices would make other inputs count as augmentation.
-        history.loaded_batch = history.loaded_samples = None
 
         rate = self._read_compared_rate()
         data = None if has_stand_ins(data) else data
         per_step = position.read_per_step()
-        flags = self.call_record.is_audited, self._is_last_pass()
+        flags = self.call_record.is_audited, self.end_detector is not None and self.end_detector.is_last_pass()
         return MicroBatch(
             position.step, position.index, per_step, data, num_samples, samples, rate, model_inputs, *flags
         )
 
-    def _is_last_pass(self) -> bool:
-        return False
-
     def _read_compared_rate(self) -> float:
-        """Return the learning rate that the server compares between the machines, or 0 for no comparison."""
-        return 0.0
+        """Return a plain loop's highest learning rate. A change would show that it acts on skipped evaluations."""
+        if self.end_detector is None or (self.plateau is not None and self.plateau.is_used):
+            return 0.0
+        rates = [group.get("lr") for group in self._optimizer.param_groups]
+        return max([rate for rate in rates if isinstance(rate, float)], default=0.0)
 
-    def wait_if_audited(self) -> None:
-        """Let the device finish its work if the current step is an audit, which is timed."""
-        if self.call_record.is_audited and (splitter := self.splitter) is not None:
-            splitter.wait_for_device()
+    def _set_between_passes(self, *, is_between: bool) -> None:
+        if self.end_detector is not None:
+            self.end_detector.set_between_passes(is_between=is_between)
 
-    def set_between_passes(self, is_between: bool) -> None:
-        """Record whether the latest pass is complete. Only a `PlainLoop` needs to know that."""
-
-    def on_step(self, optimizer: Optimizer) -> bool:
-        """Account for a step of `optimizer` after its passes, and return whether it should change the parameters.
-
-        A step without a computed pass is omitted. With a zero gradient, it would move the weights by their momentum
-        and decay, and some optimizers would take it for convergence.
-        """
-        position = self.position
-        if not self.call_record.is_fast and self.local_state is not None:
-            self.local_state.register(optimizer)
-
-        # Without a new pass, this is a further optimizer of the same step, which follows the first one's decision.
-        if position.is_first_step or position.num_pending:
-            self._applies_update = self._begin_update()
-        elif self._history.backward_sites and position.num_passes and not self._applies_update:
-            self.refuse("it trains on a batch that the run has not assigned", "train all batches in the same way")
-        position.count_update()
-        self._history.backward_sites.clear()
-        return self._applies_update
-
-    def _begin_update(self) -> bool:
-        splitter, position = self.splitter, self.position
-        if splitter is None:
-            if self._splitter is not None and not self.is_behind:
-                self._num_steps_after_end += 1
-                if self._num_steps_after_end == 1 and self.worker.status.is_main_worker:
-                    log.info("the run has finished, so the script skips its remaining steps", extra=KEY_FACT)
-            return False
-        applies = position.num_pending_computed > 0
-        if position.is_first_step:
-            applies = splitter.record_first_step(position.step, position.read_per_step())
-            position.num_early_passes = position.read_per_step() * (1 + self._history.num_omitted_steps)
-        self.wait_if_audited()
-        splitter.on_update(applies=applies)
-        if applies:
-            self.call_record.count_computed_step()
-        return applies
-
-    def after_step(self) -> None:
-        """Prepare for the end of the script's training, which may follow any step."""
-
-    # --- The end --------------------------------------------------------------------------------------------
-
-    def _check_end(self) -> None:
-        """Raise ConfigError if the loop must not end the run here. A trainer's own end needs no check."""
-
-    def finish(self) -> None:
-        """Wait for the run's final model, because the script's loop has ended, and leave the script alone."""
-        if self.has_ended:
-            return
-        self.set_between_passes(False)  # The following uses of the model must not end the loop again.
-        if self.splitter is not None:
-            self.before_finish()
-            self._check_end()
-
-        if self._splitter is not None and (self.worker.steps or not self.worker.finished):
-            self._splitter.tell(WorkSplitter.log_share)
-        if self.splitter is not None:
-            self.splitter.finish()
-        if self._num_steps_after_end and self.worker.status.is_main_worker:
-            log.warning("the run ended before this script, which skipped its last %d steps", self._num_steps_after_end)
-
-        self._history.life.enter(Phase.ENDED)
-        if self._splitter is not None:
-            self._splitter.has_ended = True
+    def end(self) -> None:
+        """Record that the script's loop has ended, and that nothing is skipped anymore."""
+        self.has_ended = True
         self._update_files()
-        self.worker.step_counter.is_step_skipped = False
-        self._patches.close()
 
-    def close(self) -> None:
-        self.worker.step_counter.is_step_skipped = False
-        if self._splitter is not None and self.worker.finished:
-            self._splitter.local_state.remove()
+    # --- What each kind of loop may do differently ----------------------------------------------------------
 
+    def should_compute(self, batch: object) -> bool:
+        """Answer the script's call of `loscar.should_compute`."""
+        return True
 
-class LoopAdapter:
-    """Translates the calls of one kind of script into the passes and steps of a `Loop`. `LoopGate` calls it.
-
-    Attributes:
-        skip_note: What to tell the user about an exception while `may_fail_from_skipping` is true.
-        supports_ranks: Whether the loop asks before a pass begins, so that several ranks can skip it together.
-    """
-
-    skip_note: str
-    supports_ranks = False
-
-    def __init__(self, loop: Loop, history: ScriptHistory) -> None:
-        self.loop = loop
-        self._position = loop.position
-        self._history = history
-
-    @property
-    def may_fail_from_skipping(self) -> bool:
-        return self.loop.may_fail_from_skipping
+    def before_loading(self) -> None:
+        """Prepare for a loader's sampler, which draws from the script's generators."""
 
     def on_backward(self, call: BackwardCall) -> None:
         """Run or skip a backward call that is part of no other one, and of no forward pass."""
-        self._history.backward_sites.append(call.site)
+        self.unknown_sites.append(call.site)
         # A call before the step's first pass may belong to an evaluation, so it is not scaled.
-        call.run(self._position.weight if self._position.num_pending else 1.0)
+        call.run(self.position.weight if self.position.num_pending else 1.0)
+
+    @property
+    def may_train_other_models(self) -> bool:
+        """Whether the next backward call may belong to a model that the script has created after joining."""
+        return False
 
     def on_closure_repeated(self, optimizer: Optimizer) -> None:
-        self.loop.refuse(f"{type(optimizer).__name__} evaluates its closure more than once per step")
+        self.refuse(f"{type(optimizer).__name__} evaluates its closure more than once per step")
 
-    def on_step(self, optimizer: Optimizer) -> bool:
-        """Return whether the step that `optimizer` is about to take should change the parameters."""
-        return self.loop.on_step(optimizer)
+    @contextmanager
+    def counting_step(self, optimizer: Optimizer) -> Iterator[None]:
+        """Enclose the stage's decision about the step that `optimizer` is about to take."""
+        yield
 
     def after_step(self) -> None:
         """Prepare for the end of the script's training, which may follow any step."""
-        self.loop.after_step()
+        if self.end_detector is not None:
+            self.end_detector.after_step()
 
+    def before_end(self) -> None:
+        """Complete the last pass, before the model receives its final values."""
 
-def _find_schedulers(worker: Worker) -> list[LRScheduler]:
-    """Return the schedulers of the model's optimizers. Raises ConfigError if machines could not share their steps."""
-    trains_model = worker.flat_model.shadow_weights.trains_model
-    schedulers = (scheduler for scheduler in live_instances(LRScheduler) if hasattr(scheduler, "optimizer"))
-    own = [s for s in schedulers if trains_model(unwrap_optimizer(s.optimizer))]
-    if any(type(other).__module__.startswith("opacus.") for other in live_instances(Optimizer)):
-        raise ConfigError("Opacus is not supported, because each machine would count only a part of the privacy cost")
-    return own
+    def _select_compared_inputs(self, inputs: object) -> object:
+        """Return those of a pass's inputs that must be equal on all machines."""
+        return inputs
+
+    def _is_own_use(self) -> bool:
+        """Return whether LOSCAR and not the script is using the model."""
+        return False
 
 
 def _read_random_state(worker: Worker) -> list[int]:
@@ -402,10 +309,3 @@ def _read_random_state(worker: Worker) -> list[int]:
     with suppress(AttributeError, RuntimeError):
         return list(torch.get_device_module(device).get_rng_state(device).tolist())
     return []
-
-
-def scale_losses(tensors: Any, factor: float) -> Any:
-    if factor == 1:
-        return tensors
-    with torch.enable_grad():
-        return pytree.tree_map_only(Tensor, lambda loss: loss * factor, tensors)

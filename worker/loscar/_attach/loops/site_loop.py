@@ -16,10 +16,10 @@ from weakref import WeakKeyDictionary
 import torch
 from torch.optim import Optimizer
 
-from loscar._attach.loops.end_detector import ModelUseWatcher
 from loscar._attach.loops.global_reads import GlobalReads
 from loscar._attach.loops.loop_end import TrainingLoops
-from loscar._attach.loops.script_history import ScriptHistory
+from loscar._attach.loops.loop_setup import Script
+from loscar._attach.loops.model_uses import ModelUseWatcher
 from loscar._attach.loops.script_source import (
     callee_name,
     is_library_code,
@@ -41,20 +41,16 @@ TRAINING_CALL = re.compile(r"(fit|train|learn|fine_?tune)(_\w+)?")
 
 
 class SiteLoop(ModelUseWatcher):
-    """Calls `on_end` when a site's script uses its model after its last step. Create it just before the first step.
-
-    Attributes:
-        history: What the script has done before it joined, and whether it has been interrupted since.
-    """
+    """Ends the training when a site's script uses its model after its last step. Create it before the first step."""
 
     _remedy = "let the loop run over a range or a DataLoader, without a break"
 
-    def __init__(self, worker: Worker, history: ScriptHistory, on_end: Callable[[], None], patches: Patches) -> None:
-        super().__init__(worker, TrainingLoops(history.setup_stacks, history.started_at))
-        self.history = history
+    def __init__(self, worker: Worker, loops: TrainingLoops, script: Script, patches: Patches) -> None:
+        super().__init__(worker, loops)
         self.last_saves = worker.last_saves
         self._global_reads = GlobalReads(worker.group)
-        self._on_end = on_end
+        self._script = script
+        self._loader_position: tuple[int, int] | None = None  # The latest batch's index, and the number of batches.
         self._patches = patches.enter_context(Patches())
         self._epoch_lengths: WeakKeyDictionary[LoaderIterator, int] = WeakKeyDictionary()
         self._loads_ahead = False
@@ -64,8 +60,6 @@ class SiteLoop(ModelUseWatcher):
         self.watch(self._patches)
         self._patches.callback(self._global_reads.stop_resting)
         self._patches.replace(LoaderIterator, "__next__", self._on_next_batch)
-        self._patches.before_step(self._before_step)
-        self._patches.after_step(self._after_step)
 
     def close(self) -> None:
         self.is_between_passes = False
@@ -91,7 +85,7 @@ class SiteLoop(ModelUseWatcher):
                 reader = script_frames()[0].f_code
                 self._loads_ahead |= is_library_code(reader) and "tqdm" not in reader.co_filename
             length = self._epoch_lengths[iterator]
-            self.history.loader_position = (iterator._num_yielded - 1, length) if length else None
+            self._loader_position = (iterator._num_yielded - 1, length) if length else None
         return batch
 
     def _is_own(self, optimizer: Optimizer) -> bool:
@@ -99,7 +93,7 @@ class SiteLoop(ModelUseWatcher):
         return self._is_owner and not worker.closed and worker.flat_model.shadow_weights.trains_model(optimizer)
 
     def prepare_step(self, optimizer: Optimizer) -> None:
-        """Give the module its local model back. Call this before any other listener of the step."""
+        """Give the module its local model back. Call this first before a step."""
         if self._is_own(optimizer):
             self._global_reads.before_step(is_counted=optimizer is self._worker.step_counter.optimizer)
 
@@ -107,7 +101,7 @@ class SiteLoop(ModelUseWatcher):
         if self.is_between_passes and self._is_owner:
             self._global_reads.on_use(method)
 
-    def _before_step(self, optimizer: Optimizer) -> None:
+    def before_step(self, optimizer: Optimizer) -> None:
         if not self._is_own(optimizer):
             return
         self.is_between_passes = False
@@ -118,10 +112,10 @@ class SiteLoop(ModelUseWatcher):
         steps = self._worker.steps + 1
         if steps.bit_count() == 1 or steps % ESTIMATE_INTERVAL_STEPS == 0:
             are_ranks_uneven = self._worker.group.may_have_uneven_inputs  # They would disagree on the end.
-            fraction = None if are_ranks_uneven else self.loops.completed_fraction(self.history.loader_position)
+            fraction = None if are_ranks_uneven else self.loops.completed_fraction(self._loader_position)
             self._worker.expect_steps(min(MAX_TOTAL_STEPS, round(steps / fraction)) if fraction else 0)
 
-    def _after_step(self, optimizer: Optimizer) -> None:
+    def after_step(self, optimizer: Optimizer) -> None:
         if not self._is_own(optimizer):
             return
         self._latest_optimizer_id = id(optimizer)
@@ -131,14 +125,14 @@ class SiteLoop(ModelUseWatcher):
         # One rank may save the model while the others wait at a barrier, so all of them end at the last step.
         is_near_end = 0 < self._worker.total_steps <= self._worker.steps + ESTIMATE_INTERVAL_STEPS
         if not self._worker.group.acts_alone and is_near_end and id(optimizer) == self._last_optimizer_id:
-            position = None if self._loads_ahead else self.history.loader_position
+            position = None if self._loads_ahead else self._loader_position
             if self.loops.is_last_iteration(position):
                 self._end_unless_training_follows()
 
     def on_read(self, *, is_save: bool = False) -> None:
         """End the loop before the script uses its model, if no optimizer step can follow."""
         worker = self._worker
-        if not (self.is_between_passes and self._is_owner and worker.group.acts_alone) or self.history.is_interrupted:
+        if not (self.is_between_passes and self._is_owner and worker.group.acts_alone) or self._script.is_interrupted:
             return
         # A script that has drained or loaded the global model looks after its session itself.
         may_finish = worker.group.tell(lambda leader: leader.synchronizer.may_finish)
@@ -151,7 +145,7 @@ class SiteLoop(ModelUseWatcher):
         if not any(_may_train_later(frame) for frame in script_frames() if not is_library_code(frame.f_code)):
             self.close()
             with torch.inference_mode(mode=False), self.ending():
-                self._on_end()
+                self._script.finish_training()
 
 
 def _may_train_later(frame: FrameType) -> bool:

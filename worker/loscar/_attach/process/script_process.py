@@ -21,7 +21,6 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import replace
 from enum import Enum, auto
-from functools import cache, partial
 from pathlib import Path
 from traceback import walk_stack
 from types import FrameType, TracebackType
@@ -29,8 +28,7 @@ from typing import Any
 
 import torch
 
-from loscar._attach.attach import AttachContext, RunFinishedExit, attached_blocks, log_join
-from loscar._attach.life_cycle import Phase
+from loscar._attach.attach import AttachContext, attached_blocks, log_join
 from loscar._attach.loops.interception import is_called_from
 from loscar._attach.main_worker import is_main_worker, record_role, share_role
 from loscar._attach.model_discovery import hide_existing_objects
@@ -104,7 +102,7 @@ class ScriptProcess:
         self._script_owns_session = False  # Whether the script has called `loscar.join`.
         self._rank_timer = threading.Timer(MAX_RANK_WAIT_S, _thread.interrupt_main)
         self._rank_timer.daemon = True
-        self._rank_patches = Patches()
+        self._step_patches = Patches()
         self._json_formatter = self._configure_log()
         if "LOCAL_RANK" in os.environ:
             call_in_forked_children(_shield_loader_process)
@@ -131,8 +129,7 @@ class ScriptProcess:
         """Leave a further training of the command to itself, because a run covers only one."""
         self._block = AttachContext(None, exit_on_finish=False, options={})  # It is never entered.
         record_role(is_main=not (self._report_dir / NOT_MAIN_FILE).exists())
-        announce = cache(lambda: log.info("%s, so this machine runs this one alone", FURTHER_TRAINING, extra=KEY_FACT))
-        self._rank_patches.before_step(lambda _: announce())
+        self._step_patches.observe_steps(self)
 
         def refuse(*_: object) -> Session:
             raise ConfigError(FURTHER_TRAINING).with_hint("launch one run for each training")
@@ -177,9 +174,9 @@ class ScriptProcess:
         (self._report_dir / JOINING_FILE).touch()
         while (self._report_dir / HOLD_FILE).exists():
             time.sleep(0.01)
-        joining_blocks = (block for block in attached_blocks if block.life.phase is Phase.JOINING)
+        joining_blocks = (block for block in attached_blocks if block.is_joining)
         self._block = next(joining_blocks, self._outer_block)
-        self._script_owns_session = self._block.life.phase is not Phase.JOINING
+        self._script_owns_session = not self._block.is_joining
         self._block.exit_on_finish |= self._settings["exit_on_finish"]
         if self._script_owns_session:
             self._outer_block.close()  # It must not join again at the first optimizer step.
@@ -195,9 +192,9 @@ class ScriptProcess:
             self._adopt(session, arguments["model"])
         if not session.status.is_main_worker:
             # A copy on a slow GPU would keep the command running.
-            self._block.is_superfluous = (self._report_dir / FIRST_EXITED_FILE).exists
+            self._block.exit_marker = self._report_dir / FIRST_EXITED_FILE
         if not session._worker.group.stops_together:
-            self._rank_patches.before_step(partial(self._stop_ranks_together, session._worker.group), is_guard=True)
+            self._step_patches.observe_steps(self)
         self._report_join(session)
         return session
 
@@ -213,8 +210,7 @@ class ScriptProcess:
         """Look after a session that the script has opened, as the block would after its own."""
         self._block.session = session
         log_join(session, model)
-        if self._block.exit_on_finish:
-            session._worker.on_step = partial(_exit_if_finished, session)
+        session._worker.exits_on_finish = self._block.exit_on_finish
 
     def _report_join(self, session: Session) -> None:
         if self._json_formatter is not None:
@@ -238,8 +234,7 @@ class ScriptProcess:
 
     def _on_uncaught(self, cls: type[BaseException], error: BaseException, traceback: TracebackType | None) -> None:
         if not isinstance(error, LoscarError):
-            if self._block.gate is not None:
-                self._block.gate.explain(error)
+            self._block.stage.explain(error)
             self._previous_excepthook(cls, error, traceback)
             return
         FailureRecord(error.exit_code, str(error)).write(self._report_dir)
@@ -304,15 +299,14 @@ class ScriptProcess:
             with suppress(OSError):
                 (self._report_dir / INTERRUPT_RECEIPT_FILE).touch()
         self._stop_signal = self._stop_signal or number
-        if (history := self._block.history) is not None:
-            history.is_interrupted = True
+        self._block.is_interrupted = True
 
         self._first_signal_s = min(self._first_signal_s, time.monotonic())
         if self._waits_for_ranks(session._worker, number):
             return False
 
         # The signal may arrive in the middle of a change to the weights. It is then raised again a little later.
-        would_tear_model = self._block.is_updating and time.monotonic() < self._first_signal_s + MAX_UPDATE_WAIT_S
+        would_tear_model = self._block.stage.is_updating and time.monotonic() < self._first_signal_s + MAX_UPDATE_WAIT_S
         if would_tear_model or is_in_critical_section(frame):
             threading.Timer(SIGNAL_RETRY_S, _thread.interrupt_main, [number]).start()
             return False
@@ -339,10 +333,21 @@ class ScriptProcess:
             self._rank_timer.start()
         return time.monotonic() < self._first_signal_s + MAX_RANK_WAIT_S
 
-    def _stop_ranks_together(self, ranks: Group, _: object) -> None:
+    def before_step(self, _: object) -> None:
+        """Only a further training and the ranks of a worker observe the optimizers' steps."""
+        if self._block.worker is None:
+            self._step_patches.close()
+            log.info("%s, so this machine runs this one alone", FURTHER_TRAINING, extra=KEY_FACT)
+        else:
+            self._stop_ranks_together(self._block.worker.group)
+
+    def after_step(self, _: object) -> None:
+        pass
+
+    def _stop_ranks_together(self, ranks: Group) -> None:
         """Act on the first rank's signal before an optimizer step, which all ranks reach in the same state."""
-        if ranks.stop_signal is not None and not self._block.is_updating:
-            self._rank_patches.close()
+        if ranks.stop_signal is not None and not self._block.stage.is_updating:
+            self._step_patches.close()
             self._rank_timer.cancel()
             ranks.stops_together = True
             # After any signal, torchrun exits with the status 1.
@@ -386,12 +391,6 @@ def _shield_loader_process() -> None:
     """Take a loader's process out of the group that torchrun signals, because its rank needs further batches."""
     if is_called_from(torch.utils.data.dataloader.__name__) and sys.platform != "win32":  # noqa: TID251
         os.setpgrp()
-
-
-def _exit_if_finished(session: Session) -> None:
-    if session.finished:
-        session.close()
-        raise RunFinishedExit
 
 
 def _needs_traceback(error: LoscarError) -> bool:

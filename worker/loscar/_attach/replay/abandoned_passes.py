@@ -13,7 +13,7 @@ from collections.abc import Collection
 from types import FrameType
 
 from loscar._attach.loops.interception import CallSite
-from loscar._attach.loops.script_history import ScriptHistory
+from loscar._attach.loops.loaded_batches import LoadedBatches
 from loscar._attach.loops.script_source import LoopNode, enclosing_nodes
 from loscar._torch.frames import iter_frames
 
@@ -27,9 +27,9 @@ class IterationDetector:
     """
 
     def __init__(
-        self, history: ScriptHistory, backward_sites: Collection[CallSite], repeated_sites: Collection[CallSite]
+        self, batches: LoadedBatches, backward_sites: Collection[CallSite], repeated_sites: Collection[CallSite]
     ) -> None:
-        self._history = history
+        self._batches = batches
         self._backward_sites = backward_sites
         self._repeated_sites = repeated_sites
         self._first_site: CallSite | None = None  # Of the latest pass.
@@ -40,7 +40,7 @@ class IterationDetector:
         """Record the call of the model with which a pass is about to begin."""
         self._first_site = site
         self._first_offsets = [frame.f_lasti for frame in _list_callers()]
-        self._has_loaded = self._history.loaded_batch is not None
+        self._has_loaded = self._batches.batch is not None
 
     def is_next_iteration(self, site: CallSite) -> bool:
         """Return whether a call of the model repeats the beginning of the latest pass with another batch."""
@@ -50,7 +50,7 @@ class IterationDetector:
         if not all(map(_is_at_instruction, _list_callers(), self._first_offsets)):
             return False
         if self._has_loaded:
-            return self._history.loaded_batch is not None
+            return self._batches.batch is not None
         loops = _find_loops(site)
         return bool(loops) and any(loops <= _find_loops(other) for other in self._backward_sites)
 

@@ -51,7 +51,7 @@ class Splitter:
         local_state: The files with which this machine continues after a restart.
         owns_next_step: Whether this worker computes at least a whole step after the current pass.
         is_last_pass: Whether the ranks have agreed that no pass follows the current one.
-        has_ended: Whether the script's loop has ended. The loop sets it.
+        has_ended: Whether the script's loop has ended.
     """
 
     def __init__(
@@ -160,7 +160,7 @@ class Splitter:
             duration_s = self.local_state.save_optimizers(plan.save)
             self.tell(lambda splitter: splitter.timer.record_saving(duration_s))
         if plan.ends_loop:
-            self.finish()
+            self._wait_for_end()
         return plan.weight
 
     def restore_optimizer(self, optimizer: Optimizer) -> bool:
@@ -183,7 +183,12 @@ class Splitter:
             self.local_state.save_optimizers(save)
 
     def finish(self) -> None:
-        """Report that the script's loop has ended. Wait for the final model, or leave if the run goes on."""
+        """End the script's loop."""
+        self._wait_for_end()
+        self.has_ended = True
+
+    def _wait_for_end(self) -> None:
+        """Report that no further pass follows. Wait for the final model, or leave if the run goes on."""
         worker = self._worker
         self._scale_statistics(1)
         if worker.finished or worker.closed:

@@ -17,8 +17,8 @@ import torch
 from torch import Tensor
 from torch.nn.parameter import is_lazy
 
-from loscar._attach.loop_gate import repeated_training_error
 from loscar._attach.loops.interception import is_tuning
+from loscar._attach.stages.sharing import repeated_training_error
 from loscar._attach.trainers.lightning_logs import LightningLogs
 from loscar._attach.trainers.trackers import disable_wandb, mute_lightning, scratch_directory
 from loscar._attach.trainers.trainer_integration import Role, TrainerIntegration, is_early_stopping
@@ -106,8 +106,8 @@ class LightningHooks(TrainerIntegration):
         metadata |= tokenizer_metadata(getattr(owner, "tokenizer", None) for owner in owners)
         # Otherwise `training_step` takes the optimizer steps or loads the batches, and every machine must do that.
         loads_batches = "dataloader_iter" in pl_module.training_step.__code__.co_varnames
-        make_loop = partial(LightningLoop, trainer) if pl_module.automatic_optimization and not loads_batches else None
-        self._join(pl_module, trainer.optimizers[0], metadata, make_loop)
+        start = LightningLoop.describe(trainer) if pl_module.automatic_optimization and not loads_batches else None
+        self._join(pl_module, trainer.optimizers[0], metadata, start)
         call = _import_from_lightning(trainer, "trainer.call")
         self._patches.replace(call, "_call_callback_hooks", self._call_callbacks)
         self._patches.replace(call, "_call_lightning_module_hook", self._call_module)

@@ -16,7 +16,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from loscar._attach.attach import AttachContext, attached_blocks, watch_trainings
-from loscar._attach.loop_gate import LoopFactory
+from loscar._attach.loops.loop import LoopStart
 from loscar._attach.main_worker import is_main_worker
 from loscar._attach.random_numbers import record_generators
 from loscar._join import preview_join
@@ -83,7 +83,7 @@ class TrainerIntegration:
     @property
     def _training_session(self) -> Session | None:
         session = self.session
-        return None if session is None or session.closed or self._run.life.has_ended else session
+        return None if session is None or session.closed or self._run.stage.has_ended else session
 
     @property
     def _new_session(self) -> Session | None:
@@ -190,13 +190,13 @@ class TrainerIntegration:
         return True
 
     def _join(
-        self, model: nn.Module, optimizer: Optimizer, metadata: Mapping[str, Any], make_loop: LoopFactory | None
+        self, model: nn.Module, optimizer: Optimizer, metadata: Mapping[str, Any], start: LoopStart | None
     ) -> None:
         """Join through the selected block, and open it first if necessary."""
         if self._run not in attached_blocks:
             self._run.__enter__()
             _block_owners.add(self)
-        self._run.join_trainer(model, unwrap_optimizer(optimizer), metadata, make_loop)
+        self._run.join_trainer(model, unwrap_optimizer(optimizer), metadata, start)
         self._is_in_run = self._awaits_role = True
 
     def _load_results(self) -> Any:

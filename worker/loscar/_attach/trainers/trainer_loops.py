@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Callable, Mapping
-from contextlib import ExitStack
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import ExitStack, contextmanager
 from functools import cache, partial
 from typing import Any
 
@@ -19,17 +19,15 @@ from torch.optim import Optimizer
 
 from loscar._attach.deferred.deferred_batch import count_samples
 from loscar._attach.deferred.stand_in import has_stand_ins, load_stand_ins
-from loscar._attach.loops.loop import BackwardCall, Loop, LoopAdapter
-from loscar._attach.loops.script_history import ScriptHistory
+from loscar._attach.loops.loop import BackwardCall, Loop, LoopStart
+from loscar._attach.loops.loop_setup import LoopSetup
 from loscar._attach.loops.step_position import StepPosition
 from loscar._attach.splitting.splitter import Splitter
 from loscar._attach.trainers.carried_state import CarriedState, find_loss
 from loscar._attach.trainers.transformers_logs import TransformersLogs
 from loscar._sync.splitting.work_splitting import WorkSplitter
-from loscar._sync.worker import Worker
 from loscar._torch.backward_pass import release_saved_tensors
 from loscar._torch.buffers import keep_statistics
-from loscar._torch.patches import Patches
 from loscar._torch.private_api import pytree
 from loscar_core.system.log_handler import KEY_FACT
 
@@ -44,27 +42,22 @@ def has_epoch_hook(trainer: Any) -> bool:
     return any(hook.__module__.partition(".")[0] not in LIGHTNING_PACKAGES for hook in hooks)
 
 
-class _TrainerLoop(LoopAdapter):
+class _TrainerLoop(Loop):
     """The part that both trainers share. A subclass calls `_start`, and `_begin_pass` and `_compute` in each pass."""
 
     _state: CarriedState
 
+    remedy = "use another optimizer"
     skip_note = (
         "This error occurred after a skipped micro-batch, for which LOSCAR has not called `training_step`. Callbacks "
         "and hooks must not rely on what that method leaves behind (docs/scripts.md)."
     )
 
-    def __init__(
-        self, trainer: Any, worker: Worker, optimizer: Optimizer, patches: Patches, history: ScriptHistory
-    ) -> None:
-        # The callback joins before the first pass, so no step has begun yet.
-        position = StepPosition(lambda: self._per_step, lambda: self.steps_taken, is_first_step=False)
-        super().__init__(Loop(worker, optimizer, patches, history, position), history)
-        self._worker = worker
-        self.loop.remedy = "use another optimizer"
+    def __init__(self, trainer: Any, setup: LoopSetup) -> None:
         self._trainer = trainer
+        # The callback joins before the first pass, so no step has begun yet.
+        super().__init__(setup, StepPosition(lambda: self._per_step, lambda: self.steps_taken, is_first_step=False))
         self._repeats_pass = False  # Whether the current micro-batch is another worker's, but changes a state.
-        position.begin_step(self.steps_taken)
 
     @property
     def steps_taken(self) -> int:
@@ -74,49 +67,50 @@ class _TrainerLoop(LoopAdapter):
     def _per_step(self) -> int:
         raise NotImplementedError
 
-    def _start(self, total_steps: int, settings: dict[str, object], samples_per_step: int = 0) -> None:
-        """Start splitting the trainer's `total_steps` (0 if unknown). `settings` should be equal on all machines."""
-        splitter = self.loop.start_splitting(self._position.step, settings)
+    def _start(self, total_steps: int, samples_per_step: int = 0) -> None:
+        """Report the trainer's `total_steps`, which is 0 if it is unknown."""
+        splitter = self._splitter
+        assert splitter is not None
         if total_steps and splitter.expected_steps not in (None, total_steps):
             log.warning("ignoring --steps %d, because the trainer takes %d", splitter.expected_steps, total_steps)
         splitter.configure(total_steps=total_steps, samples_per_step=samples_per_step)
-        if splitter.is_behind(self._position.step + 1):
+        if splitter.is_behind(self.position.step + 1):
             log.info("catching up: the trainer skips the steps that the run has already trained", extra=KEY_FACT)
 
     def _begin_pass(self, batch: object, num_samples: int) -> None:
         """Decide whether the trainer's next micro-batch is this worker's, and set the position's weight."""
         step = self.steps_taken
-        if step < self._position.step or (
-            step == self._position.step and self._position.index and not self._position.num_pending
+        if step < self.position.step or (
+            step == self.position.step and self.position.index and not self.position.num_pending
         ):
-            self.loop.refuse(
+            self.refuse(
                 "its trainer has started again, as for a second training or a smaller batch size",
                 "train once for each run, with a fixed batch size",
             )
-        if step != self._position.step:
-            self._position.begin_step(step)
-        is_own = self.loop.begin_pass(batch, num_samples)
-        self._repeats_pass = not is_own and self._state.needs_all_passes and self.loop.splitter is not None
+        if step != self.position.step:
+            self.position.begin_step(step)
+        is_own = self.begin_pass(batch, num_samples)
+        self._repeats_pass = not is_own and self._state.needs_all_passes and self.splitter is not None
 
     def _skip(self) -> None:
-        self.loop.is_skipping = self._state.has_skipped = True
+        self.is_skipping = self._state.has_skipped = True
 
     def _compute(self, batch: object, training_step: Callable[[], Any]) -> Any:
         """Call `training_step`, and check what it leaves in the model."""
-        self.loop.has_run_model = True
-        self.loop.is_skipping = False
-        splitter = self.loop.splitter
+        self.has_run_model = True
+        self.is_skipping = False
+        splitter = self.splitter
         if self._repeats_pass:
             load_stand_ins(batch)
-        elif splitter is not None and not self._position.weight:
+        elif splitter is not None and not self.position.weight:
             splitter.tell(WorkSplitter.ignore_pass_duration)
-        with self.loop.random_numbers:
+        with self.random_numbers:
             return training_step() if splitter is None else self._state.compute(training_step)
 
     def on_backward(self, call: BackwardCall) -> None:
         self._state.end_forward_pass()
-        if self._repeats_pass and self._position.num_pending:
-            self._history.backward_sites.append(call.site)
+        if self._repeats_pass and self.position.num_pending:
+            self.unknown_sites.append(call.site)
             release_saved_tensors(call.losses)
         else:
             super().on_backward(call)
@@ -125,43 +119,41 @@ class _TrainerLoop(LoopAdapter):
 class TransformersLoop(_TrainerLoop):
     """The loop of `transformers.Trainer` and its descendants."""
 
-    supports_ranks = True
-
-    def __init__(
-        self, trainer: Any, worker: Worker, optimizer: Optimizer, patches: Patches, history: ScriptHistory
-    ) -> None:
-        super().__init__(trainer, worker, optimizer, patches, history)
+    @classmethod
+    def describe(cls, trainer: Any) -> LoopStart:
         names = "lr_scheduler_type", "warmup_steps", "max_grad_norm", "data_seed"
         settings: dict[str, object] = {f"the trainer's {name}": getattr(trainer.args, name, None) for name in names}
-        group = worker.group
+        return LoopStart(partial(cls, trainer), int(trainer.state.global_step), settings, supports_ranks=True)
+
+    def __init__(self, trainer: Any, setup: LoopSetup) -> None:
+        super().__init__(trainer, setup)
+        group = self.worker.group
         self._batch_size = trainer.args.train_batch_size // (group.size if trainer.accelerator.split_batches else 1)
-        self._start(int(trainer.state.max_steps), settings, self._batch_size * self._per_step * group.size)
+        self._start(int(trainer.state.max_steps), self._batch_size * self._per_step * group.size)
         self._has_buffer = hasattr(trainer, "_buffered_inputs")  # TRL generates several micro-batches at once.
-        if self._has_buffer and self.loop.splitter is not None:
-            self._assign_whole_generations(self.loop.splitter)
+        if self._has_buffer and self.splitter is not None:
+            self._assign_whole_generations(self.splitter)
         can_repeat = not (group.needs_whole_steps or self._has_buffer)
-        self._state = CarriedState(self.loop, trainer.model, can_repeat=can_repeat)
+        self._state = CarriedState(self, trainer.model, can_repeat=can_repeat)
         self.logs = TransformersLogs(trainer)
         self._count_step_labels: Callable[[], Any] | None = None  # If counting has been postponed.
         if type(trainer.lr_scheduler).__name__ == "GreedyLR":
-            self.loop.refuse(
-                "GreedyLR follows the evaluations, which only the main worker runs", "use a fixed schedule"
-            )
+            self.refuse("GreedyLR follows the evaluations, which only the main worker runs", "use a fixed schedule")
         if trainer.args.auto_find_batch_size:
             log.warning(
                 "the script is refused if auto_find_batch_size restarts its trainer, which any step that runs out of "
                 "memory may cause. To rule that out, use a fixed batch size"
             )
-        patches.replace(trainer, "training_step", self._training_step)
+        setup.patches.replace(trainer, "training_step", self._training_step)
         if hasattr(trainer, "_get_num_items_in_batch"):
-            patches.replace(trainer, "_get_num_items_in_batch", self._count_labels)
+            setup.patches.replace(trainer, "_get_num_items_in_batch", self._count_labels)
 
     def _assign_whole_generations(self, splitter: Splitter) -> None:
         """Ask that the worker which generates samples gets all micro-batches that use them."""
         args, per_step = self._trainer.args, self._per_step
         num_passes = getattr(args, "steps_per_generation", per_step) * getattr(args, "num_iterations", 1)
         if num_passes % per_step and per_step % num_passes:
-            self.loop.refuse(
+            self.refuse(
                 f"each generation serves {num_passes} micro-batches, which does not line up with steps of {per_step}",
                 f"set steps_per_generation to a multiple of {per_step}",
             )
@@ -171,7 +163,7 @@ class TransformersLoop(_TrainerLoop):
         """Count the labels of a step, which loads its batches. Postpone that if the whole step may be skipped."""
         count_step = partial(count, batches, *args, **kwargs)
         # The count adds up the ranks' labels, so it must not depend on which batches each of them has loaded.
-        if self._worker.group.needs_whole_steps or all(map(has_stand_ins, batches)):
+        if self.worker.group.needs_whole_steps or all(map(has_stand_ins, batches)):
             self._count_step_labels = cache(count_step)
             return None
         self._count_step_labels = None
@@ -189,7 +181,7 @@ class TransformersLoop(_TrainerLoop):
         self, training_step: Callable[..., Tensor], model: Any, inputs: Any, num_items_in_batch: Any = None
     ) -> Tensor:
         self._begin_pass(inputs, self._batch_size)
-        if not (self._position.weight or self._repeats_pass):
+        if not (self.position.weight or self._repeats_pass):
             self._skip()
             if self._has_buffer:  # If this worker takes over within a generation, TRL repeats it, as after resuming.
                 self._trainer._buffered_inputs = None
@@ -202,17 +194,17 @@ class TransformersLoop(_TrainerLoop):
             if self._repeats_pass:
                 keep_statistics(model.modules(), undo)
             loss: Tensor = self._compute(inputs, lambda: training_step(model, inputs, num_items_in_batch))
-        if not self._position.weight:
+        if not self.position.weight:
             return self._log_skipped_pass()
         mean_loss = loss.detach().to(torch.float32, copy=True)
-        self._worker.group.average([mean_loss])
-        self.logs.on_computed_pass(mean_loss, fraction, is_scaled=self._position.weight != 1)
-        self._worker.group.tell(lambda leader: leader.reporter.report_loss(mean_loss / fraction))
+        self.worker.group.average([mean_loss])
+        self.logs.on_computed_pass(mean_loss, fraction, is_scaled=self.position.weight != 1)
+        self.worker.group.tell(lambda leader: leader.reporter.report_loss(mean_loss / fraction))
         return loss
 
     def _log_skipped_pass(self) -> Tensor:
         """Record a micro-batch that this worker does not train, and return the result of its `training_step`."""
-        self.logs.on_skipped_pass(is_earlier_training=self.loop.skips_earlier_training)
+        self.logs.on_skipped_pass(is_earlier_training=self.skips_earlier_training)
         return torch.zeros((), device=self._trainer.args.device)
 
     def _fraction_of_step(self, inputs: Any, num_items_in_batch: Any) -> Any:
@@ -229,25 +221,27 @@ class TransformersLoop(_TrainerLoop):
 
     def after_step(self) -> None:
         if self.steps_taken + 1 >= int(self._trainer.state.max_steps):
-            self.loop.finish()
+            self._script.end_loop()
 
 
 class LightningLoop(_TrainerLoop):
     """The loop of Lightning's `Trainer` with automatic optimization."""
 
-    def __init__(
-        self, trainer: Any, worker: Worker, optimizer: Optimizer, patches: Patches, history: ScriptHistory
-    ) -> None:
-        super().__init__(trainer, worker, optimizer, patches, history)
+    @classmethod
+    def describe(cls, trainer: Any) -> LoopStart:
+        settings = {"the trainer's gradient_clip_val": trainer.gradient_clip_val}
+        return LoopStart(partial(cls, trainer), int(trainer.global_step), settings, supports_ranks=False)
+
+    def __init__(self, trainer: Any, setup: LoopSetup) -> None:
+        super().__init__(trainer, setup)
         estimate = trainer.estimated_stepping_batches
-        total_steps = int(estimate) if 0 < estimate < math.inf else 0
-        self._start(total_steps, {"the trainer's gradient_clip_val": trainer.gradient_clip_val})
-        self._state = CarriedState(self.loop, trainer.lightning_module, can_repeat=True)
+        self._start(int(estimate) if 0 < estimate < math.inf else 0)
+        self._state = CarriedState(self, trainer.lightning_module, can_repeat=True)
         self._computed_epoch = -1
         self._other_outputs: dict[str, Any] | None = None  # If `training_step` returns a dictionary.
         self._own_loss = torch.zeros(())  # Of the last computed micro-batch.
         self._averaged_state: dict[str, Any] | None = None
-        patches.replace(trainer.strategy, "training_step", self._training_step)
+        setup.patches.replace(trainer.strategy, "training_step", self._training_step)
 
     @property
     def steps_taken(self) -> int:
@@ -264,7 +258,7 @@ class LightningLoop(_TrainerLoop):
         Each machine has loaded its own average, which the final round would move away from its statistics. The main
         worker therefore computes all forward passes of this epoch, and keeps the result.
         """
-        splitter = self.loop.splitter
+        splitter = self.splitter
         return getattr(self._trainer.fit_loop, "_skip_backward", False) and splitter is not None and splitter.is_main
 
     def _needs_results(self) -> bool:
@@ -281,7 +275,7 @@ class LightningLoop(_TrainerLoop):
     def _training_step(self, training_step: Callable[..., Any], batch: Any, *args: Any, **kwargs: Any) -> Any:
         module = self._trainer.lightning_module
         self._begin_pass(batch, count_samples(batch))
-        is_used = self._position.weight or self._completes_weight_average
+        is_used = self.position.weight or self._completes_weight_average
         if not (is_used or self._repeats_pass or self._needs_results()):
             self._skip()
             previous = self._own_loss.clone().requires_grad_()  # Callbacks expect the usual outputs.
@@ -295,15 +289,16 @@ class LightningLoop(_TrainerLoop):
         if isinstance(loss, Tensor):
             self._computed_epoch = self._trainer.current_epoch
             self._own_loss = loss.detach().float().mean()
-            self._worker.group.tell(lambda leader: leader.reporter.report_loss(self._own_loss))
+            self.worker.group.tell(lambda leader: leader.reporter.report_loss(self._own_loss))
             self._other_outputs = {**output, "loss": None} if isinstance(output, Mapping) else None
         return output
 
-    def on_step(self, optimizer: Optimizer) -> bool:
+    @contextmanager
+    def counting_step(self, optimizer: Optimizer) -> Iterator[None]:
         if self._completes_weight_average:
             state = self._trainer.lightning_module.state_dict()
             self._averaged_state = pytree.tree_map_only(Tensor, lambda value: value.to("cpu", copy=True), dict(state))
-        return super().on_step(optimizer)
+        yield
 
     def after_step(self) -> None:
         trainer = self._trainer
@@ -312,6 +307,6 @@ class LightningLoop(_TrainerLoop):
         )
         is_last_epoch = trainer.current_epoch + 1 == trainer.max_epochs
         if trainer.global_step + 1 == trainer.max_steps or (is_last_batch and is_last_epoch):
-            self.loop.finish()
+            self._script.end_loop()
             if self._averaged_state is not None:
                 trainer.lightning_module.load_state_dict(self._averaged_state, strict=False)

@@ -133,7 +133,6 @@ class WorkSplitter:
 
         # The loop's position, which the I/O thread reports.
         self._mailbox = self._connection.micro_batches
-        self._mailbox.follows_micro_batches = True
         self._cursor = self._mailbox.cursor
         self._cursor.position = settings.first_step * TICKS_PER_STEP
         self._leftovers_end = 0  # The run's step when this loop began with leftovers; 0 once it gets later work.
@@ -249,7 +248,7 @@ class WorkSplitter:
             for index in range(per_step):
                 self._cursor.begin(step, index, self._per_step, is_own=applies)
             if applies and not self._is_main:  # The server compares the datasets before this loop may change the model.
-                self._mailbox.make_micro_batch_report = self._make_report
+                self._mailbox.start_reporting(self._make_report)
                 self._waiter.wait_for_first_assignment()
         return applies
 
@@ -300,7 +299,7 @@ class WorkSplitter:
     def _wait_for_assignment(self, batch: MicroBatch) -> bool:
         """Move to a micro-batch, and return whether it is this worker's. The caller holds the mailbox's lock."""
         self._per_step = min(batch.per_step, MAX_MICRO_BATCHES_PER_STEP)
-        self._mailbox.make_micro_batch_report = self._make_report
+        self._mailbox.start_reporting(self._make_report)
         self._cursor.pass_empty_ticks(batch.step * TICKS_PER_STEP)
         # All micro-batches of a whole step follow its first one.
         index = self._per_step if self._settings.takes_whole_steps and batch.index else batch.index
@@ -387,7 +386,7 @@ class WorkSplitter:
             if applies:  # This replaces the entry of a step that a gradient scaler has omitted.
                 self._sync.stats.script_steps[self._sync.stats.steps :] = [self.num_begun_steps]
                 self._phase = _Phase.TRAINING
-            self._mailbox.make_micro_batch_report = self._make_report
+            self._mailbox.start_reporting(self._make_report)
             # The first report thereby travels while the loop computes the pass in which its model's call is found.
             self._waiter.report_early_if_due()
         if self._waiter.is_run_ending:  # At the end, the server is about to log the final counts.
